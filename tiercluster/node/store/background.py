@@ -116,7 +116,7 @@ class BackgroundBudget:
             self._add_wait(REQUEST_S + work_s, now)
 
     def note_answer(self, asked_at: float, size_bytes: int, now: float) -> None:
-        """Count the rest of a request's time: for a disk or a replica, and for its answer."""
+        """Count the further time that a client has waited: for a disk, a replica and the answer."""
         self._add_wait(min(now - asked_at, MAX_DELAY_S) + size_bytes / BYTES_PER_S, now)
 
     def _add_wait(self, wait_s: float, now: float) -> None:
@@ -146,7 +146,7 @@ class BackgroundBudget:
 
 
 class Lane:
-    """One kind of background work.
+    """Paces one kind of background work, within its share of the node's budget.
 
     Attributes:
         due: When the rests for all its steps so far are over.

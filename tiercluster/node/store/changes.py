@@ -1,5 +1,7 @@
-"""How a write leaves its owner: as a `Batch` for the replicas, with an idempotency key by which the
-next owner recognizes a retry, and as an invalidation for the near caches that have the old value.
+"""The forms in which a write leaves its owner.
+
+The replicas get a `Batch`, with an idempotency key by which the next owner recognizes a retry. The
+near caches that have the old value get an invalidation.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ _BY_KEY = BY_KEY << 56
 
 
 def idempotency_key_of(origin: Origin, now: float) -> bytes:
-    """The idempotency key that is replicated with this write.
+    """Return the idempotency key that is replicated with this write.
 
     All attempts of a SET use the id of the first request, however the keys are split among owners.
     Other writes get an idempotency key only if they are never split.
@@ -54,13 +56,13 @@ def idempotency_key_of(origin: Origin, now: float) -> bytes:
 
 
 def read_idempotency_key(idempotency_key: bytes) -> tuple[bytes, int, float, bool]:
-    """The client, the request id, the seconds left, and whether the write was an INCR."""
+    """Decode the client, the request id, the seconds left, and whether the write was an INCR."""
     client, rid, left_ms = _IDEMPOTENCY_KEY.unpack(idempotency_key)
     return client, rid & ~_COUNTED, left_ms / 1000, bool(rid & _COUNTED)
 
 
 def sets_in(message: Replicate) -> Iterator[SetKeys]:
-    """The SETs in this message whose idempotency keys have the BY_KEY flag."""
+    """Yield the SETs in this message whose retries are decided key by key (flag BY_KEY)."""
     end = 0
     for (idempotency_key,), run in groupby(
         iter_unpack(f"{IDEMPOTENCY_KEY_BYTES}s", message.idempotency_keys)
@@ -77,8 +79,7 @@ def sets_in(message: Replicate) -> Iterator[SetKeys]:
 
 
 class Batch(NamedTuple):
-    """The new entries of a write, as columns; one key is a batch of one. ``expiries`` are in
-    monotonic seconds."""
+    """The new entries of a write, as columns. Expiries are in monotonic seconds."""
 
     slots: Sequence[int]
     keys: Sequence[bytes]
@@ -93,7 +94,7 @@ class Batch(NamedTuple):
         return Batch((slot,), (key,), (version,), (flags,), (expires,), (value,))
 
     def split(self, most: int) -> Sequence[Batch]:
-        """Batches of at most so many entries, in order."""
+        """Split this batch into batches of at most ``most`` entries, in order."""
         if len(self.keys) <= most:
             return (self,)
         starts = range(0, len(self.keys), most)
@@ -104,8 +105,11 @@ class Batch(NamedTuple):
 
 
 class Replication(Protocol):
-    """Sends changes to the replicas. ``expires`` is in monotonic seconds; ``idempotency_key``
-    identifies the write, so that any node recognizes a retry."""
+    """Sends changes to the replicas.
+
+    Expiries are in monotonic seconds. An idempotency key identifies a write, so that any node
+    recognizes its retry.
+    """
 
     @property
     def is_on(self) -> bool: ...  # some node has replicas of our slots

@@ -29,7 +29,7 @@ MAX_YIELDING = 4096  # rows that one commit gives up
 
 
 class ExtraCopies:
-    """Goes round the extra parts and rows, whenever the disk is about to evict.
+    """Gives up the copies held for absent members or disks, when this disk is about to evict.
 
     Attributes:
         on_parts_gone: Gets the ids of the large values of which parts were given up.
@@ -42,7 +42,7 @@ class ExtraCopies:
         self.on_parts_gone: Callable[[list[bytes]], None] = lambda ids: None
 
     def use_map(self) -> None:
-        """Choose anew: a row that was to go may be the last copy now."""
+        """Restart the choice of rows to give up: under a new map, one may be the last copy."""
         self._slots = deque(sorted(self._rule.extra))
         self._store.ledger.yielding.clear()
 
@@ -52,11 +52,14 @@ class ExtraCopies:
         return bool(self._store.ledger.yielding) and self._store.ledger.is_open
 
     def includes(self, part: Part) -> bool:
-        """Whether a copy of the part on this node is extra."""
+        """Whether this node would hold the part only in place of an absent member or disk."""
         return slot_of_part(part) in self._rule.extra
 
     def give_way(self, needed_bytes: int = 0) -> None:
-        """Free room for what was written, and for so much more. Rows go with the next commit."""
+        """Give up extra copies until the content and ``needed_bytes`` more fit.
+
+        Parts go at once, and rows with the next commit.
+        """
         if not self._slots or self._store.is_sealed:
             return
         self._drop_parts(needed_bytes)
@@ -64,7 +67,7 @@ class ExtraCopies:
             self._choose_rows(needed_bytes)
 
     def _shortfall(self, needed_bytes: int) -> Callable[[int], int]:
-        """Return a function from a band to the bytes to free before its extra copies may stay."""
+        """Return a function from a worth band to the bytes to free before its copies may stay."""
         budget = self._store.budget
         ledger = self._store.ledger
         leaving = filter(None, map(ledger.worths.get, ledger.yielding))
@@ -91,7 +94,7 @@ class ExtraCopies:
         self.on_parts_gone([held.part.id for held in chosen])
 
     def _choose_rows(self, needed_bytes: int) -> None:
-        """Manifests stay: they free next to nothing."""
+        """Pick extra rows for the next commit to evict, except manifests, which free little."""
         ledger = self._store.ledger
         shortfall = self._shortfall(needed_bytes)
         freed_bytes = 0

@@ -45,7 +45,7 @@ _LACKS = PartState.ABSENT, PartState.NO_DISK, PartState.ENDED
 
 
 class Losses:
-    """Goes through the table of missing copies in passes, while it has any."""
+    """Repeatedly checks whether the copies that this node has lost exist on any other member."""
 
     def __init__(
         self,
@@ -148,7 +148,7 @@ class Losses:
     # --- slots ------------------------------------------------------------------------------------
 
     def answer(self, question: HadCustody) -> Answer:
-        """Tell a member for which of the slots that it has written off this node can account."""
+        """Tell a member in which of some slots this node can account for all persistent values."""
         return OK, RowStates(self._states(question)), b""
 
     def _states(self, question: HadCustody) -> bytes:
@@ -164,8 +164,11 @@ class Losses:
         return RowState.WANTED if may_return else RowState.LACKING
 
     def _judge_slots(self, version: int) -> Steps[None]:
-        """Ask all members about the slots that were written off under this version. That does not
-        wait for those that are away, because the others forget their custody when they restart."""
+        """Ask all members whether any can account for the slots given up under this map version.
+
+        The question does not wait for absent members, because the others forget their custody
+        (`tables/custody.py`) when they restart.
+        """
         unaccounted = self._custody.unaccounted
         slots = tuple(slot for slot, since in unaccounted.items() if since == version)
         question = HadCustody(slots, version)
@@ -186,7 +189,11 @@ class Losses:
     # --- rows -------------------------------------------------------------------------------------
 
     def _judge_rows(self) -> Steps[int]:
-        """Judge the slots that have all that their other holders have; count the unreachable."""
+        """Count the rows still missing after a backfill as lost, unless a member is away.
+
+        Returns:
+            The number of rows that are only unreachable, because an absent member may have them.
+        """
         missing = self._missing
         unreachable = 0
         searched = 0
@@ -226,7 +233,10 @@ class Losses:
     # --- parts ------------------------------------------------------------------------------------
 
     def _judge_parts(self, parts: list[Part]) -> Steps[set[bytes]]:
-        """A member that only believes to have its copy gets here itself, when it finds out."""
+        """Find out which missing parts are lost. Return the ids of the values still undecided.
+
+        A member that wrongly reports a copy runs this check itself, when it finds that out.
+        """
         missing = self._missing.parts
         placement = self._files.placement
         asked = [(node, part) for part in parts for node in placement.members(part)]

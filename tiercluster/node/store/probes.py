@@ -87,7 +87,7 @@ class Probes:
             self._outbox.control(ProbeDenied(tier, breaker.probe_wait_s(now)))
 
     def _begin(self, place: int, token: int | None, now: float) -> None:
-        """``token`` is that of the breaker, None if it is closed."""
+        """Start a probe of a tier. The ``token`` comes from its breaker; None if that is closed."""
         if place == COLD:
             self._before_probe()
             self._queue.submit(
@@ -117,7 +117,11 @@ class Probes:
                 self._end(COLD, token, _BUSY, 0.0, now)
 
     def _note_losses(self, is_empty: bool, has_ledger: bool) -> bool:
-        """Give up what another disk, or another cold process, lacks; True if that is everything."""
+        """Give up the data that a probe found missing, after a new disk or cold process.
+
+        Returns:
+            Whether all of the tier's data is gone.
+        """
         has_lost_log = is_empty and self._store.budget.log_bytes > 0
         had_ledger = any(self._ledger.commits_on_disk)
         has_lost_index = is_empty and self._found_empty(has_ledger)
@@ -150,8 +154,10 @@ class Probes:
 
 @dataclass(slots=True)
 class _Watch:
-    """One tier, from when it was last trusted. The failure that raised the doubt counts as the
-    first probe."""
+    """The probes of one tier since it was last trusted.
+
+    The failure that raised the doubt counts as the first probe.
+    """
 
     due: float
     probes: int = 0
@@ -160,7 +166,7 @@ class _Watch:
 
 
 class RoutineProbes:
-    """Probes of the tiers that are in use, so that one fails over however little traffic it has.
+    """Probes the tiers in use, so that a faulty tier fails over however little traffic it has.
 
         trusted --routine_probe_s later--> a probe --it succeeded--> trusted
         trusted --an operation or a probe failed--> doubted: one probe after the other
@@ -169,7 +175,8 @@ class RoutineProbes:
 
     That is the breaker's rule, but they are counted apart from it: probes that succeed must not
     hide reads that fail. A full or read-only disk gets the same remedy as after a write
-    (`recovery_table`)."""
+    (`recovery_table`).
+    """
 
     def __init__(
         self,
@@ -211,7 +218,8 @@ class RoutineProbes:
         return watch
 
     def _begin(self, place: int, watch: _Watch, now: float) -> None:
-        watch.is_probing, end = True, partial(self._end, place, watch)
+        watch.is_probing = True
+        end = partial(self._end, place, watch)
         if place == COLD:
             probe = partial(ColdProbe, is_routine=True)
             self._queue.submit(probe, end, now, self._limits[COLD].deadline_s)
@@ -227,7 +235,7 @@ class RoutineProbes:
         watch.due = now + PAUSE_S
         watch.probes += 1
         if not isinstance(outcome, Failure):
-            self._recovery.succeeded(place, True, now)
+            self._recovery.succeeded(place, is_write=True, now=now)
         elif self._is_evidence(place, outcome, now):
             watch.failures += 1
             if watch.failures >= max(limits.trip_failures, limits.trip_rate * watch.probes):
@@ -247,12 +255,13 @@ class RoutineProbes:
 
 
 class ReadOnlyProber:
-    r"""Watches a cold tier that takes no writes: do its reads work, and when does it write again?
+    r"""Tests whether a read-only cold tier can still be read, and when it takes writes again.
 
         read-only --a test read succeeded--> proven --a probe wrote--> as before
            \--it failed--> failed over
 
-    Hot and warm are in memory and never become read-only."""
+    Hot and warm are in memory and never become read-only.
+    """
 
     def __init__(
         self, store: EntryStore, queue: ColdQueue, recovery: Recovery, settings: NodeSettings
@@ -272,7 +281,8 @@ class ReadOnlyProber:
             self._probe_at = None
             return
         if self._probe_at is None:
-            self._is_proven, self._probe_at = False, now + self._interval_s
+            self._is_proven = False
+            self._probe_at = now + self._interval_s
         if self._is_waiting:
             return
         if not self._is_proven:

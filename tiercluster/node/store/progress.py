@@ -1,4 +1,4 @@
-"""The one measure of whether a node's copying gets anywhere, on which handovers wait. Pure."""
+"""Measures whether a node's copying makes progress, which handovers wait on. Pure."""
 
 from __future__ import annotations
 

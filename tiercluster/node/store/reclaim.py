@@ -28,7 +28,7 @@ DEAD_SHARE = 4  # the log is rewritten only if at least 1 / DEAD_SHARE of it is 
 
 
 class Reclaimer:
-    """Runs the rounds of one shard."""
+    """Frees the disk space of a shard's deleted entries on request, in numbered rounds."""
 
     def __init__(
         self,

@@ -56,7 +56,7 @@ HURRIED_BYTES = 2**30  # are read without pauses after the last damage
 
 
 class _Scrub(ABC):
-    """What both kinds share: a lap is a task, which waits while the disk cannot be read."""
+    """The base of both scrubs. Each pass is a task that waits while the disk is unreadable."""
 
     def __init__(self, store: EntryStore, queue: ColdQueue, files: PartFiles, lane: Lane) -> None:
         self._lane = lane
@@ -162,7 +162,7 @@ class DeepScrub(_Scrub):
 
     @property
     def is_hurried(self) -> bool:
-        """Whether more damage is likely to be found."""
+        """Whether to read without pauses, because recent damage makes more damage likely."""
         return self.read_bytes < self._hurried_until and self._may_read
 
     def _is_due(self) -> bool:
@@ -198,7 +198,7 @@ class DeepScrub(_Scrub):
                 words = yield from self._read_rows(slot, words)
 
     def _count(self, size_bytes: int, work_s: float) -> None:
-        """Put off the next read, by the pace of a lap and by the node's budget."""
+        """Count a read, and delay the next to keep to the scrub's pace and the node's budget."""
         ranking = self._store.budget.ranking
         total_bytes = ranking.rows.total + ranking.parts.total  # before compression, as those read
         bytes_per_s = max(total_bytes / LAP_S, MIN_BYTES_PER_S)
@@ -240,7 +240,7 @@ class DeepScrub(_Scrub):
     # --- rows -------------------------------------------------------------------------------------
 
     def _read_rows(self, slot: int, words: range) -> Steps[range]:
-        """Verify the first page of the rows with these words, and return the words after it."""
+        """Verify the first page of rows in a range of key hashes. Return the rest of the range."""
         yield from self._task.until(self._is_due)
         ledger = self._store.ledger
         lifetime = ledger.lifetime
@@ -262,7 +262,11 @@ class DeepScrub(_Scrub):
         return rest
 
     def _page(self, slot: int, words: range) -> tuple[dict[int, tuple[int, int]], range]:
-        """Return the word and address of the next live rows by number, and the words after them."""
+        """Choose the next live rows to verify.
+
+        Returns:
+            The key hash and address of each, by block number; and the range of hashes after them.
+        """
         ledger = self._store.ledger
         page: dict[int, tuple[int, int]] = {}
         page_bytes = 0

@@ -37,7 +37,7 @@ FULLER = 1.2  # times the slots per weight of a larger member; the ring itself v
 
 
 class SecondCopies:
-    """Applies the rule under the newest map."""
+    """Decides what a copy may evict on a full disk, by the table above and the newest map."""
 
     def __init__(self, view: MapView) -> None:
         self._view = view
@@ -78,9 +78,12 @@ class SecondCopies:
             self._moved = {slot for slot, (was, will) in pairs if set(was).isdisjoint(will)}
 
     def _extra_slots(self) -> set[int]:
-        """Return the slots that have a stand-in and a sound usual holder, and are not this node's.
+        """Return the slots in which a copy on this node would only stand in for another's.
 
-        The usual holders are those after all faults and restarts have ended. Drains do not end."""
+        Such a slot has one usual holder that is unavailable and one that is healthy, and this node
+        is neither. The usual holders are those after all faults and restarts have ended. Drains do
+        not end.
+        """
         tier_map = self._view.map
         me = self._view.me
         members = [member for member in tier_map.present if member.has_usable]
@@ -105,25 +108,34 @@ class SecondCopies:
         }
 
     def expected(self, now: float) -> set[str]:
-        """The members whose outage is still short."""
-        return {one for one, since in self._away_since.items() if now < since + SHORT_OUTAGE_S}
+        """Return the members that have been away so briefly that they are expected back."""
+        return {node for node, since in self._away_since.items() if now < since + SHORT_OUTAGE_S}
 
     def filled_first(self, node: str) -> set[int]:
-        """Return the slots in which a larger holder still has room when that node is full.
+        """Return the slots in which a larger holder still has room when this member is full.
 
-        Weights cannot prevent that: beside one large disk, small ones get all second copies."""
+        Weights cannot prevent that: beside one large disk, small disks get all second copies.
+        """
         return self._filling_first.get(node, set())
 
     def is_repair(self, evicts: int) -> bool:
-        """Whether a copy that may evict this much is due to a move or a fault. Healthy full disks
-        exchange copies too, and what those evict is an ordinary eviction."""
+        """Return whether a copy with this right to evict is caused by a move or a fault.
+
+        Healthy full disks exchange copies too, and what those evict is an ordinary eviction.
+        """
         if evicts in (Evicts.CHEAP, Evicts.LESSER):
             return self._is_degraded
         return evicts == Evicts.ALWAYS
 
     def evicts(self, node: str, slot: int, now: float, *, is_volatile: bool = False) -> Evicts:
-        """What a copy in this slot may evict on that node. ``is_volatile``: no returning member
-        would bring the value back."""
+        """Return what a copy may evict on the node that receives it.
+
+        Args:
+            node: The receiver.
+            slot: The value's slot.
+            now: The monotonic time.
+            is_volatile: No returning member would bring the value back.
+        """
         usual = self._usually_evicts(node, slot, now)
         is_safe_elsewhere = slot in self.parked or (node, slot) in self._handing_back
         return min(usual, Evicts.CHEAP) if is_safe_elsewhere and not is_volatile else usual
@@ -149,7 +161,7 @@ def stops_with_disk(member: Member | None) -> bool:
 
 
 def is_new(view: MapView, node: str) -> bool:
-    """Whether the node is still joining. What it evicts is then no reason for others to follow."""
+    """Whether the node is still joining, so that others should not repeat its evictions."""
     member = view.members.get(node)
     return member is not None and is_newcomer(view.map, member)
 

@@ -31,8 +31,11 @@ def bytes_in_slots(store: EntryStore, slots: Sequence[int]) -> int:
 
 
 def _bytes_only_in_hot(store: EntryStore, slots: Sequence[int]) -> float:
-    """Leave out what no backfill sends: hot's overhead, and its copies of the ledger's rows. The
-    first key of each slot stands for the others."""
+    """Estimate the bytes of keys and values in these slots that are in hot, but not the ledger.
+
+    This leaves out what no backfill sends: hot's overhead, and its copies of ledger rows. The first
+    key of each slot stands for the others.
+    """
     hot = store.hot.policy
     count = 0
     for slot in slots:

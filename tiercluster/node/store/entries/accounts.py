@@ -22,15 +22,15 @@ SPARED_SHARE = 1 - 1 / NEWCOMERS_SHARE  # of the room for entries is kept for va
 
 @dataclass(slots=True, eq=False)
 class Account:
-    """One limited namespace on this node, as an owner and as a replica.
+    """The usage of one namespace with a quota on this node, as an owner and as a replica.
 
     Attributes:
         share_bytes: This node's share of the limit.
         part_factor: Multiplies the room for parts while this node takes those of failed disks.
         resized_at: When the share or that factor last changed.
-        entry_bytes: Of its entries at the last count, less those evicted since.
-        valuable_bytes: Of its valuable rows at the last count.
-        written_bytes: Of the entries that have come since that count began.
+        entry_bytes: The size of its entries at the last count, less those evicted since.
+        valuable_bytes: The size of its valuable rows at the last count.
+        written_bytes: The size of the entries written since that count began.
         over_since: Since when its large values are known to take too much; otherwise inf.
         shared: Its keys in SHARED with their bytes, the oldest first. Some may have gone.
     """
@@ -56,24 +56,35 @@ class Account:
         return self.share_bytes - part_bytes / self.part_factor
 
     def spares_more(self, size_bytes: int, part_bytes: float) -> bool:
-        """Whether one more valuable row would be spared, beside all those that are here. Entries
-        may claim half of the share against large values, and an eviction goes below the limit."""
+        """Return whether the quota's evictions would spare one more valuable row of this size.
+
+        Entries may claim half of the share against large values, which now take ``part_bytes``. The
+        result allows for the fact that an eviction goes somewhat below the limit.
+        """
         room_bytes = max(self.max_entry_bytes(part_bytes), self.share_bytes / 2)
         return self.valuable_bytes + size_bytes <= SPARED_SHARE * room_bytes * (1 - 1 / SLACK_SHARE)
 
     def max_part_bytes(self, value_bytes: int) -> float:
-        """As on a full disk, entries may claim half against large values, unless a single value of
-        this size needs more."""
+        """Return the bytes that the namespace's large values may use on this node.
+
+        As on a full disk, ordinary entries may claim half of the share, unless a single value of
+        ``value_bytes`` needs more.
+        """
         share = self.share_bytes
         claimed = min(share // 2, max(share - value_bytes / self.part_factor, share // SLACK_SHARE))
         return (share - min(self.entry_bytes, claimed)) * self.part_factor
 
 
 class Accounts(dict[bytes | None, Account]):
-    """By namespace. ``forget`` removes a key, with its slot, from all tiers.
+    """The accounts of the namespaces with quotas, by namespace.
 
-    ``used_at``: by row of hot, the ``clock`` when its entry came, or was last found to be read.
-    Versions would not do, because those of different owners cannot be compared."""
+    Args:
+        forget: Removes a key, given with its slot, from all tiers.
+
+    Attributes:
+        used_at: By row of hot, the ``clock`` when its entry was stored, or last found to be read.
+            Versions would not do, because those of different owners cannot be compared.
+    """
 
     def __init__(self, forget: Callable[[bytes, int], None]) -> None:
         self._forget = forget
@@ -81,10 +92,11 @@ class Accounts(dict[bytes | None, Account]):
         self.clock = 1
 
     def of(self, key: bytes) -> Account | None:
+        """Return the account of the key's namespace, or None if that has no quota."""
         return self.get(key[1 : 1 + key[0]] if key[1] else scope_of(key))
 
     def charge(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
-        """These entries have just come."""
+        """Charge newly stored entries to the accounts of their namespaces."""
         for key, value in zip(keys, values, strict=True):
             if account := self.of(key):
                 size_bytes = len(key) + len(value) + ENTRY_BYTES

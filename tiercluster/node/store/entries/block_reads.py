@@ -22,13 +22,22 @@ from .store import FAILED, LATER, OUT, EntryStore, Fetched, NeedsFetch, Unknown
 
 MAX_WAITING = 100_000  # entries with a pending read
 MAX_HELD_BYTES = 64 * 2**20  # buffered for unfinished requests; no further portions above it
-PORTION, PORTION_BYTES = 256, 4 * 2**20  # entries, and the unpacked size of their blocks
+PORTION = 256  # entries that are read in one turn
+PORTION_BYTES = 4 * 2**20  # the unpacked size of their blocks
 
 
 @dataclass(slots=True, eq=False)
 class Reading:
-    """One request's reads. Their results go into ``fetched``; then ``then`` gets the time. No more
-    portions start after ``until``, or once it holds ``max_bytes``. ``heads``: see `head_of`."""
+    """The state of one request's reads from packed blocks.
+
+    Attributes:
+        wanted: The entries to read.
+        fetched: Receives the results, by address.
+        then: Called with the time when the reads have ended.
+        until: No further portion starts after this time.
+        heads: Keep only the metadata of each value; see `head_of`.
+        max_bytes: No further portion starts once the results are this large.
+    """
 
     wanted: Sequence[NeedsFetch]
     fetched: Fetched
@@ -47,7 +56,11 @@ _Readers = list[tuple[Reading, NeedsFetch]]
 
 
 class BlockReads:
-    """``shed`` counts entries that were not read for lack of room or time."""
+    """Reads packed entries from memory and disk. Concurrent reads of an entry share one disk read.
+
+    Attributes:
+        shed: Counts the entries that were not read for lack of room or time.
+    """
 
     def __init__(self, store: EntryStore, queue: ColdQueue) -> None:
         self._store = store

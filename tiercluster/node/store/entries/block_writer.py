@@ -27,7 +27,12 @@ _Chosen = list[tuple[int, bytes, Blocks]]  # number and content of each block, a
 
 
 class BlockWriter:
-    """``written`` counts the entries written to disk, ``bytes_written`` their size."""
+    """Writes blocks to the log on the disk, and shrinks that log when its space is needed.
+
+    Attributes:
+        written: Counts the entries written to disk.
+        bytes_written: The size of their blocks.
+    """
 
     def __init__(self, store: EntryStore, queue: ColdQueue) -> None:
         self._store = store
@@ -49,14 +54,16 @@ class BlockWriter:
 
     @property
     def _is_too_large(self) -> bool:
-        """Whether the log is above its target, or consists only of leftovers."""
+        """Whether the log is above its target size, or has only blocks that were given up."""
         if not self._budget.log_bytes:
             return self._log.has_leftovers
         return self._budget.log_bytes > self._budget.log_target
 
     def write(self, excess_bytes: int, now: float) -> None:
-        """Start writing the blocks that bypass warm, plus ``excess_bytes`` of warm's oldest blocks.
-        Does nothing while another message is in flight."""
+        """Start writing the blocks that bypass warm, plus ``excess_bytes`` of warm's oldest.
+
+        Does nothing while another write is in flight.
+        """
         is_open = COLD in self._store.tier_health.writable
         self._budget.borrow()
         is_busy = self.blocks_under_way or now < self._pause_until
@@ -65,9 +72,9 @@ class BlockWriter:
         chosen: _Chosen = []
         size = 0
         most = min(MESSAGE_BYTES, self._budget.log_room // DUE_SHARE)
-        for one in chain(self._leaving(), self._of_warm(excess_bytes)):
-            chosen.append(one)
-            size += len(one[1])
+        for candidate in chain(self._leaving(), self._of_warm(excess_bytes)):
+            chosen.append(candidate)
+            size += len(candidate[1])
             if size >= most:
                 break
         self._budget.longest_write_bytes = max(self._budget.longest_write_bytes, size)
@@ -84,16 +91,20 @@ class BlockWriter:
             self._queue.write(blocks, capacity, partial(self._finish, chosen, first, capacity), now)
 
     def make_way_for_files(self, now: float) -> None:
-        """Shrink a log that has room which files need. No write may come to do it. As with a write,
-        only the oldest segment goes, and only once its live entries have been moved."""
+        """Shrink the log if parts or the ledger need its space, as no write may come to do so.
+
+        As with a write, only the oldest segment goes, and only after its live entries have moved.
+        """
         if not self._is_too_large or self._log.waits_for_hand or self._is_trimming:
             return
         if COLD in self._store.tier_health.writable and now >= self._pause_until:
             self._trim(max(self._budget.log_bytes - 1, 0), now)
 
     def give_way(self, now: float) -> None:
-        """Shrink the log of a tier that is too large for its file system, in service or not. That
-        must not wait for live entries to be moved: there may be no space for them."""
+        """Shrink the log if the tier is too large for its file system, even while out of service.
+
+        This does not wait for live entries to be moved, since there may be no space for them.
+        """
         if self._is_too_large and not self._is_trimming and now >= self._pause_until:
             self._trim(
                 max(self._budget.log_target, self._budget.log_bytes - self._budget.excess_bytes),
@@ -104,7 +115,7 @@ class BlockWriter:
         """Have the oldest files of the log deleted, up to the first live entry."""
         written = range(self._log.oldest, self._log.end - self.blocks_under_way)
         before = next(
-            (one for one in written if self._log.live[one - self._log.first]), written.stop
+            (serial for serial in written if self._log.live[serial - self._log.first]), written.stop
         )
         trim(self._store, self._queue, sys.maxsize, now, done, before)
         return True
@@ -177,8 +188,10 @@ def trim(
     then: Finish | None = None,
     before: int = 0,
 ) -> None:
-    """Have the cold store evict down to this size without a write, in service or not.
-    ``before``: see `ColdTrim`."""
+    """Have the cold store evict the log down to ``max_bytes``, even while out of service.
+
+    See `ColdTrim` for ``before``. The callback ``then`` gets the store's answer.
+    """
     log = store.log
     budget = store.budget
     end = log.end

@@ -26,9 +26,9 @@ class SlotLog:
     """The log of one slot.
 
     Attributes:
-        since: It has all changes of the intervals that began after this version.
+        since: The log has all changes of the intervals that began after this map version.
         began: The version with which the current interval began.
-        intervals: Their changes, by that version. Those without any may be left out.
+        intervals: The changes of each interval, by its first version. Empty ones may be left out.
         departures: The holders that have left after ``since``, in order.
         lacks: An owner has lacked entries meanwhile, which a departed holder may have.
         is_partial: Another holder's log may reach further back, without keys that this one has
@@ -100,7 +100,7 @@ class SlotLog:
         )
 
     def precede(self, saved: SlotHistory) -> None:
-        """Put the log that a clean stop has saved before this one, unless this has a gap."""
+        """Prepend the log that was saved at a clean stop, unless the present log is partial."""
         if not self.is_partial:
             departures = saved.departures + self.departures
             self.follow(replace(saved, departures=departures, lacks=saved.lacks or self.lacks))

@@ -21,10 +21,16 @@ MAX_MARKS = 1024  # further prefix deletes wait until some have gone
 
 @dataclass(slots=True, eq=False)
 class Mark:
-    """``cut``, ``ledger_cut``: the rows of a whole namespace, which left the indexes at once.
-    ``count``: the removed entries that no caller knows of yet.
-    ``due``: when the next walk for it may begin.
-    ``application``: the one that has asked this node for it."""
+    """The tombstone of a prefix delete, which hides the matching entries up to ``version``.
+
+    Attributes:
+        cut: If the prefix is a whole namespace, its rows, which left the packed index at once.
+        ledger_cut: The same for the ledger's index.
+        count: The number of removed entries that have not been reported to a caller yet.
+        due: When the next scan for the hidden entries may begin.
+        is_counted: A scan has been completed.
+        application: The application that has asked this node for the delete.
+    """
 
     prefix: bytes
     slots: bytearray  # 1 for each that it covers
@@ -42,7 +48,11 @@ class Mark:
 
 
 class Clears:
-    """``by_prefix`` is empty if there are no marks; oldest first."""
+    """The tombstones of this node's prefix deletes.
+
+    Attributes:
+        by_prefix: The marks, the oldest first. Empty if there are none.
+    """
 
     def __init__(self) -> None:
         self.by_prefix: dict[bytes, list[Mark]] = {}
@@ -62,12 +72,14 @@ class Clears:
 
     def remove(self, done: Collection[Mark]) -> None:
         kept = [mark for mark in self if mark not in done]
-        self.by_prefix, self._lengths, self.count = {}, set(), 0
+        self.by_prefix = {}
+        self._lengths = set()
+        self.count = 0
         for mark in kept:
             self.add(mark)
 
     def hiding(self, key: bytes, slot: int, version: int) -> Mark | None:
-        """A mark that hides this entry."""
+        """Return a prefix delete's mark that hides this entry, or None."""
         for length in self._lengths:
             for mark in self.by_prefix.get(key[:length], ()):
                 if version <= mark.version and mark.slots[slot]:
@@ -81,7 +93,9 @@ class Clears:
         )
 
     def forget_slots(self, slots: Iterable[int]) -> None:
-        """These slots begin anew, with whatever their owners have."""
-        for slot in slots if self.count else ():
+        """Stop applying the marks to these slots, which their owners are about to refill."""
+        if not self.count:
+            return
+        for slot in slots:
             for mark in self:
                 mark.slots[slot] = 0

@@ -38,8 +38,10 @@ from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.failover.tier_health import TierHealth
 from tiercluster.node.store.tiers.entry import COLD, NEVER
 
-WINDOW, WINDOW_BYTES = 8, 8 * 2**20  # read messages in flight, and all bytes
-BATCH, BATCH_BYTES = 64, 2**20  # entries per read message; one block may be larger
+WINDOW = 8  # read messages in flight
+WINDOW_BYTES = 8 * 2**20  # of all messages in flight
+BATCH = 64  # entries per read message
+BATCH_BYTES = 2**20  # per read message; a single block may be larger
 SLOWEST_BYTES_PER_S = 16 * 2**20  # a deadline grows by this for more than BATCH_BYTES in flight
 MAX_WAITING = 2**17  # blocks or entries that wait to be read
 TIMEOUT_S = 2.0  # how long a reader without a deadline waits for room in the window
@@ -82,7 +84,11 @@ class _Wanted:
 
 
 class ColdQueue:
-    """``sheds`` counts the operations that never reached the process."""
+    """Sends commands to the cold process, matches its answers, and enforces their deadlines.
+
+    Attributes:
+        sheds: Counts the operations that never reached the process.
+    """
 
     def __init__(
         self,
@@ -117,10 +123,21 @@ class ColdQueue:
         size_bytes: int = 0,
         heads: bool = False,
     ) -> bool:
-        """Queue a read of one entry per block, from ``size_bytes`` of blocks in all. ``deliver``
-        gets them or a Failure. False, without calling it, if the queue is full. While the disk
-        responds, the read may stay queued up to ``until``, but at least for one operation's
-        deadline."""
+        """Queue a read of one entry from each of some blocks.
+
+        Args:
+            numbers: The serials of the blocks.
+            ordinals: The position of the entry in each block.
+            deliver: Called with the entries or a Failure, and the time.
+            now: The monotonic time.
+            until: While the disk responds, the read may stay queued until then, but at least for
+                one operation's deadline.
+            size_bytes: The total size of the blocks.
+            heads: Only the entries' metadata is needed.
+
+        Returns:
+            False if the queue is full. Then ``deliver`` is never called.
+        """
         if self.waiting + len(numbers) > MAX_WAITING:
             self.sheds += len(numbers)
             return False
@@ -144,8 +161,17 @@ class ColdQueue:
         now: float,
         deadline_s: float = SERVICE_DEADLINE_S,
     ) -> int:
-        """Send a probe or a change of the store itself; the breaker does not count it. ``command``
-        gets the token, which is also returned."""
+        """Send a command whose result the breaker does not count, such as a probe or a wipe.
+
+        Args:
+            command: Builds the command from its token.
+            finish: Called with the answer or a Failure, and the time.
+            now: The monotonic time.
+            deadline_s: How long to wait for the answer.
+
+        Returns:
+            The token that identifies the command.
+        """
         token = self._begin(finish, now + deadline_s, _SERVICE)
         self._outbox.cold(command(token))
         return token

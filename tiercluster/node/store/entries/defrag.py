@@ -26,7 +26,7 @@ STEP_KEYS = 16  # between two yields
 
 
 def defragment(store: EntryStore) -> Iterator[None]:
-    """One round over hot, the index and warm, in steps of well under a millisecond."""
+    """Copy all objects of hot, the index and warm once, in steps of well under a millisecond."""
     copier = _Copier()
     by_slot = store.directory.rows
     packed = store.packed
@@ -53,8 +53,10 @@ def _move(store: EntryStore, key: bytes, slot: int, copier: _Copier) -> None:
     hot = store.hot
     rows = store.directory.rows[slot]
     if row := rows.pop(key, 0):
-        key, row = copier.copy(key), row + 0  # a sum is a new object
-        rows[key], hot.values[row] = row, copier.copy(hot.values[row])
+        key = copier.copy(key)
+        row = row + 0  # a sum is a new object
+        rows[key] = row
+        hot.values[row] = copier.copy(hot.values[row])
         hot.policy.replace(key, row)
 
 

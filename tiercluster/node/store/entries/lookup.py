@@ -50,11 +50,17 @@ Listed = Callable[[tuple[list[bytes], int] | None, float], None]
 
 @dataclass(slots=True)
 class Query:
-    """``act`` gets the outcome for each key, and the time; its result answers ``origin``. The wait
-    for disk and replicas ends at ``until``, and happens at most ``rounds`` times.
-    ``shows_out``: an entry in a tier that is out does not count as absent.
-    ``doubts_absence``: the replicas are asked for an absent key even if its slot is complete.
-    ``is_background``: no client waits, and ``max_bytes`` holds for the replicas, too."""
+    """A request to look up some keys, and to act on their entries.
+
+    Attributes:
+        act: Called with the outcome for each key, and the time. Its result answers ``origin``.
+        until: When the wait for the disk and the replicas ends.
+        heads: Only the entries' metadata is needed.
+        rounds: How many more times the query may wait.
+        shows_out: Report an entry in a tier that is out of service as OUT, not as absent.
+        doubts_absence: Ask the replicas for an absent key even if its slot is complete.
+        is_background: No client is waiting, and ``max_bytes`` also limits the replicas' answers.
+    """
 
     keys: Keys
     act: Callable[[list[Outcome], float], Answer | None]
@@ -71,6 +77,7 @@ class Query:
 
 
 def until_of(origin: Origin, now: float) -> float:
+    """Return the request's deadline, or a default timeout from now if it has none."""
     return origin.deadline or now + TIMEOUT_S
 
 
@@ -86,7 +93,11 @@ class Lookup:
         self._outbox = outbox
 
     def run(self, query: Query, now: float) -> Answer | None:
-        """The result of ``act``; None if the answer follows as an effect."""
+        """Look up the query's keys, and call its ``act`` once their entries are in memory.
+
+        Returns:
+            The result of ``act``, or None if the query must wait. Its answer is then sent later.
+        """
         store = self._store
         fetched = query.fetched
         find = store.find
@@ -95,8 +106,8 @@ class Lookup:
             find(key, slot, now, fetched, store.unpacked_bytes < most) for key, slot in query.keys
         ]
         if query.doubts_absence:
-            results = [one or LACKING for one in results]
-        unsure = [at for at, one in enumerate(results) if one and type(one) is not Found]
+            results = [result or LACKING for result in results]
+        unsure = [at for at, result in enumerate(results) if result and type(result) is not Found]
         if unsure and query.rounds and self._fetch(query, results, unsure, now):
             return None
         outcomes: list[Outcome] = results  # type: ignore[assignment]
@@ -114,7 +125,7 @@ class Lookup:
             self._again(query, now)
 
         query.rounds -= 1
-        below = {one: None for at in unsure if type(one := results[at]) is NeedsFetch}
+        below = {result: None for at in unsure if type(result := results[at]) is NeedsFetch}
         if below:
             limits = query.until, query.heads, query.max_bytes
             self._reads.start(Reading([*below], query.fetched, again, *limits), now)
@@ -166,14 +177,19 @@ class Replicas(Protocol):
         """Whether this node owns the slot, and has a replica to ask."""
 
     def get(self, keys: Keys, query: Query, then: Callable[[float], None], now: float) -> bool:
-        """Put the replicas' entries into ``query.from_replicas``, then call ``then``; False if
-        there is nobody to ask. Until `forget`, a key leaves there as soon as it changes."""
+        """Fetch the replicas' entries into ``query.from_replicas``, and then call ``then``.
+
+        Until `forget` is called, a key that changes is removed from that dict at once.
+
+        Returns:
+            False if there is no replica to ask.
+        """
 
     def have_all(self, slot: int) -> bool:
         """Whether a replica said that the slot was complete, when it last listed its keys."""
 
     def is_new(self, slots: Sequence[int], now: float) -> bool:
-        """Whether these slots may hold recent writes of which this node knows no names."""
+        """Whether these slots may have recent writes whose idempotency keys this node lacks."""
 
     def forget(self, from_replicas: ReplicaEntries) -> None: ...
 
@@ -187,5 +203,8 @@ class Replicas(Protocol):
         most: int = 0,
         to_delete: bool = False,
     ) -> None:
-        """``then`` gets the replicas' keys from the position ``first`` on (`walk`), and the
-        position up to which that list is complete; None if one did not answer."""
+        """List the replicas' keys with a prefix, from the scan position ``first`` on (`walk.py`).
+
+        The callback ``then`` gets the keys and the position up to which the list is complete, or
+        None if a replica did not answer.
+        """

@@ -46,8 +46,12 @@ class PackedEntries:
         self.dropped_from = NO_BLOCK
 
     def locate(self, address: int) -> tuple[int, int, int]:
-        """The entry's place (WARM, COLD or GONE), its block's serial (0: it is in memory), and the
-        block's unpacked size."""
+        """Find the block of the entry at an address.
+
+        Returns:
+            The entry's place (WARM, COLD or GONE), the block's serial on the disk (0 if it is in
+            memory), and the block's unpacked size.
+        """
         number = address // MAX_ENTRIES
         bit = 1 << address % MAX_ENTRIES
         if block := self.warm.blocks.by_number.get(number):
@@ -66,7 +70,7 @@ class PackedEntries:
     def add(
         self, record: Record, slot: int, expires: float, is_for_disk: bool = False
     ) -> Failure | None:
-        """Pack an entry whose key is not here: into warm, or into a block that bypasses it."""
+        """Pack an entry into warm, or into a block for the disk. Its key must be absent."""
         address = self.leaving.add(record) if is_for_disk else self.warm.store(record)
         if isinstance(address, Failure):
             return address
@@ -87,7 +91,7 @@ class PackedEntries:
             self.unreleased += self.index.cut(slot, ALL_WORDS)
 
     def release(self, address: int) -> bool:
-        """The entry is dead; False if it was already."""
+        """Mark the entry as dead in its block, and return whether it was alive."""
         number = address // MAX_ENTRIES
         for blocks in (self.warm.blocks, self.leaving):
             if number in blocks.by_number:
@@ -109,7 +113,7 @@ class PackedEntries:
         return before & bit != 0
 
     def drop(self, blocks: Blocks, numbers: Iterable[int]) -> int:
-        """Drop these blocks from memory, if they are there; return their live entries."""
+        """Drop those of these blocks that are in memory. Return their number of live entries."""
         there = [number for number in numbers if number in blocks.by_number]
         self.dropped_from = min([self.dropped_from, *there])
         return sum([blocks.remove(number).live.bit_count() for number in there])

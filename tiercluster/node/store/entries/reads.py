@@ -23,21 +23,26 @@ DENSE_READS = 512  # in a window; after each so many, the mean gap between two s
 MAX_GAP = 64  # reads, on average
 MAX_SAMPLED = 512  # keys in a window; then the less read half is forgotten
 
-SAMPLED_READS, MAX_SLOW_READS = 512, 8192  # see `RecentReads`
-SHARE_EACH_S, SHARED_KEYS_A_S = 0.1, 1000  # how often they are passed on, and how many at most
+SAMPLED_READS = 512  # the size of the sample in `RecentReads`
+MAX_SLOW_READS = 8192  # from disks or replicas, that `RecentReads` remembers
+SHARE_EACH_S = 0.1  # between two times that recent reads are passed on
+SHARED_KEYS_A_S = 1000  # the most keys a second that are passed on
 
 _Counts = list[int]  # hits, misses
 
 
 class ReadCounts:
-    """The first MAX_NAMESPACES namespaces that are read have counts of their own, and all others
-    share one. A read is counted in one place and stays there, so no count ever falls or jumps."""
+    """Counts hits and misses by namespace.
+
+    The first MAX_NAMESPACES namespaces that are read have counters of their own, and all others
+    share one. A read never moves to another counter, so no count ever falls or jumps.
+    """
 
     def __init__(self) -> None:
         self._counts: dict[bytes, _Counts] = {}  # by the prefix of the namespace's keys
         self._other: _Counts = [0, 0]
         self._retired: dict[bytes, _Counts] = {}  # the oldest first
-        self._totals: dict[bytes, int] = {}  # when it was last seen who is quiet
+        self._totals: dict[bytes, int] = {}  # at the last search for quiet namespaces
         self._look_at = 0.0
         self._is_crowded = False
         self._keys: list[bytes] = []  # of the reads that are not counted yet
@@ -46,8 +51,10 @@ class ReadCounts:
         self.recent = RecentReads()
 
     def note(self, keys: Sequence[bytes], sizes: Sequence[int]) -> None:
-        """Count the answer to a GET; ``sizes`` are those of `Values`. Reads are gathered first,
-        because counting a hundred at once takes little longer than counting one."""
+        """Count the answer to a GET, given its keys and the ``sizes`` of its `Values`.
+
+        Reads are buffered, because counting a hundred at once takes little longer than one.
+        """
         self._keys += keys
         self._sizes += sizes
         if len(self._keys) >= MAX_GATHERED:
@@ -77,7 +84,11 @@ class ReadCounts:
             return
         for key, size in zip(keys, sizes, strict=True):
             prefix = key[: 1 + key[0]]
-            (self._counts.get(prefix) or self._admit(prefix))[size == MISS] += size != LEFT_OUT
+            counts = self._counts.get(prefix) or self._admit(prefix)
+            if size == MISS:
+                counts[1] += 1
+            elif size != LEFT_OUT:
+                counts[0] += 1
 
     def _admit(self, prefix: bytes) -> _Counts:
         """Where to count the reads of a namespace that has no counts of its own."""
@@ -124,10 +135,14 @@ class ReadCounts:
 
 
 class HotKeys:
-    """A sample of the recent reads. Each sample stands for the reads since the one before. The gaps
-    vary, or a client that reads a few keys in turn would always be met at the same one.
+    """Estimates which keys are read most, from a sample of the recent reads.
 
-    ``skip``: the reads before the next sample."""
+    Each sample stands for the reads since the previous sample. The gaps vary, or a client that
+    reads a few keys in turn would always be sampled at the same key.
+
+    Attributes:
+        skip: The number of reads before the next sample.
+    """
 
     def __init__(self) -> None:
         self.skip = 0
@@ -166,8 +181,13 @@ class HotKeys:
 
 
 class RecentReads:
-    """The keys that were read since the last `pop`, for the ranking of a full disk. Reads from
-    memory are too quick to be counted all, so they are sampled. ``room``: in that sample."""
+    """The keys that were read since the last `pop`, for the eviction ranking of a full disk.
+
+    Reads from memory are too quick to count them all, so they are sampled.
+
+    Attributes:
+        room: How many more keys the sample takes.
+    """
 
     def __init__(self) -> None:
         self.room = SAMPLED_READS
@@ -180,7 +200,7 @@ class RecentReads:
         self.room -= len(keys)
 
     def note_slow(self, key: bytes) -> None:
-        """The key was read from a disk or a replica."""
+        """Record that the key was read from a disk or a replica."""
         if len(self._slow) < MAX_SLOW_READS:
             self._slow.append(key)
 
@@ -189,7 +209,7 @@ class RecentReads:
         return (has_any and now >= self._due) or len(self._slow) >= SAMPLED_READS
 
     def pop(self, now: float, is_wanted: bool) -> Counter[bytes]:
-        """How often each key was read. Unless the counts are wanted, they are just forgotten."""
+        """Return each key's number of reads, and reset. Unless ``is_wanted``, return no keys."""
         sampled = self._sampled
         slow = self._slow[:SAMPLED_READS]
         del self._slow[:SAMPLED_READS]

@@ -41,15 +41,26 @@ _ALL = 1 << 64
 
 
 def pinned_for(key: bytes, flags: int, value: bytes) -> int:
-    """The queue in which hot pins this entry; 0 for an ordinary entry. These entries are tiny and
-    seldom read, but much is lost with them. A replica can tell them as well as their owner."""
+    """Return the queue in which the hot tier pins this entry, or 0 for an ordinary entry.
+
+    Manifests, claims, tokens and leases are tiny and seldom read, but much is lost with them. A
+    replica can recognize them as well as their owner can.
+    """
     if flags & ENCODING == ENVELOPE:
-        return FOR_VALUES if is_manifest(value, flags) else FOR_WORK * is_claim(value, flags)
-    return FOR_VALUES if key.startswith(TAGS_MARK, 1) else FOR_WORK * key.startswith(LEASES)
+        if is_manifest(value, flags):
+            return FOR_VALUES
+        return FOR_WORK if is_claim(value, flags) else 0
+    if key.startswith(TAGS_MARK, 1):
+        return FOR_VALUES
+    return FOR_WORK if key.startswith(LEASES) else 0
 
 
 class Retention:
-    """``admission`` is None while the disk has room, or takes no writes."""
+    """Decides which entries a full disk admits, and which reads promote an entry to hot.
+
+    Attributes:
+        admission: The filter for new entries; None while the disk has room, or takes no writes.
+    """
 
     def __init__(self, store: EntryStore) -> None:
         self._store = store
@@ -78,18 +89,20 @@ class Retention:
             self.admission.note_read(key, is_miss=True)
 
     def belongs_in_hot(self, key: bytes, found: Found) -> bool:
-        """Whether hot would pin this entry, and has ample room for that. A restart, for one, leaves
-        such entries on the disk."""
+        """Return whether hot would pin this entry, and has ample room for it.
+
+        Such entries can be on the disk after a restart, for example.
+        """
         if not (queue := pinned_for(key, found.flags, found.value)):
             return False
         hot = self._store.hot
         return 2 * PINNED_SHARE * hot.policy.pinned_bytes(queue) < hot.capacity
 
     def note_hit(self, key: bytes, found: Found) -> bool:
-        """Count a read below hot; True if the entry should move up.
+        """Count a read below hot, and return whether the entry should be promoted.
 
-        It moves on its second read, or at once if only a replica had it. While the disk is
-        full, one from there would leave a dead copy behind. So it takes a third read, so soon after
+        An entry is promoted on its second read, or at once if only a replica had it. A promotion
+        from a full disk would leave a dead copy there. So that takes a third read, so soon after
         the second that hot could have answered it.
         """
         if found.place == REMOTE:
@@ -109,8 +122,11 @@ class Retention:
 
 
 class MissHistory:
-    """Recently missed keys in 2 bytes each: 15 bits of the hash, and whether it was missed again. A
-    key is forgotten when another takes its place."""
+    """An approximate set of recently missed keys.
+
+    A key takes 2 bytes: 15 bits of its hash, and whether it was missed again. It is forgotten when
+    another key takes its place.
+    """
 
     __slots__ = ("_pages", "_places")
 
@@ -141,8 +157,13 @@ class MissHistory:
 
 
 class Duel:
-    """Two LRU caches of ``keys`` keys each; the selective one admits a key only on its second miss.
-    ``lead``: its recent hits minus those of the plain one."""
+    """Simulates two small LRU caches, to learn whether selective admission gives more hits.
+
+    Each cache holds ``keys`` keys. The selective one admits a key only on its second miss.
+
+    Attributes:
+        lead: The selective cache's recent hits minus those of the plain cache.
+    """
 
     __slots__ = ("_history", "_keys", "_plain", "_selective", "lead")
 
@@ -170,7 +191,11 @@ class Duel:
 
 
 class AdmissionFilter:
-    """``entries``: the capacity of the tiers below hot, at least 1."""
+    """Keeps keys that were requested only once off a full disk, while that gives more hits.
+
+    Attributes:
+        entries: How many entries the tiers below hot can hold; at least 1.
+    """
 
     __slots__ = ("_duel", "_sampled_below", "entries", "history")
 

@@ -64,7 +64,7 @@ SHRUNK_S = 30.0  # the same, if a disk has evicted them because its file system 
 
 
 class Found(NamedTuple):
-    """An entry that may be read now. If heads were asked for, ``value`` may be only `head_of`."""
+    """An entry that may be read now. Its value is cut short if only metadata was asked for."""
 
     version: int
     flags: int
@@ -111,6 +111,7 @@ class EntryStore:
             any other slot such entries are swept.
         left: Counts the entries that have left, by REASONS.
         unpacked_bytes: Measures the work of reads from blocks in memory.
+        is_sealed: The entries are frozen, to be saved for the next process.
     """
 
     def __init__(
@@ -142,7 +143,8 @@ class EntryStore:
         self.unpacked_bytes = 0
         self.is_sealed = False
         self._is_short = False  # see `_watch_room`
-        self._live, self._generations = [NOT_LIVE] * 3, [0] * 3  # by place; see `watch_tiers`
+        self._live = [NOT_LIVE] * 3
+        self._generations = [0] * 3  # by place; see `watch_tiers`
         tier_health.on_trip = self.watch_tiers  # or its slots would seem complete until a tick
 
     # --- what may be read -------------------------------------------------------------------------
@@ -150,8 +152,12 @@ class EntryStore:
     def current_rows(
         self, keys: Sequence[bytes], slots: Sequence[int], at: float, generation: int
     ) -> list[int]:
-        """Each key's row in hot; 0 unless it is alive ``at`` that time, of this generation of the
-        tier, and from after its slot's last gap. Every judgement of a hot entry begins here."""
+        """Return each key's row in hot, or 0 if the key has no valid entry there.
+
+        An entry is valid if it is unexpired at the time ``at``, belongs to this generation of the
+        tier, and was stored after this node last missed writes to its slot. Every check of a hot
+        entry begins here.
+        """
         by_slot = self.directory.rows
         min_epochs = self.directory.min_epochs
         stamps = self.hot.stamps
@@ -172,7 +178,7 @@ class EntryStore:
         return rows
 
     def visible_rows(self, keys: Sequence[bytes], slots: Sequence[int], now: float) -> list[int]:
-        """Each key's row in hot; 0 unless it may be read now."""
+        """Return each key's row in hot, or 0 if it has none that may be read now."""
         rows = self.current_rows(keys, slots, now, self.tier_health.live[HOT])
         if self.clears.count and self.clears.may_hide(keys):
             for at, row in enumerate(rows):
@@ -190,10 +196,11 @@ class EntryStore:
         return not row or self.is_cleared(key, slot, self.hot.versions[row])
 
     def is_cleared(self, key: bytes, slot: int, version: int) -> bool:
+        """Return whether a prefix delete hides this version of the key."""
         return bool(self.clears.count and self.clears.hiding(key, slot, version))
 
     def expired_before(self, slot: int, now: float) -> float:
-        """Entries that expired by this time may be removed."""
+        """Return the latest expiry at which entries may be removed. Replicas wait longer."""
         return now if self.directory.owned[slot] else now - GRACE_S
 
     # --- reading ----------------------------------------------------------------------------------
@@ -201,8 +208,12 @@ class EntryStore:
     def read_hot(
         self, keys: Sequence[bytes], slots: Sequence[int], now: float
     ) -> tuple[list[int], list[int], list[bytes]]:
-        """The size, flags and value of each key, counted as a hit. MISS, 0 and b"" for a key that
-        is left to `find`: one that is not visible in hot, or any while a fault is injected."""
+        """Read keys from the hot tier, and count the hits.
+
+        Returns:
+            The sizes, the flags and the values. They are MISS, 0 and b"" for a key that needs
+            `find`: a key that is not visible in hot, or any key while a fault is injected.
+        """
         hot = self.hot
         freq = hot.policy.freq
         all_flags = hot.flags
@@ -239,22 +250,34 @@ class EntryStore:
         )
 
     def refuses_changes(self, slots: Iterable[int]) -> bool:
-        """Whether clients must wait for these slots to be read back, because many more deferred
-        changes would cost the rows."""
+        """Return whether writes to these slots must wait until the ledger's index is loaded.
+
+        Many more deferred changes would force the node to give up the rows that are not loaded.
+        """
         is_waiting = self.ledger.defers_many and self.is_loading
         return is_waiting and not self.ledger.unloaded.isdisjoint(slots)
 
     def hot_entry(self, key: bytes, slot: int, now: float) -> Entry | None:
-        """The key's entry, if `read_hot` would find it. This does not count as a read."""
+        """Return the key's entry if `read_hot` would find it, without counting a read."""
         is_there = not self.hot.faults.is_on and self.is_visible(key, slot, now)
         return self.directory.get(key, slot) if is_there else None
 
     def find(
         self, key: bytes, slot: int, now: float, fetched: Fetched, may_unpack: bool = True
     ) -> LookupResult:
-        """The key's entry in any tier, if it may be read. A NeedsFetch must be read first
-        (`block_reads`), and the result added to ``fetched``. With ``may_unpack``, that is only so
-        for entries on disk."""
+        """Look up a key in all tiers and in the ledger.
+
+        Args:
+            key: The encoded key.
+            slot: Its slot.
+            now: The monotonic time.
+            fetched: The packed entries that have been read so far, by address.
+            may_unpack: Read blocks in memory at once, so that only the disk needs a fetch.
+
+        Returns:
+            `Found` for a readable entry, None for an absent key, or `Unknown` if this node cannot
+            tell. After `NeedsFetch`, read that entry into ``fetched`` (`block_reads.py`) and retry.
+        """
         found = self._find_in_tiers(key, slot, now, fetched, may_unpack)
         if not self.ledger.is_used or isinstance(found, tuple):
             return found
@@ -326,7 +349,7 @@ class EntryStore:
         return _new(Found, (record.version, record.flags, expires, record.value, place, address))
 
     def locate(self, address: int) -> tuple[int, int, int]:
-        """Like `PackedEntries.locate`, for any address."""
+        """Return the tier, disk serial (0 if in memory) and block size of an entry below hot."""
         return (self.ledger if address < 0 else self.packed).locate(address)
 
     def is_at(self, key: bytes, slot: int, address: int) -> bool:
@@ -358,7 +381,7 @@ class EntryStore:
         return None
 
     def place_of(self, key: bytes, slot: int, now: float) -> int:
-        """The tier that has an entry of the key, in service or not; GONE if none. Reads nothing."""
+        """Return the tier that has the key, even if out of service, or GONE. No block is read."""
         if key in self.directory.rows[slot]:
             place = GONE if self.is_garbage(key, slot, now) else HOT
         else:
@@ -377,8 +400,10 @@ class EntryStore:
         return row is not None and UNCHECKED < row[1] <= now
 
     def note_read_elsewhere(self, key: bytes, slot: int, hits: int) -> None:
-        """The key was read at its owner, which has seen so many hits. A full disk is to keep it
-        here, too; hot is for the entries that clients read at this node."""
+        """Record a read at the key's owner, which has counted ``hits``, so a full disk keeps it.
+
+        The entry is not promoted: hot is for the entries that clients read at this node.
+        """
         if self.ledger.is_used and (self.ledger.find(key, slot) or key in self.ledger.displaced):
             self.ledger.note_hits(key, slot, hits, is_read=True)
         elif found := self.packed.index.find(key, slot):
@@ -394,10 +419,13 @@ class EntryStore:
     def has_entries_out(self) -> bool:
         """Whether a tier that is out of service has entries."""
         live = self.tier_health.live
-        return any(self.count(place) for place, one in enumerate(live) if one == NOT_LIVE)
+        return any(
+            self.count(place) for place, generation in enumerate(live) if generation == NOT_LIVE
+        )
 
     @property
     def held(self) -> int:
+        """The number of entries in all tiers."""
         return sum(map(self.count, (HOT, WARM, COLD)))
 
     # --- changes ----------------------------------------------------------------------------------
@@ -405,7 +433,7 @@ class EntryStore:
     def set_slots(
         self, ring_version: int, min_epochs: Sequence[int], epoch: int, owned: bytes
     ) -> None:
-        """Take the slots that this node keeps and owns in a new ring; see `Directory`."""
+        """Set the slots that this node keeps and owns in a new ring; see `Directory`."""
         if self.is_sealed:
             return
         self.directory.owned = owned
@@ -414,8 +442,12 @@ class EntryStore:
         self.set_min_epochs(min_epochs, epoch)
 
     def set_min_epochs(self, min_epochs: Sequence[int], epoch: int) -> None:
-        """Hide the entries that were stored in an epoch before ``min_epochs[slot]``. A slot that
-        this node does not keep has the minimum epoch NOBODYS."""
+        """Hide the entries that were stored in an epoch before their slot's minimum.
+
+        Args:
+            min_epochs: By slot. NOBODYS for a slot that this node does not keep.
+            epoch: The epoch for entries that are stored from now on.
+        """
         if self.is_sealed:
             return
         directory = self.directory
@@ -457,18 +489,30 @@ class EntryStore:
             self.ledger.suspended[slot].note(Changes(prefixes={prefix: version}))
 
     def end_checks(self, slots: Collection[int]) -> None:
-        """Give up what is still unchecked in these slots."""
+        """Give up the hidden entries of these slots that no owner has confirmed as current."""
         self.unchecked.difference_update(slots)
         self.ledger.give_up(slots)
 
     def seal(self) -> None:
-        """Keep the entries for the next process. This one owns no slot any more, so a write that
-        has waited for a tier is not applied."""
-        self.is_sealed, self.directory.owned = True, bytes(SLOTS)
+        """Freeze the entries, so that they can be saved for the next process.
+
+        This process then owns no slot, so a write that was waiting for a tier is not applied.
+        """
+        self.is_sealed = True
+        self.directory.owned = bytes(SLOTS)
 
     def put_hot(self, batch: Batch, is_promotion: bool = False) -> Failure | None:
-        """Store all of these entries in hot, or none. Each replaces its key's entry in any tier;
-        one in hot keeps its rank. A promotion changes no value, so near caches keep theirs."""
+        """Store all of these entries in hot, or none.
+
+        Each replaces its key's entry in any tier. A key that is in hot keeps its eviction rank.
+
+        Args:
+            batch: The entries.
+            is_promotion: The values are unchanged, so near caches keep their copies.
+
+        Returns:
+            Why nothing was stored, or None on success.
+        """
         hot = self.hot
         packed = self.packed
         directory = self.directory
@@ -549,19 +593,28 @@ class EntryStore:
     # --- losses -----------------------------------------------------------------------------------
 
     def lose(self, slots: Iterable[int] | None, reason: str, count: int = 1) -> None:
-        """Entries of these slots, or of any (None), have left although they were alive."""
+        """Record the loss of live entries, which makes their slots incomplete.
+
+        Args:
+            slots: The affected slots; None if any may be.
+            reason: One of REASONS.
+            count: The number of entries. With 0 nothing happens.
+        """
         if count:
             self.left[reason] += count
             self.completeness.lose(self.directory.kept if slots is None else slots)
 
     def note_missing(self, value: LargeValue, cause: Loss) -> None:
-        """This node is about to lose its parts of the value."""
+        """Record that this node is about to lose its parts of the value."""
         self.missing.note_parts([held.part for held in value.parts.values()], value.band, cause)
 
     def note_evicted(self, count: int, now: float, slots: Iterable[int] | None = None) -> None:
-        """The disk has evicted live entries of these slots, or of any (None). If it is short of
-        space, the other holders still have them, so a miss must ask those. If it has shrunk or is
-        out, that is a loss, too. A backfill now would only evict more."""
+        """Record that the disk has evicted live entries of these slots, or of any if None.
+
+        If this disk is short of space, the other holders still have the entries, so a miss must ask
+        them. If it has shrunk or is out of service, the eviction also counts as a loss. The
+        backfill is postponed, because it would only evict more.
+        """
         if not count:
             return
         slots = self.directory.kept if slots is None else slots
@@ -574,25 +627,27 @@ class EntryStore:
             self.completeness.thin(slots)
 
     def note_space(self, size_bytes: int) -> None:
-        """See `DiskBudget.note_space`."""
+        """Record the space available to the cold tier: the size of its files plus free space."""
         self.budget.note_space(size_bytes)
         self._watch_room()
 
     def _watch_room(self) -> None:
-        """A disk that has all its room again gets back what it has evicted. That may be later than
-        the return of the space, because a tier that has shrunk grows by itself."""
+        """Request a backfill of evicted entries once the disk has its full capacity again.
+
+        That may be well after the space has returned, because a shrunk tier grows at its own pace.
+        """
         was_short = self._is_short
         self._is_short = self.budget.is_short
         if was_short and not self._is_short and self.completeness.thinned:
             self.completeness.lose(self.completeness.thinned.keys() & self.directory.kept)
 
     def drop(self, slot: int, now: float) -> None:
-        """No tier took an entry of this slot. A backfill would only bring it here to be dropped."""
+        """Record that no tier took an entry, and postpone the backfill, which would fail too."""
         self.left["dropped"] += 1
         self.completeness.postpone((slot,), now + NO_ROOM_S)
 
     def drop_oversized(self, slot: int) -> None:
-        """An entry of this slot is too large for this node, so waiting for it would never end."""
+        """Record that an entry is too large for this node, so that no backfill waits for it."""
         self.left["dropped_too_large"] += 1
         self.completeness.thin((slot,))
 
@@ -609,7 +664,7 @@ class EntryStore:
             self.discard_damaged(slot, address, ALL_WORDS)
 
     def discard_damaged(self, slot: int, address: int, words: range) -> None:
-        """Give up a row among these words, so that it is fetched again."""
+        """Give up a damaged ledger row in this range of key hashes, so that it is fetched again."""
         self.lose((slot,), "unreadable", self.ledger.discard_damaged(slot, address, words))
 
     def give_up_unloaded(self, slots: Sequence[int]) -> None:
@@ -634,7 +689,7 @@ class EntryStore:
                 self.completeness.lose(self.directory.kept, place)
 
     def keep_disk(self) -> None:
-        """Let the disk's entries outlast its new generation. The caller makes them unchecked."""
+        """Keep the disk's entries despite its new generation. The caller must hide them."""
         self._generations[COLD] = self.tier_health.generation(COLD)
 
     def abandon_log(self) -> None:
@@ -653,8 +708,11 @@ class EntryStore:
         self._abandon_entries(place)
 
     def _abandon_entries(self, place: int) -> None:
-        """Give up a tier's entries for good. Those in hot are invisible from now on, and the sweep
-        removes them. Parts stay: they never change, and each read verifies them."""
+        """Give up a tier's entries for good.
+
+        Entries in hot are invisible from now on, and the sweep removes them. Parts stay: they never
+        change, and each read verifies them.
+        """
         count = self.count(place)
         self.left["tier_lost"] += count
         if count and self._live[place] != NOT_LIVE:
@@ -673,9 +731,14 @@ class EntryStore:
 class Directory:
     """Every key in the hot tier, by slot.
 
-    ``rows`` maps keys to rows of hot, for each slot. ``epoch`` is the current epoch, which new
-    entries carry. ``min_epochs``: per slot, the epoch below which its entries are invisible
-    (`replica_state`). ``owned``: 1 for each slot that this node owns, otherwise 0."""
+    Attributes:
+        rows: For each slot, a dict from its keys to their rows in hot.
+        epoch: The current epoch, which new entries carry.
+        min_epochs: For each slot, the epoch below which entries are invisible (`replica_state`).
+        kept: The slots whose entries this node keeps.
+        owned: 1 for each slot that this node owns, otherwise 0.
+        version: New entries get versions above this number.
+    """
 
     __slots__ = ("_hot", "_ledger", "epoch", "min_epochs", "kept", "owned", "rows", "version")
 
@@ -694,7 +757,7 @@ class Directory:
         return self._hot.policy.count
 
     def next_versions(self, count: int) -> range:
-        """So many versions, each higher than any before."""
+        """Allocate ``count`` entry versions, each higher than any before."""
         self.version += count
         return range(self.version - count + 1, self.version + 1)
 
@@ -706,7 +769,7 @@ class Directory:
         return self._hot.entry(row) if row else None
 
     def entries(self, slot: int) -> Iterator[Entry]:
-        """A slot's entries. They must not change during the iteration."""
+        """Iterate over a slot's hot entries, which must not change meanwhile."""
         return map(self._hot.entry, self.rows[slot].values())
 
     def hit(self, key: bytes, slot: int) -> None:
@@ -736,20 +799,19 @@ class Completeness:
     Eviction, expiry and deletes leave a slot complete. Losses are numbered, and a backfill takes
     the newest number as its *ticket* before it begins: it does not make up for any later loss.
 
-    ``ticket``: the number of the newest loss. ``postponed``: slots, with the monotonic time before
-    which a backfill would not make them complete. ``backfillable``: slots in which one is of use
-    all the same, as they lack more than what no tier took; each with the number of that loss.
-
-    ``thinned``: slots that lack an entry for which the disk is too small, with the number of that
-    loss. They count as complete, so that no backfill or handover waits for the entry. But another
-    holder may have it, so a miss there still asks the replicas.
-
-    ``passed_over``: slots in which *other* holders may lack entries without knowing it, because
-    they were backfilled while the tier that has those entries here was out.
-
-    ``filled_first``: slots in which a larger holder keeps what this node evicts.
-
-    ``visited``: slots in which this node is only a guest, and wants no backfill."""
+    Attributes:
+        ticket: The number of the newest loss.
+        postponed: By slot, the monotonic time before which a backfill would not complete it.
+        backfillable: The slots in which a backfill is useful even so, because they lack more than
+            the entries that no tier took. Each has the number of that loss.
+        thinned: The slots that lack an entry for which the disk is too small, with the number of
+            that loss. They count as complete, so that no backfill or handover waits for the entry.
+            But another holder may have it, so a miss there still asks the replicas.
+        passed_over: The slots in which *other* holders may lack entries without knowing it, because
+            they were backfilled while this node's tier with those entries was out.
+        filled_first: The slots in which a larger holder keeps what this node evicts.
+        visited: The slots in which this node is only a guest, and wants no backfill.
+    """
 
     def __init__(self, custody: Custody | None = None) -> None:
         self.custody = custody or Custody()
@@ -767,33 +829,41 @@ class Completeness:
         self.ticket = 0
 
     def lose(self, slots: Iterable[int], place: int = GONE) -> None:
-        """These slots lack entries: for good, or while the tier at ``place`` is out. With DIVERGENT
-        they lack none, but need a backfill to lose those that their owner never saw."""
+        """Mark slots as incomplete, so that they are backfilled.
+
+        Args:
+            slots: The slots that lack entries.
+            place: GONE if the entries are lost for good, or the tier whose outage hides them. With
+                DIVERGENT the slots lack nothing, but need a backfill to remove entries that their
+                owner never saw.
+        """
         self.backfillable.update(self._note(slots, place))
 
     def expect(self, slots: Iterable[int]) -> None:
-        """Another holder has got entries of these slots back. They need a backfill, but have lost
-        nothing, although that holder may be incomplete itself."""
+        """Request a backfill of slots in which another holder has recovered entries.
+
+        This counts as no loss, although that holder may be incomplete itself.
+        """
         self.lose(slots, EXPECTED)
 
     def doubt_expected(self) -> None:
-        """A member has gone, so the entries that were expected may never come."""
+        """Count the entries announced by `expect` as lost, because a member has gone."""
         lost = self._losses[GONE]
         for slot, number in self._losses.pop(EXPECTED, {}).items():
             lost[slot] = max(lost.get(slot, 0), number)
 
     def postpone(self, slots: Iterable[int], until: float) -> None:
-        """These slots lack entries for which no tier has room."""
+        """Mark slots as incomplete, but delay their backfill because no tier has room."""
         self.postponed |= dict.fromkeys(self._note(slots, GONE), until)
 
     def resume(self, slots: Iterable[int]) -> None:
-        """There may be room now for what these postponed slots lack."""
+        """Allow the backfill of these postponed slots, because there may be room now."""
         for slot in self.postponed.keys() & slots:
             del self.postponed[slot]
             self.backfillable[slot] = self.ticket
 
     def thin(self, slots: Iterable[int]) -> None:
-        """These slots lack entries that this node has no room for, and is not going to have."""
+        """Record that these slots lack entries for which this node will never have room."""
         self.ticket += 1
         self.thinned |= dict.fromkeys(slots, self.ticket)
 
@@ -810,12 +880,12 @@ class Completeness:
         return lost
 
     def lost_since(self, ticket: int) -> list[int]:
-        """The slots that have had a later loss, even if they are complete again."""
+        """Return the slots with a loss numbered above ``ticket``, even if complete again."""
         newest = self._newest.items() if ticket < self.ticket else ()
         return [slot for slot, number in newest if number > ticket]
 
     def end_outage(self, place: int, *, is_kept: bool) -> None:
-        """The entries of a tier that was out can be read again, or never will."""
+        """End a tier's outage. Its entries are readable again if ``is_kept``, or else lost."""
         hidden = self._losses.pop(place, {})
         self.incomplete = set[int]().union(*self._losses.values())
         self.postponed.clear()
@@ -825,20 +895,20 @@ class Completeness:
         self._written_off &= self.incomplete
 
     def complete(self, slots: Iterable[int], ticket: int | None = None) -> None:
-        """Make up for the losses in these slots: all, or those up to ``ticket``."""
+        """Mark slots as complete after a backfill, unless they had a loss later than ``ticket``."""
         slots = set(slots)
         lacking = self.incomplete & slots
         self._clear(slots, ticket)
         self.custody.begin(lacking - self.incomplete)
 
     def complete_alone(self, slots: Collection[int]) -> None:
-        """Complete slots of which no other holder has any entries."""
+        """Mark slots as complete without a backfill, as no other holder has entries in them."""
         self.custody.write_off(slots)
         self._clear(set(slots), None)
         self.custody.begin(slots)
 
     def release(self, slots: Collection[int], version: int) -> None:
-        """Want nothing more of slots that this node has held up to the map of this version."""
+        """Stop tracking losses in slots that this node no longer holds after this map version."""
         self._clear(set(slots), None)
         self.custody.end(slots, version)
 
@@ -867,8 +937,11 @@ class Completeness:
         return slot in self._losses[GONE]
 
     def write_off(self, slots: Iterable[int]) -> int:
-        """Record that no other node has what these slots lack, and return how many of them are
-        newly lost. A slot counts only once until it is complete again."""
+        """Record that no other node has the entries that these slots lack.
+
+        Returns:
+            The number of newly lost slots. A slot counts only once until it is complete again.
+        """
         slots = set(slots)
         self.custody.write_off(slots)
         new = slots - self._written_off
@@ -876,6 +949,6 @@ class Completeness:
         return len(new)
 
     def due(self, now: float) -> list[int]:
-        """The incomplete slots that are worth a backfill now, in order."""
+        """Return the incomplete slots that are worth a backfill now, sorted."""
         again = (slot for slot in self.incomplete if self.postponed.get(slot, now) <= now)
         return sorted(self.backfillable.keys() - self.visited or set(again) - self.visited)

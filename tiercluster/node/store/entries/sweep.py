@@ -24,7 +24,8 @@ PAUSE_AN_ENTRY_S = 50e-6  # checking an entry takes about a hundredth of this
 SWEPT_KEYS = 2000  # of one slot at a time
 LATEST_S = 0.25  # a late tick catches up on no more than this
 ROWS_PER_S = 125_000  # of the index; about 2 % of the time
-LEAF_ROWS, DEAD_ROWS = 25, 10  # the cost of looking at a leaf and of removing a row, in rows
+LEAF_ROWS = 25  # looking at a leaf costs as much as scanning this many rows
+DEAD_ROWS = 10  # and so does removing a row
 TIDY_S = 0.1  # between two looks at the sizes of all slots
 REST_STEPS = 10  # between two rounds of the index
 
@@ -34,8 +35,10 @@ AGAIN_S = 30.0  # between two walks for a mark whose entries could not all be re
 
 
 class ExpirySweep:
-    """Removes expired and invisible entries that no request touches. It takes at most a few percent
-    of the shard's time, however many entries there are."""
+    """Removes expired and invisible entries that no request touches.
+
+    It takes at most a few percent of the shard's time, however many entries there are.
+    """
 
     def __init__(self, store: EntryStore) -> None:
         self._store = store
@@ -60,9 +63,11 @@ class ExpirySweep:
             self._index_due += (self._release() or next(self._pruning)) / ROWS_PER_S
 
     def sweep_slot(self, now: float) -> int:
-        """Sweep the next slot of hot, or some of a large one; return how many keys that were."""
+        """Sweep the next slot of hot, or some of a large one. Return how many keys it checked."""
         store = self._store
-        slot = self._slot = (self._slot + (not self._unswept)) % SLOTS
+        if not self._unswept:
+            self._slot = (self._slot + 1) % SLOTS
+        slot = self._slot
         rows = store.directory.rows[slot]
         self._unswept = self._unswept or list(rows)
         if not self._unswept:
@@ -71,12 +76,12 @@ class ExpirySweep:
         generation = store.tier_health.generation(HOT)
         current = store.current_rows(keys, [slot] * len(keys), now, generation)
         for key, row in zip(keys, current, strict=True):
-            if not row and key in rows:
-                self.swept += store.clean(key, slot, now)
+            if not row and key in rows and store.clean(key, slot, now):
+                self.swept += 1
         return len(keys)
 
     def _release(self) -> int:
-        """Release some rows of slots that were forgotten; return the cost."""
+        """Mark some entries of forgotten slots as dead. Return the cost of that work, in rows."""
         packed = self._store.packed
         if not packed.unreleased:
             return 0
@@ -86,8 +91,10 @@ class ExpirySweep:
         return LEAF_ROWS + 2 * len(leaf.words)
 
     def _prune(self) -> Iterator[int]:
-        """Go round the index for ever, and yield the cost of each leaf. Only leaves with an expired
-        row are read, or all if blocks have gone since the last round began."""
+        """Remove expired and dead rows from the index for ever, yielding the work for each leaf.
+
+        Only leaves with an expired row are read, or all if blocks have gone since the last round.
+        """
         packed = self._store.packed
         index = self._store.packed.index
         oldest = 0
@@ -123,7 +130,7 @@ class _Job:
 
 
 class Purge:
-    """Removes the entries that marks hide (`clears`), and then the marks, in the background.
+    """Removes the entries that prefix deletes have hidden, and then their marks (`clears.py`).
 
         mark --a walk of its namespace begins--> counted --nothing was left unread--> gone
                             ^-------- later, or when marks are scarce --'
@@ -131,7 +138,9 @@ class Purge:
     One walk serves all marks that its namespace had when it began. Namespaces take turns, a page
     each.
 
-    ``waiting`` are called with the time after the next page."""
+    Attributes:
+        waiting: Callbacks that are called with the time after the next page.
+    """
 
     def __init__(self, store: EntryStore, walk: Walk) -> None:
         self._store = store
@@ -163,7 +172,7 @@ class Purge:
 
     @property
     def _is_scarce(self) -> bool:
-        """If so, unreadable entries are given up."""
+        """Whether so many marks are in use that unreadable entries are given up to free some."""
         return self._store.clears.count >= MAX_MARKS // 2
 
     def _begin(self, now: float) -> None:
@@ -176,7 +185,7 @@ class Purge:
             self._jobs[namespace] = _Job(marks, [s for s, of in enumerate(covered) if any(of)])
 
     def tick(self, now: float) -> None:
-        """Go through one page."""
+        """Purge one page of entries in the next namespace."""
         if not self._jobs:
             self._begin(now)
         if self._store.is_loading:
@@ -207,7 +216,8 @@ class Purge:
             leaf = mark.cut.pop()
             rows += len(leaf.words)
             for location, expires in zip(leaf.locations, leaf.expiries, strict=True):
-                count += packed.release(index.address(location)) and expires + index.shift_s > now
+                if packed.release(index.address(location)) and expires + index.shift_s > now:
+                    count += 1
         return count
 
     def _remove(self, namespace: bytes, listing: Listing, now: float) -> None:

@@ -47,7 +47,8 @@ MAX_DEMOTED = 250  # between two ticks; then writers wait for the next
 DEMOTION_US = 50  # the estimated work of one
 DEMOTED_BYTES = 8192  # of a value count as one more entry
 FREE_INDEX_BYTES = 2**19  # roughly the size of an empty index
-WARM_INDEX_SHARE, HOT_INDEX_SHARE = 0.75, 0.5  # the most that a tier gives up for the index
+WARM_INDEX_SHARE = 0.75  # the most that warm gives up for the index
+HOT_INDEX_SHARE = 0.5  # the most that hot gives up for it
 HOT_SPARE_SHARE = 0.25  # the most that hot is charged for unused rows
 CLAIMED_SHARE = 4 * PINNED_SHARE  # a claimed value above 1 / CLAIMED_SHARE of hot is not pinned
 
@@ -55,7 +56,9 @@ MAX_LENT_BYTES = 256 * 2**20  # how far the blocks that wait for the disk may ex
 LENT_WHILE_OUT_BYTES = 32 * 2**20  # and while the disk is out: what may be on its way then
 MAX_WAIT_S = 1.0  # for a writer without a deadline
 
-STEP_ENTRIES, STEP_BLOCKS = 256, 4096  # one step ends at either, or at BATCH_BYTES
+# A step of `SecondChance` ends at either of these limits, or at BATCH_BYTES.
+STEP_ENTRIES = 256
+STEP_BLOCKS = 4096
 # The share of entries written to a crowded disk that may be second chances. Without a limit, a disk
 # whose entries were all read would be rewritten completely to make room for one more.
 MAX_KEPT_SHARE = 0.8
@@ -67,10 +70,13 @@ _HeldWriter = tuple[float, Callable[[], bool], Callable[[], None]]  # see `hold_
 
 
 class Tiering:
-    """Places entries in tiers, keeps each tier within its size, and slows down writers that outrun
-    the disk.
+    """Places entries in tiers, enforces the tiers' sizes, and slows writers that outrun the disk.
 
-    The counters count entries. ``was_full``: the last result of `make_room`.
+    Attributes:
+        held_writers: The answers that wait for room; see `hold_writer`.
+        demoted: Counts the entries moved out of hot.
+        promoted: Counts the entries moved up to hot.
+        was_full: The last result of `make_room`.
     """
 
     def __init__(
@@ -150,8 +156,11 @@ class Tiering:
         return is_hot_well and store.put_hot(batch) is None
 
     def place(self, record: Record, slot: int, expires: float, now: float) -> int:
-        """Store an entry in the best tier that takes it. Return its place, GONE if it has none. The
-        key's old value is gone either way."""
+        """Store an entry in the fastest tier that takes it.
+
+        Returns:
+            That tier, or GONE if none took the entry. The key's old value is gone either way.
+        """
         if self.put_in_hot(Batch.of(record, slot, expires)):
             return HOT
         self._forget(record.key, slot)
@@ -165,7 +174,12 @@ class Tiering:
         self._store.forget(key, slot)
 
     def place_own(self, record: Record, slot: int, expires: float, now: float) -> int:
-        """`place` for a client's write. While the disk is out, replicas alone may keep it."""
+        """Store a client's write, like `place`.
+
+        Returns:
+            The tier, GONE if none took the entry, or REMOTE if the disk is out of service and the
+            replicas alone will keep it.
+        """
         store = self._store
         size = len(record.value)
         needs_disk = size > max(store.hot.largest, self._packed.warm.largest)
@@ -181,19 +195,19 @@ class Tiering:
         return REMOTE
 
     def place_copy(self, record: Record, slot: int, expires: float, now: float) -> None:
-        """`place` for the copy of an entry that another node has."""
+        """Store a copy of another node's entry, and record a loss if no tier takes it."""
         if self.place(record, slot, expires, now) == GONE:
             self._drop(record, slot, now)
 
     def _drop(self, record: Record, slot: int, now: float) -> None:
-        """No tier took this entry. A later backfill helps, unless a working disk has refused it."""
+        """Record that no tier took an entry. It is backfilled later, unless it is too large."""
         if COLD in self._tier_health.writable and not self._fits_disk(record):
             self._store.drop_oversized(slot)
         else:
             self._store.drop(slot, now)
 
     def _fits_disk(self, record: Record) -> bool:
-        """An entry above the disk's `largest` must not displace others."""
+        """Return whether the disk takes the entry. An oversized one must not displace others."""
         log = self._store.log
         budget = self._store.budget
         size = len(record.value)
@@ -244,7 +258,7 @@ class Tiering:
             self._drop_overflow(0, "dropped")
 
     def _above(self, share: int = 0) -> int:
-        """By how many bytes warm is above its limit, less 1 / ``share`` of it."""
+        """Return the bytes by which warm exceeds its limit lowered by 1 / ``share`` of its size."""
         warm = self._packed.warm
         spare = warm.capacity // share if share else 0
         return warm.blocks.size_bytes + self._index_in_warm - warm.capacity + spare
@@ -269,12 +283,16 @@ class Tiering:
             store.lose((slot,), "unreadable")
             return False
         is_moved = self.move(entry.record, slot, entry.expires, now)
-        self.demoted += is_moved
+        if is_moved:
+            self.demoted += 1
         return is_moved
 
     def _leave_out(self, entry: Entry, slot: int, now: float) -> None:
-        """Evict an entry that was not admitted. Only the owner sees reads, so only it decides,
-        unless its disk is short of space: that is no reason to take it from healthy replicas."""
+        """Evict a hot entry that the admission filter has rejected, or else demote it.
+
+        Only the owner sees reads, so only the owner evicts, and tells the replicas. It does not if
+        its own disk is short of space, which is no reason to take the entry from healthy replicas.
+        """
         store = self._store
         is_sick = self._replicas.is_on and store.budget.is_short
         may_leave = store.directory.owned[slot] and not (is_sick or entry.flags & PERSISTENT)
@@ -289,7 +307,7 @@ class Tiering:
     def move(
         self, record: Record, slot: int, expires: float, now: float, to: Sequence[int] | None = None
     ) -> bool:
-        """Pack an entry that has left its place; False if it is lost, as no tier takes it."""
+        """Store an entry that has left its tier in a lower one. Return False if none takes it."""
         is_moved = self._put_first(record, slot, expires, now, to or (WARM, COLD)) != GONE
         if not is_moved:
             self._drop(record, slot, now)
@@ -298,8 +316,11 @@ class Tiering:
     def _put_first(
         self, record: Record, slot: int, expires: float, now: float, to: Sequence[int]
     ) -> int:
-        """Store an entry for an absent key in the first of these places that takes it, and return
-        that place, or GONE."""
+        """Store an absent key's entry in the first tier of ``to`` that takes it.
+
+        Returns:
+            That tier, or GONE.
+        """
         is_for_ledger = record.flags & PERSISTENT
         for place in to:
             if is_for_ledger and place != HOT:
@@ -322,7 +343,7 @@ class Tiering:
             self._recovery.failed(place, failure, now, MEMORY_WRITE) is Strategy.REALLOCATE
         ):
             if not (failure := self._try(place, record, slot, expires)):
-                self._recovery.succeeded(place, True, now)
+                self._recovery.succeeded(place, is_write=True, now=now)
         return failure is None
 
     def _try(self, place: int, record: Record, slot: int, expires: float) -> Failure | None:
@@ -335,7 +356,7 @@ class Tiering:
     def hold_writer(
         self, is_blocked: Callable[[], bool], then: Callable[[], None], deadline: float, now: float
     ) -> None:
-        """Call ``then`` once it is not blocked, or halfway to the deadline (0: none)."""
+        """Call ``then`` once ``is_blocked`` returns False, or halfway to the deadline (0: none)."""
         until = (now + deadline) / 2 if deadline else now + MAX_WAIT_S
         self.held_writers.append((until, is_blocked, then))
 
@@ -356,20 +377,26 @@ class Tiering:
         """What this node cannot take now, as `Pressure` flags."""
         writable = self._tier_health.writable
         leaving = self._packed.leaving.size_bytes
-        flags = Pressure.MARKS * (self._store.clears.count >= 2 * MAX_MARKS)
+        flags = 0
+        if self._store.clears.count >= 2 * MAX_MARKS:
+            flags |= Pressure.MARKS
         waiting = self._store.hot.size_bytes - self.room_bytes[HOT] if self.is_overfull else 0
         ledger = self._store.ledger
         is_lagging = ledger.pending_bytes > MAX_LAG_BYTES and ledger.is_open
-        flags |= Pressure.BUSY * (waiting > 0 or is_lagging)
+        if waiting > 0 or is_lagging:
+            flags |= Pressure.BUSY
         if COLD not in writable:
             flags |= 0 if self._takes_backfills_without_disk else Pressure.NO_ROOM
         elif (excess := self._above(LEAVING_SHARE)) > 0 or leaving:
             is_busy = 4 * excess > self._packed.warm.capacity // LEAVING_SHARE
-            flags |= Pressure.BUSY * (is_busy or 4 * leaving > FULL_LEAVING_BYTES)
+            if is_busy or 4 * leaving > FULL_LEAVING_BYTES:
+                flags |= Pressure.BUSY
             waiting += max(0, self._above()) + leaving
         if waiting <= MAX_LENT_BYTES // 8:
             return flags
-        return flags | Pressure.BEHIND | Pressure.FULL * (waiting > MAX_LENT_BYTES // 2)
+        if waiting > MAX_LENT_BYTES // 2:
+            flags |= Pressure.FULL
+        return flags | Pressure.BEHIND
 
     @property
     def _takes_backfills_without_disk(self) -> bool:
@@ -399,7 +426,7 @@ class Tiering:
             self._move_up(key, slot, found, now)
 
     def pin_claimed(self, key: bytes, slot: int, found: Found, now: float) -> None:
-        """Keep an entry that serves a running function as its claim, until it is overwritten."""
+        """Pin in hot an entry that a running function will replace, until it is overwritten."""
         store = self._store
         if len(found.value) * CLAIMED_SHARE > store.hot.capacity:
             return
@@ -434,8 +461,13 @@ class SecondChance:
     This turns the disk's FIFO order into CLOCK. As long as the disk is not crowded, all live
     entries are repacked, and writes wait for that: dead bytes leave before live ones.
 
-    One step is under way at a time. ``kept`` counts entries on a crowded disk, ``compacted`` the
-    others. ``is_stopped``: a shutdown needs the disk for the entries in memory."""
+    One step is under way at a time.
+
+    Attributes:
+        kept: Counts the entries repacked while the disk was crowded with live entries.
+        compacted: Counts the other repacked entries.
+        is_stopped: A shutdown needs the disk for the entries in memory.
+    """
 
     def __init__(
         self, store: EntryStore, tiering: Tiering, queue: ColdQueue, writer: BlockWriter
@@ -457,7 +489,7 @@ class SecondChance:
         return self._log.waits_for_hand and COLD in self._store.tier_health.writable
 
     def compact(self, until: int) -> None:
-        """Repack the live entries before this serial although their room is not needed; 0: stop."""
+        """Compact the log by rewriting the live entries before this serial; 0 stops that."""
         self._compacts_until = until
         if until and not self._is_reading:
             self._log.rewind()
@@ -468,7 +500,10 @@ class SecondChance:
 
     @property
     def _due_bytes(self) -> int:
-        """A compaction goes on only when its last step is on the disk, so it needs no memory."""
+        """The bytes of the log that the clock hand should pass now.
+
+        A compaction continues only when its last step is on the disk, so it needs no memory.
+        """
         is_ready = self.is_compacting and self._writer.is_idle
         return max(self._log.due_bytes, COMPACTED_BYTES if is_ready else 0)
 
@@ -501,7 +536,7 @@ class SecondChance:
         )
 
     def _due(self) -> tuple[_Wanted, int, int]:
-        """The entries to keep in the next blocks, the serial after these, and their size."""
+        """Return the entries to keep in the next blocks, the serial after those, and their size."""
         log = self._log
         wanted = _Wanted()
         size_bytes = 0
@@ -552,5 +587,8 @@ class SecondChance:
         if is_expired or store.is_cleared(record.key, slot, record.version):
             return
         self._tiering.move(record, slot, expires, now, None if is_crowded else (COLD,))
-        self.kept, self.compacted = self.kept + is_crowded, self.compacted + (not is_crowded)
-        self._credit -= is_crowded
+        if is_crowded:
+            self.kept += 1
+            self._credit -= 1
+        else:
+            self.compacted += 1

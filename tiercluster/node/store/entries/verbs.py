@@ -94,7 +94,7 @@ _SET = int(Mode.SET)
 _INTEGER = re.compile(rb"-?[0-9]{1,19}")
 _NOTHING = Found(0, 0, NEVER, b"", 0)
 _UNREAD = Found(0, 0, 0.0, b"", GONE)  # the entry exists, but its content is unknown
-_ABSENT = OK, Counter(False, True, 0, 0), b""
+_ABSENT = OK, Counter(found=False, integer=True, value=0, version=0), b""
 _OVERFLOW = Status.BAD_REQUEST, Refusal("the counter would overflow 64 bits"), b""
 _NOT_KEPT = Status.RETRY, Refusal("the counter cannot be stored now"), b""
 # Not RETRY: the client would wait for a tier that does not come back within its deadline.
@@ -111,8 +111,11 @@ Stores = Callable[[Sequence[int]], Answer]  # makes the answer to a write from i
 class Verbs:
     """Executes the data requests on this node's entries.
 
-    ``hits`` are counted by place; ``misses`` are keys answered without a value. ``reads`` has both
-    by namespace.
+    Attributes:
+        hits: The number of hits, by place (HOT, WARM, COLD, REMOTE).
+        misses: The number of keys answered without a value.
+        reads: Hits and misses by namespace.
+        watches: The keys that Redis clients WATCH.
     """
 
     def __init__(
@@ -144,7 +147,17 @@ class Verbs:
     def handle(
         self, request: Request, slots: Sequence[int], origin: Origin, now: float
     ) -> Answer | None:
-        """Any verb but `get`. ``slots``: those of the request's keys."""
+        """Execute any data request except a GET, which goes to `get`.
+
+        Args:
+            request: A request that has passed the gate.
+            slots: The slots of its keys.
+            origin: Where a late answer goes.
+            now: The monotonic time.
+
+        Returns:
+            The answer, or None if it will be put into the outbox later.
+        """
         args = request.fields
         if type(args) is Store:  # it comes first, as a class pattern is slow
             return self.store(args, slots, request.body, origin, now)
@@ -211,8 +224,11 @@ class Verbs:
     def _gather(
         self, gathering: Gathering, args: Get, slots: Sequence[int], origin: Origin, now: float
     ) -> Answer | None:
-        """Look up the keys that are missing, then answer the whole request. Those that are not read
-        within half of its time, or for ``at_once`` without a wait, are left out."""
+        """Look up the keys of a GET that hot did not have, and then answer the whole request.
+
+        A key is left out if it cannot be read within half of the request's time, or, with
+        ``at_once``, if reading it needs any wait.
+        """
         holes = [index for index, size in enumerate(gathering.sizes) if size == MISS]
         wanted = [(args.keys[index], slots[index]) for index in holes]
 
@@ -220,13 +236,13 @@ class Verbs:
             if not args.at_once and found.count(LATER) == len(slots) > 0:
                 return NOT_NOW
             max_promoted = self._tiering.promoted + MAX_PROMOTED
-            for index, (key, slot), one in zip(holes, wanted, found, strict=True):
-                if one is LATER:
+            for index, (key, slot), outcome in zip(holes, wanted, found, strict=True):
+                if outcome is LATER:
                     gathering.sizes[index] = LEFT_OUT
                     continue
-                if isinstance(one, Found):
-                    gathering.fill(index, one)
-                self._note_read(key, slot, one, max_promoted, now)
+                if isinstance(outcome, Found):
+                    gathering.fill(index, outcome)
+                self._note_read(key, slot, outcome, max_promoted, now)
             answered = gathering.answer(now, MAX_READ_BYTES)  # which may leave out more
             self.reads.note(args.keys, gathering.sizes)
             return answered
@@ -237,26 +253,30 @@ class Verbs:
         return self._lookup.run(query, now)
 
     def _note_read(
-        self, key: bytes, slot: int, one: Outcome, max_promoted: int, now: float
+        self, key: bytes, slot: int, outcome: Outcome, max_promoted: int, now: float
     ) -> None:
         retention = self._tiering.retention
-        if not isinstance(one, Found):
+        if not isinstance(outcome, Found):
             self.misses += 1
             retention.note_miss(key)
             return
-        self.hits[one.place] += 1
-        if one.place == COLD:
-            self._cold_bytes += len(one.value)
-        if one.place >= COLD:
+        self.hits[outcome.place] += 1
+        if outcome.place == COLD:
+            self._cold_bytes += len(outcome.value)
+        if outcome.place >= COLD:
             self.reads.recent.note_slow(key)
-        if one.place == HOT:
+        if outcome.place == HOT:
             self._store.directory.hit(key, slot)
-        elif retention.note_hit(key, one) and self._tiering.promoted < max_promoted:
-            self._tiering.promote(key, slot, one, now)
+        elif retention.note_hit(key, outcome) and self._tiering.promoted < max_promoted:
+            self._tiering.promote(key, slot, outcome, now)
 
     def claim(self, key: bytes, slot: int, token: int, now: float) -> int:
-        """Store a placeholder under a key that has just missed. Return its version; NOT_STORED if
-        no tier takes it, or if it would replace an entry that only cannot be read now."""
+        """Store a placeholder under a key that has just missed, for the caller to replace.
+
+        Returns:
+            The placeholder's version. NOT_STORED if no tier takes it, or if it would replace an
+            entry that is merely unreadable for now.
+        """
         if self._store.place_of(key, slot, now) != GONE or self.is_disk_behind((slot,)):
             return NOT_STORED
         record = Record(
@@ -267,16 +287,22 @@ class Verbs:
         return NOT_STORED if place == GONE else record.version
 
     def peek(self, args: Peek, slots: Sequence[int], origin: Origin, now: float) -> Answer | None:
+        """Answer with the version, time to live and encoding of each key, without its value."""
+
         def answer(outcomes: list[Outcome], now: float) -> Answer:
             if LATER in outcomes:
                 return NOT_NOW
-            found = [one if isinstance(one, Found) else _NOTHING for one in outcomes]
-            versions = tuple(one.version for one in found)
-            flags = bytes(one.flags for one in found)
-            ttls = tuple(seconds_left(one.expires, now) for one in found)
+            found = [outcome if isinstance(outcome, Found) else _NOTHING for outcome in outcomes]
+            versions = tuple(entry.version for entry in found)
+            flags = bytes(entry.flags for entry in found)
+            ttls = tuple(seconds_left(entry.expires, now) for entry in found)
             if args.is_at:
                 ttls = self._wall.unix_times(ttls, now)
-            heads = tuple(head_of(one.value, one.flags) for one in found) if args.with_heads else ()
+            heads = (
+                tuple(head_of(entry.value, entry.flags) for entry in found)
+                if args.with_heads
+                else ()
+            )
             sizes = tuple(
                 0 if entry.value == head else len(entry.value)
                 for entry, head in zip(found, heads, strict=False)
@@ -284,51 +310,58 @@ class Verbs:
             return OK, Peeked(versions, ttls, flags.translate(TO_ENCODINGS), heads, sizes), b""
 
         keys = list(zip(args.keys, slots, strict=True))
-        return self._lookup.run(Query(keys, answer, origin, until_of(origin, now), True), now)
+        return self._lookup.run(Query(keys, answer, origin, until_of(origin, now), heads=True), now)
 
     def peek_watched(
         self, keys: Sequence[bytes], slots: Sequence[int], origin: Origin, now: float
     ) -> Answer | None:
-        """Answer a `WatchGet` that wants no values."""
+        """Answer a near cache that asks for the versions and expiries of keys, without values."""
         store = self._store
         wanted = list(zip(keys, slots, strict=True))
-        gathering = Gathering(True, [LEFT_OUT] * len(keys), [0] * len(keys), [b""] * len(keys))
+        gathering = Gathering(
+            meta=True, sizes=[LEFT_OUT] * len(keys), flags=[0] * len(keys), values=[b""] * len(keys)
+        )
 
         def answer(outcomes: list[Outcome], now: float) -> Answer:
-            for at, (one, (key, slot)) in enumerate(zip(outcomes, wanted, strict=True)):
-                if isinstance(one, Found):
-                    gathering.fill(at, one._replace(value=b""))
-                elif one is None and store.place_of(key, slot, now) == GONE:
+            for at, (outcome, (key, slot)) in enumerate(zip(outcomes, wanted, strict=True)):
+                if isinstance(outcome, Found):
+                    gathering.fill(at, outcome._replace(value=b""))
+                elif outcome is None and store.place_of(key, slot, now) == GONE:
                     is_sure = not store.completeness.may_lack(slot)
                     gathering.sizes[at] = MISS if is_sure else LEFT_OUT
             return gathering.answer(now, MAX_READ_BYTES)
 
-        return self._lookup.run(Query(wanted, answer, origin, until_of(origin, now), True), now)
+        return self._lookup.run(
+            Query(wanted, answer, origin, until_of(origin, now), heads=True), now
+        )
 
     def inspect(
         self, args: Inspect, slots: Sequence[int], origin: Origin, now: float
     ) -> Answer | None:
-        """Answer an `Inspect`: which of the keys exist, with the values of small entries. An entry
-        in a tier that is out may come back, so it is left out, not reported as a miss.
+        """Answer an `Inspect`: tell which keys exist, with the values of small entries.
 
-        Large values depend on the entries whose values are asked for, so those return to hot, or
-        get a second chance."""
+        An entry in a tier that is out of service may come back, so it is left out instead of being
+        reported as a miss.
+
+        Large values depend on the entries whose values are asked for. So those entries return to
+        hot, or are marked as read, which delays their eviction.
+        """
         store = self._store
         keys = list(zip(args.keys, slots, strict=True))
         gathering = Gathering(args.heads, [0] * len(keys), [0] * len(keys), [b""] * len(keys))
 
         def answer(outcomes: list[Outcome], now: float) -> Answer:
             max_promoted = self._tiering.promoted + MAX_PROMOTED
-            for at, one in enumerate(outcomes):
-                if isinstance(one, Found) and args.heads:
-                    gathering.fill(at, one._replace(value=b""))
-                elif isinstance(one, Found):
-                    is_shown = len(one.value) <= MAX_INSPECTED_BYTES
-                    gathering.fill(at, one if is_shown else one._replace(value=b""))
-                    if one.address:
-                        self._keep_inspected(*keys[at], one, max_promoted, now)
+            for at, outcome in enumerate(outcomes):
+                if isinstance(outcome, Found) and args.heads:
+                    gathering.fill(at, outcome._replace(value=b""))
+                elif isinstance(outcome, Found):
+                    is_shown = len(outcome.value) <= MAX_INSPECTED_BYTES
+                    gathering.fill(at, outcome if is_shown else outcome._replace(value=b""))
+                    if outcome.address:
+                        self._keep_inspected(*keys[at], outcome, max_promoted, now)
                 else:
-                    is_sure = one is None and not self._may_return(*keys[at], now)
+                    is_sure = outcome is None and not self._may_return(*keys[at], now)
                     gathering.sizes[at] = MISS if is_sure else LEFT_OUT
             return gathering.answer(now, MAX_READ_BYTES)
 
@@ -358,6 +391,7 @@ class Verbs:
     def store(
         self, args: Store, slots: Sequence[int], body: bytes, origin: Origin, now: float
     ) -> Answer | None:
+        """Execute a SET, ADD, REPLACE or CAS, whose values are concatenated in ``body``."""
         if self.is_disk_behind(slots):
             return DISK_BEHIND
         if args.mode == _SET:
@@ -369,9 +403,10 @@ class Verbs:
         moves_up = claims and len(slots) == 1  # the values of a whole batch might not fit in memory
 
         def change(found: list[Found | None], now: float) -> Answer | None:
-            for at, one in enumerate(found if claims else ()):
-                if one and (moves_up or one.place == HOT):  # the caller takes it for its claim
-                    self._tiering.pin_claimed(args.keys[at], slots[at], one, now)
+            if claims:
+                for at, entry in enumerate(found):
+                    if entry and (moves_up or entry.place == HOT):  # it serves as the claim
+                        self._tiering.pin_claimed(args.keys[at], slots[at], entry, now)
             return self._store_if(args, self._batch_of(args, slots, body, now), found, origin, now)
 
         keys = list(zip(args.keys, slots, strict=True))
@@ -388,7 +423,7 @@ class Verbs:
         return bool((tiering.pressure | replication.pressure(slots)) & Pressure.FULL)
 
     def _batch_of(self, args: Store, slots: Sequence[int], body: bytes, now: float) -> Batch:
-        """The request's entries, with new versions."""
+        """Return the entries of a STORE request as a batch, with new versions."""
         count = len(slots)
         ttls = self._wall.ttls(args.ttls, now) if args.is_at else args.ttls
         versions = self._store.directory.next_versions(count)
@@ -402,7 +437,7 @@ class Verbs:
     def _store_if(
         self, args: Store, batch: Batch, found: list[Found | None], origin: Origin, now: float
     ) -> Answer | None:
-        """ADD, REPLACE and CAS: write the entries whose condition holds for what was ``found``."""
+        """Write the entries of an ADD, REPLACE or CAS whose condition holds for ``found``."""
         allowed = []
         for at, old in enumerate(found):
             key = batch.keys[at]
@@ -422,17 +457,24 @@ class Verbs:
 
         if not allowed:
             return answer(())
-        for at in allowed if args.attached_keys else ():
-            self._attach(args, at, batch.slots[at], now)
+        if args.attached_keys:
+            for at in allowed:
+                self._attach(args, at, batch.slots[at], now)
         return self._write(batch.select(allowed), answer, origin, now)
 
     def _is_token_away(self, key: bytes, slot: int, now: float) -> bool:
-        """If so, a new token would end all values of its tag, also those on healthy disks."""
+        """Return whether a tag's absent token may be on a member or tier that is unavailable.
+
+        If so, a new token would invalidate all values with that tag, also those on healthy disks.
+        """
         is_any_away = self._change_log.is_awaited or self._store.has_entries_out
         return is_any_away and self._may_return(key, slot, now)
 
     def _attach(self, args: Store, at: int, slot: int, now: float) -> None:
-        """This precedes the write of the key, so the answer waits until the replicas have both."""
+        """Store the extra entry that a request has attached to its key at index ``at``.
+
+        This precedes the write of the key itself, so the answer waits until the replicas have both.
+        """
         flags = RAW | args.flags[at] & ~ENCODING
         version = self._store.directory.next_version()
         record = Record(args.attached_keys[at], version, flags, args.attached_values[at])
@@ -441,24 +483,29 @@ class Verbs:
     # --- what all writes share --------------------------------------------------------------------
 
     def _write(self, batch: Batch, answer: Stores, origin: Origin, now: float) -> Answer | None:
-        """Store and replicate the entries. ``answer`` gets their versions, NOT_STORED for those
-        that found no place."""
+        """Store and replicate the entries, and answer now or when the disks have caught up.
+
+        The callback ``answer`` gets their versions, with NOT_STORED for those that no tier took.
+        """
         replication = self._replication
         places = []
         is_full = False
         idempotency_key = idempotency_key_of(origin, now) if replication.is_on else None
         if len(batch.keys) > ROOM_EACH:
             self._tiering.spend(STORED_US * len(batch.keys))
-        for subset in batch.split(ROOM_EACH) if batch.keys else ():
-            places += self._put(subset, idempotency_key, now)
-            is_full = self._tiering.make_room(now)
+        if batch.keys:
+            for subset in batch.split(ROOM_EACH):
+                places += self._put(subset, idempotency_key, now)
+                is_full = self._tiering.make_room(now)
         if is_full or replication.is_pressed or GONE in places or COLD in places:
             return self._answer_after_disks(batch, places, answer, origin, now)
         return answer(batch.versions)
 
     def _put(self, batch: Batch, idempotency_key: bytes | None, now: float) -> list[int]:
-        """Return the place of each entry. ``idempotency_key``: that of the write, None without
-        replicas."""
+        """Store the entries, queue them for the replicas, and return the tier of each.
+
+        The ``idempotency_key`` is None if there are no replicas.
+        """
         count = len(batch.keys)
         if self.watches.stamps:
             self.watches.changed(batch.keys)
@@ -467,7 +514,7 @@ class Verbs:
         if self._tiering.put_in_hot(batch):
             place = HOT
         elif count > 1:
-            return [self._put(one, idempotency_key, now)[0] for one in batch.split(1)]
+            return [self._put(single, idempotency_key, now)[0] for single in batch.split(1)]
         else:
             (slot,), (key,), (version,), (flags,), (expires,), (value,) = batch
             place = self._tiering.place_own(Record(key, version, flags, value), slot, expires, now)
@@ -481,15 +528,17 @@ class Verbs:
         return [place] * count
 
     def _put_one(self, record: Record, slot: int, expires: float, now: float) -> int:
-        """`_put` for an entry by which no retry has to be recognized."""
+        """Store and replicate one entry without an idempotency key, and return its tier."""
         idempotency_key = NO_IDEMPOTENCY_KEY if self._replication.is_on else None
         return self._put(Batch.of(record, slot, expires), idempotency_key, now)[0]
 
     def _answer_after_disks(
         self, batch: Batch, places: list[int], answer: Stores, origin: Origin, now: float
     ) -> Answer | None:
-        """Hold back the answer, and so the client's next write, until the disks have caught up. A
-        value that only cold took is not stored if the disk goes out before it has it."""
+        """Delay the answer, and so the client's next write, until the disks have caught up.
+
+        A value that only cold took counts as not stored if the disk fails before writing it.
+        """
         store = self._store
         tiering = self._tiering
         replication = self._replication
@@ -505,9 +554,11 @@ class Verbs:
             return bool(replication.pressure(slots) & Pressure.BEHIND)
 
         def result() -> Answer:
-            for at in on_disk if COLD not in store.tier_health.writable else ():
+            if COLD in store.tier_health.writable:
+                return answer(versions)
+            for at in on_disk:
                 is_gone = store.place_of(keys[at], slots[at], now) == GONE
-                if is_gone and not replication.can_keep(slots[at], False):
+                if is_gone and not replication.can_keep(slots[at], needs_disk=False):
                     versions[at] = NOT_STORED
             return answer(versions)
 
@@ -528,12 +579,15 @@ class Verbs:
         heads: bool = True,
         is_blind: bool = False,
     ) -> Answer | None:
-        """Apply a change that depends on the current entries. It is refused if one is unknown; with
-        ``is_blind``, only if it is unknown whether there is one."""
+        """Look up the keys' current entries, and then apply a change that depends on them.
+
+        The request is refused if an entry cannot be read. With ``is_blind`` the change needs no
+        content, so it is refused only if it is unknown whether an entry exists.
+        """
 
         def act(outcomes: list[Outcome], now: float) -> Answer | None:
-            found = [_UNREAD if isinstance(one, Unknown) else one for one in outcomes]
-            unread = [key for key, one in zip(keys, found, strict=True) if one is _UNREAD]
+            found = [_UNREAD if isinstance(outcome, Unknown) else outcome for outcome in outcomes]
+            unread = [key for key, outcome in zip(keys, found, strict=True) if outcome is _UNREAD]
             if unread and (not is_blind or GONE in [self._store.place_of(*k, now) for k in unread]):
                 return NOT_NOW
             return change(found, now)
@@ -549,7 +603,7 @@ class Verbs:
         was_there: bool = False,
         idempotency_key: bytes = NO_IDEMPOTENCY_KEY,
     ) -> None:
-        """Remove the key everywhere. A change that finds a key absent does so, too."""
+        """Remove the key from all tiers, replicas and near caches, even if it seems absent."""
         # 1. The owner evicts x, or x is in a tier that is out. A replica still has it.
         # 2. A client deletes x. The owner finds nothing, and acknowledges.
         # 3. The replica becomes the owner, or the tier returns. Had nothing been removed in step 2,
@@ -574,31 +628,32 @@ class Verbs:
 
         def change(found: list[Found | None], now: float) -> Answer:
             deleted: dict[bytes, bool] = {}
-            for (key, slot), one in zip(keys, found, strict=True):
-                if one is not None and args.version not in (None, one.version):
+            for (key, slot), entry in zip(keys, found, strict=True):
+                if entry is not None and args.version not in (None, entry.version):
                     self._store.invalidation.invalidate(key, slot)
                 elif key not in deleted:
-                    deleted[key] = one is not None
-                    self._remove(key, slot, one is not None, idempotency_key)
+                    deleted[key] = entry is not None
+                    self._remove(key, slot, entry is not None, idempotency_key)
             self._deleted += sum(deleted.values())
             return OK, Flags(tuple([deleted.pop(key, False) for key in args.keys])), b""
 
         return self._change(keys, change, origin, now, is_blind=args.version is None)
 
     def touch(self, args: Touch, slots: Sequence[int], origin: Origin, now: float) -> Answer | None:
+        """Give the keys new expiries, and answer which of them exist."""
         keys = list(zip(args.keys, slots, strict=True))
 
         def change(found: list[Found | None], now: float) -> Answer:
             ttls = args.ttls or (args.ttl,) * len(keys)
             if args.is_at:
                 ttls = self._wall.ttls(ttls, now)
-            for (key, slot), one, ttl in zip(keys, found, ttls, strict=True):
+            for (key, slot), entry, ttl in zip(keys, found, ttls, strict=True):
                 expires = expires_at(ttl, now)
-                if one is None or expires <= now:
+                if entry is None or expires <= now:
                     self._remove(key, slot)
                 else:
-                    self._retime(key, slot, one.version, expires)
-            return OK, Flags(tuple([one is not None for one in found])), b""
+                    self._retime(key, slot, entry.version, expires)
+            return OK, Flags(tuple([entry is not None for entry in found])), b""
 
         return self._change(keys, change, origin, now)
 
@@ -613,15 +668,18 @@ class Verbs:
     def retire(
         self, args: Retire, slots: Sequence[int], origin: Origin, now: float
     ) -> Answer | None:
-        """Store the entries again with the same versions, on which callers may have claims."""
+        """Turn persistent entries into ordinary ones that expire.
+
+        They keep their versions, because running functions may be using those as their claims.
+        """
         keys = list(zip(args.keys, slots, strict=True))
 
         def change(found: list[Found | None], now: float) -> Answer:
             retired = [False] * len(keys)
-            for at, (one, (key, slot)) in enumerate(zip(found, keys, strict=True)):
-                if one and one.version == args.versions[at] and one.flags & PERSISTENT:
-                    record = Record(key, one.version, one.flags & ENCODING, one.value)
-                    expires = min(one.expires, expires_at(args.ttls[at], now))
+            for at, (entry, (key, slot)) in enumerate(zip(found, keys, strict=True)):
+                if entry and entry.version == args.versions[at] and entry.flags & PERSISTENT:
+                    record = Record(key, entry.version, entry.flags & ENCODING, entry.value)
+                    expires = min(entry.expires, expires_at(args.ttls[at], now))
                     self._put_one(record, slot, expires, now)
                     retired[at] = True
             self._tiering.make_room(now)
@@ -634,20 +692,20 @@ class Verbs:
     # --- TRANSACT: for `redis/owner.py` -----------------------------------------------------------
 
     def note_reads(self, read: Mapping[bytes, Found | None], slot: int, now: float) -> None:
-        """Count these entries as a GET would. That may promote them, so it precedes `commit`."""
+        """Count a transaction's reads as a GET would. It may promote, so call before `commit`."""
         max_promoted = self._tiering.promoted + MAX_PROMOTED
         for key, found in read.items():
             self._note_read(key, slot, found, max_promoted, now)
-        self.reads.note([*read], [len(one.value) if one else MISS for one in read.values()])
+        self.reads.note([*read], [len(entry.value) if entry else MISS for entry in read.values()])
 
     def send_again(self, entries: Mapping[bytes, Found | None], slot: int) -> None:
-        """Make the replicas' entries of these keys the same as these; None: absent."""
+        """Overwrite the replicas' copies with these entries. None deletes the key."""
         with self._replication.together(slot):
-            for key, one in entries.items():
-                if one is None:
+            for key, entry in entries.items():
+                if entry is None:
                     self._remove(key, slot)
                 else:
-                    copy = Batch.of(one.record(key), slot, one.expires)
+                    copy = Batch.of(entry.record(key), slot, entry.expires)
                     self._replication.put_all(copy, NO_IDEMPOTENCY_KEY)
 
     def commit(
@@ -660,20 +718,32 @@ class Verbs:
         origin: Origin,
         now: float,
     ) -> Answer | None:
-        """Apply the ``changes`` of a `View` together, and give ``answer``. ``absent``: the other
-        keys that it found absent. If no tier takes one of the values, all keys that were to change
-        are removed, and the answer is the first of the ``failures``. It is the second if a disk
-        took a value and then failed: by then others may have read or changed the other keys."""
+        """Apply and replicate the changes of a Redis transaction as one unit.
+
+        Args:
+            changes: The new entry of each changed key, or None to delete it, from a `View`.
+            absent: The other keys that the transaction found absent.
+            slot: The slot of all these keys.
+            answer: The answer on success.
+            failures: Two other answers. The first is given if no tier takes one of the values; then
+                all keys that were to change are removed. The second is given if a disk took a value
+                and then failed; by then others may have read or changed the other keys.
+            origin: Where a late answer goes.
+            now: The monotonic time.
+
+        Returns:
+            The answer, or None if it will be put into the outbox later.
+        """
         if not (changes or absent):
             return answer
-        new = [(key, one) for key, one in changes.items() if one and one.place == GONE]
+        new = [(key, entry) for key, entry in changes.items() if entry and entry.place == GONE]
         batch = Batch(
             [slot] * len(new),
             [key for key, _ in new],
             self._store.directory.next_versions(len(new)),
-            [one.flags for _, one in new],
-            [one.expires for _, one in new],
-            [one.value for _, one in new],
+            [entry.flags for _, entry in new],
+            [entry.expires for _, entry in new],
+            [entry.value for _, entry in new],
         )
         replication = self._replication
         body = answer[2]
@@ -689,11 +759,11 @@ class Verbs:
                 changes = dict.fromkeys(changes)
                 places = [GONE] * len(places)
                 body = b""
-            for key, one in [*changes.items(), *dict.fromkeys(absent).items()]:
-                if one is None:
+            for key, entry in [*changes.items(), *dict.fromkeys(absent).items()]:
+                if entry is None:
                     self._remove(key, slot)
-                elif one.place != GONE:
-                    self._retime(key, slot, one.version, one.expires)
+                elif entry.place != GONE:
+                    self._retime(key, slot, entry.version, entry.expires)
             kept = body if len(body) <= MAX_KEPT_ANSWER_BYTES else b""
             replication.answered(slot, origin.keys[0], idempotency_key_of(origin, now), kept)
         self._deleted += list(changes.values()).count(None)
@@ -716,10 +786,10 @@ class Verbs:
     def _incr(
         self, args: Incr, slot: int, found: Found | None, origin: Origin, now: float
     ) -> Answer | None:
-        flags = COUNTER_FLAGS | PERSISTENT * args.persist
+        flags = COUNTER_FLAGS | (PERSISTENT if args.persist else 0)
         if found is not None:
             if found.flags & ENCODING != COUNTER_FLAGS or not _INTEGER.fullmatch(found.value):
-                return OK, Counter(True, False, 0, found.version), b""
+                return OK, Counter(found=True, integer=False, value=0, version=found.version), b""
             self._store.directory.hit(args.key, slot)
             total = int(found.value) + args.delta
             expires = found.expires
@@ -733,11 +803,12 @@ class Verbs:
         if total not in INT64:
             return _OVERFLOW
         if args.most is not None and total > args.most:
-            return OK, Counter(True, True, total, NOT_STORED), b""
+            return OK, Counter(found=True, integer=True, value=total, version=NOT_STORED), b""
 
         def answer(versions: Sequence[int]) -> Answer:
             if versions[0]:
-                return OK, Counter(True, True, total, versions[0]), b""
+                is_found = is_integer = True  # keywords would slow down every INCR
+                return OK, Counter(is_found, is_integer, total, versions[0]), b""
             return _NO_TIER if self._store.tier_health.is_emergency else _NOT_KEPT
 
         version = self._store.directory.next_version()
@@ -751,8 +822,10 @@ class Verbs:
         return list(compress(slots, self._store.directory.owned[slots.start : slots.stop]))
 
     def scan(self, args: Scan, origin: Origin, now: float) -> Answer | None:
-        """A page of keys; it may be longer than ``limit``, or empty. A cursor is a position without
-        the namespace: ``slot << 24 | hash``."""
+        """Answer a SCAN with a page of keys, which may be longer than ``limit``, or empty.
+
+        A cursor is a scan position without the namespace: the slot, then 24 bits of the key's hash.
+        """
         if not 0 <= args.cursor < SLOTS << TAG_BITS:
             return _NO_CURSOR
         slot, tag = divmod(args.cursor, 1 << TAG_BITS)
@@ -784,8 +857,11 @@ class Verbs:
     def delete_prefix(
         self, args: DeletePrefix, application: int, origin: Origin, now: float
     ) -> Answer | None:
-        """With cursor 0, delete the keys here and on the replicas. With the cursor that this
-        returns, count them, a page at a time. Entries that cannot be read are not counted."""
+        """Delete the keys with a prefix, or count the keys that such a delete has removed.
+
+        Cursor 0 deletes them here and on the replicas. Requests with the returned cursor then count
+        them, a page at a time. Entries that cannot be read are not counted.
+        """
         if args.cursor:
             return self._count(args, origin, now) if args.cursor > 0 else _NO_CURSOR
         store = self._store
@@ -841,7 +917,7 @@ class Gathering:
             self.entries[index] = found
 
     def answer(self, now: float, max_bytes: int) -> Answer:
-        """Values beyond ``max_bytes``, which is at least the largest value, are left out."""
+        """Build the answer, leaving out values beyond ``max_bytes``, which any one value fits."""
         for index, total in enumerate(accumulate(map(len, self.values))):
             if total > max_bytes and self.sizes[index] > 0:
                 self.sizes[index] = LEFT_OUT
@@ -852,26 +928,26 @@ class Gathering:
         if not self.meta:
             return OK, Values(sizes, flags.translate(TO_ENCODINGS)), body
         found = [self.entries.get(i, _NOTHING) for i in range(len(sizes))]
-        versions = tuple(one.version for one in found)
-        places = bytes(one.place for one in found)
-        ttls = tuple(seconds_left(one.expires, now) for one in found)
+        versions = tuple(entry.version for entry in found)
+        places = bytes(entry.place for entry in found)
+        ttls = tuple(seconds_left(entry.expires, now) for entry in found)
         return OK, Values(sizes, flags, versions, ttls, places), body
 
 
 def seconds_left(expires: float, now: float) -> float | None:
-    """The remaining time to live; None if the entry never expires."""
+    """Return the remaining time to live, or None if the entry never expires."""
     return None if expires == NEVER else max(expires - now, 0.0)
 
 
 def expires_at(ttl: float | None, now: float) -> float:
-    """When an entry with this ``ttl`` in seconds expires; at once if it is not above 0."""
+    """Return when an entry with this ``ttl`` in seconds expires; ``now`` unless it is positive."""
     if ttl is None:
         return NEVER
     return now + ttl if ttl > 0 else now
 
 
 def integer_of(value: bytes) -> int | None:
-    """The integer in a counter's value; None for any other value."""
+    """Return the 64-bit integer in a counter's value, or None for any other value."""
     if not _INTEGER.fullmatch(value):
         return None
     return int(value) if int(value) in INT64 else None

@@ -26,7 +26,7 @@ REMEMBERED_S = 60.0  # after the last page
 
 
 def spans(slots: Iterable[int], first: int, end: int) -> Iterator[tuple[int, range]]:
-    """The words of each of these slots that lie between two positions (`walk`)."""
+    """Yield each slot with its range of key hashes between two scan positions (`walk.py`)."""
     for slot in slots:
         base = slot << WORD_BITS
         if words := range(max(first - base, 0), min(end - base, ALL_WORDS.stop)):
@@ -34,8 +34,10 @@ def spans(slots: Iterable[int], first: int, end: int) -> Iterator[tuple[int, ran
 
 
 class Versions:
-    """Learns and remembers the versions of entries on disk. No version is known while the disk is
-    out, or for a block that could not be read."""
+    """Reads and caches the versions of entries on disk.
+
+    No version is known while the disk is out of service, or for a block that could not be read.
+    """
 
     def __init__(self, store: EntryStore, queue: ColdQueue) -> None:
         self._store = store
@@ -55,8 +57,15 @@ class Versions:
         then: Callable[[int, float], None],
         now: float,
     ) -> None:
-        """Learn the versions in a page of ``slots`` (ascending), with at most one message to the
-        disk. ``then`` gets the position at which the page ends, and may be called at once."""
+        """Learn the versions of one page of entries, with at most one message to the disk.
+
+        Args:
+            slots: The slots to go through, in ascending order.
+            first: The scan position at which the page begins.
+            until: The latest position at which it may end.
+            then: Called with the page's end and the time, perhaps before this method returns.
+            now: The monotonic time.
+        """
         self._forget_at = now + REMEMBERED_S
         end, counts, size_bytes = self._choose(slots, first, until)
         if not counts:
@@ -65,11 +74,13 @@ class Versions:
         serials = [serial for serial, count in counts.items() for _ in range(count)]
         ordinals = [ordinal for count in counts.values() for ordinal in range(count)]
         deliver = partial(self._arrived, counts, partial(then, end))
-        if not self._queue.read(serials, ordinals, deliver, now, now + TIMEOUT_S, size_bytes, True):
+        if not self._queue.read(
+            serials, ordinals, deliver, now, now + TIMEOUT_S, size_bytes, heads=True
+        ):
             deliver(SHED, now)
 
     def _choose(self, slots: list[int], first: int, until: int) -> tuple[int, dict[int, int], int]:
-        """The end of the page, the blocks to read with their numbers of entries, and their size."""
+        """Return the page's end, the blocks to read with their entry counts, and their size."""
         packed = self._packed
         log = self._store.log
         ledger = self._store.ledger
@@ -112,26 +123,37 @@ class Versions:
         return self._store.tier_health.live[COLD] != NOT_LIVE
 
     def _at(self, address: int) -> int:
-        """The version of a live entry on disk; 0 for any other, or if it is not known."""
+        """Return the version of a live entry on disk; 0 for any other, or if it is not known."""
         serial = self._packed.locate(address)[1]
         return serial and self._store.log.version_of(serial, address % MAX_ENTRIES)
 
     def rows(self, slot: int, words: range) -> Iterator[tuple[int, int, float, int]]:
-        """Word, address, expiry and version of the entries whose versions are known. They may be
-        expired, unchecked, or under a mark."""
-        for row in self._packed.index.rows(slot, words) if self._is_readable else ():
+        """Yield key hash, address, expiry and version of the entries with known versions.
+
+        They may be expired, hidden as possibly outdated, or hidden by a prefix delete.
+        """
+        if not self._is_readable:
+            return
+        for row in self._packed.index.rows(slot, words):
             if version := self._at(row[1]):
                 yield *row, version
         ledger = self._store.ledger
-        for row in ledger.rows(slot, words, True) if self._is_readable and ledger.versions else ():
+        if not (self._is_readable and ledger.versions):
+            return
+        for row in ledger.rows(slot, words, with_copied=True):
             if version := ledger.versions.get(id_at(row[1]), 0):
                 yield *row, version
 
     def confirm(self, slot: int, words: range, expiries: Mapping[int, float]) -> int:
-        """The entries of these versions are current, and expire then. Returns how many are here."""
+        """Unhide the entries whose versions the owner says are current, and return their number.
+
+        The mapping ``expiries`` gives the expiry for each current version.
+        """
         rows = self.rows(slot, words)
-        found = {address: expiries[one] for _, address, _, one in rows if one in expiries}
+        found = {
+            address: expiries[version] for _, address, _, version in rows if version in expiries
+        }
         self._packed.index.confirm(slot, words, found)
-        if in_ledger := {address: one for address, one in found.items() if address < 0}:
+        if in_ledger := {address: expires for address, expires in found.items() if address < 0}:
             self._store.ledger.confirm(slot, words, in_ledger)
         return len(found)

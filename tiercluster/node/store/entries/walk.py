@@ -1,6 +1,6 @@
 """Goes through the keys of some slots, a page at a time: for scans, backfills and prefix deletes.
 
-The order is by *position*: the slot, then the key's word in the index. That does not depend on the
+The order is by *position*: the slot, then the key's hash in the index. That does not depend on the
 tier or the node, so a key that exists throughout is on exactly one page, however it moves. Only the
 entries of the prefix's namespace are read.
 """
@@ -33,9 +33,18 @@ _Row = tuple[int, bytes | int, float]  # word; a key of hot, or an address and i
 
 @dataclass(slots=True)
 class Listing:
-    """A page of ``slots`` (ascending), from the position ``first`` up to ``end``. It ends after the
-    slot in which it has ``enough`` entries, or at ``most`` or ``most_bytes``. ``hot`` and ``below``
-    are its entries at one moment, including garbage; ``fetched`` is what was read of the latter."""
+    """The request for one page of a scan, and its result.
+
+    Attributes:
+        slots: The slots to go through, in ascending order.
+        first: The position at which the page begins.
+        enough: The page ends after the slot in which it reaches this many entries.
+        most: It ends within a slot at this many entries, or at ``most_bytes``.
+        end: The position at which it has ended.
+        hot: Its entries in hot at one moment, including expired and hidden ones.
+        below: Its entries in the other tiers at that moment.
+        fetched: What was read of ``below``.
+    """
 
     prefix: bytes
     slots: Sequence[int]
@@ -58,7 +67,7 @@ class Listing:
 
 
 class Walk:
-    """`read` gives a page's entries here, `keys` its keys here and on the replicas."""
+    """Reads the pages of a scan: this node's entries, or the keys here and on the replicas."""
 
     def __init__(self, store: EntryStore, reads: BlockReads, replicas: Replicas) -> None:
         self._store = store
@@ -71,7 +80,9 @@ class Walk:
         def arrived(now: float) -> None:
             # An entry that is gone from its address may be at another one now.
             results = [(below.address, listing.fetched[below.address]) for below in listing.below]
-            again = [at for at, one in results if not isinstance(one, Record) and one is not OUT]
+            again = [
+                at for at, result in results if not isinstance(result, Record) and result is not OUT
+            ]
             listing.rounds -= 1
             if again and listing.rounds:
                 for address in again:
@@ -113,13 +124,14 @@ class Walk:
             if is_enough or (is_unloaded and store.is_loading and base > listing.first):
                 listing.end = base
                 return
-            listing.unloaded += [slot] * is_unloaded
+            if is_unloaded:
+                listing.unloaded.append(slot)
             start = max(words.start, listing.first - base)
             last = -1
             keys, span = bucket_of(store.directory.rows, slot, range(start, words.stop), word_of)
             checked += len(keys)
             hot: list[_Row] = [(word_of(key), key, 0.0) for key in keys if key.startswith(prefix)]
-            hot = nsmallest(2 * listing.most, [one for one in hot if one[0] >= start])
+            hot = nsmallest(2 * listing.most, [row for row in hot if row[0] >= start])
             packed: Iterable[_Row] = store.packed.index.rows(slot, span)
             persistent: Iterable[_Row] = ledger.rows(slot, span, with_copied)
             for word, which, expires in merge(hot, packed, persistent, key=itemgetter(0)):
@@ -146,17 +158,25 @@ class Walk:
                 return
 
     def keys(self, listing: Listing, then: Listed, now: float, everywhere: bool = False) -> None:
-        """``then`` gets the page's keys and its end; None if that cannot be known now. The replicas
-        add their keys in incomplete slots, or with ``everywhere`` in all."""
+        """List the keys of one page.
+
+        Args:
+            listing: The page to list.
+            then: Called with the keys and the page's end, or with None if they cannot be known now.
+            now: The monotonic time.
+            everywhere: Add the replicas' keys in all slots, not only in incomplete ones, because
+                the listed keys are to be deleted.
+        """
 
         def arrived(now: float) -> None:
             mine = self._own_keys(listing, everywhere, now)
             self._note_deletion(listing, everywhere)  # a holder may have left during the read
             incomplete.update(completeness.lost_since(ticket))
             lacking = incomplete | completeness.thinned.keys()
+            candidates = listing.slots if everywhere or lacking else ()
             doubtful = [
                 slot
-                for slot in (listing.slots if everywhere or lacking else ())
+                for slot in candidates
                 if listing.first >> WORD_BITS <= slot and slot << WORD_BITS < listing.end
                 if (everywhere or slot in lacking) and self._replicas.exist(slot)
             ]
@@ -172,7 +192,13 @@ class Walk:
                 finish(theirs, now)
 
             self._replicas.keys(
-                listing.prefix, doubtful, listing.first, joined, now, listing.most, everywhere
+                listing.prefix,
+                doubtful,
+                listing.first,
+                joined,
+                now,
+                most=listing.most,
+                to_delete=everywhere,
             )
 
         def finish(page: tuple[list[bytes], int] | None, now: float) -> None:
@@ -200,15 +226,19 @@ class Walk:
         self.read(listing, arrived, now)
 
     def _note_deletion(self, listing: Listing, is_final: bool) -> None:
-        """If the listed keys are to be deleted, no row that is hidden now may return."""
+        """Keep hidden rows from being restored later, if the listed keys are to be deleted."""
         if is_final and listing.prefix:
             self._store.note_cleared(listing.prefix, listing.slots, ANY_VERSION)
             self._store.ledger.unlisted_in = self._store.ledger.hidden_in
 
     def _own_keys(self, listing: Listing, is_final: bool, now: float) -> list[bytes] | None:
-        """A scan gives up the entries in a tier that is out. Else they could return with it, after
-        a delete of all that the scan found. Persistent ones go only if that is its purpose
-        (``is_final``). A backfill, which has no prefix, only passes over them."""
+        """Return the page's keys on this node, or None if they cannot be known now.
+
+        A scan gives up the entries in a tier that is out of service. Otherwise they could return
+        with the tier, after a delete of all keys that the scan found. Persistent entries are given
+        up only if the scan is for a delete (``is_final``). A backfill, which has no prefix, just
+        skips such entries.
+        """
         store = self._store
         keys = []
         is_hot_out = listing.hot and store.tier_health.live[HOT] == NOT_LIVE
@@ -222,7 +252,7 @@ class Walk:
         elif not listing.prefix:
             listing.hidden.update(listing.unloaded)
         slots = [slot for slot, _ in listing.hot]
-        hot_keys = [one.key for _, one in listing.hot]
+        hot_keys = [entry.key for _, entry in listing.hot]
         rows = store.visible_rows(hot_keys, slots, now)
         for (slot, entry), row in zip(listing.hot, rows, strict=True):
             # Only its place now counts. While the page was read, the entry may have got a new

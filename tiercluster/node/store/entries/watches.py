@@ -20,10 +20,13 @@ MAX_WATCHED = 32_768  # keys; beyond that, the one that was asked about longest 
 
 
 class Watches:
-    """The stamps of the watched keys.
+    """Gives each watched key a number, its stamp, that changes whenever the key does.
 
-    ``next_version`` gives numbers that no owner has given before. ``stamps``: the stamp and the
-    version (0: absent) of each key.
+    Args:
+        next_version: Returns numbers that no owner has given out before.
+
+    Attributes:
+        stamps: The stamp and the version of each key. An absent key has version 0.
     """
 
     def __init__(self, next_version: Callable[[], int]) -> None:
@@ -31,7 +34,7 @@ class Watches:
         self.stamps: OrderedDict[bytes, tuple[int, int]] = OrderedDict()
 
     def stamp(self, key: bytes, found: Found | None) -> int:
-        """The stamp of a key that has this entry now."""
+        """Return the key's stamp, which is new if its entry has changed since the last call."""
         version = 0 if found is None else found.version
         known = self.stamps.pop(key, None)
         stamp = known[0] if known and known[1] == version else self._next_version()
@@ -45,5 +48,5 @@ class Watches:
             self.stamps.pop(key, None)
 
     def forget_all(self) -> None:
-        """Slots have moved: another owner may have changed any key meanwhile."""
+        """Treat all watched keys as changed, because their slots may have had another owner."""
         self.stamps.clear()

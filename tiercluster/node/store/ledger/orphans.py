@@ -36,7 +36,8 @@ from tiercluster.values.keys import CATALOG, namespaced_key, scope_of
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import PERSISTENT
 
-PAGE_ROWS, PAGE_BYTES = 64, 256 * 2**10  # that are read in one round
+PAGE_ROWS = 64  # that are read in one round
+PAGE_BYTES = 256 * 2**10  # of those rows
 PAGE_CHECKS = 4096  # rows of the index that are looked at in one round
 MANIFEST_KEPT_S = CLAIM_S  # a running function may use it as its claim
 
@@ -50,8 +51,12 @@ class _Orphan(NamedTuple):
 
 
 class Orphans:
-    """Checks the manifests and records in the slots that ``node``, this one, owns. ``token``: that
-    of this process."""
+    """Retires the manifests and catalog records in this node's slots whose values are gone.
+
+    Args:
+        node: This node's id.
+        token: Identifies this process, and picks the slot at which the search begins.
+    """
 
     def __init__(
         self,
@@ -93,8 +98,10 @@ class Orphans:
             self._read(self._next_page(now), now)
 
     def _pause_s(self, now: float) -> float:
-        """The more orphans a page has had, the sooner comes the next. So the rounds keep up with
-        any rate of evictions, and cost little without any."""
+        """Return the pause before the next page, which is shorter the more orphans the last had.
+
+        So the rounds keep up with any rate of evictions, and cost little without any.
+        """
         pause_s = BUSY_PAUSE_S if now < self._changed_at + BUSY_S else QUIET_PAUSE_S
         return pause_s / (1 + self._last_retired)
 
@@ -116,7 +123,7 @@ class Orphans:
         return page
 
     def _rows(self) -> Iterator[tuple[int, int, int, float]]:
-        """Slot, word, address and expiry of the rows from the position on."""
+        """Yield slot, key hash, address and expiry of the owned rows from the saved position on."""
         ledger = self._store.ledger
         owned = self._store.directory.owned
         first_slot, first_word = self._position
@@ -131,7 +138,7 @@ class Orphans:
 
         def arrived(now: float) -> None:
             self._is_reading = False
-            rows = [one for one in fetched.values() if isinstance(one, Record)]
+            rows = [row for row in fetched.values() if isinstance(row, Record)]
             self._task.start(self._round(rows), now)
 
         self._is_reading = True
@@ -152,7 +159,10 @@ class Orphans:
             self._retired += self._last_retired
 
     def _manifests(self, rows: list[Record]) -> Steps[list[_Orphan]]:
-        """One part tells enough: the holders of a value that has lost any other remove it, too."""
+        """Return the manifests among these rows whose value's first part is gone.
+
+        One part tells enough: if a value has lost any other part, its holders remove the first too.
+        """
         asked: dict[Part, Record] = {}
         for row in rows:
             if manifest := manifest_in(row.value, row.flags):
@@ -170,13 +180,16 @@ class Orphans:
             for row in rows
             if (record := _record_in(row))
         ]
-        results = yield from self._collector.inspect([one[0] for one in asked], heads=True)
+        results = yield from self._collector.inspect([key for key, _, _ in asked], heads=True)
         gone = {key for key, entry in results.items() if not (entry and entry[0] & PERSISTENT)}
         return [_Orphan(row.key, row.version, kept_s) for key, row, kept_s in asked if key in gone]
 
 
 def _record_in(row: Record) -> records.Record | None:
-    """A record that names another namespace than its key is forged. Its retirement would tell its
-    writer which keys exist there."""
+    """Decode the catalog record in a row; None if there is none, or it is forged.
+
+    A record is forged if it names another namespace than its key does. Retiring it would tell its
+    writer which keys exist in that namespace.
+    """
     record = records.unpacked(records.Record, row.value) if row.key.startswith(_CATALOG) else None
     return record if record and record.namespace == scope_of(row.key) else None

@@ -20,7 +20,7 @@ TURN_ROWS = 8192  # restored in one turn, and the rest of their slot
 
 
 class Restorer:
-    """Works off `LedgerTable.restoring`, the slots for which requests wait first."""
+    """Restores the hidden rows of the slots in `LedgerTable.restoring`, awaited slots first."""
 
     def __init__(self, store: EntryStore, reads: BlockReads) -> None:
         self._store = store
@@ -55,7 +55,7 @@ class Restorer:
             self._restore(suspension)
 
     def _next(self) -> Suspension | None:
-        """Return the suspension to work on; None while all wait to be read back."""
+        """Return the suspended rows to restore next; None while no such slot's index is loaded."""
         ledger = self._ledger
         if (
             self._slot not in ledger.restoring

@@ -75,7 +75,8 @@ ROOMY_SHARE = 0.85  # of its room; a larger ledger sweeps at full speed
 COMMIT_SHARE = 32  # a commit adds 1 / COMMIT_SHARE of a disk that is short of space
 MAX_COMMIT_SHARE = 10  # and this share of any other
 CLOCK_STEP_S = 0.5  # of the wall clock; a larger one is recorded at once
-MAX_HELD, MAX_HELD_BYTES = 2**14, 64 * 2**20  # answers
+MAX_HELD = 2**14  # answers that wait for a commit
+MAX_HELD_BYTES = 64 * 2**20  # of their bodies
 HELD_S = 30.0  # for a request without a deadline
 LAST_ROW = ROW_MASK - 2**32  # 68 billion writes; then the ledger is replaced by a new one
 
@@ -123,7 +124,7 @@ class NewHeader(NamedTuple):
     """The header for a commit.
 
     Attributes:
-        map: The one that it names.
+        map: The map under which the ledger is complete.
         stands_in: The slots for which it vouches because their owners have no disk.
         is_provisional: It excludes unsettled keys, so another commit should follow soon.
     """
@@ -136,7 +137,11 @@ class NewHeader(NamedTuple):
 
 @dataclass(slots=True)
 class _Held:
-    """An answer that waits for a commit. Unless it ``is_needed`` for I8, it only slows a writer."""
+    """An answer that waits for a commit.
+
+    Attributes:
+        is_needed: The wait is for correctness (invariant I8). Otherwise it only slows a writer.
+    """
 
     origin: Origin
     answer: Answer
@@ -146,10 +151,17 @@ class _Held:
 
 
 class LedgerWriter:
-    """``header`` makes a header from the time; None if this node has held no slots yet.
-    ``is_starting``: whether the disk's fate is still open.
-    ``on_evicted`` gets the keys of the live entries that a commit has evicted.
-    ``before_commit`` may free room, so that the commit need not evict."""
+    """Sends the ledger's commits to the cold process, and holds the answers that wait for them.
+
+    Args:
+        header: Makes a commit's header, given the time; None if this node has held no slots yet.
+        is_starting: Tells whether the node has yet to decide between keeping and wiping its disk.
+
+    Attributes:
+        commits: Counts the successful commits.
+        on_evicted: Called with the keys of the live entries that a commit has evicted.
+        before_commit: Called before each commit. It may free room, so that none has to be evicted.
+    """
 
     def __init__(
         self,
@@ -185,19 +197,21 @@ class LedgerWriter:
         self._has_backlog = False  # of entries that were displaced while the disk took no rows
         # A new ledger numbers its commits unlike any other, so that the number identifies it.
         self._table.commit = xxh32_intdigest(token.encode()) << 30 | 1
-        self._shrinks_in = 0  # the commit from which on one has to shrink the files
+        self._shrinks_in = 0  # the first commit that has to shrink the files
         self._found_commits = 0, 0
         self._lifetime = -1  # of the table, when the disk last took a commit
         self._claim: TierMap | None = None  # of the newest header that the disk may have
-        self._result = Committed((), (), (), inf, 0, LAST, 0.0)
+        self._result = Committed(
+            evicted=(), swept=(), gaps=(), earliest=inf, size_bytes=0, lowest=LAST, clock=0.0
+        )
         self._held: list[_Held] = []
         self._held_bytes = 0
         self.commits = 0
         self._failures = 0  # of commands, since the last commit
         self._behind_after = -1  # the value of ``commits`` when the disk last took no rows
         self._map_version = 0  # under which the last header was made
-        self._stands_in: frozenset[int] = frozenset()  # by that header
-        self._is_provisional = False  # the same
+        self._stands_in: frozenset[int] = frozenset()  # as in that header
+        self._is_provisional = False  # as in that header
         self._offset_s = 0.0  # of the wall clock, at the last commit
         self._is_busy = False  # a commit or a load is under way
         self._is_fetching = False  # displaced entries are being read
@@ -210,11 +224,21 @@ class LedgerWriter:
         self.before_commit: Callable[[], None] = lambda: None
 
     def note_found(self, found: FoundLedger) -> None:
-        """Until `adopt`, a cold process that replaces a dead one must keep this ledger."""
+        """Remember the ledger found at the start, so a restarted cold process keeps it too.
+
+        This matters only until `adopt`.
+        """
         self._found_commits = found.commit, found.commit + 1
 
     def adopt(self, found: FoundLedger, claim: TierMap | None, count: int, shift_s: float) -> None:
-        """Continue an earlier process's ledger. ``claim``: the map in its header."""
+        """Continue an earlier process's ledger.
+
+        Args:
+            found: What the cold store has found on the disk.
+            claim: The map in the ledger's header.
+            count: The approximate number of rows.
+            shift_s: Added to the ledger's times, it gives this process's monotonic times.
+        """
         self._table.adopt(found, count, shift_s)
         self._found_commits = 0, 0
         self._claim = claim
@@ -240,7 +264,7 @@ class LedgerWriter:
 
     @property
     def commits_on_disk(self) -> tuple[int, int]:
-        """The range in which the last commit of our ledger lies; empty if there is no ledger."""
+        """The range of numbers that the disk's last commit may have; empty without a ledger."""
         return (self._table.durable, self._table.commit) if self._exists else self._found_commits
 
     @property
@@ -249,7 +273,7 @@ class LedgerWriter:
 
     @property
     def state(self) -> LedgerState:
-        """Derived, so that it follows each new map and each trip of the breaker at once."""
+        """The ledger's state, computed anew so that it follows maps and the breaker at once."""
         if not self._is_void:
             return LedgerState.FAILING if self._is_failing else LedgerState.VALID
         if self._is_failing:
@@ -272,7 +296,7 @@ class LedgerWriter:
 
     @property
     def version_to_void(self) -> int:
-        """That of the map in the header, if `VoidLedger` must be proposed; otherwise 0."""
+        """The header's map version if `VoidLedger` must be proposed for it; otherwise 0."""
         if self._claim is None or self.state is not LedgerState.FAILING:
             return 0
         is_awaited = self._is_awaited_elsewhere or any(held.is_needed for held in self._held)
@@ -280,7 +304,7 @@ class LedgerWriter:
 
     @property
     def _is_awaited_elsewhere(self) -> bool:
-        """Whether an owner for whose disk this one stands in holds answers for a commit."""
+        """Whether an owner that relies on this disk in place of its own is awaiting a commit."""
         return self._table.awaited > self._table.durable
 
     @property
@@ -291,6 +315,7 @@ class LedgerWriter:
 
     @property
     def is_flushed(self) -> bool:
+        """Whether the disk has all changes, and no command is under way."""
         table = self._table
         is_due = table.pending or table.displaced or table.cleared or self._store.parts.unrecorded
         return not (is_due or self._is_busy or self.has_stale_rows)
@@ -305,7 +330,11 @@ class LedgerWriter:
     # --- answers ----------------------------------------------------------------------------------
 
     def holds(self, origin: Origin, answer: Answer, now: float) -> bool:
-        """Whether the answer has to wait. If so, it comes back as a `LateAnswer`."""
+        """Hold back an answer if it must wait for a commit.
+
+        Returns:
+            Whether the answer was taken over. If so, it comes back as a `LateAnswer`.
+        """
         if origin.has_awaited_ledger:
             return False
         commit = self._needed_commit(origin)
@@ -326,7 +355,7 @@ class LedgerWriter:
         return True
 
     def _needed_commit(self, origin: Origin) -> int:
-        """The commit that makes the changes of the request's keys durable; 0 if they are."""
+        """Return the commit that makes the changes of the request's keys durable; 0 if they are."""
         # Reads wait, too:
         # 1. Client A deletes x. The commit is under way, and A's answer is held.
         # 2. Client B reads x, and misses at once.
@@ -469,7 +498,7 @@ class LedgerWriter:
         return bool(self._store.directory.kept) and not self._store.is_sealed
 
     def _max_bytes(self, is_growing: bool) -> int:
-        """What the parts leave of the room for rows and parts."""
+        """Return the size that the ledger may have, beside the part files and the log."""
         budget = self._budget
         if is_growing or budget.wanted_bytes:
             room_bytes = budget.ranked_room() - budget.wanted_bytes
@@ -478,21 +507,24 @@ class LedgerWriter:
         return max(room_bytes - budget.file_bytes, budget.least_bytes)
 
     def _is_too_large(self, now: float) -> bool:
-        """Whether something has to go, and that is a row."""
+        """Return whether the disk must evict, and the lowest-ranked value is a ledger row."""
         lowest = self._budget.ranking.lowest_row
         if (
             not self._exists
             or lowest == LAST
-            or self._budget.ledger_bytes <= self._max_bytes(False)
+            or self._budget.ledger_bytes <= self._max_bytes(is_growing=False)
         ):
             return False
         return lowest <= self._store.parts.lowest(now)
 
     @property
     def _max_put_bytes(self) -> int:
-        """A commit evicts only older rows. So its own must be few, or they would displace rows of
-        any worth. On a disk that is short of space, SQLite's log also needs room for the whole
-        commit, beside the database."""
+        """The most bytes of new rows in one commit.
+
+        A commit evicts only older rows. So its own must be few, or they would displace rows of any
+        worth. On a disk that is short of space, SQLite's write-ahead log also needs room for the
+        whole commit, beside the database.
+        """
         share = COMMIT_SHARE if self._budget.is_short else MAX_COMMIT_SHARE
         return min(self._budget.limit // share + 1, 2 * MAX_PENDING_BYTES)
 
@@ -539,8 +571,11 @@ class LedgerWriter:
         self._send(partial(ColdCommit, data=data), commit.number, now, more_s)
 
     def _allot_sweep(self, now: float) -> int | None:
-        """Return `Commit.max_swept_bytes`. Removing a stand-in's copies costs as much as storing
-        them did. It never waits if their room is needed, or live values would go in their place."""
+        """Return the bytes of given-up rows that the next commit may remove; None for no limit.
+
+        Removing a stand-in's copies costs as much as storing them did, so it is paced. It is not
+        paced if their room is needed, or live values would be evicted in their place.
+        """
         size_bytes = self._budget.ledger_bytes + self._table.pending_bytes
         is_roomy = size_bytes < ROOMY_SHARE * self._max_bytes(is_growing=True)
         if self.is_shrinking or not (is_roomy and self._background.has_clients(now)):
@@ -582,10 +617,15 @@ class LedgerWriter:
         now: float,
         more_s: float,
     ) -> None:
-        """``commit``: its number; 0 for a load."""
+        """Send a commit or a load to the cold process, and handle its outcome.
+
+        The number ``commit`` is 0 for a load. The usual deadline is extended by ``more_s``.
+        """
         table = self._table
         breaker = self._store.tier_health.tiers[COLD].breaker
-        operation = FailedOperation(commit > 0, breaker.epoch, self._recovery.begun(COLD), True)
+        operation = FailedOperation(
+            commit > 0, breaker.epoch, self._recovery.begun(COLD), had_room=True
+        )
         lifetime = table.lifetime
         self._is_busy = True
 
@@ -630,7 +670,7 @@ class LedgerWriter:
         self._failures = 0
         self._result = result._replace(evicted=(), swept=())
         self._budget.ledger_bytes = result.size_bytes
-        self._recovery.succeeded(COLD, True, now)
+        self._recovery.succeeded(COLD, is_write=True, now=now)
         yielded = table.yielding
         table.committed(number)
         store.parts.recorded(number)
@@ -644,9 +684,12 @@ class LedgerWriter:
                 store.completeness.lose((id >> ROW_BITS,))
 
     def _evicted(self, id: int, word: int, key: bytes, yielded: Container[int], now: float) -> Keys:
-        """Take note of an evicted row. Return its key, if this node has lost a live entry with it.
-        A disk that is short of space takes nothing from hot, and an entry that is being read there
-        gets a new row. ``yielded``: the ids of extra copies, which are no loss."""
+        """Handle a row that the disk has evicted. Return its key if a live entry is lost.
+
+        A copy in hot is evicted too, unless the disk is short of space, or the copy is being read;
+        in the latter case it gets a new row. The ids in ``yielded`` are those of extra copies,
+        whose eviction is no loss.
+        """
         store = self._store
         policy = self._store.hot.policy
         slot = id >> ROW_BITS
@@ -663,7 +706,7 @@ class LedgerWriter:
             store.note_evicted(1, now, (slot,))
             is_intact = bool(key) and store.hashes.word_of(key) == word and slot_of(key) == slot
             if is_intact and expires > now:
-                if not (id & MANIFEST_BIT or id in yielded):  # a large value counts by its parts
+                if not (id & MANIFEST_BIT or id in yielded):  # manifests: parts are tracked
                     store.missing.note_evicted(key, worth, expires, now)
                 return [(key, slot)]
         return []
@@ -671,6 +714,7 @@ class LedgerWriter:
     # --- displaced entries ------------------------------------------------------------------------
 
     def _fetch_displaced(self, now: float) -> None:
+        """Read some persistent entries that have no ledger row yet, to give them one."""
         table = self._table
         # Entries that a burst of writes has displaced are the clients' own work.
         is_paced = self._has_backlog and not self._store.is_sealed
@@ -683,7 +727,10 @@ class LedgerWriter:
         self._lookup.run(Query(keys, act, None, now + TIMEOUT_S, max_bytes=step.size_bytes), now)
 
     def _prune_displaced(self, now: float) -> None:
-        """Forget some keys whose entries have gone: in a long outage they would crowd out hot."""
+        """Forget some keys that wait for a ledger row although their entries are gone.
+
+        In a long outage of the disk, their memory would crowd out hot.
+        """
         displaced = self._table.displaced
         self._has_backlog = True
         self._fetch_at = now + PAUSE_S
@@ -693,18 +740,19 @@ class LedgerWriter:
                 displaced[key] = hits
 
     def _bring_home(self, keys: Keys, outcomes: list[Outcome], now: float) -> None:
+        """Add ledger rows for the entries that `_fetch_displaced` has read."""
         store = self._store
         table = self._table
         self._is_fetching = False
-        for (key, slot), one in zip(keys, outcomes, strict=True):
+        for (key, slot), outcome in zip(keys, outcomes, strict=True):
             hits = table.displaced.pop(key)
-            if isinstance(one, Unknown):
+            if isinstance(outcome, Unknown):
                 table.displaced[key] = hits
-            if not (isinstance(one, Found) and one.flags & PERSISTENT):
+            if not (isinstance(outcome, Found) and outcome.flags & PERSISTENT):
                 continue
             if self._has_backlog:
-                self._homing.spend(work_of(len(one.value), entries=1), now)
-            if table.keep(one.record(key), slot, one.expires, one.place == HOT):
+                self._homing.spend(work_of(len(outcome.value), entries=1), now)
+            if table.keep(outcome.record(key), slot, outcome.expires, outcome.place == HOT):
                 store.packed.forget(key, slot)
             table.note_hits(key, slot, hits)
         if not table.displaced:

@@ -1,4 +1,4 @@
-"""Finds the large values that have ended, whatever has ended them, and removes their parts.
+"""Removes the parts of large values that have ended: by a delete, a write, expiry or a loss.
 
 Nobody is told when a manifest goes. Instead each node asks about the values of which it holds
 parts, a few at a time and for ever, and removes its own parts if nobody can read them any more:
@@ -45,7 +45,8 @@ from .replicator import Replicator
 from .tasks import Steps, Task, ask
 
 ROUND_VALUES = 128  # checked in one round
-BUSY_PAUSE_S, QUIET_PAUSE_S = 1.0, 10.0  # between two rounds
+BUSY_PAUSE_S = 1.0  # between two rounds, for BUSY_S after a change
+QUIET_PAUSE_S = 10.0  # between two rounds otherwise
 BUSY_S = 60.0  # after a part has come or gone
 READER_S = 5.0  # for which a value stays after a read, so that an overwrite does not cut it short
 SAMPLES = 2  # parts of a value that are looked for in a round
@@ -54,8 +55,11 @@ Entry = tuple[int, bytes] | None  # flags and value; None: it is gone
 
 
 class Collector:
-    """Checks this node's values in rounds: routinely, and at once when room is needed.
-    ``owner_of``: the owner of a slot, "" if there is none."""
+    """The garbage collector for large values. It runs routinely, and at once if room is needed.
+
+    Args:
+        owner_of: Returns the owner of a slot, or "" if there is none.
+    """
 
     def __init__(
         self,
@@ -81,7 +85,7 @@ class Collector:
 
     def tick(self, now: float) -> None:
         table = self._table
-        for value in [one for one in table.ended if now >= one.read_at + READER_S]:
+        for value in [ended for ended in table.ended if now >= ended.read_at + READER_S]:
             table.remove_value(value)
         if self._changes != table.changes:
             self._changes = table.changes
@@ -91,23 +95,25 @@ class Collector:
             self._routine.start(self._routine_round(), now)
 
     def has_looked(self, since: float, now: float) -> bool:
-        """Whether a round that began at this time or later has found no value that had ended. If
-        not, begin one: live values are evicted only after that."""
+        """Return whether a collection that began at ``since`` or later has found no garbage.
+
+        If not, begin one. Live values are evicted only after such a round.
+        """
         if self._clean_since < since and self._hurried.is_idle:
             self._hurried_at = now
             self._hurried.start(self._hurried_round(now), now)
         return self._clean_since >= since
 
     def looking_s(self, now: float) -> float:
-        """Return how long the round that `has_looked` began has been under way; 0 if none is."""
+        """Return how long the current urgent collection has been running; 0 if there is none."""
         return 0.0 if self._hurried.is_idle else now - self._hurried_at
 
     # --- rounds -----------------------------------------------------------------------------------
 
     def check_all(self) -> Steps[None]:
-        """End every value that nobody can read any more."""
+        """Check all values on this node, and mark those that nobody can read as garbage."""
         table = self._table
-        values = [one for one in table.values.values() if one not in table.ended]
+        values = [value for value in table.values.values() if value not in table.ended]
         for at in range(0, len(values), ROUND_VALUES):
             yield from self._check(values[at : at + ROUND_VALUES])
 
@@ -125,7 +131,7 @@ class Collector:
         yield from self._look_for(samples)
 
     def _next_values(self) -> list[LargeValue]:
-        """The newest values, those that they overwrite, and those that have waited longest."""
+        """Choose values to check: the newest, those they replace, and the longest unchecked."""
         table = self._table
         new = list(islice(reversed(table.unfinished), ROUND_VALUES))
         overwritten = filter(None, [table.values.get(value.previous) for value in new])
@@ -135,32 +141,38 @@ class Collector:
         return [value for value in values if value not in table.ended]
 
     def _check(self, values: list[LargeValue]) -> Steps[dict[LargeValue, Manifest]]:
-        """End those of the values that nobody can read any more; return those with a manifest."""
+        """Mark the unreadable values as garbage. Return the live ones, with their manifests."""
         # The lease is asked for before the manifest. The other way round:
         # 1. We find no manifest, because the writer is still at work.
         # 2. It stores the manifest, and gives up its lease.
         # 3. We find no lease, and remove a value that has just been acknowledged.
         values = yield from self._without_lease(values)
         entries = yield from self.inspect(value.key for value in values)
-        opened = {one: _opened(one, entries[one.key]) for one in values if one.key in entries}
-        tokens = yield from self.inspect(key for its in opened.values() if its for key in its[1])
+        opened = {
+            value: _opened(value, entries[value.key]) for value in values if value.key in entries
+        }
+        tokens = yield from self.inspect(
+            key for contents in opened.values() if contents for key in contents[1]
+        )
         alive = {}
-        for value, its in opened.items():
-            if its is None or _has_changed(its[1], tokens):
+        for value, contents in opened.items():
+            if contents is None or _has_changed(contents[1], tokens):
                 self.end(value.id, "large_values_collected")
             else:
-                alive[value] = its[0]
+                alive[value] = contents[0]
         return alive
 
     def _without_lease(self, values: list[LargeValue]) -> Steps[list[LargeValue]]:
-        unfinished = {lease_key(one.id, one.key): one for one in values if not one.is_finished}
+        unfinished = {
+            lease_key(value.id, value.key): value for value in values if not value.is_finished
+        }
         for key, lease in (yield from self.inspect(unfinished)).items():
             if lease is None:
                 self._table.note_finished(unfinished[key])
         return [value for value in values if value.is_finished]
 
     def _look_for(self, parts: list[Part]) -> Steps[None]:
-        """End the values of which a part is nowhere, as after the loss of all its holders."""
+        """Mark a value as lost if no member has one of these parts of it."""
         for part in (yield from self.nowhere(parts, (PartState.ABSENT, PartState.NO_DISK))):
             value = self._table.values.get(part.id)
             if value is None:  # its parts here have gone meanwhile, which `Losses` looks into
@@ -170,8 +182,11 @@ class Collector:
             self.end(part.id, "large_values_lost")
 
     def gone(self, parts: list[Part]) -> Steps[list[Part]]:
-        """Those of the parts that can never be read again: a member knows that their values have
-        ended, or nobody has them while no disk is away that might."""
+        """Return those of the parts that can never be read again.
+
+        Either a member knows that a part's value has ended, or no member has the part while no disk
+        that might have it is away.
+        """
         has_ended = self._table.has_ended
         asked = [part for part in parts if not has_ended(part.id)]
         nowhere = yield from self.nowhere(asked, (PartState.ABSENT,))
@@ -179,7 +194,7 @@ class Collector:
         return [part for part in parts if has_ended(part.id) or (is_sure and part in nowhere)]
 
     def nowhere(self, parts: list[Part], lacks: Container[int]) -> Steps[list[Part]]:
-        """The parts for which all members have one of these states, under one map."""
+        """Return the parts for which every member reports a state in ``lacks``, under one map."""
         placement = self._files.placement
         # Any member may have stood in for a holder, and comes back with its parts.
         is_any_down = any(m.state is NodeState.DOWN for m in placement.map.members)
@@ -195,20 +210,24 @@ class Collector:
         return list(orders)
 
     def end(self, id: bytes, counter: str) -> None:
-        """End a value, and count it unless it had ended before."""
-        self._table.counts[counter] += not self._table.has_ended(id)
+        """Mark a value as garbage, and add it to this counter unless it was marked before."""
+        self._table.counts[counter] += 0 if self._table.has_ended(id) else 1
         self._table.end(id)
 
     def inspect(self, keys: Iterable[bytes], heads: bool = False) -> Steps[dict[bytes, Entry]]:
-        """The entries of those keys for which their owners have given a sure answer. ``heads``: see
-        `Inspect`."""
+        """Ask the keys' owners for their entries; with ``heads``, without the values.
+
+        Returns:
+            By key, the flags and the value, or None if the key is absent. A key is left out unless
+            its owner has given a definite answer.
+        """
         by_owner = defaultdict[str, list[bytes]](list)
         for key in dict.fromkeys(keys):
             by_owner[self._owner_of(slot_of(key))].append(key)
         asked = [
-            (owner, Inspect(tuple(its[at : at + MAX_REQUEST_KEYS]), heads))
-            for owner, its in by_owner.items()
-            for at in range(0, len(its) if owner else 0, MAX_REQUEST_KEYS)
+            (owner, Inspect(tuple(owned[at : at + MAX_REQUEST_KEYS]), heads))
+            for owner, owned in by_owner.items()
+            for at in range(0, len(owned) if owner else 0, MAX_REQUEST_KEYS)
         ]
         replies = yield [ask(self._peers, owner, Kind.INSPECT, fields) for owner, fields in asked]
         entries: dict[bytes, Entry] = {}
@@ -223,8 +242,11 @@ class Collector:
 
 
 def _opened(value: LargeValue, entry: Entry) -> tuple[Manifest, dict[bytes, bytes]] | None:
-    """The value's manifest, and the token that each of its tags must have, by the tag's key. None
-    if the entry is anything else."""
+    """Decode an entry as the value's manifest, or return None if it is anything else.
+
+    Returns:
+        The manifest, and the token that each of its tags must have, by the tag's key.
+    """
     if entry is None or entry[0] != ENVELOPE:
         return None
     try:
@@ -244,7 +266,10 @@ def _has_changed(tokens: dict[bytes, bytes], found: dict[bytes, Entry]) -> bool:
 
 
 def _samples(value: LargeValue, manifest: Manifest) -> list[Part]:
-    """Each part has its turn. A lost node has taken many, so one of them is soon met."""
+    """Return the next few parts of a value to look for on other members, in rotation.
+
+    A lost node has taken many parts with it, so one of them is soon met.
+    """
     first, value.sampled = value.sampled, value.sampled + SAMPLES
     numbers = {at % len(manifest.numbers) for at in range(first, value.sampled)}
     return [manifest.part(value.key, number) for number in sorted(numbers - value.parts.keys())]

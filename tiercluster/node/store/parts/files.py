@@ -61,9 +61,12 @@ class Moving(NamedTuple):
 class PartFiles:
     """Keeps the table of parts and the files on the disk in step.
 
-    ``is_starting``: whether it is still open what the disk holds. ``moving``: the transfers
-    under way, by token. ``needs_check``: files may be missing, so the scrub is to look for all.
-    ``on_damage`` gets the ids of the values of which parts were given up."""
+    Attributes:
+        is_starting: Tells whether the node has yet to decide between keeping and wiping its disk.
+        moving: The transfers under way, by token.
+        needs_check: Files may be missing, so the scrub should look for all of them.
+        on_damage: Called with the ids of the values of which damaged parts were given up.
+    """
 
     def __init__(
         self,
@@ -126,19 +129,29 @@ class PartFiles:
     def create(self, held: HeldPart, done: Done, now: float, sender: Sender) -> None:
         """Create the file of a part that was just reserved. ``done`` is as for `move`."""
         self.unlink(now)
-        self._submit(ColdCreatePart(0, held.part.pack()), held, True, done, now, sender)
+        self._submit(
+            ColdCreatePart(0, held.part.pack()),
+            held,
+            is_write=True,
+            done=done,
+            now=now,
+            sender=sender,
+        )
 
     def move(
         self, held: HeldPart, order: ColdMovePart, done: Done, now: float, sender: Sender = UNBOUND
     ) -> bool:
-        """A `Call` that reads or writes. Its result is a `ColdPartDone`; None if the disk has
-        failed, or the part was removed meanwhile."""
+        """Start a read or write of a part's file, and return whether it could begin.
+
+        This is a `Call` for a `Task`. The callback ``done`` gets a `ColdPartDone`, or None if the
+        disk has failed or the part was removed meanwhile.
+        """
         if is_possible := held in self._table and self.is_readable:
             self._submit(order, held, order.is_write, done, now, sender)
         return is_possible
 
     def keep_only(self, admitted: Admitted, now: float) -> None:
-        """Cut the channels that these credentials could not open."""
+        """Abort the running transfers that the current credentials no longer allow."""
         revoked = [
             token
             for token, (sender, needed, part) in self.moving.items()
@@ -159,12 +172,18 @@ class PartFiles:
     ) -> None:
         epoch = self._tier.breaker.epoch
         shrinks = self._recovery.begun(COLD)
-        operation = FailedOperation(is_write, epoch, shrinks, isinstance(order, ColdCreatePart))
+        operation = FailedOperation(
+            is_write=is_write,
+            breaker_epoch=epoch,
+            shrinks=shrinks,
+            had_room=isinstance(order, ColdCreatePart),
+        )
 
         def finish(outcome: ColdResult, now: float) -> None:
             del self.moving[token]
-            held.writes -= is_write
-            held.written_at = now if is_write else held.written_at
+            if is_write:
+                held.writes -= 1
+                held.written_at = now
             if held in self._table and isinstance(outcome, Failure):
                 self._failed(held, outcome, operation, now)
             elif held in self._table and isinstance(outcome, ColdPartDone):
@@ -172,10 +191,13 @@ class PartFiles:
                 return done(outcome, now)
             return done(None, now)
 
-        held.writes += is_write
+        if is_write:
+            held.writes += 1
         has_channel = isinstance(order, ColdMovePart) and order.ticket
         deadline_s = TRANSFER_S if has_channel else DIRECTORY_S
-        token = self._queue.submit(lambda its: replace(order, token=its), finish, now, deadline_s)
+        token = self._queue.submit(
+            lambda issued: replace(order, token=issued), finish, now, deadline_s
+        )
         self.moving[token] = Moving(sender, Right.WRITE if is_write else Right.READ, held.part)
 
     def _succeeded(
@@ -202,7 +224,10 @@ class PartFiles:
     def _failed(
         self, held: HeldPart, failure: Failure, operation: FailedOperation, now: float
     ) -> None:
-        """The part goes first, so that a full disk is not credited with the room that it lacked."""
+        """Remove a part that is incomplete or corrupt, and then report the disk's failure.
+
+        In this order a full disk is not credited with the room that it lacked.
+        """
         if not held.is_stored:
             self._table.remove(held)
         elif failure.kind is FailureKind.CORRUPT:
@@ -225,7 +250,9 @@ class PartFiles:
 
     def tick(self, now: float) -> None:
         table = self._table
-        for held in [one for one in table.arriving if not one.is_active(now, ABANDONED_S)]:
+        for held in [
+            arriving for arriving in table.arriving if not arriving.is_active(now, ABANDONED_S)
+        ]:
             table.remove(held)
         self.unlink(now)
         self._sync(now)
@@ -240,8 +267,10 @@ class PartFiles:
             self._remove_strays()
 
     def unlink(self, now: float) -> None:
-        """Have the files of all removed parts unlinked, also on a disk that is out: it may be out
-        because it is full."""
+        """Have the files of all removed parts unlinked.
+
+        This is done even on a disk that is out of service, since it may be out because it is full.
+        """
         table = self._table
 
         def finish(outcome: ColdResult, now: float) -> None:
@@ -254,13 +283,17 @@ class PartFiles:
             self._queue.submit(lambda token: ColdRemoveParts(token, names), finish, now, TRANSFER_S)
 
     def _sync(self, now: float) -> None:
-        """Make the next files durable. One whose sync has failed is left to its checksums."""
+        """Sync the next few files. If that fails, their checksums will reveal any damage."""
         table = self._table
         if self._is_syncing or not table.unsynced or not self.is_readable:
             return
         some = [*islice(table.unsynced, SYNCED_PARTS)]
         self._is_syncing = True
-        operation = FailedOperation(True, self._tier.breaker.epoch, self._recovery.begun(COLD))
+        operation = FailedOperation(
+            is_write=True,
+            breaker_epoch=self._tier.breaker.epoch,
+            shrinks=self._recovery.begun(COLD),
+        )
 
         def finish(outcome: ColdResult, now: float) -> None:
             self._is_syncing = False

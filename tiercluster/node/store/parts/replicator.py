@@ -105,7 +105,7 @@ _UNTRIED = _Repair()
 
 @dataclass(slots=True)
 class _Pass:
-    """How far the first look at each part since the last map has got, in bytes of room.
+    """The progress of checking each part's copies since the last map, in bytes of disk space.
 
     Attributes:
         seen_bytes: Of the ``total_bytes``, those whose other copies were looked for.
@@ -118,7 +118,7 @@ class _Pass:
 
     @property
     def expected_bytes(self) -> int:
-        """The copies that the other parts will need, if they are like those seen so far."""
+        """The bytes that the unchecked parts will need copied, if they are like those checked."""
         unseen_bytes = max(self.total_bytes - self.seen_bytes, 0)
         return unseen_bytes * self.lacking_bytes // max(self.seen_bytes, 1)
 
@@ -188,13 +188,15 @@ class Replicator:
 
     @property
     def sole_parts(self) -> int:
-        """How many parts might be lost if this node's disk left now. That is found out only once
-        the map says that it is leaving; until then all parts count."""
+        """How many parts might be lost if this node's disk left now.
+
+        That is found out only once the map says that the disk is leaving. Until then all count.
+        """
         return self.pending + self.stranded if self._is_leaving else len(self._table)
 
     @property
     def pending(self) -> int:
-        """The parts that may still have to be copied."""
+        """The number of parts that may still have to be copied."""
         return self._unverified + (len(self._table.arriving) if self._is_leaving else 0)
 
     @property
@@ -205,7 +207,7 @@ class Replicator:
 
     @property
     def missing(self) -> int:
-        """The parts that may lack a copy, apart from those whose writers have just brought them."""
+        """The number of parts that may lack a copy, not counting those written just now."""
         unverified = self._table.unverified
         newest = self._ticked_at - NEW_S
         recent = islice(reversed(unverified), MAX_FOUND_PARTS)
@@ -226,38 +228,41 @@ class Replicator:
 
     @property
     def without_room(self) -> int:
-        """The parts that lack a copy because its holder is full, or no member takes them."""
+        """The number of parts that lack a copy because no member has room for it, or takes it."""
         return len(self._repairs)
 
     @property
     def at_risk(self) -> Amount:
-        """The valuable values of which a part here has too few copies, and the room of those."""
+        """The number of valuable values with under-replicated parts here, and those parts' size."""
         return self._table.at_risk.amount if self._files.is_readable else Amount(0, 0)
 
     @property
     def last_copies(self) -> Amount:
-        """Like `at_risk`; but without replicas, all valuable values."""
+        """The valuable values that only this node may have: `at_risk`, or all without replicas."""
         if self._view.map.copies > 1 or (self._is_leaving and self._files.is_readable):
             return self.at_risk
         return self._table.worth_keeping.amount
 
     @property
     def is_idle(self) -> bool:
-        """False while rounds follow each other at once. A retry can wait for a routine tick."""
+        """Whether no round is due at once. A retry can wait for a routine tick."""
         has_work = (self._table.unverified or self._rechecks) and self._files.is_readable
         return not self._unmarked and (not has_work or self._round_at > self._ticked_at)
 
     # --- what sets it to work ---------------------------------------------------------------------
 
     def use_map(self) -> None:
-        """Any change of the map may have cost a copy, or moved a slot."""
+        """Verify all parts again after a new map, which may have cost a copy or moved a slot."""
         if self._version != self._view.version:
             self._version = self._view.version
             self._start_over()
 
     def _start_over(self) -> None:
-        """Verify all parts again. Those that are still unverified stay ahead, or frequent changes
-        would keep the last ones from their turn. Only if copies have to move, the best go first."""
+        """Queue all parts to have their copies verified again.
+
+        Parts that are still unverified stay ahead, or frequent changes would starve the last ones.
+        Only if copies have to move is the queue rebuilt, with the most valuable parts first.
+        """
         tier_map = self._view.map
         disks = [(member.id, member.tier(Tier.COLD).generation) for member in tier_map.members]
         layout = holders_by_slot(tier_map), disks
@@ -324,7 +329,7 @@ class Replicator:
             self._task.start(self._verify(list(batch)), now)
 
     def forget(self, held: HeldPart) -> None:
-        """The part was removed from the table."""
+        """Drop all records of a part that was removed from the table."""
         self._rechecks.pop(held, None)
         self._deferred.pop(held, None)
         self._record(held, None)
@@ -344,8 +349,11 @@ class Replicator:
     # --- verifying --------------------------------------------------------------------------------
 
     def find(self, asked: Iterable[tuple[str, Part]], placement: Placement) -> Steps[States]:
-        """Ask these members for these parts. Only answers under the placement's map count, and only
-        while that is ours. A member that lacks a part and would not take it says NO_DISK."""
+        """Ask members whether they have parts, and return the `PartState` by member and part.
+
+        Only answers given under the placement's map count, and only while that is still this node's
+        map. A member that lacks a part and would not take it is reported as NO_DISK.
+        """
         by_node = defaultdict[str, list[Part]](list)
         table = self._table
         for node, part in asked:
@@ -426,8 +434,10 @@ class Replicator:
             table.unverified[held] = None
 
     def _to_ask(self, held: HeldPart, placement: Placement, states: States) -> list[str]:
-        """The targets. If they lack a valuable part, also the members that its writer may have
-        given it to instead."""
+        """Return the members to ask about a part: those that should have it.
+
+        If they lack a valuable part, also ask those that its writer may have given it to instead.
+        """
         targets = self._targets(held, placement, states)
         part = held.part
         are_asked = all((node, part) in states for node in targets)
@@ -437,10 +447,12 @@ class Replicator:
         return targets
 
     def _likely(self, part: Part, placement: Placement) -> list[str]:
-        """The other members whose copies of the part count, and that are likely to have one."""
+        """Return the other members that probably have the part, and whose copies count."""
         takers = placement.takers(part)[: len(placement.holders(part)) + MAX_STAND_INS]
         return [
-            one for one in takers if one != self._view.node and counts_as_copy(placement.up[one])
+            node
+            for node in takers
+            if node != self._view.node and counts_as_copy(placement.up[node])
         ]
 
     def _is_short(self, part: Part, placement: Placement, states: States) -> bool:
@@ -448,7 +460,7 @@ class Replicator:
         return found.count(PartState.STORED) < others_needed(self._view.me, placement.map)
 
     def _count_copies(self, held: HeldPart, placement: Placement, states: States) -> None:
-        """Note whether the part has too few copies. An answer that will change tells nothing."""
+        """Record whether the part has too few copies, unless the answers are about to change."""
         part = held.part
         targets = self._targets(held, placement, states)
         said = {states[node, part] for node in targets}
@@ -459,8 +471,11 @@ class Replicator:
             self._table.note_copies(held, is_short=True)
 
     def _targets(self, held: HeldPart, placement: Placement, states: States) -> list[str]:
-        """The other members that should have the part: its holders, as far as they take it. If none
-        does and this node is leaving, the next member stands in."""
+        """Return the other members that should have the part.
+
+        These are its holders, as far as they accept it. If none does and this node is leaving, the
+        next member stands in.
+        """
         part = held.part
         refused = self._repair_of(held).refused
         takers = [
@@ -508,13 +523,16 @@ class Replicator:
         return not lacking
 
     def _is_surplus(self, part: Part, placement: Placement) -> bool:
-        """Never while this node is out of sync with an owner: it will get those slots back."""
+        """Return whether this node's copy of the part may go, because it is not a holder.
+
+        It may not while this node is out of sync with an owner, since it will get those slots back.
+        """
         is_in_sync = self._view.me is not None and not self._view.me.out_of_sync
         is_holder = self._view.node in placement.holders(part)
         return is_in_sync and not is_holder and self._files.takes_parts
 
     def _is_put_off(self, node: str, part: Part) -> bool:
-        """Whether the member holds the part's slot only until another is back from a restart."""
+        """Whether to skip a copy to a member that only stands in during another's restart."""
         usual = self._usual_holders(self._task.now)
         self._awaited = self._awaited or usual
         return bool(usual) and node not in usual[slot_of_part(part)]
@@ -598,7 +616,7 @@ class Replicator:
             if read is None:
                 return PartState.ABSENT
             answer = yield from write(start, end, Via.RELAY, read.data)
-        self._table.counts["parts_copied"] += end == size_bytes == answer.written
+        self._table.counts["parts_copied"] += 1 if end == size_bytes == answer.written else 0
         return answer.state
 
     def _send(self, task: Task, node: str, held: HeldPart, ticket: bytes) -> Steps[int | None]:
@@ -616,5 +634,5 @@ class Replicator:
         self._detours.note(node, task.now, was_opened=sent is not None and sent.was_opened)
         if sent is None or not sent.was_opened:
             return None
-        self._table.counts["parts_copied"] += sent.is_complete
+        self._table.counts["parts_copied"] += 1 if sent.is_complete else 0
         return PartState.STORED if sent.is_complete else PartState.FAILED

@@ -51,9 +51,12 @@ MAX_WAITING = 1024  # parts
 
 
 class Room:
-    """Decides whether a part fits, and evicts for it.
-    ``full_bytes``: the configured size of the disk tier. ``are_moving``: whether parts may have
-    yet to go to other members."""
+    """Decides whether a part fits on the disk, and evicts to make room for it.
+
+    Args:
+        full_bytes: The configured size of the disk tier.
+        are_moving: Tells whether parts may still have to be sent to other members.
+    """
 
     def __init__(
         self,
@@ -82,15 +85,23 @@ class Room:
 
     @property
     def is_idle(self) -> bool:
-        """False while a part waits for the log or the ledger, or those for parts to go. Also
-        once the disk has outgrown its limit, so that the wait for the collector begins at once."""
+        """Whether no part, and neither the log nor the ledger, is waiting for disk space.
+
+        It is also False once the disk has outgrown its limit, so that the wait for the collector
+        begins at once.
+        """
         budget = self._budget
         if self._table.values and budget.used_bytes > max(self._seen_bytes, budget.limit):
             return False
         return not budget.wanted_bytes and None not in self._waiting
 
     def make(self, value: LargeValue, part: Part, evicts: int, now: float) -> PartState:
-        """READY if the part fits now; otherwise why not."""
+        """Make room for a part, evicting at most what ``evicts`` (an `Evicts`) allows.
+
+        Returns:
+            READY if the part fits now, BUSY if its writer should ask again, or else why it is
+            refused.
+        """
         budget = self._budget
         needed = room_for(part)
         budget.borrow(more_bytes=needed)
@@ -116,9 +127,8 @@ class Room:
         ):
             return refusal
         if budget.file_bytes > max_bytes or budget.used_bytes + needed > budget.limit:
-            budget.want(
-                needed, value.size_bytes + needed
-            )  # the ledger or the log must shrink first
+            # The ledger or the log must shrink first.
+            budget.want(needed, value.size_bytes + needed)
             self._wanted_until = now + POLL_S
             return PartState.BUSY
         self._waiting.pop(part, None)
@@ -126,8 +136,11 @@ class Room:
         return PartState.READY
 
     def tick(self, now: float) -> None:
-        """Give way to a log that has grown within its share, to rows that rank higher, or to a
-        limit that has sunk."""
+        """Evict large values if the parts now take more space than they may keep.
+
+        That happens when the log grows within its share, higher-ranked rows arrive, or the disk's
+        limit falls.
+        """
         budget = self._budget
         self._seen_bytes = budget.used_bytes
         if now >= self._wanted_until:
@@ -145,7 +158,10 @@ class Room:
 
     @property
     def _lowest_row(self) -> Rank:
-        """A disk that is out evicts rows only for lack of space."""
+        """The rank of the next ledger row to evict, or LAST if the ledger may not evict.
+
+        A disk that is out of service evicts rows only for lack of space.
+        """
         may_evict = self._store.ledger.is_open or self._budget.excess_bytes > 0
         return self._budget.lowest_row if may_evict else LAST
 
@@ -154,8 +170,11 @@ class Room:
         return [*takewhile(lambda value: value.rank < rank, values)]
 
     def lend(self, max_bytes: int) -> None:
-        """`DiskBudget.lend`, but a loan that parts still need ends only when they have moved. The
-        supervisor goes by the map, which changes as soon as the entries have."""
+        """Let the disk grow to ``max_bytes``, or end that loan with 0; see `DiskBudget.lend`.
+
+        A loan that parts still need ends only when they have moved. The supervisor goes by the map,
+        which changes as soon as the small entries have moved.
+        """
         budget = self._budget
         is_needed = budget.ranked_bytes + budget.log_share() > self._full_bytes
         self._is_loan_ending = not max_bytes and bool(self._table) and is_needed
@@ -168,14 +187,14 @@ class Room:
             self._budget.lend(0)
 
     def _remove_ended(self, max_bytes: int) -> bool:
-        """Remove ended values, even under their readers; True once the parts are within a size."""
+        """Remove garbage values, even if being read, until the parts fit. Return if they do."""
         for value in sorted(self._table.ended, key=lambda value: value.read_at):
             if self._budget.file_bytes > max_bytes:
                 self._table.remove_value(value)
         return self._budget.file_bytes <= max_bytes
 
     def _has_waited(self, part: Part | None, now: float) -> bool:
-        """Whether the collector has had its chance since the part's writer began to wait."""
+        """Whether the garbage collector has had its chance since the part began to wait."""
         since, last = self._waiting.pop(part, (now, now))
         since = since if now < last + POLL_S else now
         self._waiting[part] = since, now
@@ -195,8 +214,10 @@ class Room:
     def _evict_for(
         self, value: LargeValue, needed: int, max_bytes: int, evicts: int, now: float
     ) -> PartState | None:
-        """Evict live values for a part of this one, or say why not. If a row ranks lower than one
-        of them, the rest of the room is left to the ledger to make."""
+        """Evict live values to make room for a part of ``value``. Return a refusal, or None.
+
+        If a ledger row ranks lower than a victim, the ledger is left to free the rest of the room.
+        """
         excess = self._budget.file_bytes - max_bytes
         if not self._budget.admits(needed, value.band, evicts):
             return PartState.NO_ROOM
@@ -220,8 +241,8 @@ class Room:
     def _highest_evicted(
         self, victims: list[LargeValue], row: Rank, excess: int, now: float
     ) -> float:
-        """The highest priority of these values, and of the row if they free too little."""
-        priorities = [one.priority for one in victims if not one.is_being_written(now)]
+        """Return the highest priority among the victims, and the row's if they free too little."""
+        priorities = [victim.priority for victim in victims if not victim.is_being_written(now)]
         if _size_of(victims) < excess:
             priorities.append(row.priority)
         return max(priorities, default=self._budget.ranking.clock)
@@ -235,32 +256,40 @@ class Room:
     def _victims(
         self, value: LargeValue, needed: int, max_bytes: int, now: float
     ) -> tuple[list[LargeValue], Rank]:
-        """The values that a part of this one may displace, which may not free enough; and the rank
-        of the first row that it may displace."""
+        """Choose what to evict for a part of ``value``.
+
+        Returns:
+            The large values that it may displace, which may not free enough; and the rank of the
+            first ledger row that it may displace.
+        """
         table = self._table
         excess = self._budget.file_bytes - max_bytes
         uploads = [
-            one for one in table.unfinished if one is not value and one.is_being_written(now)
+            upload
+            for upload in table.unfinished
+            if upload is not value and upload.is_being_written(now)
         ]
         reserved = Counter[int]()
         for upload in uploads:
             reserved[upload.writer] += upload.size_bytes
         wanted = value.size_bytes + needed
-        victims = table.victims(excess, now, True, value, needed)
+        victims = table.victims(excess, now, spares_uploads=True, newcomer=value, more_bytes=needed)
         row = self._lowest_row
         if not may_take(
             reserved, value.writer, max_bytes + needed + self._budget.ledger_bytes, wanted
         ):
-            victims = [one for one in victims if one.writer == value.writer]
+            victims = [victim for victim in victims if victim.writer == value.writer]
             row = LAST
         if _size_of(victims) >= excess or row != LAST:
             return victims, row
         larger = holding_more(reserved, value.writer, wanted)
-        theirs = [one for writer in larger for one in reversed(uploads) if one.writer == writer]
+        theirs = [
+            upload for writer in larger for upload in reversed(uploads) if upload.writer == writer
+        ]
         return _first_of(theirs + victims, excess), LAST
 
     def _evict_ranked(self, victims: list[LargeValue], now: float) -> None:
-        """Evict values for room on the disk. Without second copies, that ends them."""
+        """Evict these values, and tell the other members. Without replicas, all drop them."""
         highest = max([victim.priority for victim in victims], default=0.0)
         self._budget.ranking.age(min(highest, self._budget.ranking.newest))
         for victim in victims:
@@ -285,7 +314,10 @@ class Room:
             self._table.remove_value(victim)
 
     def _drop_everywhere(self, ids: list[bytes]) -> None:
-        """A member that misses this learns it when it next looks for a part of the value."""
+        """Mark these values as garbage on all members.
+
+        A member that misses the message learns it when it next looks for a part of the value.
+        """
         for id in ids:
             self._table.end(id)
         self._tell(ids, self._budget.standing, is_final=True)
@@ -334,9 +366,12 @@ class Room:
         return None
 
     def _counted(self, values: list[LargeValue], moving_until: float) -> dict[LargeValue, int]:
-        """The bytes of each value that count against the share, if any. While parts are moving,
-        those of slots that have left this node do not, if they were written by this time: the
-        share has left with the slots, and planned work must evict nothing."""
+        """Return the bytes of each value that count against its namespace's quota, if any.
+
+        While parts are moving, those in slots that have left this node do not count if they were
+        written by ``moving_until``. Their share of the quota has left with the slots, and planned
+        work must evict nothing.
+        """
         if not (values and self._are_moving()):
             return {value: value.size_bytes for value in values}
         min_epochs = self._store.directory.min_epochs
@@ -349,8 +384,8 @@ class Room:
         return {value: size for value in values if (size := size_of(value))}
 
     def trim(self, account: Account, now: float) -> float:
-        """Evict large values down to their part of the share, and return the bytes that count."""
-        values = sorted(self._live_values(account), key=lambda one: one.is_being_written(now))
+        """Evict a namespace's large values down to its quota. Return the bytes still charged."""
+        values = sorted(self._live_values(account), key=lambda value: value.is_being_written(now))
         sizes = self._counted(values, inf)
         fitting = [size for size in sizes.values() if size <= account.max_part_bytes(size)]
         excess = sum(sizes.values()) - account.max_part_bytes(max(fitting, default=0))
@@ -364,16 +399,18 @@ class Room:
     def _live_values(self, account: Account) -> list[LargeValue]:
         """Remove the namespace's ended values, and return the others by priority."""
         table = self._table
-        for value in [one for one in table.ended if one.namespace == account.name]:
+        for value in [ended for ended in table.ended if ended.namespace == account.name]:
             table.remove_value(value)
-        its = [one for one in dict.values(table.values) if one.namespace == account.name]
-        return sorted(its, key=attrgetter("priority"))
+        live = [value for value in dict.values(table.values) if value.namespace == account.name]
+        return sorted(live, key=attrgetter("priority"))
 
     def _evict_own(
         self, account: Account, sizes: dict[LargeValue, int], excess: float, newcomer: float
     ) -> int:
-        """Evict the first of these values until ``excess`` is free, and return their bytes.
-        ``newcomer``: the priority of the value that needs the room."""
+        """Evict a namespace's values in order until ``excess`` is free. Return the bytes freed.
+
+        The argument ``newcomer`` is the priority of the value that needs the room.
+        """
         victims = []
         freed = 0
         for value, size_bytes in sizes.items():
@@ -389,7 +426,7 @@ class Room:
 
 
 def _are_lesser(victims: list[LargeValue], value: LargeValue, evicts: int) -> bool:
-    return all(one.band <= highest_evicted(value.band, evicts) for one in victims)
+    return all(victim.band <= highest_evicted(value.band, evicts) for victim in victims)
 
 
 def _size_of(values: list[LargeValue]) -> int:
@@ -397,7 +434,7 @@ def _size_of(values: list[LargeValue]) -> int:
 
 
 def _first_of(values: list[LargeValue], size_bytes: int) -> list[LargeValue]:
-    """As many as it takes to reach this size, or all."""
+    """Return the fewest leading values that add up to this size, or all of them."""
     for count, value in enumerate(values, 1):
         size_bytes -= value.size_bytes
         if size_bytes <= 0:

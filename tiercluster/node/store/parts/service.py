@@ -65,9 +65,14 @@ COUNTERS = (
 
 @dataclass(frozen=True, slots=True)
 class ChannelOffer:
-    """What the shell knows about channels. ``port``: the direct port; 0: no channels are offered.
-    ``secret``: random, for tickets. ``identity``: the certificate and its key in PEM, and
-    ``fingerprint``, are empty without TLS."""
+    """The settings with which this node offers channels: TCP connections for moving parts.
+
+    Attributes:
+        port: The direct port; 0 if no channels are offered.
+        secret: Random bytes from which tickets are derived.
+        fingerprint: The fingerprint of the certificate; empty without TLS.
+        identity: The certificate and its key in PEM; empty without TLS.
+    """
 
     port: int = 0
     secret: bytes = field(default=b"", repr=False)
@@ -85,8 +90,10 @@ class _Ticket(NamedTuple):
 
 
 class PartService:
-    """All that a shard does with parts. ``owner_of`` is for `Collector`, ``usual_holders`` and
-    ``rule`` for `Replicator`."""
+    """Serves the requests about parts of large values, and runs their background work.
+
+    It passes ``owner_of`` on to `Collector`, and ``usual_holders`` and ``rule`` to `Replicator`.
+    """
 
     def __init__(
         self,
@@ -106,20 +113,28 @@ class PartService:
         self._files = files
         self._outbox = outbox
         self._table = table = store.parts
-        self.replicator = Replicator(view, table, files, peers, usual_holders, rule, background)
+        self.replicator = Replicator(
+            view=view,
+            table=table,
+            files=files,
+            peers=peers,
+            usual_holders=usual_holders,
+            rule=rule,
+            background=background,
+        )
         self._background = background
         self._lane = background.lane()  # for the copies that arrive
         table.on_removal = self.replicator.forget
         self.collector = Collector(table, files, self.replicator, peers, owner_of, store.missing)
         self.extras = ExtraCopies(store, rule)
         self._room = Room(
-            view,
-            store,
-            self.collector,
-            outbox,
-            settings.cold.capacity_bytes,
-            self._are_moving,
-            self.extras,
+            view=view,
+            store=store,
+            collector=self.collector,
+            outbox=outbox,
+            full_bytes=settings.cold.capacity_bytes,
+            are_moving=self._are_moving,
+            extras=self.extras,
         )
         files.on_damage = self._room.tell_lacking
         self.extras.on_parts_gone = self._room.tell_lacking
@@ -134,12 +149,12 @@ class PartService:
         return self._table.counts["hits"]
 
     def use_offer(self, offer: ChannelOffer) -> None:
-        """Earlier tickets become void, because their holders' credentials may have been revoked."""
+        """Use new channel settings. Open tickets end, as their credentials may be revoked."""
         self._offer = offer
         self._tickets = {}
 
     def keep_only(self, admitted: Admitted, now: float) -> None:
-        """End the transfers and the uploads that these credentials could not begin."""
+        """End the transfers and uploads that the current credentials no longer allow."""
         self._files.keep_only(admitted, now)
         for value in list(self._table.unfinished):
             if not (admitted.knows(value.writer) and admitted.may_write(value.writer, value.key)):
@@ -147,10 +162,12 @@ class PartService:
         self._files.unlink(now)
 
     def _end_upload(self, value: LargeValue) -> None:
-        """Disregard its lease. Its stored parts are left to the collector, because its manifest may
-        have been stored a moment ago."""
+        """Abort an upload despite its lease, and remove its incomplete parts.
+
+        Complete parts are left to the collector, because the manifest may have just been stored.
+        """
         self._table.note_finished(value)
-        for held in [one for one in value.parts.values() if not one.is_stored]:
+        for held in [arriving for arriving in value.parts.values() if not arriving.is_stored]:
             self._table.remove(held)
 
     def counters(self) -> tuple[tuple[str, int], ...]:
@@ -163,7 +180,7 @@ class PartService:
 
     @property
     def sole_parts(self) -> int:
-        """The parts for which a handover must wait; none if they cannot be read anyway."""
+        """The number of parts for which a handover must wait; 0 if they cannot be read anyway."""
         return self.replicator.sole_parts if self._table.held and self._files.is_readable else 0
 
     @property
@@ -187,7 +204,7 @@ class PartService:
             self._files.tick(now)
 
     def trim(self, account: Account, now: float) -> float:
-        """See `Room.trim`."""
+        """Evict a namespace's large values down to its quota. Return the bytes still charged."""
         return self._room.trim(account, now)
 
     def are_removed(self, values: Iterable[LargeValue]) -> bool:
@@ -211,7 +228,7 @@ class PartService:
         origin: Origin,
         now: float,
     ) -> Answer | None:
-        """None if the answer will follow."""
+        """Answer a request about parts, or return None if the answer will be sent later."""
         try:
             match args:
                 case FindParts():
@@ -225,7 +242,7 @@ class PartService:
         return Status.OK, Ack(), b""
 
     def _note_evicted(self, id: bytes, drop: DropValues) -> None:
-        """Follow another member's eviction, or else find out that the value lacks a copy."""
+        """Handle another member's eviction: drop the value here too, or recheck its copies."""
         value = self._table.values.get(id)
         budget = self._store.budget
         if value and (drop.limit_bytes, drop.is_short) != NOT_TO_FOLLOW:
@@ -252,7 +269,11 @@ class PartService:
         return Status.OK, PartStates(states, self._files.takes_parts), b""
 
     def _checked(self, args: MovePart, body: bytes) -> Part:
-        """The request's part; SerializationError if no client of ours would send this."""
+        """Validate a request to move a part, and return the part.
+
+        Raises:
+            SerializationError: No correct client would send this request.
+        """
         part = read_part(args.part)
         size_bytes = args.end - args.start
         is_relayed = args.via == Via.RELAY
@@ -367,17 +388,20 @@ class PartService:
         return None if is_begun else _moved(PartState.FAILED)
 
     def _answer_late(self, origin: Origin, answer: Answer) -> None:
-        """It concerns no key, so it waits for no replica, and holds whoever owns a slot by now."""
-        self._outbox.append(Release(origin, answer, True))
+        """Send the answer at once.
+
+        Parts never change, so neither replication nor a new owner can invalidate it.
+        """
+        self._outbox.append(Release(origin, answer, is_good=True))
 
     # --- channels ---------------------------------------------------------------------------------
 
     def _has_place(self, sender: Sender, now: float) -> bool:
         """Whether one more transfer may begin. A ticket holds a place until it expires."""
-        for number in [number for number, its in self._tickets.items() if its.expires <= now]:
+        for number in [number for number, ticket in self._tickets.items() if ticket.expires <= now]:
             del self._tickets[number]
-        places = Counter([one.sender.application for one in self._tickets.values()])
-        places.update([one.sender.application for one in self._files.moving.values()])
+        places = Counter([ticket.sender.application for ticket in self._tickets.values()])
+        places.update([transfer.sender.application for transfer in self._files.moving.values()])
         return may_take(places, sender.application, MAX_TRANSFERS)
 
     def _ticket(self, held: HeldPart, order: ColdMovePart, sender: Sender, now: float) -> bytes:
@@ -394,7 +418,7 @@ class PartService:
         return order.ticket
 
     def connected(self, number: bytes, descriptor: int, now: float) -> None:
-        """A connection has shown this number. If it is that of a ticket, the transfer begins."""
+        """Begin the transfer on a new connection, if it has presented a valid ticket's number."""
         if (found := self._tickets.pop(number, None)) and now < found.expires:
             order = replace(found.order, descriptor=descriptor)
             self._files.move(found.held, order, lambda *_: None, now, found.sender)
@@ -404,7 +428,7 @@ _STORED = (PartState.STORED,)
 
 
 def _note_writer(value: LargeValue, sender: Sender) -> None:
-    """A part that another member copies here does not make the value that member's."""
+    """Record which application writes the value, unless the sender is a member copying it."""
     if sender.application != TRUSTED:
         value.writer = sender.application
 

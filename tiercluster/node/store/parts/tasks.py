@@ -24,7 +24,7 @@ Steps = Generator[Sequence[Call], list[Any], T]
 
 
 def ask(peers: PeerRequests, node: str, kind: Kind, fields: Fields, body: bytes = b"") -> Call:
-    """A request to a member. Its result is the `Reply`, or None."""
+    """Return a `Call` that sends a request to a member. Its result is the `Reply`, or None."""
     return partial(peers.send, node, kind, fields, body, min_timeout_s=TIMEOUT_S)
 
 
@@ -65,7 +65,7 @@ class Task:
             done(None, now)
 
     def next_tick(self, done: Done, now: float) -> bool:
-        """A `Call` that ends at the next `tick`."""
+        """Wait for the next `tick`. A generator yields this method as a `Call`."""
         self._on_tick = done
         return True
 

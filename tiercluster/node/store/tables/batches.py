@@ -21,8 +21,15 @@ PartRow = tuple[bytes, float, int, float, int]  # see `PartTable.row_of`
 
 
 class Put(NamedTuple):
-    """A new row. ``word``, ``check`` and ``size`` are as in `packed_index`. ``worth`` is as in
-    `worths`, and ``stamp`` and ``priority`` are as in `ranking`."""
+    """A row to insert into the ledger.
+
+    Attributes:
+        word: The hash by which the index sorts the key (`key_hashes.py`).
+        check: Further bits of the key's hash.
+        size: The size class (`packed_index.py`).
+        worth: The packed size, cost and hits (`worths.py`).
+        stamp: With ``priority``, the row's eviction rank (`ranking.py`).
+    """
 
     id: int
     word: int
@@ -53,14 +60,16 @@ class Commit(NamedTuple):
         spared: Slots whose unchecked rows must stay.
         expired_before: Rows that expired by then may be removed.
         max_bytes: Rows are evicted to stay within this size.
-        evicts_below: But only those below this `Rank`: that of the next part to go.
+        evicts_below: Only rows below this `Rank` are evicted. It is the rank of the next part to
+            go.
         oldest_newcomer: The rows with a lower stamp are newcomers no longer.
         ranking: The ``clock``, ``written`` and ``newest`` of the `Ranking`.
         kept_tokens: See `ranking.kept_tokens`.
         max_rows: The most rows to change in each way in one transaction, beyond those added.
         is_retry: The last commit was not answered, so the result must name its removals, too.
         shrinks: Afterwards, give all free pages and the write-ahead log back to the file system.
-        max_swept_bytes: Of unchecked rows to remove; None: as many as a commit can.
+        max_swept_bytes: The most bytes of unchecked rows to remove; None for as many as a commit
+            can.
         yielding: The ids of rows to evict whatever their ranks, before any others.
     """
 
@@ -88,14 +97,14 @@ class Commit(NamedTuple):
 
 
 class Committed(NamedTuple):
-    """The result of a `Commit`. Each removes only a limited number of rows by itself.
+    """The result of a `Commit`, which evicts and sweeps only a limited number of rows.
 
     Attributes:
         swept: The expired and unchecked rows that were removed.
         gaps: The slots that may still have unchecked rows.
         earliest: The first expiry of any row.
         lowest: The `Rank` of the next row to evict.
-        clock: That of the `Ranking`, after the evictions.
+        clock: The clock of the `Ranking` after the evictions.
     """
 
     evicted: Removed
@@ -108,9 +117,14 @@ class Committed(NamedTuple):
 
 
 class SlotRows(NamedTuple):
-    """The index of one slot. ``columns``: the bytes of the arrays of a `packed_index.Leaf`.
-    ``versions``: of the large rows, by id. ``replaced``: the ids of the rows that are left out,
-    because their keys have newer ones. ``worths``: the bytes of an array of `RowWorths`."""
+    """The index of one slot, as read back from the ledger.
+
+    Attributes:
+        columns: The bytes of the arrays of a `packed_index.Leaf`.
+        versions: The versions of the large rows, by id.
+        replaced: The ids of the rows that are left out because their keys have newer rows.
+        worths: The bytes of the slot's array in `RowWorths`.
+    """
 
     slot: int
     columns: Sequence[bytes]
@@ -120,7 +134,7 @@ class SlotRows(NamedTuple):
 
 
 class FoundLedger(NamedTuple):
-    """What a store finds when it opens.
+    """A summary of the existing ledger that the cold store finds on its disk when it opens.
 
     Attributes:
         commit: The number of the last commit.

@@ -1,4 +1,4 @@
-"""For which slots this node can account, and which slots may have nobody who can.
+"""Tracks for which slots this node can tell whether persistent values were lost.
 
 A node has *custody* of a slot while it has all its persistent values, or knows which it has lost
 (`missing`). Custody begins with a backfill, and ends when the rows are hidden or given up unread.
@@ -26,11 +26,11 @@ _NEVER = _Span(inf, -inf)
 
 
 class Custody:
-    """The latest custody of each slot.
+    """For each slot, the latest period in which this node could account for its persistent values.
 
     Attributes:
-        version: That of the current map.
-        unaccounted: By slot, the version under which it was first written off.
+        version: The version of the current map.
+        unaccounted: By slot, the map version under which no source for its values was first found.
     """
 
     def __init__(self) -> None:
@@ -42,11 +42,11 @@ class Custody:
         return self._spans.get(slot, _NEVER).until == inf
 
     def begin(self, slots: Iterable[int]) -> None:
-        """Take custody of slots that have all that their other holders have."""
+        """Start accounting for these slots, which now have every value of their other holders."""
         self._spans |= {slot: _Span(self.version) for slot in slots if not self._has(slot)}
 
     def end(self, slots: Iterable[int], version: int) -> None:
-        """End the custody of these slots after the map of this version."""
+        """Stop accounting for the persistent values of these slots after this map version."""
         for slot in filter(self._has, slots):
             self._spans[slot] = _Span(self._spans[slot].since, version)
 
@@ -62,7 +62,7 @@ class Custody:
             self._spans.pop(slot, None)
 
     def has_lasted(self, slot: int, version: int) -> bool:
-        """Return whether this node had custody both before and under the map of this version."""
+        """Return whether this node could account for the slot before and under this map version."""
         span = self._spans.get(slot, _NEVER)
         return span.since < version <= span.until
 

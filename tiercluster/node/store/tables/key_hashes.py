@@ -38,11 +38,15 @@ class KeyHashes:
         self.use_secret(b"")
 
     def use_secret(self, secret: bytes) -> None:
-        """Call it before the first entry is stored: rows under another secret cannot be found."""
+        """Key the hashes with the cluster's secret.
+
+        Call this before the first entry is stored: rows hashed with another secret cannot be found.
+        """
         self.secret = secret
         self._of_namespace = lru_cache(MAX_NAMESPACES)(partial(_of_namespace, secret))
 
     def word_and_check(self, key: bytes) -> tuple[int, int]:
+        """Return the hash by which the index sorts the key, and 24 more bits to tell keys apart."""
         first_word, hash_key = self._of_namespace(key[: 1 + key[0]])
         hashed = hash_key(key)
         return first_word | hashed >> _TAG_SHIFT, hashed & _TAG_MASK
@@ -54,14 +58,15 @@ class KeyHashes:
         return fingerprint(*self.word_and_check(key))
 
     def position_of(self, key: bytes) -> int:
+        """Return the key's position in the order of scans: by slot, and then by hash."""
         return slot_of(key) << WORD_BITS | self.word_of(key)
 
     def namespace_hash(self, key: bytes) -> int:
-        """The hash of the key's namespace: the high bits of its word."""
+        """Return the hash of the key's namespace, which forms the high bits of the key's word."""
         return self._of_namespace(key[: 1 + key[0]])[0] >> TAG_BITS
 
     def words_of(self, prefix: bytes) -> range:
-        """The words of the keys with this prefix, which is empty or begins with a namespace."""
+        """Return the range of key hashes in the prefix's namespace; all for an empty prefix."""
         if not prefix:
             return ALL_WORDS
         first = self.namespace_hash(prefix) << TAG_BITS
@@ -79,7 +84,7 @@ def fingerprint(word: int, check: int) -> int:
 
 
 def _of_namespace(secret: bytes, prefix: bytes) -> tuple[int, Callable[[bytes], int]]:
-    """The first word of an encoded namespace, and the 64-bit hash function for its keys."""
+    """Return the lowest word of an encoded namespace, and the 64-bit hash function for its keys."""
 
     def keyed(data: bytes) -> int:
         return int.from_bytes(blake2b(data, digest_size=8, key=secret).digest())

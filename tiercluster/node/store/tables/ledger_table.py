@@ -56,7 +56,7 @@ _SIZE_MASK = (1 << _SIZE_BITS) - 1
 
 
 def address_of(id: int) -> int:
-    """Reads treat a row as the first entry of a block with a negative number."""
+    """Return a row's address. Reads treat a row as the first entry of a negative block number."""
     return -id * MAX_ENTRIES
 
 
@@ -70,7 +70,11 @@ def is_manifest_at(address: int) -> bool:
 
 @dataclass(slots=True)
 class Cut:
-    """Rows of a cleared namespace that the disk still has. ``copied``: the ids of those in hot."""
+    """Rows of a cleared namespace that have left the index, but are still on the disk.
+
+    Attributes:
+        copied: The ids of the rows that had a copy in hot.
+    """
 
     slot: int
     leaf: Leaf
@@ -93,15 +97,18 @@ class Rows:
 
 
 class LedgerTable:
-    """Times are in monotonic seconds, except in `Put` and ``expiries``: on the ledger's clock.
+    """The in-memory index of the ledger, and the changes that are not committed yet.
+
+    Times are in monotonic seconds, except in `Put` and ``expiries``, which use the ledger's clock.
 
     Attributes:
         is_used: Whether this node has had a ledger or a persistent entry. If not, skip all calls.
         is_open: Whether new entries are taken; the writer decides.
         is_evicting: Whether a commit is under way that may remove live rows.
-        commit: The number of the next commit. Each of these five says in which it is due.
+        commit: The number of the next commit. The next five attributes store, for each item, the
+            number of the commit that makes it durable.
         dirty: The keys whose older values the disk may have.
-        cleared: The prefixes for which that is so.
+        cleared: The deleted prefixes under which the disk may still have values.
         expiries: By id, the new expiry of a row, or None to delete it.
         gaps: The slots whose rows become unchecked.
         yielding: The ids of the extra copies that are to be evicted.
@@ -111,16 +118,20 @@ class LedgerTable:
         suspended: By slot, the rows that are hidden, but may be restored.
         restoring: Those slots whose rows only wait for `restorer.py`, the most urgent first.
         hidden_in: The last commit that ends rows which were given up with their keys unknown.
-        unlisted_in: What that was when keys were last listed in order to be deleted.
+        unlisted_in: The value of ``hidden_in`` when keys were last listed for deletion.
         resumed_in: The first commit whose header knows of the last suspension that has ended.
         pending: By id, the rows that the disk may lack.
         read: By id, the worth and the priority that a read has given a row on the disk.
         deferred: By slot and key, a new expiry, or None for any other change.
         wanted: The unloaded slots for which requests wait.
         too_large: By key, the slots of entries that got no row, until the other holders are told.
-        former: What a ledger may hold that was given up, until the map says that it is void.
+        former: The possible rows of an abandoned ledger, until the map says that it is void.
         missing: The valuable rows and parts that may have been lost.
         lifetime: Counts the ledgers that were given up.
+        unloaded: The slots whose index has not been read back from the disk yet.
+        displaced: The persistent keys that still need a row, each with its number of hits.
+        last_row: The highest row number given out.
+        last_sent: The highest row number that the disk may have; at most ``last_row``.
     """
 
     def __init__(self, budget: DiskBudget, hashes: KeyHashes) -> None:
@@ -144,7 +155,8 @@ class LedgerTable:
 
     def _begin(self) -> None:
         self._rows = Rows(PackedIndex(_all_numbers(), self._hashes))
-        self.index, self.unloaded = self._rows.index, self._rows.unloaded
+        self.index = self._rows.index
+        self.unloaded = self._rows.unloaded
         self.pending: dict[int, Put] = {}
         self.expiries: dict[int, tuple[int, float | None]] = {}
         self.gaps: dict[int, int] = {}
@@ -162,7 +174,13 @@ class LedgerTable:
         self._budget.ranking.lowest_row = LAST
 
     def adopt(self, found: FoundLedger, count: int, shift_s: float) -> None:
-        """Take over an earlier process's ledger of about so many rows."""
+        """Take over the ledger of an earlier process. Its index is loaded later, slot by slot.
+
+        Args:
+            found: What the cold store has found on the disk.
+            count: The approximate number of rows.
+            shift_s: Added to the ledger's times, it gives this process's monotonic times.
+        """
         self.is_used = True
         self._found_count = count
         self.index.shift_s = shift_s
@@ -193,7 +211,8 @@ class LedgerTable:
             self._rows.left_bytes = self._budget.ledger_bytes
             self.former = self.former or self._rows
             self.is_open = False
-            self.lifetime, self.hidden_in = self.lifetime + 1, self.commit
+            self.lifetime = self.lifetime + 1
+            self.hidden_in = self.commit
             self._begin()
 
     @property
@@ -202,48 +221,57 @@ class LedgerTable:
 
     @property
     def max_rows(self) -> int:
-        """How many rows a commit may add, rank anew, or remove. However small a row is, it takes
-        whole pages of SQLite's log. A commit for which the file system has no room is repeated,
-        and fails for ever."""
+        """The most rows that one commit may add, rank anew, or remove.
+
+        However small a row is, it takes whole pages of SQLite's write-ahead log. A commit for which
+        the file system has no room would be repeated, and fail for ever.
+        """
         if not self._budget.is_short:
             return ROW_MASK
         return max(self._budget.headroom_bytes // 2 // ROW_LOG_BYTES, MIN_ROWS)
 
     @property
     def row_count(self) -> int:
-        """An estimate while the index is being read back."""
+        """The number of rows, which is an estimate while the index is being loaded."""
         return self.index.count + ceil(self._found_count * len(self.unloaded) / SLOTS)
 
     @property
     def count(self) -> int:
-        """The entries without a copy in hot."""
+        """The number of rows that have no copy in hot."""
         return self.row_count - self._copy_count if self.is_used else 0
 
     @property
     def size_bytes(self) -> int:
-        """Of memory, without the pending entries."""
+        """The memory that this table uses, not counting the pending rows."""
         keys = self._copy_count + len(self.displaced) + len(self.versions)
         return self.index.size_bytes + self.index.count * ROW_BYTES + keys * KEY_BYTES
 
     # --- reading ----------------------------------------------------------------------------------
 
     def find(self, key: bytes, slot: int) -> tuple[int, float] | None:
-        """The id and the expiry of the key's row."""
+        """Return the id and the expiry of the key's row, or None if it has no row."""
         found = self.index.find(key, slot)
         return (slot << ROW_BITS | found[0], found[1]) if found else None
 
     def rows(self, slot: int, words: range, with_copied: bool) -> Iterator[tuple[int, int, float]]:
-        """Like `PackedIndex.rows`. ``with_copied``: also those that have a copy in hot."""
+        """Yield the key hash, address and expiry of the slot's rows in a range of key hashes.
+
+        Rows that have a copy in hot are skipped unless ``with_copied`` is set.
+        """
         for word, number, expires in self.index.rows(slot, words):
             id = slot << ROW_BITS | number
             if with_copied or not self.is_copied(id):
                 yield word, address_of(id), expires
 
     def is_copied(self, id: int) -> bool:
+        """Return whether the row's entry is also in hot."""
         return id in self._copies.get(id >> ROW_BITS, ())
 
     def locate(self, address: int) -> tuple[int, int, int]:
-        """Like `PackedEntries.locate`, except that only a read tells if the row has gone."""
+        """Return a row's tier, its serial for a disk read (0 if in memory), and its maximum size.
+
+        Unlike `PackedEntries.locate`, this never returns GONE: only a read can tell that.
+        """
         id = id_at(address)
         return COLD, 0 if id in self.pending else -id, 1 << _SMALLEST_BITS + 2 * (id & _SIZE_MASK)
 
@@ -251,13 +279,19 @@ class LedgerTable:
         return Record(*self.pending[id_at(address)][-4:])
 
     def worth(self, key: bytes, slot: int) -> int:
-        """That of the key's row, be it visible or not; 0 if it has none."""
+        """Return the packed size, cost and hits of the key's row, even if hidden; else 0."""
         found = self.find(key, slot)
         return self.worths.get(found[0]) if found else 0
 
     def note_hits(self, key: bytes, slot: int, hits: int, is_read: bool = False) -> None:
-        """The key's entry was read so often, here or elsewhere. ``is_read``: one of those reads is
-        new to this node."""
+        """Update the hit count and the eviction priority of the key's row.
+
+        Args:
+            key: The encoded key.
+            slot: Its slot.
+            hits: How often the entry is known to have been read, on any node.
+            is_read: There was a read that this node has not counted yet.
+        """
         id, _ = self.find(key, slot) or (0, 0.0)
         before = self.worths.get(id)
         known = hits_in(before) if before else self.displaced.get(key, 0)
@@ -274,7 +308,7 @@ class LedgerTable:
             self.read[id] = worth, priority
 
     def _priority(self, key: bytes, word: int, worth: int) -> float:
-        """That of a row which is used now."""
+        """Return the eviction priority for a row that is written or read now."""
         return (
             TOKEN_PRIORITY if is_token(key) else self._budget.ranking.clock + gain_in(worth, word)
         )
@@ -282,23 +316,27 @@ class LedgerTable:
     # --- new entries ------------------------------------------------------------------------------
 
     def keep(self, record: Record, slot: int, expires: float, is_in_hot: bool) -> bool:
-        """Give the key's current entry a row, unless it has one. Return whether the entry can be
-        read from there; otherwise a tier must hold it."""
+        """Give a persistent entry a row in the ledger, unless it has one.
+
+        Returns:
+            Whether the entry can be read from the ledger. If not, a tier must hold it.
+        """
         self.is_used = True
         if len(record.value) > self._budget.largest:
             self.counts["not_persisted"] += 1
             if len(self.too_large) < MAX_TOO_LARGE:
                 self.too_large[record.key] = slot
             return False
-        id, its_expiry = self.find(record.key, slot) or (0, UNCHECKED)
-        if its_expiry == UNCHECKED:
+        id, row_expiry = self.find(record.key, slot) or (0, UNCHECKED)
+        if row_expiry == UNCHECKED:
             is_taken = self.is_open and slot not in self.unloaded
             has_room = self.pending_bytes < MAX_PENDING_BYTES
             if id:
                 self.forget(record.key, slot)
             id = self._add(record, slot, expires) if is_taken and has_room else 0
         if id and is_in_hot:
-            self._copy_count += id not in self._copies[slot]
+            if id not in self._copies[slot]:
+                self._copy_count += 1
             self._copies[slot][id] = record.key
         elif not (id and self.is_open):
             self.displace(record.key)
@@ -330,23 +368,26 @@ class LedgerTable:
         return id
 
     def displace(self, key: bytes) -> None:
+        """Remember that a persistent entry has no row yet, so that the writer adds one later."""
         if len(self.displaced) < MAX_DISPLACED:
             self.displaced.setdefault(key, 0)
         else:
-            self.counts["not_persisted"] += key not in self.displaced
+            self.counts["not_persisted"] += 0 if key in self.displaced else 1
 
     def copy_left(self, key: bytes, slot: int) -> None:
+        """Record that the key's entry has left hot, so that only its row remains."""
         if found := self.find(key, slot):
             self._drop_copy(found[0])
 
     def forget_copies(self, slots: Iterable[int]) -> None:
-        """The entries of these slots in hot can never be read again."""
+        """Forget which rows of these slots have copies in hot, as the copies are now unreadable."""
         for slot in self._copies.keys() & slots:
             self._copy_count -= len(self._copies.pop(slot))
 
     def _drop_copy(self, id: int) -> bytes:
         key = self._copies[id >> ROW_BITS].pop(id, b"")
-        self._copy_count -= bool(key)
+        if key:
+            self._copy_count -= 1
         return key
 
     # --- changes ----------------------------------------------------------------------------------
@@ -362,7 +403,7 @@ class LedgerTable:
         return max(dues, default=0)
 
     def forget(self, key: bytes, slot: int) -> None:
-        """The key's value has ended."""
+        """Delete the key's row, because the key was overwritten or deleted."""
         if self.missing.slots:
             self.missing.note_changed(key, slot)
         if self.unloaded or self.former:
@@ -385,6 +426,7 @@ class LedgerTable:
             self._budget.pending_bytes -= len(put.key) + len(put.value) + PUT_BYTES
 
     def retime(self, key: bytes, slot: int, expires: float) -> None:
+        """Give the key's row a new expiry. A hidden row stays hidden."""
         if self.unloaded or self.former:
             self._change_unseen(key, slot, expires)
         id, before = self.find(key, slot) or (0, UNCHECKED)
@@ -399,7 +441,7 @@ class LedgerTable:
             self.dirty[key] = self.commit
 
     def _write_expiry(self, id: int, expires: float) -> bool:
-        """Return whether the disk may have the row."""
+        """Queue a row's new expiry for a commit. Return whether the disk may have the row."""
         expires -= self.index.shift_s
         if put := self.pending.get(id):
             self.pending[id] = put._replace(expires=expires)
@@ -411,28 +453,41 @@ class LedgerTable:
         """Handle the change of a key that may have a row which is not in the index."""
         if slot in self.unloaded:
             changes = self.deferred[slot]
-            self._deferred_count += key not in changes
+            if key not in changes:
+                self._deferred_count += 1
             changes[key] = None if changes.get(key, 0.0) is None else expires
         if slot in self.unloaded or (self.former and self.former.may_have(key, slot)):
             self.dirty[key] = self.commit
 
     @property
     def defers_many(self) -> bool:
+        """Whether so many changes wait for the index to load that writers must pause."""
         return self._deferred_count > MAX_DEFERRED // 2
 
     @property
     def defers_too_many(self) -> bool:
+        """Whether so many changes wait for the index to load that their slots are given up."""
         return self._deferred_count > MAX_DEFERRED
 
     def clear(self, prefix: bytes, slots: Sequence[int], is_whole: bool) -> list[Cut]:
-        """A mark now hides the keys with this prefix; the next header will have it. If they are a
-        whole namespace, their rows leave the index at once, to be given to `release`."""
+        """Record a prefix delete, whose tombstone the next commit's header will contain.
+
+        Args:
+            prefix: The deleted prefix.
+            slots: The slots in which it is deleted.
+            is_whole: The prefix is a whole namespace, so its rows leave the index at once.
+
+        Returns:
+            The rows that have left the index. The caller must pass them to `release`.
+        """
         self.missing.note_cleared(prefix, slots)
         words = self._hashes.words_of(prefix)
         cuts = list[Cut]()
         if any(rows and rows.may_have_any(words, slots) for rows in (self._rows, self.former)):
             self.cleared[prefix] = self.commit
-        for slot in self.index.leaves.keys() & slots if is_whole else ():
+        if not is_whole:
+            return cuts
+        for slot in self.index.leaves.keys() & slots:
             if leaves := self.index.cut(slot, words):
                 copied = {id for id, key in self._copies[slot].items() if key.startswith(prefix)}
                 cuts += [Cut(slot, leaf, copied) for leaf in leaves]
@@ -445,11 +500,16 @@ class LedgerTable:
         count = 0
         for location, expires in zip(cut.leaf.locations, cut.leaf.expiries, strict=True):
             self._release(id := cut.slot << ROW_BITS | location & ROW_MASK)
-            count += id not in cut.copied and expires + self.index.shift_s > now
+            if id not in cut.copied and expires + self.index.shift_s > now:
+                count += 1
         return count
 
     def discard(self, slot: int, address: int, words: range = ALL_WORDS) -> bool:
-        """Hide a row among these words, and have it swept; False if no entry is lost with it."""
+        """Hide the row at an address, searching this range of key hashes, and have it deleted.
+
+        Returns:
+            Whether an entry is lost: False if there is no such row, or hot has a copy.
+        """
         id = id_at(address)
         if not self.index.hide(slot, id & ROW_MASK, words):
             return False
@@ -477,7 +537,7 @@ class LedgerTable:
         self.missing.note_row(slot, leaf.words[at], worth, expires + self.index.shift_s, cause)
 
     def doubt(self, slots: Iterable[int]) -> set[int]:
-        """Make the rows of these slots unchecked, and return the slots that may have any."""
+        """Hide the rows of these slots as possibly outdated. Return the slots that may have any."""
         doubted = (self.index.leaves.keys() | self.unloaded | self.suspended.keys()) & set(slots)
         if not doubted:
             return doubted
@@ -503,16 +563,16 @@ class LedgerTable:
         self.cleared[b""] = self.commit
 
     def confirm(self, slot: int, words: range, expiries: dict[int, float]) -> None:
-        """The owner says that the rows at these addresses are current, and expire then."""
+        """Unhide the rows that the slot's owner says are current. Expiries are by address."""
         by_id = {id_at(address): expires for address, expires in expiries.items()}
-        self.index.confirm(slot, words, {id & ROW_MASK: one for id, one in by_id.items()})
+        self.index.confirm(slot, words, {id & ROW_MASK: expires for id, expires in by_id.items()})
         for id, expires in by_id.items():
             self._write_expiry(id, expires)
 
     # --- suspended rows ---------------------------------------------------------------------------
 
     def suspend(self, slot: int, baseline: Baseline, changed: Changes) -> None:
-        """Hide the slot's rows. Those of ``changed`` keys are not to return."""
+        """Hide the slot's rows so that they can be restored later, except for ``changed`` keys."""
         # The rows of a cleared namespace leave the index before they leave the disk.
         may_have_rows = slot in self.index.leaves or slot in self.unloaded or changed.prefixes
         # An empty slot is restored like any other, which shows that it has lost nothing.
@@ -532,6 +592,7 @@ class LedgerTable:
         """Restore the suspended rows of unchanged keys, except those at the given addresses.
 
         Args:
+            slot: A slot in ``restoring``.
             ended: Rows under a deleted prefix.
             doubtful: Rows that may have been deleted. They are lost unless another holder has them.
         """
@@ -559,7 +620,10 @@ class LedgerTable:
             self._delete_unchecked(slot)
 
     def _delete_unchecked(self, slot: int) -> None:
-        """The first header that does not name the slot as suspended comes with these deletes."""
+        """End a slot's suspension, and delete its rows that are still hidden.
+
+        The deletes share a commit with the first header that no longer lists the slot as suspended.
+        """
         del self.suspended[slot]
         self.resumed_in = self.commit
         for word, number in self.index.unchecked(slot):
@@ -570,6 +634,7 @@ class LedgerTable:
     # --- the disk's answers -----------------------------------------------------------------------
 
     def loaded(self, rows: SlotRows) -> None:
+        """Add a slot's index as read from the disk, and apply the changes deferred until now."""
         slot = rows.slot
         self.unloaded.remove(slot)
         self.wanted.discard(slot)
@@ -590,8 +655,11 @@ class LedgerTable:
                 self.retime(key, slot, expires)
 
     def next_puts(self, max_bytes: int, max_rows: int) -> list[Put]:
-        """The pending rows for the next commit: the oldest up to these limits, at least one, and
-        all that an earlier commit may have written."""
+        """Return the pending rows for the next commit, and mark them as sent.
+
+        These are the oldest rows up to the limits, but at least one, and all rows that an earlier
+        commit may have written.
+        """
         puts = list[Put]()
         for put in self.pending.values():
             if (max_bytes <= 0 or len(puts) >= max_rows) and put.id & ROW_MASK > self.last_sent:
@@ -603,26 +671,30 @@ class LedgerTable:
         return puts
 
     def committed(self, number: int) -> None:
-        """The commit that was sent last is durable."""
+        """Forget the pending changes that the commit sent last has made durable."""
         self.durable = number
         for id in [id for id in self.pending if id & ROW_MASK <= self.last_sent]:
             self._drop_pending(id)
         self.dirty = {key: due for key, due in self.dirty.items() if due > number}
         self.cleared = {prefix: due for prefix, due in self.cleared.items() if due > number}
-        self.expiries = {id: one for id, one in self.expiries.items() if one[0] > number}
+        self.expiries = {id: change for id, change in self.expiries.items() if change[0] > number}
         self.gaps = {slot: due for slot, due in self.gaps.items() if due > number}
         self.yielding = {id: due for id, due in self.yielding.items() if due > number}
 
     def removed(self, id: int, word: int) -> tuple[float, bytes]:
-        """The disk has removed this row. Return its expiry, which is UNCHECKED if the index had no
-        such row, and the key of its copy in hot, if any."""
+        """Remove from the index a row that the disk has evicted or swept.
+
+        Returns:
+            The row's expiry, or UNCHECKED if the index had no such row; and the key of its copy in
+            hot, or empty bytes.
+        """
         self.versions.pop(id, None)
         self.worths.remove(id)
         return self.index.pop(id >> ROW_BITS, word, id & ROW_MASK), self._drop_copy(id)
 
 
 def _all_numbers() -> Numbers:
-    """With these the index takes each address as it is."""
+    """Return a block counter at its maximum, with which the index leaves addresses unchanged."""
     numbers = Numbers()
     numbers.last = ROW_MASK // MAX_ENTRIES
     return numbers

@@ -5,6 +5,8 @@
 
 The store knows a block by its *serial*, which counts blocks in the order in which they were
 written, and evicted. That is not the order of their numbers: large values overtake warm.
+
+The *hand* is the clock hand of the CLOCK algorithm, which runs ahead of eviction.
 """
 
 from __future__ import annotations
@@ -59,7 +61,7 @@ class LogTable:
         self.large = array("Q")  # see `Block`
         self.large_shares = array("B")
         self.versions = array("Q")  # of each block's first entry
-        # By group: where the versions of each block begin, 0 if they are not known; then those.
+        # By group: where the versions of each block begin, 0 if unknown; then the versions.
         self._learnt: dict[int, array[int]] = {}
         self._learnt_bytes = 0
         # Runs of consecutive blocks lead from numbers to serials.
@@ -81,6 +83,7 @@ class LogTable:
 
     @property
     def end(self) -> int:
+        """The serial that the next block will get."""
         return self.first + len(self.live)
 
     @property
@@ -90,20 +93,20 @@ class LogTable:
 
     @property
     def lowest(self) -> int:
-        """No block on the disk has a lower number; 0 if there is none."""
+        """A lower bound on the numbers of the blocks on the disk; 0 if there are none."""
         if not self.run_numbers:
             return 0
         return self.run_numbers[0] + max(0, self.oldest - self.run_serials[0])
 
     def row_of(self, number: int) -> int:
-        """The block's row; negative if it is not on the disk."""
+        """Return the block's row in this table, or a negative number if it is not on the disk."""
         run = bisect_right(self.run_numbers, number) - 1
         if run < 0 or (offset := number - self.run_numbers[run]) >= self.run_sizes[run]:
             return -1
         return self.run_serials[run] + offset - self.first
 
     def reserve(self, count: int) -> int:
-        """The first of ``count`` new serials. They stay unused if their write fails."""
+        """Allocate ``count`` block serials and return the first. A failed write never uses them."""
         for column in self._rows:
             column.extend([0] * count)
         size_bytes = min(_segment_bytes(self._budget.log_room), self._margin)
@@ -116,12 +119,12 @@ class LogTable:
         self._budget.segment_bytes = segments[0][1] if segments else 0
 
     def occupy(self, serial: int, size_bytes: int) -> None:
-        """The store has a block of this size, or may have. It is dead unless `add` follows."""
+        """Count the disk space of a block that may have been written. It is dead until `add`."""
         self.stored[serial - self.first] = HEADER_BYTES + size_bytes
         self.ahead_bytes += HEADER_BYTES + size_bytes
 
     def add(self, number: int, serial: int, block: Block) -> None:
-        """The block has been written."""
+        """Record a block that has been written to the disk, with its live entries."""
         row = serial - self.first
         self.live[row] = block.live
         self.read[row] = block.read
@@ -146,13 +149,13 @@ class LogTable:
         return group[serial % GROUP_BLOCKS] if group else 0
 
     def version_of(self, serial: int, ordinal: int) -> int:
-        """The version of an entry on the disk; 0 if it is not known."""
+        """Return the version of an entry on the disk, or 0 if it is not known."""
         if start := self._learnt_at(serial):
             return self._learnt[serial // GROUP_BLOCKS][start + ordinal]
         return 0 if ordinal else self.versions[serial - self.first]
 
     def learn_versions(self, serial: int, versions: list[int]) -> None:
-        """Remember those of a block's entries, until its group is evicted or `forget_versions`."""
+        """Cache the versions of a block's entries, until eviction or `forget_versions`."""
         if serial < self.oldest or self._learnt_at(serial):
             return
         if (group := self._learnt.get(serial // GROUP_BLOCKS)) is None:
@@ -163,20 +166,23 @@ class LogTable:
         self._learnt_bytes += len(versions) * group.itemsize
 
     def forget_versions(self, before: float = math.inf) -> None:
-        """Forget what was learnt of the groups that end before this serial."""
-        for number in [one for one in self._learnt if (one + 1) * GROUP_BLOCKS <= before]:
+        """Drop the cached versions of the groups of blocks that end before this serial."""
+        for number in [known for known in self._learnt if (known + 1) * GROUP_BLOCKS <= before]:
             group = self._learnt.pop(number)
             self._learnt_bytes -= len(group) * group.itemsize
 
     def release(self, row: int, bits: int) -> int:
-        """These entries of a block are dead; return how many were alive."""
+        """Mark the block's entries in this bit mask as dead, and return how many were alive."""
         if bits := self.live[row] & bits:
             self.live[row] ^= bits
             self._count(row, bits, -1)
         return bits.bit_count()
 
     def _count(self, row: int, bits: int, sign: int) -> None:
-        """A block's large entries count as equally large, and so do its others."""
+        """Add the entries in a bit mask to the live totals, or subtract them if ``sign`` is -1.
+
+        Sizes are estimates: a block's large entries count as equal in size, and so do the rest.
+        """
         large = self.large[row]
         in_large = self.stored[row] * self.large_shares[row] // 256
         each = (self.stored[row] - in_large) // (self.counts[row] - large.bit_count())
@@ -187,18 +193,18 @@ class LogTable:
         self._budget.live_log_bytes += sign * size_bytes
 
     def pass_to(self, serial: int) -> None:
-        """Advance the hand."""
+        """Advance the clock hand, which looks for entries to save from eviction, to this serial."""
         if serial > self.hand:
             self.ahead_bytes -= sum(self.stored[self.hand - self.first : serial - self.first])
             self.hand = serial
 
     def rewind(self) -> None:
-        """Put the hand back to the oldest block."""
+        """Move the clock hand back to the oldest block, so that all blocks are examined again."""
         self.ahead_bytes += sum(self.stored[self.oldest - self.first : self.hand - self.first])
         self.hand = self.oldest
 
     def evict(self, oldest: int) -> int:
-        """The store has evicted the blocks before this serial; return their live entries."""
+        """Forget the evicted blocks before this serial. Return their number of live entries."""
         self.pass_to(oldest)
         rows = range(self.oldest - self.first, oldest - self.first)
         count = sum([self.release(row, -1) for row in rows if self.live[row]])
@@ -220,7 +226,7 @@ class LogTable:
             self.forget_versions(self.oldest)
 
     def clear(self) -> None:
-        """The store has been emptied, or is no longer trusted."""
+        """Forget all blocks, because the store was emptied or is no longer trusted."""
         self.has_leftovers |= self.oldest < self.end
         self.oldest = self.hand = self.end
         self._trim(with_rows=True)
@@ -230,7 +236,7 @@ class LogTable:
         self._budget.live_log_bytes = 0
 
     def saved_figures(self) -> list[Any]:
-        """Return what the next process needs beside the columns, in the order of the format."""
+        """Return the counters to save for a restart, in the order of the stored format."""
         budget = self._budget
         sizes = budget.log_bytes, budget.live_log_bytes, self.ahead_bytes
         serials = self.first, self.oldest, self.hand
@@ -248,13 +254,13 @@ class LogTable:
 
     @property
     def _margin(self) -> int:
-        """The most that a write adds, and the most that a segment written now holds."""
+        """An upper bound on the bytes of one write, and of a newly written segment."""
         room = self._budget.log_room
         return min(max(_segment_bytes(room), self._budget.longest_write_bytes), room // 8)
 
     @property
     def due_bytes(self) -> int:
-        """How far the hand has to advance, so that no write evicts what it has not passed."""
+        """The bytes that the clock hand must advance so that no write evicts unexamined blocks."""
         # A segment keeps the size that it was given:
         # 1. A disk of 4 GiB is written in segments of 64 MiB, and then divided among 16 shards.
         # 2. The hand keeps ahead by two segments of the new size, 8 MiB.
@@ -289,7 +295,7 @@ class LogTable:
 
     @property
     def waits_for_hand(self) -> bool:
-        """Whether the next write could evict a live entry that has room on the disk."""
+        """Whether writes must wait for the clock hand, lest they evict entries that could stay."""
         return self.hand < self.end and self.due_bytes > 0 and not self.is_crowded
 
 

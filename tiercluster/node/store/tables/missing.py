@@ -1,4 +1,4 @@
-"""The valuable copies that have left this disk unplanned, until it is known if they were the last.
+"""Tracks the valuable copies that this disk has lost, until it is known whether others exist.
 
 The key of a row that cannot be read is unknown, so such a row is remembered by its place in the
 index. Any change of its key ends the doubt, and so does a copy that arrives. `store/losses.py`
@@ -42,7 +42,7 @@ class _MissingRows:
 
 
 class Missing:
-    """What may be lost, and what is.
+    """The copies that this disk has lost and that may have been the last, and the certain losses.
 
     Attributes:
         slots: The rows that were damaged, not restored, or given up with their ledger.
@@ -65,7 +65,7 @@ class Missing:
         self._copied_at = -inf
 
     def note_parts(self, parts: Iterable[Part], band: int, cause: Loss) -> None:
-        """Remember these parts of one value."""
+        """Record these parts of one value as missing, if its worth band is valuable."""
         if is_valuable(band) and len(self.parts) < MAX_MISSING:
             self.parts |= dict.fromkeys(parts, cause)
 
@@ -76,12 +76,12 @@ class Missing:
             self.slots[slot].single[word] = cause, expires
 
     def note_given_up(self, index: PackedIndex, worths: RowWorths) -> None:
-        """Remember all rows of a ledger. This takes over its ``worths``, and reads its index."""
+        """Record all rows of an abandoned ledger as missing. This takes ownership of ``worths``."""
         for slot in index.leaves:
             self.slots[slot].ledgers.append((index, worths))
 
     def note_changed(self, key: bytes, slot: int) -> None:
-        """The key was written, deleted or fetched again, so its old row is no loss."""
+        """Stop counting the key's row as missing: the key was written, deleted or fetched again."""
         if rows := self.slots.get(slot):
             rows.single.pop(self._hashes.word_of(key), None)
             for index, worths in rows.ledgers:
@@ -89,7 +89,7 @@ class Missing:
                     worths.remove(slot << ROW_BITS | found[0])
 
     def note_cleared(self, prefix: bytes, slots: Iterable[int]) -> None:
-        """A prefix was deleted. Any missing row of its namespace may have had it."""
+        """Stop counting missing rows in a deleted prefix's namespace, as any may have matched."""
         if not prefix:
             self.forget_slots(slots)
         for slot in self.slots.keys() & slots:
@@ -120,7 +120,10 @@ class Missing:
     # --- evictions for copies ---------------------------------------------------------------------
 
     def note_copy(self, size_bytes: int, now: float, *, is_offer: bool = False) -> None:
-        """A repair or a move needs this much room. An offer is repeated, so it does not add up."""
+        """Record the space that an incoming copy needs, so that evictions can be blamed on it.
+
+        The copy belongs to a repair or a move. Offers are repeated, so their sizes do not add up.
+        """
         if now > self._copied_at + BLAME_S:
             self._copied_bytes = 0
         if is_offer:
@@ -139,6 +142,7 @@ class Missing:
         return False
 
     def note_evicted(self, key: bytes, worth: int, expires: float, now: float) -> None:
+        """Count an evicted row, and track it if it was valuable and made room for a copy."""
         is_for_copy = self.blame_copies(bytes_in(worth), band_in(worth), now)
         if is_for_copy and len(self.evicted) < MAX_MISSING:
             self.evicted[key] = expires

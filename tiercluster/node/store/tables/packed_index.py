@@ -6,7 +6,7 @@
               UNCHECKED hides a row, as if it had expired, until its owner gives it a time again.
     size:     of key and value, to within 3.2 %, as a position in SIZES. For usage and quotas.
 
-A slot's rows are sorted by word, so those of a namespace are neighbours. Like those of a B-tree,
+A slot's rows are sorted by word, so those of a namespace are neighbours. As in a B-tree,
 they are divided into *leaves*, which split when they are full. The key in the block is compared on
 every read: a row can be wrong about what is there, never about a value.
 """
@@ -39,13 +39,18 @@ _first = attrgetter("first")
 
 
 def size_of(size_bytes: int) -> int:
-    """The nearest position in SIZES."""
+    """Return the size class of an entry: the index of the nearest size in SIZES."""
     return round(SIZES_AN_OCTAVE * math.log2(size_bytes))
 
 
 @dataclass(slots=True, eq=False)
 class Leaf:
-    """Rows from the word ``first`` on, as columns. None expires before ``earliest``."""
+    """A run of index rows, sorted by key hash and stored as columns.
+
+    Attributes:
+        first: The lowest key hash (word) that belongs in this leaf.
+        earliest: A lower bound on the rows' expiries.
+    """
 
     first: int = 0
     earliest: float = math.inf
@@ -66,15 +71,21 @@ class Leaf:
         return Leaf(columns[0][0], self.earliest, *columns)
 
     def shrink(self) -> None:
-        """Give back the room of the rows that have left."""
+        """Reallocate the columns, to free the memory of removed rows."""
         for column in fields(self):
             if isinstance(items := getattr(self, column.name), array):
                 setattr(self, column.name, items[:])
 
 
 class PackedIndex:
-    """``leaves``: by slot, in order; each slot's first one begins at word 0. ``shift_s`` converts
-    the stored expiries, which may be from an earlier process, to this one's clock."""
+    """Maps the hashes of keys to the addresses and expiries of their entries.
+
+    Attributes:
+        leaves: By slot, in order. Each slot's first leaf begins at word 0.
+        count: The number of rows, including expired and hidden ones.
+        shift_s: Converts the stored expiries, which may be from an earlier process, to this
+            process's clock.
+    """
 
     def __init__(self, numbers: Numbers, hashes: KeyHashes) -> None:
         self._numbers = numbers
@@ -88,12 +99,16 @@ class PackedIndex:
         return self.count * ROW_BYTES + len(self.leaves) * LEAF_BYTES
 
     def address(self, location: int) -> int:
-        """The full address; its missing high bits are inferred from the newest block."""
+        """Return a row's full address, inferring the missing high bits from the newest block."""
         highest = self._numbers.last * MAX_ENTRIES + MAX_ENTRIES - 1
         return highest - (highest - location & _ADDRESS_MASK)
 
     def _search(self, leaves: list[Leaf], key: bytes) -> tuple[Leaf, int, int, int, bool]:
-        """Where the key's row is or belongs, its word and check, and whether it is there."""
+        """Find where the key's row is, or would be inserted.
+
+        Returns:
+            The leaf, the position in it, the key's two hashes, and whether the row exists.
+        """
         word, check = self._hashes.word_and_check(key)
         leaf = leaves[bisect_right(leaves, word, key=_first) - 1] if len(leaves) > 1 else leaves[0]
         words = leaf.words
@@ -105,7 +120,7 @@ class PackedIndex:
         return leaf, at, word, check, False
 
     def find(self, key: bytes, slot: int) -> tuple[int, float] | None:
-        """The address and the expiry of the key's entry."""
+        """Return the address and the expiry of the key's entry, or None if it has no row."""
         if leaves := self.leaves.get(slot):
             leaf, at, _, _, is_there = self._search(leaves, key)
             if is_there:
@@ -152,7 +167,7 @@ class PackedIndex:
         return UNCHECKED
 
     def row_at(self, slot: int, address: int, words: range) -> tuple[Leaf, int] | None:
-        """Return where the row with this address is; None if it is unchecked, or there is none."""
+        """Return the leaf and position of the row with this address; None if hidden or absent."""
         for leaf, start, stop in self._spans(slot, words):
             for at, location in enumerate(leaf.locations[start:stop], start):
                 if not (location - address) & _ADDRESS_MASK and leaf.expiries[at] != UNCHECKED:
@@ -160,7 +175,7 @@ class PackedIndex:
         return None
 
     def hide(self, slot: int, address: int, words: range = ALL_WORDS) -> bool:
-        """Make the row with this address unchecked; False if it was, or there is none."""
+        """Hide the row with this address. Return False if it was already hidden, or is absent."""
         if row := self.row_at(slot, address, words):
             leaf, at = row
             leaf.earliest = leaf.expiries[at] = UNCHECKED
@@ -190,7 +205,7 @@ class PackedIndex:
                 yield leaf, start, stop
 
     def rows(self, slot: int, words: range) -> Iterator[tuple[int, int, float]]:
-        """Word, address and expiry of the rows in this range. The index must not change."""
+        """Yield key hash, address and expiry of the rows in a range. The index must not change."""
         for leaf, start, stop in self._spans(slot, words):
             for at in range(start, stop):
                 address = self.address(leaf.locations[at])
@@ -199,13 +214,13 @@ class PackedIndex:
     def unexpired(
         self, leaf: Leaf, ranges: Sequence[range], now: float
     ) -> list[tuple[int, int, int]]:
-        """Address, word and size of the leaf's rows in these ranges that have not expired."""
+        """Return address, key hash and size class of the leaf's unexpired rows in these ranges."""
         return self._expiring(leaf, ranges, now - self.shift_s, math.inf)
 
     def expired(
         self, leaf: Leaf, ranges: Sequence[range], now: float
     ) -> list[tuple[int, int, int]]:
-        """Like `unexpired`, for the other rows that are not unchecked."""
+        """Like `unexpired`, but return the expired rows. Hidden rows are left out."""
         now -= self.shift_s
         return self._expiring(leaf, ranges, UNCHECKED, now) if leaf.earliest <= now else []
 
@@ -215,20 +230,20 @@ class PackedIndex:
         words = leaf.words
         return [
             (self.address(leaf.locations[at]), words[at], leaf.sizes[at])
-            for one in ranges
-            if (start := bisect_left(words, one.start)) < len(words) and words[start] < one.stop
-            for at in range(start, bisect_left(words, one.stop))
+            for span in ranges
+            if (start := bisect_left(words, span.start)) < len(words) and words[start] < span.stop
+            for at in range(start, bisect_left(words, span.stop))
             if after < leaf.expiries[at] <= until
         ]
 
     def doubt(self, slot: int) -> None:
-        """Make all rows of the slot unchecked."""
+        """Hide all rows of the slot as possibly outdated, by setting their expiry to UNCHECKED."""
         for leaf in self.leaves.get(slot, ()):
             leaf.earliest = UNCHECKED
             leaf.expiries = array("d", (UNCHECKED,)) * len(leaf.words)
 
     def unchecked(self, slot: int) -> list[tuple[int, int]]:
-        """Word and address of the slot's unchecked rows."""
+        """Return the key hash and the address of each hidden row of the slot."""
         return [
             (word, self.address(location))
             for leaf in self.leaves.get(slot, ())
@@ -238,7 +253,7 @@ class PackedIndex:
         ]
 
     def confirm(self, slot: int, words: range, expiries: Mapping[int, float]) -> None:
-        """Give rows in this range their expiries, by address."""
+        """Unhide rows in this range of key hashes, by setting the expiries given by address."""
         for leaf, start, stop in self._spans(slot, words):
             for at in range(start, stop):
                 if (expires := expiries.get(self.address(leaf.locations[at]))) is not None:
@@ -263,8 +278,16 @@ class PackedIndex:
         is_dead: Callable[[int], bool],
         spares_unchecked: bool = False,
     ) -> list[int]:
-        """Remove the rows that expired ``before`` or are dead, and return their addresses. Those in
-        the blocks ``sure`` are known not to be dead."""
+        """Remove a leaf's expired and dead rows, and return their addresses.
+
+        Args:
+            slot: The leaf's slot.
+            leaf: The leaf to prune.
+            before: Rows that have expired by this time are removed.
+            sure: The numbers of blocks whose rows are known not to be dead.
+            is_dead: Tells whether the entry at any other address is dead.
+            spares_unchecked: Do not treat hidden rows as expired.
+        """
         before -= self.shift_s
         first = sure.start * MAX_ENTRIES
         size = len(sure) * MAX_ENTRIES

@@ -53,10 +53,10 @@ class LargeValue:
 
     Attributes:
         key: The encoded key of its manifest.
-        namespace: That of the user to which the key belongs.
+        namespace: The user's namespace to which the key belongs.
         cost: The seconds that each of its bytes took to compute.
         size_bytes: The room that its parts take here.
-        short_bytes: That of those with too few copies.
+        short_bytes: The room of its parts that have too few copies.
         stamp: With ``priority``, its `Rank`.
         is_finished: Its writer has no lease any more.
         previous: The id of the value that its key had before, which is about to end.
@@ -92,19 +92,24 @@ class LargeValue:
 
     @property
     def gain(self) -> float:
-        """By how much its priority is above the clock right after a use."""
+        """The amount by which a use raises the value's eviction priority above the aging clock."""
         return gain_of(self.cost, self.hits, xxh32_intdigest(self.id) / 2**32)
 
     def is_being_written(self, now: float) -> bool:
         parts = self.parts.values()
-        return not self.is_finished and any(one.is_active(now, WRITER_S) for one in parts)
+        return not self.is_finished and any(held.is_active(now, WRITER_S) for held in parts)
 
 
 @dataclass(slots=True, eq=False)
 class HeldPart:
-    """A part on this node. ``written``: its bytes that are in the file. ``writes``: those under
-    way; ``written_at``: when the last began or ended. ``is_short``: it had too few copies when the
-    replicator last looked."""
+    """The state of one part of a large value on this node.
+
+    Attributes:
+        written_at: When the last write began or ended.
+        written: The number of bytes that are in the file.
+        writes: The number of writes under way.
+        is_short: The part had too few copies when the replicator last looked.
+    """
 
     part: Part
     written_at: float
@@ -122,7 +127,7 @@ class HeldPart:
 
 
 def room_for(part: Part) -> int:
-    """The bytes of the disk that a part is charged."""
+    """Return the bytes of disk space that a part is charged."""
     return max(file_bytes(part), bytes_of(1) // MIN_PIECE_SHARE)
 
 
@@ -134,7 +139,7 @@ class ValueSizes:
         self._total_bytes = 0
 
     def put(self, value: LargeValue, size_bytes: int) -> None:
-        """Replace the value's bytes. With 0 it no longer counts."""
+        """Set the size recorded for a value. A size of 0 removes the value."""
         self._total_bytes += size_bytes - self._sizes.pop(value, 0)
         if size_bytes:
             self._sizes[value] = size_bytes
@@ -153,7 +158,7 @@ class PartTotals:
         valuable: The values that are costly or much read.
         ended: See `PartTable`.
         worth_keeping: The room of the valuable values that have not ended.
-        at_risk: That of their parts with too few copies.
+        at_risk: The room of those values' parts that have too few copies.
         largest: The last value that has outgrown the largest before it.
     """
 
@@ -201,8 +206,8 @@ class SavedParts:
 
     Attributes:
         had_parts: Whether the disk has ever had a part, so that it may have stray files.
-        clock: The least that the earlier `Ranking.clock` can have been.
-        written: The same for `Ranking.written`.
+        clock: A lower bound on the earlier process's `Ranking.clock`.
+        written: A lower bound on its `Ranking.written`.
     """
 
     def __init__(self, rows: Iterable[PartRow] | None) -> None:
@@ -250,7 +255,8 @@ class PartTable:
         unlinked: The names of the files that the cold process has yet to be told to remove.
         unrecorded: The parts that have changed since the ledger recorded them, each with the number
             of the commit that is to tell it, or 0. Empty if there is no ledger.
-        unsynced: The stored parts that a power cut may tear, the oldest first; likewise.
+        unsynced: The stored parts that a power cut may tear, the oldest first. Empty if there is no
+            ledger.
         needs_listing: The disk may have other files than the table, or lack some.
         changes: Counts the parts that have come or gone; 0 if this disk has never had one.
     """
@@ -299,17 +305,17 @@ class PartTable:
         return len(self.held)
 
     def __contains__(self, held: HeldPart) -> bool:
-        """False once it was removed, even if the same part has come again since."""
+        """Return whether this very record is in the table, and not just a later one of its part."""
         return self.held.get(held.part) is held
 
     @property
     def size_bytes(self) -> int:
-        """Of memory."""
+        """The memory that this table uses."""
         return len(self.held) * ROW_BYTES
 
     @property
     def room_bytes(self) -> int:
-        """What the parts take of the disk."""
+        """The disk space that the parts use."""
         return self._totals.by_band.total
 
     def held_by_worth(self) -> Iterator[HeldPart | None]:
@@ -328,10 +334,11 @@ class PartTable:
             yield from [*value.parts.values()]
 
     def has_ended(self, id: bytes) -> bool:
+        """Return whether the value with this id is known to be deleted, replaced or lost."""
         return id in self._tombstones
 
     def value_for(self, part: Part, cost: float, hits: int = 0) -> LargeValue:
-        """The part's value; if it has no part here yet, a new one, which `reserve` enters."""
+        """Return the record of the part's value, or a new record that `reserve` will add."""
         if (value := self.values.get(part.id)) is None:
             value = LargeValue(
                 part.id,
@@ -347,6 +354,7 @@ class PartTable:
     # --- changes ----------------------------------------------------------------------------------
 
     def reserve(self, value: LargeValue, part: Part, now: float) -> HeldPart:
+        """Add a part that is about to be written, and charge its space to the disk."""
         if value.id not in self.values:
             self.values[value.id] = value
             self._newest[value.key] = value.id
@@ -361,7 +369,7 @@ class PartTable:
         return held
 
     def note_written(self, held: HeldPart, end: int) -> None:
-        """The part's file has all bytes up to this position."""
+        """Record that the part's file has all bytes up to the offset ``end``."""
         held.written = max(held.written, end)
         if held.is_stored and held in self.arriving:
             del self.arriving[held]
@@ -371,22 +379,23 @@ class PartTable:
                 self.unsynced[held] = None
 
     def note_finished(self, value: LargeValue) -> None:
+        """Record that the value's writer no longer has an upload lease."""
         value.is_finished = True
         self.unfinished.pop(value, None)
 
     def note_deleted(self, key: bytes) -> None:
-        """This key's entry was removed here. If it had a large value, that is checked next."""
+        """Have the garbage collector check the deleted key's large value next, if it had one."""
         if id := self._newest.get(key):
             self.values.move_to_end(id, last=False)
 
     def note_read(self, value: LargeValue, now: float) -> None:
-        """A client has begun to read the value here."""
+        """Count a client's read of the value on this node."""
         value.read_at = now
         self.counts["hits"] += 1
         self.note_hits(value, value.hits + 1)
 
     def note_hits(self, value: LargeValue, hits: int) -> None:
-        """The value has been read this often, here or elsewhere."""
+        """Raise the value's hit count to ``hits``, which may come from another node, and rerank."""
         if hits > value.hits:
             self._ranking.parts.add(value.band, -value.size_bytes)
             value.hits = hits
@@ -403,7 +412,7 @@ class PartTable:
             self._totals.note_worth(value)
 
     def end(self, id: bytes) -> None:
-        """Nobody can begin to read this value any more. Its parts are refused from now on."""
+        """Mark a value as deleted or replaced, so that its parts are refused from now on."""
         self._tombstones[id] = None
         if len(self._tombstones) > MAX_TOMBSTONES:
             self._tombstones.popitem(last=False)
@@ -416,6 +425,7 @@ class PartTable:
             self.remove(held)
 
     def remove(self, held: HeldPart) -> None:
+        """Remove the part if it is still here, free its space, and queue its file's deletion."""
         if held not in self:
             return
         part = held.part
@@ -442,7 +452,9 @@ class PartTable:
         if self._newest.get(value.key) == value.id:
             del self._newest[value.key]
         if len(self._heap) > 2 * len(self.values):
-            self._heap = [(one.priority, one.id) for one in self.values.values() if not one.stamp]
+            self._heap = [
+                (kept.priority, kept.id) for kept in self.values.values() if not kept.stamp
+            ]
             heapq.heapify(self._heap)
 
     def _account(self, value: LargeValue, size_bytes: int) -> None:
@@ -461,13 +473,16 @@ class PartTable:
         value.priority = self._ranking.clock + value.gain
 
     def age_only(self, values: Iterable[LargeValue], priority: float) -> None:
-        """Like `Ranking.age`, for the values of one namespace: its quota devalues no others."""
+        """Age only these values, as `Ranking.age` does with all after an eviction.
+
+        This way an eviction for one namespace's quota does not devalue the other namespaces.
+        """
         lost = max(priority - self._ranking.clock, 0.0)
         for value in values:
             value.priority -= lost
 
     def lowest(self, now: float) -> Rank:
-        """The rank of the value that would make way for a row."""
+        """Return the rank of the next large value to evict for a ledger row; LAST if none."""
         victims = self.victims(1, now, spares_uploads=True) if self.values else ()
         return victims[0].rank if victims else LAST
 
@@ -479,8 +494,18 @@ class PartTable:
         newcomer: LargeValue | None = None,
         more_bytes: int = 0,
     ) -> list[LargeValue]:
-        """The values to evict for so much room, by rank; all that may be if they do not free as
-        much. ``newcomer``: the value that needs the room, for ``more_bytes``."""
+        """Choose values to evict, the lowest rank first.
+
+        Args:
+            size_bytes: The space to free.
+            now: The monotonic time.
+            spares_uploads: Do not choose values that are being written.
+            newcomer: The value that needs the space, which is never chosen.
+            more_bytes: The bytes that it is about to add.
+
+        Returns:
+            Enough values to free the space, or else all that may be evicted.
+        """
         self._end_newcomers(max(more_bytes, self._budget.wanted_bytes))
         chosen: dict[LargeValue, None] = {}
         popped: dict[bytes, LargeValue] = {}
@@ -515,14 +540,15 @@ class PartTable:
     # --- the ledger's record of the parts ---------------------------------------------------------
 
     def begin_records(self, recorded: Iterable[PartRow]) -> None:
-        """Keep a ledger informed that has these parts."""
+        """Start tracking changes of parts for a ledger that already lists the ``recorded`` ones."""
         stored = {held.part.pack(): held for held in self.held.values() if held.is_stored}
         gone = [read_part(row[0]) for row in recorded if stored.pop(row[0], None) is None]
-        self._is_recorded, self.unsynced = True, dict.fromkeys(stored.values())
+        self._is_recorded = True
+        self.unsynced = dict.fromkeys(stored.values())
         self.unrecorded = dict.fromkeys([*gone, *(held.part for held in self.unsynced)], 0)
 
     def records(self, commit: int) -> dict[str, tuple[PartRow, bool] | None]:
-        """The changes for this commit; see `Commit.parts`."""
+        """Return the changes of parts to write in this commit, in the form of `Commit.parts`."""
         self.unrecorded = dict.fromkeys(self.unrecorded, commit)
         records = dict.fromkeys([part.name for part in self.unrecorded])
         for held in map(self.held.get, self.unrecorded):
@@ -531,6 +557,7 @@ class PartTable:
         return records
 
     def recorded(self, commit: int) -> None:
+        """Forget the changes of parts that this commit has made durable."""
         self.unrecorded = {part: due for part, due in self.unrecorded.items() if due != commit}
 
     def note_synced(self, held: HeldPart) -> None:
@@ -539,14 +566,14 @@ class PartTable:
             self.unrecorded[held.part] = 0
 
     def row_of(self, held: HeldPart) -> PartRow:
-        """What the next process needs to know of a part: `Part.pack`, and its value's figures."""
+        """Return what is saved of a part for a restart: `Part.pack`, and its value's rank."""
         value = self.values[held.part.id]
         return held.part.pack(), value.cost, value.hits, value.priority, value.stamp
 
     # --- a restart --------------------------------------------------------------------------------
 
     def saved(self) -> list[PartRow] | None:
-        """Plain values for `SavedParts`; None if the disk has never had a part."""
+        """Return the rows to save for a restart (`SavedParts`); None if there never was a part."""
         rows = [
             self.row_of(held)
             for value in self.values.values()

@@ -53,7 +53,7 @@ class Changes:
 
     @property
     def plain(self) -> PlainChanges:
-        """A copy for a message or a header."""
+        """The changes as plain tuples, for a message or a ledger header."""
         return tuple(self.keys), tuple(self.prefixes.items())
 
     def __bool__(self) -> bool:
@@ -83,7 +83,10 @@ class Changes:
         self.prefixes = dict(_merged(tuple(sorted(self.prefixes.items()))))
 
     def surely_clears(self, key: bytes, version: int) -> bool:
-        """Like `clears`, without the prefixes under which only some keys may have been deleted."""
+        """Return whether a prefix delete has certainly removed this entry.
+
+        Unlike `clears`, this ignores merged prefixes, under which some keys may have survived.
+        """
         return any(
             version <= highest and key.startswith(prefix)
             for prefix, highest in self.prefixes.items()
@@ -122,10 +125,10 @@ def _common_length(first: bytes, second: bytes) -> int:
 
 
 class Baseline(NamedTuple):
-    """The point up to which the rows of a slot have followed its changes.
+    """The point in a slot's history up to which this node's rows are up to date.
 
     Attributes:
-        version: That of a map in which this node held the slot. The rows reflect every change that
+        version: A map version in which this node held the slot. The rows reflect every change that
             was acknowledged from then until the node left the slot's holders.
         commit: The last commit of the ledger, which tells it from an older copy of its directory.
         is_lagging: The node has crashed, and no answer had waited for its disk. So the rows may
@@ -142,7 +145,7 @@ class Suspension:
     """The suspended rows of one slot.
 
     Attributes:
-        baseline: That of the oldest among them.
+        baseline: The point up to which the oldest of these rows are up to date.
         changed: The keys whose rows must not be restored.
         hidden: The locations and the expiries of the leaves that were hidden, the oldest first.
         is_refused: The owner lacks entries, but its log does not cover the gap.
@@ -168,8 +171,12 @@ class Suspension:
     def unchanged(
         self, leaves: Iterable[Leaf], ended: Container[int] = ()
     ) -> Iterator[tuple[Leaf, int, float]]:
-        """Yield the place and the former expiry of each unchecked row whose key is unchanged.
-        ``ended`` has the numbers of the rows under a deleted prefix, which stay unchecked."""
+        """Yield the leaf, position and former expiry of each hidden row whose key is unchanged.
+
+        Args:
+            leaves: The slot's index.
+            ended: The numbers of the rows under a deleted prefix. Their expiry stays UNCHECKED.
+        """
         expiries = {
             location: expires
             for columns in self.hidden

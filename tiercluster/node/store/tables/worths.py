@@ -36,12 +36,16 @@ MAX_WORTH = 0xFFFF
 _LACKS_COPY = MAX_WORTH + 1
 _IS_MANIFEST = MANIFEST_BIT << WORTH_BITS
 _HITS_BITS = MAX_HITS.bit_length()
+_COST_MASK = COST >> COST_SHIFT
 _SIZE_SHIFT = 8
 _DRAW_MASK = 0xFFFF
 
 
 def worth_of(record: Record, hits: int = 0) -> int:
-    """Other values depend on a manifest and on the token of a tag, so those have the top cost."""
+    """Pack an entry's size class, cost class and hits into its 16-bit worth.
+
+    Manifests and the tokens of tags get the highest cost, because other values depend on them.
+    """
     key, _, flags, value = record
     is_pointer = is_token(key) or is_manifest(value, flags)
     cost = (COST if is_pointer else flags & COST) >> COST_SHIFT
@@ -62,22 +66,28 @@ def bytes_in(worth: int) -> int:
 
 @cache
 def band_in(worth: int) -> int:
+    """Return a row's worth band: its class by the computing time that each byte saves."""
     return band_of(_cost_in(worth), hits_in(worth))
 
 
 def gain_in(worth: int, word: int) -> float:
-    """See `gain_of`. ``word``: that of the row's key in the index."""
+    """Return the eviction priority that a use gives a row, above the clock (`gain_of`).
+
+    Args:
+        worth: The row's packed size, cost and hits.
+        word: The hash of its key, which serves as the random draw.
+    """
     return gain_of(_cost_in(worth), hits_in(worth), (word & _DRAW_MASK) / _DRAW_MASK)
 
 
 def _cost_in(worth: int) -> float:
-    """In seconds per byte."""
+    """Return the row's computing cost in seconds per byte."""
     return _seconds_in(worth) / bytes_in(worth)
 
 
 @cache
 def _seconds_in(worth: int) -> float:
-    return COSTS_S[worth >> _HITS_BITS & COST >> COST_SHIFT]
+    return COSTS_S[(worth >> _HITS_BITS) & _COST_MASK]
 
 
 class SlotTally:
@@ -103,10 +113,10 @@ class SlotTally:
 
 
 class RowWorths:
-    """The worths by id, which it also adds up in the `Ranking`.
+    """The worth (size, cost and hits) of each ledger row, with totals kept in the `Ranking`.
 
     Attributes:
-        valuable: The valuable rows, except manifests: a large value counts by its parts.
+        valuable: The valuable rows, except manifests: a large value's parts are counted instead.
         lacking: The valuable rows that another holder may lack (`peers/replication/reconciler.py`).
     """
 
@@ -117,7 +127,7 @@ class RowWorths:
         self.lacking = SlotTally()
 
     def get(self, id: int) -> int:
-        """0 if there is no such row."""
+        """Return the row's worth, or 0 if there is no such row."""
         rows, at = self._search(id)
         return rows[at] & MAX_WORTH if at >= 0 else 0
 
@@ -135,7 +145,7 @@ class RowWorths:
     # --- changes ----------------------------------------------------------------------------------
 
     def add(self, id: int, worth: int) -> None:
-        """A row with a higher number than any other."""
+        """Add a row, whose number must be higher than that of any other."""
         rows = self._slots.get(id >> ROW_BITS)
         if rows is None:
             rows = self._slots[id >> ROW_BITS] = array("Q")
@@ -143,7 +153,7 @@ class RowWorths:
         self._tally(id >> ROW_BITS, rows[-1], 1)
 
     def load(self, slot: int, column: bytes) -> None:
-        """The rows of a slot that has none yet."""
+        """Load the worths of a slot that has no rows yet, from the bytes of their array."""
         if column:
             self._slots[slot] = rows = array("Q", column)
             for row, count in Counter(map((MAX_WORTH | _IS_MANIFEST).__and__, rows)).items():
@@ -174,7 +184,7 @@ class RowWorths:
     # --- copies -----------------------------------------------------------------------------------
 
     def note_copies(self, id: int, is_lacking: bool) -> None:
-        """Whether another holder may lack the row. That is remembered only for a valuable one."""
+        """Record whether another holder may lack the row. Only valuable rows are tracked."""
         rows, at = self._search(id)
         if at < 0:
             return
@@ -185,7 +195,7 @@ class RowWorths:
             self.lacking.add(id >> ROW_BITS, rows[at] & MAX_WORTH, -1)
 
     def doubt_copies(self, slot: int) -> None:
-        """Another holder may lack any row of the slot."""
+        """Mark all valuable rows of the slot as possibly missing on another holder."""
         rows = self._slots.get(slot, _NO_ROWS)
         for at in range(len(rows)):
             self._mark(slot, rows, at)
@@ -196,7 +206,7 @@ class RowWorths:
             self.lacking.add(slot, rows[at] & MAX_WORTH, 1)
 
     def lacking_in(self, slot: int) -> tuple[list[tuple[int, int]], int]:
-        """The id and the band of each row that may lack a copy; and how many rows were searched."""
+        """Return id and worth band of the rows that may lack a copy, and the number searched."""
         rows = self._slots[slot] if self.lacking.has_any(slot) else _NO_ROWS
         marked = filter(_LACKS_COPY.__and__, rows)
         first = slot << ROW_BITS

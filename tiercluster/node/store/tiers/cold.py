@@ -1,8 +1,16 @@
-"""The room of the cold tier, and how the log, the ledger and the files of parts share it.
+"""The disk space of the cold tier, and how the log, the ledger and the part files share it.
 
-All three have one `limit`. Rows of the ledger and parts are ranked together (`ranking.py`). Either
-they or the log may fill the tier. The log can claim half of the room that valuable rows and parts
-leave, and at least a fifth of the tier.
+All three count against one `limit`. Ledger rows and parts of large values are ranked together for
+eviction (`ranking.py`). Either they or the log may fill the tier. The log can claim half of the
+space that valuable rows and parts leave, and at least a fifth of the tier.
+
+Terms:
+
+- A *band* is a class of values that save about the same computing time per byte. Values in higher
+  bands are worth more.
+- A *newcomer* is a recently written value, which eviction spares.
+- A *loan* lets the tier exceed its configured capacity for a while.
+- The *clock hand* runs ahead of the log's eviction, and rewrites the entries that are to stay.
 """
 
 from __future__ import annotations
@@ -34,20 +42,27 @@ NOT_TO_FOLLOW = 0, True  # in place of `DiskBudget.standing`, for a copy that is
 
 
 def highest_evicted(band: int, evicts: int) -> int:
-    """Return the highest band that a copy may evict, if ``evicts`` is CHEAP or LESSER."""
+    """Return the highest worth band that may be evicted to make room for an incoming copy.
+
+    Args:
+        band: The worth band of the incoming copy.
+        evicts: `Evicts.CHEAP` or `Evicts.LESSER`.
+    """
     return highest_lesser(min(band, MUCH_LESS) if evicts == Evicts.CHEAP else band)
 
 
 class DiskBudget:
-    """The arbiter of a disk's space. Each of the three stores enters its own sizes here.
+    """Divides a disk's space among the log, the ledger and the part files.
+
+    Each of these three stores keeps its own sizes up to date here. All sizes are in bytes.
 
     Attributes:
         capacity: The size of the tier now. A loan raises it, and a full disk lowers it.
         largest: The size of the largest entry that the tier takes.
-        headroom_bytes: What the tier leaves free in its file system.
+        headroom_bytes: The space that the tier leaves free in its file system.
         ranking: The order in which rows and parts are evicted.
         log_bytes: The size of the log, with its dead entries.
-        live_log_bytes: The size of its live entries.
+        live_log_bytes: The size of the log's live entries.
         next_write_bytes: The size of the write to the log that is due or under way.
         longest_write_bytes: The size of the largest such write so far.
         segment_bytes: The largest size that an existing segment of the log was allowed.
@@ -88,34 +103,47 @@ class DiskBudget:
 
     @property
     def is_short(self) -> bool:
-        """Whether the tier has less room than it should: it is shrunk, or its file system is."""
+        """Whether a failed write or a small file system limits the tier to less than configured."""
         return self.limit < self._own
 
     @property
     def limit(self) -> int:
-        """What log, ledger and parts may take together."""
+        """The bytes that the log, the ledger and the parts may use together."""
         return min(self.capacity, self._space_bytes)
 
     def note_space(self, size_bytes: int) -> None:
-        """The tier's files and the free space are so much together. The headroom is for SQLite's
-        log, for other programs, and for the Raft journal, which is often on the same disk."""
+        """Limit the tier to the space that its file system offers, minus some headroom.
+
+        The headroom is for SQLite's write-ahead log, for other programs, and for the Raft journal,
+        which is often on the same disk.
+
+        Args:
+            size_bytes: The size of the tier's files plus the file system's free space.
+        """
         self.headroom_bytes = min(size_bytes // HEADROOM_SHARE, MAX_HEADROOM_BYTES)
         self._space_bytes = size_bytes - self.headroom_bytes
 
     # --- loans ------------------------------------------------------------------------------------
 
     def lend(self, max_bytes: int) -> None:
-        """Let the capacity follow the content up to ``max_bytes``; 0: back to its own size."""
+        """Allow the capacity to grow with the content, beyond the configured size.
+
+        Args:
+            max_bytes: The highest capacity allowed. 0 ends this loan.
+        """
         self._lent = max_bytes
         self._max_lent = max(max_bytes, self._max_lent)
         self.borrow()
 
     def restored(self) -> None:
-        """The figures are those of the last process. A loan covers them even if it has ended."""
+        """Raise the capacity to cover the content that was adopted from the previous process.
+
+        The largest loan so far is the upper bound, even if that loan has ended.
+        """
         self.capacity = max(self.capacity, min(self._max_lent, self.used_bytes))
 
     def borrow(self, more_bytes: int = 0) -> None:
-        """Raise the capacity within a loan, for the content and ``more_bytes`` that are to come."""
+        """Raise the capacity to fit the content plus ``more_bytes``, as far as `lend` allows."""
         if self.capacity < self._borrowed:  # the disk was full
             self._lent = 0
         if self._lent:
@@ -124,18 +152,20 @@ class DiskBudget:
 
     @property
     def is_in_debt(self) -> bool:
-        """Whether a loan has ended, and the capacity is still above the tier's own."""
+        """Whether the capacity is still above the configured size after a loan has ended."""
         return self.capacity > self._own and not self._lent
 
     def repay(self) -> None:
         """Lower the capacity of a tier that `is_in_debt` by one step.
 
-        The log must be at rest: its dead entries are known as such, those that the hand has moved
-        are on the disk again, and the hand is not due.
+        The log must be idle: all dead entries are released, the entries that the clock hand has
+        moved are on the disk again, and the hand has no work due.
+
+        The capacity never falls below the configured size.
         """
         # The limit sinks only as far as the store has shrunk, so each step is that of a full
-        # disk: the hand moves the live entries of one segment, and a write evicts it. At once,
-        # it would evict the oldest blocks with all that is alive in them.
+        # disk: the hand moves the live entries of one segment, and a write evicts it. Lowering
+        # the limit in one step would evict the oldest blocks with all their live entries.
         self.capacity = max(self._own, min(self.capacity, self.used_bytes))
 
     # --- the shares of the log, the ledger and parts ----------------------------------------------
@@ -154,14 +184,22 @@ class DiskBudget:
         return bool(self.file_bytes or self.wanted_bytes or self.ledger_bytes)
 
     def want(self, size_bytes: int, value_bytes: int) -> None:
-        """A part of this size waits for the log or the ledger to shrink; with it, its value has
-        that size."""
+        """Record that a part is waiting for the log or the ledger to shrink.
+
+        Args:
+            size_bytes: The size of the part; 0 if none is waiting.
+            value_bytes: The size of its large value on this disk, including this part.
+        """
         self.wanted_bytes = size_bytes
         self._wanting_bytes = value_bytes
 
     def log_share(self, value_bytes: int = 0) -> int:
-        """The room that rows and parts must leave to the log, for its live entries. A single large
-        value, as one of ``value_bytes``, may take most of that."""
+        """Return the bytes that rows and parts must leave to the log for its live entries.
+
+        Args:
+            value_bytes: The size of a large value that is being written. A single large value may
+                take most of the log's share.
+        """
         limit = self.limit
         needed = self._log_needs
         share = limit // NEWCOMERS_SHARE
@@ -177,7 +215,7 @@ class DiskBudget:
 
     @property
     def old_segment_bytes(self) -> int:
-        """The most that an existing segment of the log holds."""
+        """An upper bound on the size of any existing segment file of the log."""
         return min(self.segment_bytes, self.log_bytes) if self.segment_bytes else 0
 
     @property
@@ -194,18 +232,24 @@ class DiskBudget:
 
     @property
     def log_room(self) -> int:
-        """The log's limit now. It sinks to its target only as the log shrinks, as in `repay`."""
+        """The log's current limit, which falls to `log_target` only as the log really shrinks.
+
+        `repay` explains why.
+        """
         if not self.is_shared:
             return self.limit
         return max(self.log_target, min(self.log_bytes, self.limit))
 
     def ranked_room(self, value_bytes: int = 0) -> int:
-        """What rows and parts may take together after a write."""
+        """Return the bytes that rows and parts may use after a value of this size is written."""
         return self.limit - self.log_share(value_bytes)
 
     def kept_room(self) -> int:
-        """What they may keep while nothing is written. A failed write is no reason to evict by
-        itself, but a file system that others have filled is one."""
+        """Return the bytes that rows and parts may keep while nothing is being written.
+
+        A failed write alone is no reason to evict, but a file system that other programs have
+        filled is.
+        """
         limit = min(max(self.capacity, self._own), self._space_bytes)
         return limit - min(self.log_bytes, self.log_share())
 
@@ -218,8 +262,10 @@ class DiskBudget:
 
     @property
     def lowest_row(self) -> Rank:
-        """The rank of the row that would make way for a part. Parts leave the ledger its least
-        share, as their manifests are there."""
+        """The eviction rank of the next ledger row that may be evicted to make room for a part.
+
+        It is LAST if the ledger is down to its minimum share, which holds the parts' manifests.
+        """
         return self.ranking.lowest_row if self.ledger_bytes > self.least_bytes else LAST
 
     @property
@@ -237,18 +283,24 @@ class DiskBudget:
         return max(self.ranked_room() - self.valuable_bytes, 0)
 
     def _bytes_up_to(self, highest: int) -> int:
-        """The room of the rows and parts up to this band."""
+        """Return the disk space used by rows and parts in the worth bands up to ``highest``."""
         ranking = self.ranking
         return ranking.parts.up_to(highest) + self.room_of_rows(ranking.rows.up_to(highest))
 
     def room_of_rows(self, row_bytes: int) -> int:
-        """The room of rows with so many bytes, if they compress like the others."""
+        """Estimate the disk space for rows of this raw size, at the ledger's compression ratio."""
         if not row_bytes:
             return 0
         return row_bytes * (self.ledger_bytes + self.pending_bytes) // self.ranking.rows.total
 
     def admits(self, size_bytes: int, band: int, evicts: int) -> bool:
-        """Whether to take a copy of a row or a part, given what it may evict (`Evicts`)."""
+        """Return whether the disk accepts a copy of a row or part from another node.
+
+        Args:
+            size_bytes: The disk space that the copy needs.
+            band: Its worth band.
+            evicts: What may be evicted for it, as an `Evicts`.
+        """
         if self.crowds_newcomers(size_bytes, band, evicts):
             return False
         if evicts > Evicts.LESSER or size_bytes <= self._free_bytes:
@@ -257,15 +309,22 @@ class DiskBudget:
         return evicts != Evicts.NEVER and size_bytes <= self._room_up_to(highest)
 
     def crowds_newcomers(self, size_bytes: int, band: int, evicts: int) -> bool:
-        """Whether a valuable copy that is safe on another disk would take the newcomers' share.
+        """Return whether a copy would use up the space that is reserved for new values.
 
-        Newcomers are not evicted, so even cheap writes would then evict valuable values."""
+        This applies only to a valuable copy that is safe on another disk. New values are not
+        evicted, so without that space even cheap writes would evict valuable values.
+        """
         if evicts != Evicts.CHEAP or not is_valuable(band):
             return False
         return size_bytes + self.limit // NEWCOMERS_SHARE + self.least_bytes > self.spare_bytes
 
     def note_newcomer(self, stamp: int, value_bytes: int) -> None:
-        """A large value has got another part, and with it this stamp and size."""
+        """Track the largest recently written value, after a value has gained a part.
+
+        Args:
+            stamp: The value's position in the order of writes; see `Ranking.stamp`.
+            value_bytes: Its size on this disk now.
+        """
         if value_bytes >= self._largest_newcomer_bytes:
             self._largest_newcomer = stamp, value_bytes
 
@@ -275,7 +334,7 @@ class DiskBudget:
         return value_bytes if stamp >= self.ranking.oldest_newcomer(self.limit) else 0
 
     def _room_up_to(self, highest: int) -> int:
-        """Return the room that is free, or can be freed by evictions up to this band."""
+        """Return the bytes that are free, or can be freed by evicting up to this worth band."""
         row_bytes = self.ranking.rows.up_to(highest)
         part_bytes = self.ranking.parts.up_to(highest)
         # Newcomers are not evicted, and any of the lesser values may be one. As rows they may take
@@ -287,27 +346,39 @@ class DiskBudget:
         return self._free_bytes + max(self._bytes_up_to(highest) - kept_bytes, 0)
 
     def extra_room(self, band: int) -> int:
-        """Return what can be written before extra copies of this band must go (`extra_copies`).
-        They displace no precious value, and a valuable one only if that is worth much less."""
+        """Return the bytes that can be written before extra copies in this worth band must go.
+
+        Extra copies stand in for another node's disk (`extra_copies.py`). They displace no precious
+        (very costly) value, and a valuable one only if it is worth much less.
+        """
         precious = self.ranking.rows.precious + self.ranking.parts.precious
         return self._room_up_to(highest_lesser(min([max(band, MUCH_LESS), *precious])))
 
     @property
     def margin_bytes(self) -> int:
-        """What extra copies leave of their room, since the room of a row is only an estimate."""
+        """The safety margin that extra copies leave free, since row sizes are only estimates."""
         return self.limit // MARGIN_SHARE
 
     def admits_extra(self, size_bytes: int, band: int) -> bool:
-        """Whether an extra copy could stay. The second margin keeps out one that has just gone."""
+        """Return whether there is lasting room for a copy that stands in for another disk.
+
+        The margin counts twice, so that a copy which was just evicted is not admitted again.
+        """
         return size_bytes + 2 * self.margin_bytes <= self.extra_room(band)
 
     def follows(self, band: int, their_limit: int, is_short: bool) -> bool:
-        """Whether to evict a value because another disk has, which has that limit and `is_short`.
+        """Return whether to evict a value because another holder's disk has evicted it.
 
-        Disks that fill alike follow each other, so a value has all its copies or none. But this one
-        keeps the value if it has a fair share of much less valuable ones, or of room that the other
-        lacks; a valuable one until it is nearly full of such. And a sick disk must not empty a
-        healthy one."""
+        Disks that fill alike evict together, so a value has all its copies or none. But this disk
+        keeps the value if a fair share of it holds much less valuable values, or is room that the
+        other disk lacks. A larger disk keeps a valuable value until it is nearly full of such
+        values. And a sick disk must not empty a healthy one.
+
+        Args:
+            band: The value's worth band.
+            their_limit: The other disk's `limit`.
+            is_short: The other disk's `is_short`.
+        """
         is_smaller = their_limit < self.limit - 2 * self.least_bytes
         is_worth_keeping = is_valuable(band) and self.spare_bytes > self.least_bytes
         if is_smaller and (is_short or is_worth_keeping):
@@ -317,7 +388,7 @@ class DiskBudget:
 
     @property
     def standing(self) -> tuple[int, bool]:
-        """What another disk needs to know for `follows`."""
+        """This disk's limit and `is_short`, which other nodes pass to their `follows`."""
         return 0 if self.is_shrunk else self.limit, self.is_short
 
 
@@ -333,7 +404,7 @@ class WholeDisk:
 
     @property
     def capacity(self) -> int:
-        """A small file system is no news until the tier comes near its end."""
+        """The capacity to report. A small file system lowers it only once the tier is near full."""
         budget = self._budget
         return budget.limit if budget.used_bytes > NEAR_SHARE * budget.limit else budget.capacity
 

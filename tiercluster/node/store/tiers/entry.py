@@ -23,8 +23,12 @@ PARTIAL = DIVERGENT + 1  # a divergent write that may be only some of a transact
 
 
 class Entry(NamedTuple):
-    """A copy of one row of the hot tier. ``version`` changes with each write, and uniquely
-    identifies a value of the key. ``expires`` is in monotonic seconds."""
+    """A snapshot of one entry of the hot tier.
+
+    Attributes:
+        version: Changes with each write, and uniquely identifies a value of the key.
+        expires: In monotonic seconds.
+    """
 
     key: bytes
     version: int

@@ -9,7 +9,8 @@ from xxhash import xxh3_64_intdigest
 
 MAX_FREQ = 3  # reads are counted up to this
 SMALL_SHARE = 0.1  # the small queue's initial share of a tier's bytes
-MIN_SHARE, MAX_SHARE = 0.05, 0.9  # the limits of the learned share
+MIN_SHARE = 0.05
+MAX_SHARE = 0.9  # the learned share stays between these two
 MORE_ROWS = 64  # allocated at a time
 GHOST_SHARE = 0.9  # remembered keys, as a share of the number of entries
 MIN_GHOSTS = 1 << 10
@@ -17,15 +18,21 @@ MAX_GHOSTS = 1 << 20
 WAYS = 4  # associativity of the ghost table
 _TIME_MASK = 2**32 - 1
 
-_SMALL, _MAIN = 0, 1  # each queue is a circular list, whose sentinel is the row of this number
-FOR_WORK, FOR_VALUES = _PINNED = 2, 3  # the queues of pinned entries, by what depends on them
+_SMALL = 0
+_MAIN = 1  # each queue is a circular list, whose sentinel is the row of this number
+FOR_WORK = 2  # the queue of pinned entries on which running work depends: claims and leases
+FOR_VALUES = 3  # the queue of pinned entries on which values depend: manifests and tags' tokens
+_PINNED = FOR_WORK, FOR_VALUES
 PINNED_SHARE = 16  # each keeps up to 1 / PINNED_SHARE of a full tier's bytes
 _QUEUES = 4
 
 
 class Ghosts:
-    """Recently evicted keys, in 16 to 32 bytes each: a table of 32-bit hashes, each stamped with
-    the eviction count (as in the S3-FIFO paper). A newer key may displace an older one."""
+    """An approximate set of recently evicted keys, in 16 to 32 bytes each.
+
+    It is a table of 32-bit hashes, each stamped with the eviction count, as in the S3-FIFO paper. A
+    newer key may displace an older one.
+    """
 
     __slots__ = ("_now", "_reach", "_table", "count")
 
@@ -49,8 +56,8 @@ class Ghosts:
                 return True
         return False
 
-    def _age(self, word: int) -> int:
-        return self._now - word & _TIME_MASK
+    def _age(self, ghost: int) -> int:
+        return self._now - ghost & _TIME_MASK
 
     def remember(self, key: bytes, most: float) -> None:
         """Remember a key, keeping about ``most`` keys in total."""
@@ -65,11 +72,11 @@ class Ghosts:
         self._put(xxh3_64_intdigest(key) >> 32 << 32 | self._now & _TIME_MASK)
         self.count = min(self.count + 1, self._reach)
 
-    def _put(self, word: int) -> None:
-        """Replace the oldest ghost in the word's set."""
+    def _put(self, ghost: int) -> None:
+        """Store a stamped hash in place of the oldest one in its set of the table."""
         table = self._table
         now = self._now
-        first = (word >> 32) * WAYS & len(table) - 1
+        first = (ghost >> 32) * WAYS & len(table) - 1
         oldest = first
         highest = -1
         for place in range(first, first + WAYS):
@@ -77,7 +84,7 @@ class Ghosts:
             if age > highest:
                 oldest = place
                 highest = age
-        table[oldest] = word
+        table[oldest] = ghost
 
 
 class S3Fifo:
@@ -127,8 +134,13 @@ class S3Fifo:
         self.count = self.size_bytes = self._small_bytes = 0
 
     def add(self, key: bytes, cost: int, proven: bool = False) -> int:
-        """Add an entry of ``cost`` bytes; return its row. ``proven``: it was read often enough in
-        the tier that it comes from."""
+        """Add an entry, and return its row.
+
+        Args:
+            key: The encoded key.
+            cost: The entry's size in bytes.
+            proven: The entry was read often enough in a lower tier to skip probation.
+        """
         if not self._free:
             self._grow()
         row = self._free.pop()
@@ -163,7 +175,7 @@ class S3Fifo:
         self._share = min(max(share, MIN_SHARE), MAX_SHARE)
 
     def hit(self, row: int) -> None:
-        """The entry was read."""
+        """Count a read of the entry."""
         if self.freq[row] < MAX_FREQ:
             self.freq[row] += 1
 
@@ -172,7 +184,7 @@ class S3Fifo:
         return self._queues[row] == _SMALL
 
     def pin(self, row: int, queue: int) -> None:
-        """Make the entry the newest of FOR_WORK or FOR_VALUES."""
+        """Move the entry to the newest end of a pinned queue, FOR_WORK or FOR_VALUES."""
         self._unlink(row)
         self._push(row, queue)
         self.pinned[row] = self._costs[row]
@@ -193,7 +205,7 @@ class S3Fifo:
             self._small_bytes += more_bytes
 
     def replace(self, key: bytes, row: int) -> None:
-        """Hold these objects in place of the entry's equal ones; it keeps its rank."""
+        """Swap the entry's key and row number for equal objects, to defragment memory."""
         self.keys[row] = key
         self._newer[self._older[row]] = self._older[self._newer[row]] = row
 
@@ -206,7 +218,7 @@ class S3Fifo:
         self.size_bytes -= self._costs[row]
 
     def victim(self) -> int:
-        """The row to evict, which the caller must `remove` or `pin` next; 0 if there is none."""
+        """Return the next row to evict, or 0 if none. The caller must `remove` or `pin` it next."""
         newer = self._newer
         freq = self.freq
         # Each turn moves an entry from small to main, or uses up one of its second chances.
@@ -245,14 +257,15 @@ class S3Fifo:
     def _unlink(self, row: int) -> None:
         before = self._older[row]
         after = self._newer[row]
-        self._newer[before], self._older[after] = after, before
+        self._newer[before] = after
+        self._older[after] = before
         if self._queues[row] == _SMALL:
             self._small_bytes -= self._costs[row]
         elif row in self.pinned:
             self._pinned_bytes[self._queues[row]] -= self.pinned.pop(row)
 
     def hottest_first(self) -> Iterator[bytes]:
-        """All keys; the policy must not change during the iteration."""
+        """Yield all keys, the last to be evicted first. The policy must not change meanwhile."""
         for queue in (*_PINNED, _MAIN, _SMALL):
             row = queue
             while (row := self._older[row]) != queue:

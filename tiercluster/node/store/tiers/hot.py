@@ -33,9 +33,17 @@ KEPT_S = 30.0  # the buckets, after their last use
 
 
 class HotTier:
-    """The fields of `Entry` by row. ``policy`` has the keys and hands out the rows. A stamp is
-    (born, generation): the epoch (`replica_state`) and the tier's generation in which the entry was
-    stored. Many rows share one such pair. Row 0 stands for no entry."""
+    """The entries of the hot tier, as one column for each field of `Entry`.
+
+    The columns are indexed by row. Row 0 stands for no entry.
+
+    Attributes:
+        capacity: The tier's limit, in bytes.
+        largest: The size of the largest value that the tier accepts.
+        policy: The eviction policy, which also holds the keys and allocates the rows.
+        stamps: For each row, the epoch (`replica_state`) and the tier's generation in which the
+            entry was stored. Many rows share one such tuple.
+    """
 
     __slots__ = (
         "_stamp",
@@ -86,7 +94,7 @@ class HotTier:
         return self.faults.on_write() if self.faults.is_on else None
 
     def stamp(self, born: int, generation: int) -> Stamp:
-        """The pair for new entries, shared with the latest ones if it is theirs."""
+        """Return the (epoch, generation) tuple for new entries, reusing the last one if equal."""
         if (born, generation) != self._stamp:
             self._stamp = born, generation
         return self._stamp
@@ -102,8 +110,10 @@ class HotTier:
         stamp: Stamp,
         proven: bool = False,
     ) -> int:
-        """Overwrite the key's row, or fill a new one if ``row`` is 0; return it. ``proven``: as in
-        `S3Fifo.add`."""
+        """Overwrite the key's row, or fill a new one if ``row`` is 0, and return the row.
+
+        See `S3Fifo.add` for ``proven``.
+        """
         values = self.values
         if not row:
             row = self.policy.add(key, len(key) + len(value) + OVERHEAD_BYTES, proven)
@@ -133,13 +143,15 @@ class HotTier:
 
 
 class CrowdedRows(dict[bytes, int]):
-    """The hot keys of a slot that has very many, as under one hash tag, in buckets for a walk.
+    """Maps keys to rows for a slot with very many keys, and groups them in buckets for scans.
 
-    A walk goes by a hash of the keys, their *word*, and a dict has no such order. Hashing all keys
-    of a slot for each page would stall the node. So they are dealt into buckets by word once, over
-    many turns, and the buckets are kept true for as long as walks use them.
+    A slot can get so crowded if many keys share one hash tag. A scan goes in the order of the keys'
+    hashes (their *words*, see `key_hashes.py`), and a dict has no such order. Hashing all keys of
+    the slot for each page would stall the node. So the keys are sorted into buckets once, over many
+    turns, and the buckets are kept up to date for as long as scans use them.
 
-    It maps keys to rows. Change it only by assignment and `pop`."""
+    Change this dict only by assignment and `pop`.
+    """
 
     def __init__(self, rows: dict[bytes, int], word_of: Callable[[bytes], int]) -> None:
         super().__init__(rows)
@@ -165,8 +177,12 @@ class CrowdedRows(dict[bytes, int]):
         return super().pop(key, *default)
 
     def bucket(self, words: range) -> tuple[Collection[bytes], range]:
-        """The bucket in which these words begin, and those of them that it covers. Both are empty
-        while the buckets are being made: ask again."""
+        """Find the bucket in which a range of key hashes begins.
+
+        Returns:
+            The bucket's keys, and the part of ``words`` that it covers. Both are empty while the
+            buckets are still being built; then call again.
+        """
         self._is_used = True
         if not self._buckets:
             self._buckets = [{}]
@@ -194,7 +210,7 @@ class CrowdedRows(dict[bytes, int]):
         return bisect_right(self._firsts, word) - 1
 
     def _deal(self, key: bytes) -> int:
-        """Return how many keys it has hashed."""
+        """Add a key to its bucket, split that if it is full, and return the number of hashes."""
         at = self._index(self._word_of(key))
         bucket = self._buckets[at]
         bucket[key] = None
@@ -211,7 +227,7 @@ class CrowdedRows(dict[bytes, int]):
 def tidy_crowded(
     by_slot: list[dict[bytes, int]], word_of: Callable[[bytes], int], now: float
 ) -> None:
-    """Make slots ready as they become crowded, while that is a small copy; free unused buckets."""
+    """Convert newly crowded slots to `CrowdedRows` while that is cheap, and free unused buckets."""
     if max(map(len, by_slot)) <= CROWDED_KEYS and CrowdedRows not in map(type, by_slot):
         return  # as on most nodes; the loop takes much longer to find that out
     for slot, rows in enumerate(by_slot):
@@ -224,7 +240,10 @@ def tidy_crowded(
 def bucket_of(
     by_slot: list[dict[bytes, int]], slot: int, words: range, word_of: Callable[[bytes], int]
 ) -> tuple[Collection[bytes], range]:
-    """All keys of a slot and all these words; if it is crowded, `CrowdedRows.bucket`."""
+    """Return the next hot keys to scan in a slot, and the range of key hashes that they cover.
+
+    These are all keys and all of ``words``, unless the slot is crowded: see `CrowdedRows.bucket`.
+    """
     if len(rows := by_slot[slot]) <= CROWDED_KEYS:
         return rows, words
     if not isinstance(rows, CrowdedRows):

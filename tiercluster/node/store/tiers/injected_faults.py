@@ -30,9 +30,17 @@ _FAILS_AS = {
 
 @dataclass(frozen=True, slots=True)
 class FaultPlan:
-    """One fault. ``kind`` is one of FAULT_KINDS; ``ms`` is for slow and hang (default for hang: a
-    second); ``rate`` is the share of operations hit, 0 to 1; after ``for_ms`` the fault ends by
-    itself (0: when it is cleared). ValueError for anything else."""
+    """The description of one fault to inject.
+
+    Attributes:
+        kind: One of FAULT_KINDS.
+        ms: The delay, for slow and hang. The default for hang is a second.
+        rate: The share of operations that are affected, from 0 to 1.
+        for_ms: How long the fault lasts; 0 means until it is cleared.
+
+    Raises:
+        ValueError: A field is out of range.
+    """
 
     kind: str
     ms: float = 0.0
@@ -50,12 +58,14 @@ class FaultPlan:
             raise ValueError(f"a fault lasts at most {MAX_FAULT_FOR_MS / 1000:g} s")
 
     def ends_at(self, now: float) -> float:
-        """When a fault that begins ``now`` ends, in seconds; inf: when it is cleared."""
+        """Return when the fault ends if it begins ``now``; inf if it lasts until it is cleared."""
         return now + self.for_ms / 1000 if self.for_ms else math.inf
 
     def hits(self, count: int) -> bool:
-        """Whether the operation with this number (from 0) is hit: evenly spread, always the same
-        ones."""
+        """Return whether the fault affects the operation with this number, counted from 0.
+
+        The affected operations are evenly spread, and always the same.
+        """
         return int((count + 1) * self.rate) > int(count * self.rate)
 
     @property
@@ -115,16 +125,18 @@ class Faults:
             self._sleep(plan.delay_s)
 
     def after_read(self, value: bytes | memoryview) -> bytes | memoryview:
-        """The value as a faulty disk returns it: with ``corrupt`` one byte is wrong."""
+        """Return the bytes that were read, with one byte flipped if a corruption is injected."""
         if self._plan is None or self._plan.kind != "corrupt" or not self._spoils:
             return value
         return bytes((value[0] ^ 0xFF,)) + value[1:] if value else b"\0"
 
 
 class MemoryFaults:
-    """Decides which operations fail. A memory tier must not hold up the shard, so nothing sleeps:
-    an operation that would exceed the tier's deadline fails as if it had, and a faster one is left
-    alone."""
+    """Decides which operations on a memory tier fail under an injected fault.
+
+    A memory tier must not hold up the shard, so nothing sleeps. An operation whose delay would
+    exceed the tier's deadline fails with a timeout, and a shorter delay is ignored.
+    """
 
     __slots__ = ("_count", "_deadline_s", "_ends_at", "_plan", "is_on")
 

@@ -31,10 +31,18 @@ class Numbers:
 
 
 class Block:
-    """``count`` entries of ``raw_bytes`` in all. ``live`` has a bit for each that can still be
-    found, ``read`` for each that was read. ``data`` is empty while the block is open. ``large``
-    has a bit for each entry well above the mean size; they make up ``large_share`` / 256 of it.
-    ``version``: that of its first entry."""
+    """A group of entries that are compressed together.
+
+    Attributes:
+        data: The packed entries; empty while the block is still open for more.
+        count: The number of entries, dead or alive.
+        raw_bytes: Their size before compression.
+        live: A bit for each entry that can still be found.
+        read: A bit for each entry that has been read.
+        large: A bit for each entry well above the mean size.
+        large_share: The share of the block that those entries take, in 256ths.
+        version: The version of the first entry.
+    """
 
     __slots__ = ("count", "data", "large", "large_share", "live", "raw_bytes", "read", "version")
 
@@ -45,9 +53,16 @@ class Block:
 
 
 class Blocks:
-    """Blocks in memory, ``by_number``, oldest first. New entries come into an open block, which is
-    packed when it is full; a large one gets a block of its own. An address is ``number << 6 |
-    ordinal``. ``count``: all entries in them; ``live``: those that can still be found."""
+    """A collection of blocks in memory.
+
+    New entries go into an open block, which is packed when it is full. A large entry gets a block
+    of its own. An entry's address is ``block number << 6 | ordinal``.
+
+    Attributes:
+        by_number: The blocks, the oldest first.
+        count: The number of entries in them, dead or alive.
+        live: The number of entries that can still be found.
+    """
 
     def __init__(self, packer: Packer, numbers: Numbers, block_bytes: int = BLOCK_BYTES) -> None:
         self._packer = packer
@@ -56,7 +71,8 @@ class Blocks:
         self.by_number: dict[int, Block] = {}
         self._open: list[Record] = []
         self._number = 0  # of the open block
-        self._last_read, self._last_plain = 0, b""  # neighbours are often read together
+        self._last_read = 0
+        self._last_plain = b""  # neighbours are often read together
         self.count = self.live = 0
         self.size_bytes = 0
 
@@ -90,14 +106,17 @@ class Blocks:
         """Pack the open block. Released entries become empty placeholders."""
         if self._open:
             block = self.by_number[self._number]
-            records = [one if block.live >> at & 1 else _NONE for at, one in enumerate(self._open)]
+            records = [
+                record if block.live >> at & 1 else _NONE for at, record in enumerate(self._open)
+            ]
             self._open = []
             self._number = 0
             self._pack(block, records)
 
     def _pack(self, block: Block, records: list[Record]) -> None:
         self.size_bytes -= _size_of(block)
-        block.data, block.version = self._packer.pack(records), records[0].version
+        block.data = self._packer.pack(records)
+        block.version = records[0].version
         self.size_bytes += _size_of(block)
         sizes = [len(key) + len(value) for key, _, _, value in records]
         if max(sizes) > (least := 1.5 * sum(sizes) / len(sizes)):
@@ -106,8 +125,12 @@ class Blocks:
             block.large_share = min(255, 256 * sum(large.values()) // sum(sizes))
 
     def read(self, address: int, heads: bool = False) -> Record | Failure | None:
-        """The entry at this address, in a block that is here. A Failure if that is damaged.
-        ``heads``: its value may be left out."""
+        """Return the entry at an address, or a Failure if its block is damaged.
+
+        Args:
+            address: Must lie in a block of this collection.
+            heads: The caller needs only the metadata, so the value may be left out.
+        """
         number, ordinal = divmod(address, MAX_ENTRIES)
         if number == self._number:
             return self._open[ordinal]
@@ -123,7 +146,7 @@ class Blocks:
         return record_at(plain, ordinal)
 
     def release(self, address: int) -> bool:
-        """Count an entry as dead; False if it was already. A block goes with its last entry."""
+        """Mark an entry as dead, and return whether it was alive. An all-dead block is removed."""
         number = address // MAX_ENTRIES
         bit = 1 << address % MAX_ENTRIES
         block = self.by_number[number]
@@ -150,7 +173,7 @@ class Blocks:
 
     @property
     def first(self) -> int:
-        """The number of the oldest block; without one, that of the next."""
+        """The number of the oldest block, or of the next block to be made if there is none."""
         return next(iter(self.by_number), self._numbers.last + 1)
 
 
