@@ -21,22 +21,29 @@ from tiercluster.node.redis.changes import unpack_words
 from .requests import DATA, WHOLE_NODE, keys_of
 
 TURN_S = 0.01  # after this much of a turn, bulk requests wait
-BULK_KEYS, BULK_BYTES = 64, 2**18  # a request with more is a bulk request
+BULK_KEYS = 64  # a request with more is a bulk request
+BULK_BYTES = 2**18  # and so is one with a larger body
 PACKED_BYTES = 2**20  # a transaction with more is unpacked in one turn, and run in the next
 MAX_BYTES = 256 * 2**20  # of bulk requests; above it, a new one is served at once
 MAX_HELD_BYTES = 64 * 2**20  # of reads that wait for their client; above it, they are refused
-KEY_BYTES, REQUEST_BYTES = 100, 500  # memory overhead of a decoded key, and of a request
+KEY_BYTES = 100  # memory overhead of a decoded key
+REQUEST_BYTES = 500  # memory overhead of a request
 _READS = frozenset({Kind.GET, Kind.WATCH_GET, Kind.REPLICA_GET, Kind.PEEK, Kind.INSPECT, Kind.SCAN})
 _READS |= {Kind.TRANSACT_READ}
 _OF_CLIENTS = DATA | {Kind.WATCH_GET}
 
 
 class Backlog:
-    """The queues of deferred requests: ``waiting`` has bulk requests, and ``held`` the reads of
-    connections that are clogged with unread answers.
+    """The queues of deferred requests.
 
-    ``serve`` gets the id of a connection, its request, and the time from ``clock``. ``shed``
-    refuses a read for which there is no room.
+    Args:
+        serve: Handles a request, given its connection's id and the time from ``clock``.
+        is_clogged: Tells whether a connection has too many unread answers.
+        shed: Refuses a read for which there is no room.
+
+    Attributes:
+        waiting: The bulk requests, the oldest first.
+        held: The reads of clogged connections.
     """
 
     def __init__(
@@ -55,8 +62,10 @@ class Backlog:
         self.held: dict[bytes, OrderedDict[tuple[bytes, int], Request]] = {}  # by connection
 
     def takes(self, identity: bytes, request: Request) -> bool:
-        """Queue a bulk request if there is room; False for any other. A duplicate of a queued
-        request is dropped, as one answer serves both."""
+        """Queue a bulk request if there is room, and return whether the request is queued.
+
+        A duplicate of a queued request is dropped, as one answer serves both.
+        """
         if not _is_bulk(request):
             return False
         name = (identity, request.client, request.rid)
@@ -79,7 +88,7 @@ class Backlog:
         return True
 
     def serve_some(self) -> None:
-        """Serve requests for about TURN_S, of both kinds alternately."""
+        """Serve bulk requests and held reads alternately, for about TURN_S."""
         until = self._clock() + TURN_S
         free = [identity for identity in self.held if not self._is_clogged(identity)]
         while (self.waiting or free) and self._clock() < until:
@@ -89,7 +98,7 @@ class Backlog:
                 free.append(identity)
 
     def _serve_oldest(self) -> bool:
-        """False if it was only unpacked."""
+        """Serve the oldest bulk request. Return False if this turn could only unpack its body."""
         name, request = next(iter(self.waiting.items()))
         if needs_unpacking(request):
             self.waiting[name] = _unpacked(request)

@@ -115,7 +115,14 @@ class ShardCore:
         self._replies = replies = Replies(view, outbox, engine.background)
         self._subscribers = Subscribers(view, replies)
         self._heartbeats = Heartbeats(
-            settings, view, outbox, lease, ownership, self._sender, engine.replica_state, now
+            settings=settings,
+            view=view,
+            outbox=outbox,
+            lease=lease,
+            ownership=ownership,
+            sender=self._sender,
+            replica_state=engine.replica_state,
+            now=now,
         )
         self._requests = Requests(engine, gate, lease, replies, self.reports)
         self._pending_admin = PendingAdmin()
@@ -134,8 +141,11 @@ class ShardCore:
 
     @property
     def is_stopped(self) -> bool:
-        """True once a requested stop is complete. In a stop of the whole cluster this node goes on
-        passing maps and proposals to others until it is dismissed."""
+        """Whether a requested stop is complete.
+
+        In a stop of the whole cluster, this node goes on passing maps and proposals to others until
+        it is dismissed.
+        """
         return self.engine.shutdown.is_over and (self._is_dismissed or not self.view.map.is_stopped)
 
     def step(self, event: events.Event, now: float) -> list[Effect]:
@@ -160,8 +170,7 @@ class ShardCore:
         return self._drain(now)
 
     def _drain(self, now: float) -> list[Effect]:
-        """Empty the outbox. The disk reads and the invalidations of one step are sent in
-        batches."""
+        """Empty the outbox and return its effects, with disk reads and invalidations batched."""
         engine = self.engine
         outbox = self._outbox
         if engine.cold_queue.waiting:
@@ -178,9 +187,11 @@ class ShardCore:
         return effects
 
     def _send_invalidations_first(self, now: float) -> None:
-        """Put invalidations before all other messages of this step. A near cache must hear of a
-        change before its writer is answered, and before a near lease that covers the
-        invalidation."""
+        """Put invalidations before all other messages of this step.
+
+        A near cache must hear of a change before its writer is answered, and before it gets a lease
+        that covers the invalidation.
+        """
         later = self._outbox.copy()
         self._outbox.clear()
         for identity, news in self.engine.invalidations.pop_invalidations():
@@ -190,7 +201,7 @@ class ShardCore:
     # --- time -------------------------------------------------------------------------------------
 
     def _was_suspended(self, gap_s: float, now: float) -> None:
-        """This process was paused for ``gap_s``: do not blame the disk or peers for the silence."""
+        """Extend timeouts after a pause of this process, so as not to blame the disk or peers."""
         self.engine.cold_queue.held_up(gap_s - LONG_TURN_S)
         if gap_s > self._stall_s:
             self._sender.stalled(now)
@@ -199,7 +210,9 @@ class ShardCore:
 
     def _end_turn(self, now: float, turn: events.TurnEnded) -> None:
         """Run the timers if they are due, flush the turn's writes, and schedule the next turn.
-        Answers from the disk or from peers let background work continue at once."""
+
+        Answers from the disk or from peers let background work continue at once.
+        """
         self.has_work = False
         is_due = now >= self.due or (self._is_working and turn.is_answered and self._is_continued)
         self._is_continued = False
@@ -264,8 +277,10 @@ class ShardCore:
         )
 
     def _flush(self, now: float) -> None:
-        """Send the writes of this turn to the replicas, one message to each. If the ring has
-        changed, tell the grantors; one ping covers all maps of the turn."""
+        """Send the writes of this turn to the replicas, one message to each, and to the ledger.
+
+        If the ring has changed, tell the lease grantors. One ping covers all maps of the turn.
+        """
         if self._heartbeats.has_news:
             self._heartbeats.send_news(now, self._is_fully_synced(now))
         self._sender.flush(now)
@@ -443,8 +458,7 @@ class ShardCore:
                 self._is_dismissed = True
 
     def _stop(self, grace_s: float, now: float) -> None:
-        """Stop serving, hand the locks to the other members, and begin to save the entries to
-        disk."""
+        """Stop serving, pass the locks to the other members, and begin to save the entries."""
         self._heartbeats.is_leaving = not self.view.map.is_stopped  # else nobody takes over
         self.engine.seal()
         self._update_gate()  # shuts it, so no lock is granted after the report
@@ -503,9 +517,12 @@ class ShardCore:
             self._subscribers.push_change(now)
 
     def _seal_if_over(self, me: Member, new: TierMap) -> None:
-        """Seal the store if this map takes the node's slots because it is stopping. Its entries are
-        then saved for the next incarnation, instead of being hidden like those of any lost slot."""
-        is_awaited = me.disk_of == self.engine.replica_state.incarnation != ""
+        """Freeze the store if this map takes the node's slots because the node is stopping.
+
+        Its entries are then saved for the next incarnation, instead of being hidden like those of
+        any other lost slot.
+        """
+        is_awaited = me.disk_of != "" and me.disk_of == self.engine.replica_state.incarnation
         # A handover is final only if the map knows of the stop:
         # 1. This node is drained, and gets a signal. Its NodeStopping is delayed.
         # 2. It is restored, and backfills. A sealed store holds no slots, so it seems fully synced.
@@ -518,15 +535,18 @@ class ShardCore:
     # --- whether this node serves -----------------------------------------------------------------
 
     def _update_gate(self) -> None:
-        """Open the gate if this node may serve, else shut it."""
+        """Start or stop admitting data requests, according to whether this node may serve."""
         may_serve = self._heartbeats.may_grant and bool(self._ownership.incarnation)
         self._gate.open = may_serve and not (
             self.engine.store.is_sealed or self.view.map.is_stopped
         )
 
     def _is_fully_synced(self, now: float) -> bool:
-        """Whether to report this node as fully synced. A backfilling member gets its slots on that
-        report, so it also waits until it has seen writes for long enough to deduplicate retries."""
+        """Return whether to report that this node has all entries of its slots.
+
+        A backfilling member gets its slots on that report. So it also waits until it has seen
+        writes for long enough to deduplicate retries.
+        """
         dedup_window = self.engine.replica_state.dedup_window
         agreed_at = self._ownership.agreed_at
         is_backfilling = self.view.me is not None and self.view.me.is_backfilling
@@ -560,61 +580,68 @@ class ShardCore:
         return ServingChanged(*self.serving_state(now), self.view.version, is_in_minority)
 
     def status(self, now: float) -> Result:
-        """The answer to STATUS."""
+        """Return the answer to a STATUS request."""
         stats = self.engine.stats(now)
         too_far = self._heartbeats.too_far()
         return self.reports.report(stats, self._serving_report(now), too_far, now)
 
     def _awaited(self) -> str:
-        """The reason for waiting, until this node is in the map and has the newest version."""
+        """Describe what this node is waiting for, until it is a member under the newest map."""
         if source := self._settings.joins_through or self._settings.map:
             return f"waiting for the tier map, from {source}"
         others = ", ".join(node for node, _ in self._settings.peers)
         return f"waiting for the other voters: {others}" if others else "reading the tier map"
 
     def _report_serving(self, now: float) -> None:
-        """Tell the control worker if the state has changed."""
+        """Tell the control worker if this node's serving state, or its reason, has changed."""
         serving = self.serving_state(now)
         if self._reported_serving != serving:
             self._reported_serving = serving
             self._outbox.append(ToControl(self._serving_report(now)))
 
     def _unreachable(self, now: float) -> frozenset[str]:
-        """The members that this node has waited for long enough."""
+        """Return the members that have been silent for longer than the failure timeout."""
         after_s = self._settings.detector.down_after_s * self._lease.timeout_multiplier
         return self._sender.unreachable(now, after_s)
 
     def _report_turn(self, now: float) -> None:
         """Tell the control worker that the shard runs, and the state of its replication."""
-        facts = (
-            self._heartbeats.reportable(now),
-            self.view.version,
-            self._is_fully_synced(now),
-            self._unreachable(now),
-        )
+        withheld = self._heartbeats.reportable(now)
+        version = self.view.version
+        fully_synced = self._is_fully_synced(now)
+        unreachable = self._unreachable(now)
         is_full = self.engine.receiver.waits_for_room
         sole_parts = self.engine.parts.sole_parts + self.engine.reconciler.lacking
         self._heartbeats.sole_parts = sole_parts
         progress = self._background.progress.steps
         self._heartbeats.progress = progress
         self._heartbeats.keeps_last_copies = self.engine.keeps_last_copies
-        ledger = self.engine.store.ledger.is_used, self.engine.ledger.version_to_void
+        has_ledger = self.engine.store.ledger.is_used
+        ledger_to_void = self.engine.ledger.version_to_void
         health = self.engine.tier_health
-        disk = COLD in health.writable, health.tiers[COLD].is_read_only
+        writes_to_disk = COLD in health.writable
+        is_read_only = health.tiers[COLD].is_read_only
         visits = self.engine.visits.wanted
-        gist = facts, visits, is_full, sole_parts > 0, ledger, disk
+        replication = withheld, version, fully_synced, unreachable
+        disk = has_ledger, ledger_to_void, writes_to_disk, is_read_only
+        gist = replication, visits, is_full, sole_parts > 0, disk
         is_news = gist != self._reported_turn
         self._reported_turn = gist
         multiplier = self._lease.timeout_multiplier
         turn = ShardTurn(
-            now,
-            *facts,
-            is_news,
-            is_full,
-            multiplier,
-            sole_parts,
-            *ledger,
-            *disk,
+            at=now,
+            withheld=withheld,
+            version=version,
+            fully_synced=fully_synced,
+            unreachable=unreachable,
+            is_news=is_news,
+            is_full=is_full,
+            timeout_multiplier=multiplier,
+            sole_parts=sole_parts,
+            has_ledger=has_ledger,
+            ledger_to_void=ledger_to_void,
+            writes_to_disk=writes_to_disk,
+            is_read_only=is_read_only,
             visits=visits,
             progress=progress,
             keeps_last_copies=self._heartbeats.keeps_last_copies,
@@ -674,8 +701,10 @@ class Outbound(Protocol):
 
 
 def drive(core: ShardCore, outbound: Outbound, event: Event, now: float) -> None:
-    """Give the core an event, and carry out the effects in order. A rejected effect is fed back as
-    `NotSent`, and any resulting effects are queued last."""
+    """Give the core an event, and carry out the effects in order.
+
+    A rejected effect is fed back as `NotSent`, and any resulting effects are queued last.
+    """
     effects = core.step(event, now)
     for effect in effects:
         is_taken = True

@@ -106,7 +106,7 @@ _ACK = Status.OK, Ack(), b""
 
 
 class ShardEngine:
-    """One node's entries, without the membership that says whether it may serve them."""
+    """The components that store and replicate a node's entries. Leases are left to `ShardCore`."""
 
     def __init__(self, settings: NodeSettings, token: str, now: float = 0.0) -> None:
         self._settings = settings
@@ -140,7 +140,16 @@ class ShardEngine:
         lookup = Lookup(store, self._reads, replicas, outbox)
         walk = Walk(store, self._reads, replicas)
         self._purge = Purge(store, walk)
-        self.verbs = Verbs(store, tiering, lookup, walk, self._purge, sender, outbox, self.wall)
+        self.verbs = Verbs(
+            store=store,
+            tiering=tiering,
+            lookup=lookup,
+            walk=walk,
+            purge=self._purge,
+            replication=sender,
+            outbox=outbox,
+            wall=self.wall,
+        )
         self.transactions = Transactions(
             settings, store, lookup, self.verbs, self.tiering, self.wall
         )
@@ -149,53 +158,67 @@ class ShardEngine:
         self._second_copies = SecondCopies(view)
         intake = Intake(view, store, tiering, self._second_copies)
         self._backfill = Backfill(
-            store, tiering, lookup, walk, replicas, sender, self._checks, background, intake
+            store=store,
+            tiering=tiering,
+            lookup=lookup,
+            walk=walk,
+            replicas=replicas,
+            sender=sender,
+            checks=self._checks,
+            background=background,
+            intake=intake,
         )
         self._returns = Returns(view, store, self.replica_state, peers)
         self.visits = Visits(
-            view, store, self.replica_state, sender, self._returns, peers, self._backfill.gives_up
+            view=view,
+            store=store,
+            state=self.replica_state,
+            sender=sender,
+            returns=self._returns,
+            peers=peers,
+            gives_up=self._backfill.gives_up,
         )
         self.receiver = ReplicationReceiver(
-            settings.id,
-            self.view,
-            store,
-            self.tiering,
-            self.replica_state,
-            self.outbox,
-            self._purge,
-            self._backfill,
-            self.sender.contact,
-            self.sender.uncommitted,
-            self._checks,
-            intake,
-            background,
-            peering,
-            self.visits,
+            node=settings.id,
+            view=self.view,
+            store=store,
+            tiering=self.tiering,
+            replica_state=self.replica_state,
+            outbox=self.outbox,
+            purge=self._purge,
+            backfill=self._backfill,
+            contact=self.sender.contact,
+            uncommitted=self.sender.uncommitted,
+            checks=self._checks,
+            intake=intake,
+            background=background,
+            peering=peering,
+            visits=self.visits,
         )
         self.reconciler = Reconciler(
-            view,
-            store,
-            self.verbs.reads.recent,
-            self._reads,
-            self.replica_state,
-            sender,
-            self._backfill,
-            intake,
-            self._second_copies,
-            peers,
-            outbox,
-            self.receiver.put_off,
-            background,
+            view=view,
+            store=store,
+            recent=self.verbs.reads.recent,
+            reads=self._reads,
+            replica_state=self.replica_state,
+            sender=sender,
+            backfill=self._backfill,
+            intake=intake,
+            rule=self._second_copies,
+            peers=peers,
+            outbox=outbox,
+            put_off=self.receiver.put_off,
+            background=background,
         )
         self._as_replica = ReplicaAnswers(
-            lookup,
-            walk,
-            store.completeness,
-            self.sender.uncommitted,
-            self.outbox,
-            self.receiver.may_answer,
-            self._backfill.gives_up,
-            background,
+            lookup=lookup,
+            walk=walk,
+            completeness=store.completeness,
+            uncommitted=self.sender.uncommitted,
+            outbox=self.outbox,
+            may_answer=self.receiver.may_answer,
+            gives_up=self._backfill.gives_up,
+            background=background,
         )
         self.auditor = Auditor(view, store, self.replica_state, peers)
         self.locks = LockRequests(settings.id, view, store.directory, peers)
@@ -204,35 +227,43 @@ class ShardEngine:
         replication = self.replica_state, sender, self.receiver, peering
         self._headers = LedgerHeaders(settings.id, store, peering, self.wall)
         self.ledger = LedgerWriter(
-            view,
-            store,
-            queue,
-            recovery,
-            lookup,
-            self.wall,
-            outbox,
-            token,
-            cold_s,
-            self._headers.make,
-            lambda: self.startup.is_undecided,
-            background,
+            view=view,
+            store=store,
+            queue=queue,
+            recovery=recovery,
+            lookup=lookup,
+            wall=self.wall,
+            outbox=outbox,
+            token=token,
+            deadline_s=cold_s,
+            header=self._headers.make,
+            is_starting=lambda: self.startup.is_undecided,
+            background=background,
         )
         self.ledger.on_evicted = self.reconciler.note_evicted
         self.startup: Startup = Startup(
-            view, store, queue, self.locks, self.wall, outbox, replication, self.ledger, token
+            view=view,
+            store=store,
+            queue=queue,
+            locks=self.locks,
+            wall=self.wall,
+            outbox=outbox,
+            replication=replication,
+            ledger=self.ledger,
+            token=token,
         )
         files = PartFiles(view, store, queue, recovery, lambda: self.startup.is_undecided)
         self.parts = parts = PartService(
-            settings,
-            view,
-            store,
-            files,
-            peers,
-            outbox,
-            self.replica_state.owner_of,
-            lambda now: self.receiver.temporary_replicas.usual_holders(view.map, now),
-            self._second_copies,
-            background,
+            settings=settings,
+            view=view,
+            store=store,
+            files=files,
+            peers=peers,
+            outbox=outbox,
+            owner_of=self.replica_state.owner_of,
+            usual_holders=lambda now: self.receiver.temporary_replicas.usual_holders(view.map, now),
+            rule=self._second_copies,
+            background=background,
         )
         self.ledger.before_commit = parts.extras.give_way
         self._orphans = Orphans(settings.id, token, store, self._reads, parts.collector, peers)
@@ -241,52 +272,52 @@ class ShardEngine:
         self._reclaimer = Reclaimer(store, parts, writer, self._second_chance, self.ledger)
         self.quotas = Quotas(view, store, walk, parts)
         self.probes = Probes(
-            store,
-            queue,
-            recovery,
-            settings,
-            outbox,
-            self.startup.before_probe,
-            self.startup.found_empty,
-            self.ledger,
+            store=store,
+            queue=queue,
+            recovery=recovery,
+            settings=settings,
+            outbox=outbox,
+            before_probe=self.startup.before_probe,
+            found_empty=self.startup.found_empty,
+            ledger=self.ledger,
         )
         self._routine = RoutineProbes(store, queue, recovery, settings)
         self._light_scrub = LightScrub(store, queue, files, self.background.lane())
         self._deep_scrub = DeepScrub(
-            store,
-            queue,
-            files,
-            self.background.lane(),
-            self.wall,
-            lambda: self._routine.is_idle,
-            now,
+            store=store,
+            queue=queue,
+            files=files,
+            lane=self.background.lane(),
+            wall=self.wall,
+            is_trusted=lambda: self._routine.is_idle,
+            now=now,
         )
         self._readonly = ReadOnlyProber(store, queue, recovery, settings)
         self.sweep = ExpirySweep(store)
         self._drains = Drains(
-            view,
-            store,
-            tiering,
-            writer,
-            queue,
-            sender,
-            parts.replicator,
-            self.reconciler,
-            outbox,
-            background,
+            view=view,
+            store=store,
+            tiering=tiering,
+            writer=writer,
+            queue=queue,
+            replicas=sender,
+            parts=parts.replicator,
+            rows=self.reconciler,
+            outbox=outbox,
+            background=background,
         )
         self.shutdown = Shutdown(
-            store,
-            tiering,
-            writer,
-            queue,
-            self.sweep,
-            token,
-            self.locks,
-            self.wall,
-            self.startup,
-            self.ledger,
-            outbox,
+            store=store,
+            tiering=tiering,
+            writer=writer,
+            queue=queue,
+            sweep=self.sweep,
+            token=token,
+            locks=self.locks,
+            wall=self.wall,
+            startup=self.startup,
+            ledger=self.ledger,
+            outbox=outbox,
         )
 
     # --- the map ----------------------------------------------------------------------------------
@@ -307,8 +338,11 @@ class ShardEngine:
         self._drains.update(now)
 
     def _keep_disk_if_rejoined(self) -> None:
-        """A process that was voted out keeps its disk, as one that has crashed does. Its new
-        incarnation begins each slot anew, which makes the entries unchecked (`ReplicaState`)."""
+        """Keep the disk's entries when this process rejoins after it was voted out.
+
+        A crashed node keeps them too. The new incarnation begins each slot anew, which hides the
+        entries until their owners confirm them (`ReplicaState`).
+        """
         view = self.view
         was = view.previous.member(view.node)
         if not view.incarnation or (was and was.incarnation == view.incarnation):
@@ -320,8 +354,13 @@ class ShardEngine:
         self._joined_in = history
 
     def use_ownership(self, incarnation: str, changed: bool, now: float) -> None:
-        """Update the slots that this node keeps, and its replication streams. The arguments come
-        from `SlotOwnership`; ``changed``: the set of owned slots may have changed."""
+        """Update the slots that this node keeps, and its replication streams.
+
+        Args:
+            incarnation: This node's incarnation, from `SlotOwnership`.
+            changed: The set of owned slots may have changed.
+            now: The monotonic time.
+        """
         tier_map = self.view.map
         replica_state = self.replica_state
         self.receiver.use_map(now)
@@ -370,8 +409,11 @@ class ShardEngine:
     # --- events -----------------------------------------------------------------------------------
 
     def handle(self, request: Request, origin: Origin, now: float) -> Answer | None:
-        """Answer a request that does not pass the gate: a peer's, an operator's, or one about
-        parts. None if a `LateAnswer` with ``origin`` will follow."""
+        """Answer a request that needs no lease: a peer's, an operator's, or one about parts.
+
+        Returns:
+            The answer, or None if a `LateAnswer` with ``origin`` will follow.
+        """
         match args := request.fields:
             case Replicate():
                 return self.receiver.replicate(request, now, self.store.is_sealed)
@@ -413,7 +455,8 @@ class ShardEngine:
         """Begin the fault in its tier, or end it if it names no kind."""
         how = fault.kind, fault.ms, fault.rate, fault.for_ms
         try:
-            tier, plan = Tier(fault.tier), FaultPlan(*how) if fault.kind else None
+            tier = Tier(fault.tier)
+            plan = FaultPlan(*how) if fault.kind else None
         except ValueError as error:
             return Status.BAD_REQUEST, Refusal(str(error)), b""
         if tier is Tier.COLD:
@@ -439,8 +482,10 @@ class ShardEngine:
             self._backfill.stop()
 
     def begin_stop(self, now: float, grace_s: float) -> None:
-        """Move hot and warm to cold, then close the store with a clean marker; see `StopServing`.
-        No requests may follow."""
+        """Begin to move hot and warm to cold, and then close the store with a clean marker.
+
+        No requests may follow. See `StopServing`.
+        """
         self.seal()
         self.reconciler.share_reads(now)
         self._second_chance.is_stopped = True
@@ -460,7 +505,7 @@ class ShardEngine:
 
     @property
     def only_repairs(self) -> bool:
-        """Whether a repair is under way, and `tick_repair` continues all work that is."""
+        """Whether a repair is the only background work, so that `tick_repair` is enough."""
         return self._is_repairing and not self._has_other_work
 
     @property
@@ -488,15 +533,18 @@ class ShardEngine:
         return self._light_scrub.is_hurried or self._deep_scrub.is_hurried
 
     def is_ready(self, now: float) -> bool:
-        """True if background work waits only for the next turn."""
+        """Return whether background work can continue in the next turn, without any wait."""
         is_due = bool(self._reads.ready) or self._purge.is_ready or self.tiering.is_overfull
         if self.store.accounts and self.quotas.is_ready:
             return True
         return is_due or self._backfill.is_ready(now) or self._drains.is_ready(now)
 
     def tick_repair(self, now: float) -> None:
-        """Run only the deadlines and the repair. It may last for hours, and a whole `tick` for each
-        of its small steps would cost the clients more than the copies do."""
+        """Run only the deadlines and the repair of missing copies.
+
+        A repair may last for hours, and a whole `tick` for each of its small steps would cost the
+        clients more than the copies do.
+        """
         self.cold_queue.tick(now)
         self.store.watch_tiers()
         self.peers.tick(now)
@@ -561,7 +609,7 @@ class ShardEngine:
         )
 
     def usage(self, now: float) -> NodeUsage:
-        """The figures by namespace, without any key."""
+        """Return the usage figures by namespace. They name no keys."""
         read = self.verbs.reads.usages(now)
         ring_version = self.view.map.ring_version
         return replace(
@@ -602,15 +650,18 @@ class ShardEngine:
         return self.reconciler.keeps_last_copies or self.parts.replicator.keeps_last_copies
 
     def _copy_counters(self) -> tuple[tuple[str, int], ...]:
-        """Of small and large values together; see `cluster/protocol/last_copies.py`."""
+        """Return the counters of under-replicated values, small and large together.
+
+        See `cluster/protocol/last_copies.py`.
+        """
         rows = self.reconciler
         parts = self.parts.replicator
         last = rows.last_copies, parts.last_copies
         is_read = self.tier_health.tiers[COLD].is_readable and not self.view.map.is_stopped
         return (
             ("values_at_risk", rows.at_risk + parts.at_risk.values if is_read else 0),
-            ("last_copies", sum(one.values for one in last)),
-            ("last_copy_bytes", sum(one.size_bytes for one in last)),
+            ("last_copies", sum(amount.values for amount in last)),
+            ("last_copy_bytes", sum(amount.size_bytes for amount in last)),
             ("valuable_bytes", self.store.budget.valuable_bytes),
             ("spare_bytes", self.store.budget.spare_bytes),
         )

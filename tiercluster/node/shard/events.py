@@ -15,8 +15,12 @@ from tiercluster.node.common.messages import ShardOrder
 
 @dataclass(slots=True)
 class Started:
-    """The process has started. ``boot_id``: see `WallClock`. ``is_cold_starting``: its cold
-    process has yet to send `ColdStarted`."""
+    """The process has started.
+
+    Attributes:
+        boot_id: Identifies the machine's boot; see `WallClock`.
+        is_cold_starting: The cold process has yet to send `ColdStarted`.
+    """
 
     boot_id: str = ""
     is_cold_starting: bool = False
@@ -32,8 +36,12 @@ class TurnBegan:
 
 @dataclass(slots=True)
 class TurnEnded:
-    """A turn of the loop ends. ``is_answered``: answers arrived in it, not only requests.
-    ``is_long``: it has taken so long that the timers should wait for the next."""
+    """A turn of the loop ends.
+
+    Attributes:
+        is_answered: Answers have arrived in this turn, not only requests.
+        is_long: The turn has taken so long that the timers should wait for the next.
+    """
 
     is_answered: bool
     is_long: bool = False
@@ -41,8 +49,12 @@ class TurnEnded:
 
 @dataclass(slots=True)
 class Requested:
-    """A request of a client or a peer. A connection over the limit (``has_room`` False) can get
-    the map but no data."""
+    """A request of a client or a peer has arrived.
+
+    Attributes:
+        identity: Identifies the connection.
+        has_room: False for a connection beyond the limit, which can get the map but no data.
+    """
 
     identity: bytes
     request: Request
@@ -62,13 +74,18 @@ class Intercepted:
 
 @dataclass(slots=True)
 class PeerReplied:
+    """Another member has replied to a request of this node."""
+
     node: str
     reply: Reply
 
 
 @dataclass(slots=True)
 class ChannelArrived:
-    """A connection has shown the ``number`` of a ticket. ``descriptor`` is valid for this step."""
+    """A connection for a part's transfer has presented its ticket's number.
+
+    The socket's ``descriptor`` is valid only during this step.
+    """
 
     number: bytes
     descriptor: int

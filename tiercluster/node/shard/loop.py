@@ -61,21 +61,25 @@ class ShardShell(Protocol):
     """The sockets and queues of the thread. All methods return at once."""
 
     def worker_messages(self) -> Iterable[ShardOrder | ColdAnswer]:
-        """All that the control worker and the cold process have sent."""
+        """Return all messages that the control worker and the cold process have sent."""
 
     def serve_tcp(self, now: float) -> None:
         """Give the direct port and the Redis port their turns."""
 
     def do_chores(self, now: float) -> None:
-        """The shell's own work, about every CHORES_S."""
+        """Do the shell's own periodic work. This is called about every CHORES_S."""
 
     def is_clogged(self, identity: bytes) -> bool:
         """Whether this connection has too many unread answers."""
 
 
 class ShardLoop:
-    """Runs the turns of the shard's thread. ``step`` gives ``core`` an event, and carries out the
-    effects. Each event gets its own reading of ``clock``, as a turn may be long."""
+    """Runs the turns of the shard's thread.
+
+    Args:
+        step: Gives ``core`` an event, and carries out the effects.
+        clock: The monotonic clock. Each event gets its own reading, as a turn may be long.
+    """
 
     def __init__(
         self,
@@ -112,8 +116,13 @@ class ShardLoop:
         return min(pause_s, UNREAD_POLL_S) if self._backlog.held else pause_s
 
     def turn(self, has_messages: bool, peers: Sequence[Receive], clients: Receive | None) -> None:
-        """Run one turn. The arguments say where something has arrived: from the other workers, on
-        the links to peers, on the client port."""
+        """Run one turn.
+
+        Args:
+            has_messages: The other workers have sent something.
+            peers: A reader for each link to a peer on which something has arrived.
+            clients: The reader of the client port, if something has arrived there.
+        """
         core = self._core
         backlog = self._backlog
         now = self._clock()
@@ -157,7 +166,7 @@ class ShardLoop:
         self._step(TurnBegan(wall, now - before), now)
 
     def _receive(self, receive: Receive, most: int, until: float) -> bool:
-        """True if its time has run out while messages may be waiting."""
+        """Read up to ``most`` messages. Return True if time ran out while more may be waiting."""
         for _ in range(most):
             if not receive():
                 break
@@ -177,7 +186,10 @@ class ShardLoop:
         sender: Credential = ANYBODY,
         has_room: bool = True,
     ) -> None:
-        """``has_room``: see `Requested`."""
+        """Decode a request and handle it, or refuse it if it is malformed.
+
+        See `Requested` for ``identity`` and ``has_room``.
+        """
         try:
             request = decode_request(frames)
         except WireError as error:
@@ -188,14 +200,16 @@ class ShardLoop:
             self.request_received(identity, request, sender, has_room)
 
     def frames_arriving(self, identity: bytes) -> None:
-        """Tell a client that more of a long request has arrived. It cannot see that for itself: a
-        tunnel may hold megabytes."""
+        """Tell a client that more of its long request has arrived.
+
+        The client cannot see that for itself, because a tunnel may buffer megabytes.
+        """
         self._step(Intercepted(identity, 0, Kind.RECEIVING, Status.OK, Ack()), self._clock())
 
     def request_received(
         self, identity: bytes, request: Request, sender: Credential = ANYBODY, has_room: bool = True
     ) -> None:
-        """Refuse it, leave it to the backlog, or give it to the core."""
+        """Check the sender's rights, and then defer the request or give it to the core."""
         now = self._clock()
         if (kind := request.kind) in sender.checked:
             if refusal := self._access.refusal(sender, kind, request.fields):

@@ -83,8 +83,11 @@ class Watcher:
 
 
 class _Bucket(dict[bytes, Watcher | dict[Watcher, None]]):
-    """The watchers of one slot's keys. A plain dict would be new to the garbage collector with its
-    first watcher, and a young collection would walk all watches."""
+    """The watchers of one slot's keys.
+
+    It is a subclass so that the garbage collector tracks it from the start. A plain dict would
+    count as young from its first watcher on, and a young collection would walk all watches.
+    """
 
     __slots__ = ()
 
@@ -101,11 +104,16 @@ def _remove(watcher: Watcher, key: bytes, bucket: _Bucket) -> None:
 
 
 class InvalidationTable:
-    """The watches of all clients. ``count``: current watches; ``keys_invalidated``: keys sent in
-    invalidations; ``has_invalidations``: whether `pop_invalidations` has something to return."""
+    """Tracks which clients cache which keys, and gathers the invalidations to send them.
+
+    Attributes:
+        count: The number of current watches.
+        keys_invalidated: Counts the keys sent in invalidations.
+        has_invalidations: Whether `pop_invalidations` has something to return.
+    """
 
     def __init__(self, subscription: int = 0) -> None:
-        """``subscription`` is the base for subscription numbers; it should differ per process."""
+        """Start numbering subscriptions after ``subscription``, which should differ by process."""
         self.count = 0
         self.keys_invalidated = 0
         self.refused = 0  # renewals of clients beyond MAX_WATCHERS
@@ -130,8 +138,12 @@ class InvalidationTable:
         now: float,
         application: int = TRUSTED,
     ) -> Watching:
-        """Renew a client's ``subscription``, or start a new one. Returns the subscription now in
-        force and the number of its last message; NOT_WATCHING if there are too many clients."""
+        """Renew a client's subscription, or start a new one.
+
+        Returns:
+            The subscription now in force and the number of its last message, or NOT_WATCHING if
+            there are too many clients.
+        """
         watcher = self._watchers.get(client)
         if watcher is None or watcher.subscription != subscription or watcher.identity != identity:
             self._leave(client)
@@ -166,8 +178,10 @@ class InvalidationTable:
     # --- keys -----------------------------------------------------------------------------------
 
     def watch(self, client: bytes, keys: Sequence[bytes], slots: Sequence[int]) -> Watching:
-        """Watch keys that the client reads and caches. Call this before they are read, so that no
-        change is missed while a value is on its way."""
+        """Watch keys that the client reads and caches.
+
+        Call this before they are read, so that no change is missed while a value is on its way.
+        """
         watcher = self._watchers.get(client)
         if watcher is None or len(keys) > MAX_A_WATCHER:
             return NOT_WATCHING
@@ -186,7 +200,7 @@ class InvalidationTable:
             self._drop(self._largest())
 
     def _largest(self) -> Watcher:
-        """The client with the most watches, of the application with the most."""
+        """Return the client with the most watches, within the application with the most."""
         held = Counter[int]()
         for watcher in self._watchers.values():
             held[watcher.application] += len(watcher.keys)
@@ -208,8 +222,11 @@ class InvalidationTable:
         return True
 
     def unwatch_missing(self, args: WatchGet, watching: Watching, result: Result) -> None:
-        """Undo the watches that a read has added for keys that it did not find: the client has
-        nothing to cache. Only if it was answered at once: else a later read may need them."""
+        """Undo the watches that a read has added for keys that it did not find.
+
+        The client has nothing to cache for those. Call this only if the read was answered at once;
+        otherwise a later read may need the watches.
+        """
         if watching.added and isinstance(result, Values) and MISS in result.sizes:
             missing = [k for k, size in zip(args.keys, result.sizes, strict=True) if size == MISS]
             self.unwatch(args.watcher, [key for key in missing if key in watching.added])
@@ -241,11 +258,12 @@ class InvalidationTable:
     # --- changes --------------------------------------------------------------------------------
 
     def invalidate(self, key: bytes, slot: int) -> None:
-        """The key is being written or deleted: tell each client that watches it, once."""
+        """Tell each client that watches the key that it has changed, and end those watches."""
         held = self._buckets[slot].pop(key, None)
         if held is None:
             return
-        for watcher in held if isinstance(held, dict) else (held,):
+        watchers = held if isinstance(held, dict) else (held,)
+        for watcher in watchers:
             if watcher.keys.pop(key, None) is None:
                 continue
             self.count -= 1
@@ -256,8 +274,7 @@ class InvalidationTable:
             self.has_invalidations = True
 
     def invalidate_prefix(self, prefix: bytes, slots: Sequence[int]) -> None:
-        """Report all watched keys with this prefix in these slots, whether or not they still have
-        an entry."""
+        """Invalidate all watched keys with this prefix in these slots, even evicted ones."""
         buckets = self._buckets
         found = ((k, slot) for slot in slots for k in buckets[slot] if k.startswith(prefix))
         watched = list(islice(found, MAX_PREFIX_KEYS + 1)) if self.count else []
@@ -269,8 +286,7 @@ class InvalidationTable:
             self.invalidate(key, slot)
 
     def drop_all(self) -> None:
-        """Key owners have changed: tell all clients to drop everything, and forget their
-        watches."""
+        """Tell all clients to empty their near caches, as when keys have changed owners."""
         for watcher in self._watchers.values():
             self._drop(watcher)
 
@@ -282,7 +298,7 @@ class InvalidationTable:
     # --- messages -------------------------------------------------------------------------------
 
     def pop_invalidations(self) -> list[InvalidationBatch]:
-        """The messages since the last call, in order, each with the connection it goes to."""
+        """Return the messages since the last call, in order, each with its connection."""
         for watcher in tuple(self._open):
             self._seal(watcher)
         messages, self._sealed = self._sealed, []
@@ -305,7 +321,7 @@ class InvalidationTable:
 
 
 def first_subscription(token: str) -> int:
-    """The first subscription number of a process, which is identified by ``token``."""
+    """Derive a process's first subscription number from the token that identifies it."""
     return xxh3_64_intdigest(token.encode()) >> (64 - _SUBSCRIPTION_BITS) << 20
 
 

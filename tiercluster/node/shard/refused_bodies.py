@@ -17,7 +17,10 @@ KEPT_S = 30.0
 
 
 class RefusedBodies:
-    """By the client id and the request id. Each credential has client ids of its own."""
+    """Keeps the large bodies of refused writes for their retries, by client id and request id.
+
+    Each credential has client ids of its own.
+    """
 
     def __init__(self) -> None:
         self._kept = OrderedDict[tuple[bytes, int], tuple[bytes, float]]()
@@ -31,7 +34,7 @@ class RefusedBodies:
             self.expire(now)
 
     def pop(self, client: bytes, rid: int) -> bytes:
-        """Empty if it is not kept."""
+        """Remove and return a request's body, or return empty bytes if it is not kept."""
         body, _ = self._kept.pop((client, rid), (b"", 0.0))
         self.size_bytes -= len(body)
         return body

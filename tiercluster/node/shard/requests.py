@@ -85,7 +85,7 @@ _SERVED = int(SlotState.SERVED)
 
 
 class Requests:
-    """The data requests of clients, and the writes that are remembered for their retries."""
+    """Serves the data requests of clients, and remembers writes so as to recognize retries."""
 
     def __init__(
         self,
@@ -166,7 +166,7 @@ class Requests:
             self._retry_other(origin, request, slots, now)
 
     def _with_body(self, request: Request, slow: Slow) -> Request | None:
-        """The request with the body that it names, if any. None if that is gone."""
+        """Attach the body kept from a refused attempt, if the request names one; None if gone."""
         if not slow.body_of:
             return request
         body = self._bodies.pop(request.client, slow.body_of)
@@ -222,7 +222,7 @@ class Requests:
     def _retry_other(
         self, origin: Origin, request: Request, slots: Sequence[int], now: float
     ) -> None:
-        """Handle any other write that an earlier owner may have applied."""
+        """Handle the retry of a write, other than a SET, that an earlier owner may have applied."""
         earlier = self.retries.earlier_answer(request, slots, now)
         if earlier is None:
             origin.is_in_doubt = request.kind not in REPEATABLE_WRITES
@@ -286,7 +286,7 @@ class Requests:
         if args.is_peek:
             if answer := self._verbs.peek_watched(args.keys, slots, origin, now):
                 self._answer(origin, answer, now)
-        elif answer := self._verbs.get(Get(args.keys, True), slots, origin, now):
+        elif answer := self._verbs.get(Get(args.keys, meta=True), slots, origin, now):
             self._invalidations.unwatch_missing(args, watching, answer[1])
             self._answer(origin, answer, now)
 
@@ -305,8 +305,10 @@ class Requests:
     # --- answers ----------------------------------------------------------------------------------
 
     def _answer(self, origin: Origin, answer: Answer, now: float) -> None:
-        """Answer once the replicas have the data, so that the answer holds if this node dies, and
-        once the ledger has it, so that it holds if all nodes do."""
+        """Send an answer once the replicas and the ledger have the changes that it shows.
+
+        The replicas make it hold if this node dies, and the ledger if all nodes do.
+        """
         if self._ledger.is_used and self._engine.ledger.holds(origin, answer, now):
             return
         status, fields, body = answer
@@ -324,10 +326,11 @@ class Requests:
         self._finish(origin, status, fields, body, now)
 
     def _with_claims(self, origin: Origin, values: Values, now: float) -> Values:
-        """Claim the keys that a read has missed, and add the claims' versions to its answer.
+        """Store placeholders for the keys that a read missed, and return their versions too.
 
-        That answer may have hits, so it does not wait for the replicas. If this node dies before
-        they have a claim, its result is refused: no later owner gives out the same version."""
+        The answer may have hits, so it does not wait for the replicas. If this node dies before
+        they have a claim, its result is refused: no later owner gives out the same version.
+        """
         claimed = [
             self._claim(key, token, origin.under, now) if token and size == MISS else 0
             for key, token, size in zip(origin.keys, origin.claims, values.sizes, strict=True)
@@ -335,7 +338,10 @@ class Requests:
         return replace(values, claimed=tuple(claimed))
 
     def _claim(self, key: bytes, token: int, under: int, now: float) -> int:
-        """0 if a write would be refused now. The gate is asked again: the read may have waited."""
+        """Store a placeholder and return its version, or 0 if a write would be refused now.
+
+        The gate is checked again, because the read may have waited.
+        """
         slots = (slot_of(key),)
         if not self._gate.still_serves(slots, under, now) or self._sender.is_full(slots):
             return 0
@@ -362,7 +368,15 @@ class Requests:
                 self.retries.remember_set(effect, epoch, now)
             case ToItself(kind, asked, token):
                 version = self._view.version
-                request = Request(kind, token, version, 0, _NOBODY, False, asked)
+                request = Request(
+                    kind=kind,
+                    rid=token,
+                    map_version=version,
+                    deadline_ms=0,
+                    client=_NOBODY,
+                    retry=False,
+                    fields=asked,
+                )
                 origin = Origin(_ITSELF, token, kind, keys=keys_of(request), under=version)
                 self.serve(origin, request, now)
                 self._engine.cold_queue.flush(now)  # this step has sent its reads already
@@ -382,9 +396,11 @@ class Requests:
                     self._answer(origin, (status, fields, body), now)
 
     def _has_moved(self, origin: Origin) -> bool:
-        """True if the keys changed owner while the request waited for the disk or a replica. The
-        new owner may lack the value that we would confirm or return. False if there were no
-        replicas during the wait, as the new owner then starts empty."""
+        """Return whether the keys changed owner while the request awaited the disk or a replica.
+
+        The new owner may lack the value that the answer would confirm or return. The result is
+        False if there were no replicas during the wait, as the new owner then starts empty.
+        """
         if origin.under > self._view.last_replicated:
             return False
         slots = slots_of(origin.keys)
@@ -392,8 +408,10 @@ class Requests:
         return not is_ours or self._gate.has_gained(slots, origin.under)
 
     def _remember_store(self, origin: Origin, fields: Result, now: float) -> None:
-        """Remember the versions of a store that was applied but is not acknowledged. Its retry
-        would otherwise store the values again, over later writes."""
+        """Remember the versions of a store that was applied but is not acknowledged.
+
+        Its retry would otherwise store the values again, over later writes.
+        """
         if origin.client and isinstance(fields, Stored):
             rid = origin.prior or origin.rid
             left_s = origin.kept_until - now
@@ -412,8 +430,7 @@ class Requests:
     def _finish(
         self, origin: Origin, status: Status, fields: Result, body: bytes, now: float
     ) -> None:
-        """Send the final answer. That of a write is saved, and also sent to a retry that is
-        waiting."""
+        """Send the final answer. A write's answer is also saved, and sent to a waiting retry."""
         if origin.client:
             is_one_slot = len(origin.keys) == 1 or (origin.kind is Kind.TRANSACT and origin.keys)
             slot = slot_of(origin.keys[0]) if is_one_slot else -1
@@ -432,7 +449,7 @@ class Requests:
 
 
 def keys_of(request: Request) -> Sequence[bytes]:
-    """The keys of a data request; none if it concerns the whole node."""
+    """Return the keys of a data request; none if it concerns the whole node."""
     return () if request.kind in WHOLE_NODE else request.fields.keys  # type: ignore[attr-defined]
 
 
@@ -441,7 +458,7 @@ def keys_of(request: Request) -> Sequence[bytes]:
 
 @dataclass(frozen=True, slots=True)
 class Admission:
-    """The verdict of the gate."""
+    """Whether a data request may be handled, as a status and the reason for a refusal."""
 
     status: Status
     text: str
@@ -463,8 +480,11 @@ _NO_ROOM = Admission(
 
 
 class Gate:
-    """Decides whether a data request may be handled now. A batch passes as a whole or not at all.
-    ``open``: this incarnation is in the map, has caught up with it, and is not stopping."""
+    """Decides whether a data request may be handled now. A batch passes whole or not at all.
+
+    Attributes:
+        open: This incarnation is in the map, has caught up with it, and is not stopping.
+    """
 
     def __init__(self, view: MapView, ownership: SlotOwnership, lease: ServingLease) -> None:
         self._view = view
@@ -521,7 +541,7 @@ class Gate:
         return self.is_passable(now) and self._check_slots(slots, version) is PASS
 
     def has_gained(self, slots: Sequence[int], version: int) -> bool:
-        """True if this node gained one of these slots after the map of that version."""
+        """Return whether this node gained any of these slots after the map of that version."""
         gained = self._ownership.gained
         return any(gained[slot] > version for slot in slots)
 
@@ -530,7 +550,7 @@ class Gate:
 
 
 class Replies:
-    """Everything that the shard sends to a connection carries its map version and its clock."""
+    """Sends replies and pushes, each stamped with this node's map version and clock."""
 
     def __init__(self, view: MapView, outbox: Outbox, background: BackgroundBudget) -> None:
         self._view = view

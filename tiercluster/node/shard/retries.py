@@ -63,8 +63,12 @@ CLOCK_SLACK_S = 0.5  # a client's estimate of this clock may give a retry a late
 
 @dataclass(slots=True)
 class SavedAnswer:
-    """The answer to a write, kept for its retry. ``slot``: the slot of a write of one key, else -1;
-    ``epoch``: the storage epoch in which the answer was recorded."""
+    """The answer to a write, kept for its retry.
+
+    Attributes:
+        slot: The slot of a write to a single slot; otherwise -1.
+        epoch: The storage epoch in which the answer was recorded.
+    """
 
     status: Status
     fields: Result
@@ -80,9 +84,13 @@ _Write = tuple[float, SavedAnswer | None, float, int, int]
 
 
 class _Writes:
-    """Writes in order of arrival, each with its deadline, answer, time of arrival, number of keys
-    and application. ``forgotten_until`` (by application), ``forgotten_at``: the last deadline and
-    arrival of those dropped for lack of room; 0: none."""
+    """A bounded table of recent writes, in order of arrival.
+
+    Attributes:
+        by_idempotency_key: Each write's deadline, answer, arrival, key count and application.
+        forgotten_until: By application, the last deadline of a write dropped for lack of room.
+        forgotten_at: When the last such write had arrived; 0 if there was none.
+    """
 
     def __init__(self, limit: int, keys_limit: int) -> None:
         self.by_idempotency_key: OrderedDict[tuple[bytes, int], _Write] = OrderedDict()
@@ -136,19 +144,21 @@ class _Writes:
 
 
 def _compact(versions: Sequence[int]) -> Sequence[int]:
-    """A bulk write's versions as a range (the usual case) or an array."""
+    """Return a bulk write's versions as a range (the usual case) or an array, to save memory."""
     run = range(versions[0], versions[0] + len(versions))
     return run if versions == tuple(run) else array("q", versions)
 
 
 class RequestDedup:
-    """Answers by (client, request id), kept until the request's deadline, after which the request
-    itself is refused, or for as much longer as it asks (`Slow`). Past LIMIT or KEYS_LIMIT the
-    oldest are forgotten, and a retry that may be one of them is answered "unknown"
-    (`may_have_forgotten`).
+    """The answers to recent writes, by client and request id.
+
+    An answer is kept until the request's deadline, after which the request itself is refused, or
+    for as much longer as the request asks (`Slow`). Beyond LIMIT or KEYS_LIMIT the oldest are
+    forgotten, and a retry that may be one of them is answered "unknown" (`may_have_forgotten`).
 
     Writes with a distant deadline are kept separately. Among the others they would delay the expiry
-    of later writes, and forgetting one would make every retry up to its deadline unknown."""
+    of later writes, and forgetting one would make every retry up to its deadline unknown.
+    """
 
     def __init__(self, limit: int = LIMIT, keys_limit: int = KEYS_LIMIT) -> None:
         self._soon = _Writes(limit, keys_limit)
@@ -183,14 +193,12 @@ class RequestDedup:
             writes.put(idempotency_key, known[0], answer, known[2], known[4])
 
     def knows(self, client: bytes, rid: int) -> bool:
-        """True if this write was begun, even if it has no answer yet."""
-        return (client, rid) in self._soon.by_idempotency_key or (
-            client,
-            rid,
-        ) in self._late.by_idempotency_key
+        """Return whether this write was begun, even if it has no answer yet."""
+        key = client, rid
+        return key in self._soon.by_idempotency_key or key in self._late.by_idempotency_key
 
     def answer(self, client: bytes, rid: int) -> SavedAnswer | None:
-        """The answer to this write; None if the write is unknown or not answered yet."""
+        """Return the answer to this write, or None if it is unknown or not answered yet."""
         idempotency_key = client, rid
         writes = self._soon if idempotency_key in self._soon.by_idempotency_key else self._late
         answer = writes.by_idempotency_key.get(idempotency_key, (0.0, None))[1]
@@ -199,14 +207,20 @@ class RequestDedup:
         return answer
 
     def may_have_forgotten(self, deadline: float, application: int = TRUSTED) -> bool:
-        """Only this application's writes count. Otherwise another could overflow the table once,
-        with deadlines a year away, and all retries would be "unknown" for that year."""
+        """Return whether a write with this deadline may have been dropped for lack of room.
+
+        Only this application's writes count. Otherwise another could overflow the table once, with
+        deadlines a year away, and all retries would be "unknown" for that year.
+        """
         soon = self._soon.forgotten_until
         late = self._late.forgotten_until
         return deadline <= max(soon[application], late[application])
 
     def has_forgotten_since(self, began: float) -> bool:
-        """More exact than `may_have_forgotten`, for a retry that says when it was first sent."""
+        """Return whether any write that arrived after ``began`` was dropped for lack of room.
+
+        For a retry that says when it was first sent, this is more exact than `may_have_forgotten`.
+        """
         return began < max(self._soon.forgotten_at, self._late.forgotten_at)
 
     def expire(self, now: float, most: int = 4000) -> None:
@@ -226,9 +240,11 @@ class _Run(NamedTuple):
 
 
 class Retries:
-    """Decides the retries of writes, by the tables above. ``answers`` has the answers to recent
-    writes. The keys and versions of a SET are remembered as well if no single answer covers it:
-    when it came from another owner, or its keys have moved."""
+    """Decides whether a retried write was already applied, by the tables above.
+
+    The answers to recent writes are in ``answers``. A SET's keys and versions are remembered as
+    well if no single answer covers it: when it came from another owner, or its keys have moved.
+    """
 
     def __init__(self, engine: ShardEngine) -> None:
         self._engine = engine
@@ -255,7 +271,10 @@ class Retries:
             self._forgotten_at = max(self._forgotten_at, self._drop_oldest().at)
 
     def set_moved(self, stored: SetKeys, stayed: Sequence[bool], now: float) -> None:
-        """Remember a SET of this node that is not answered OK; ``stayed``: the keys not moved."""
+        """Remember a SET that was applied here but not acknowledged.
+
+        For each key, ``stayed`` says whether it has kept its owner.
+        """
         self.remember_set(stored, NO_EPOCH, now)
         keys = [*compress(stored.keys, stayed)]
         versions = [*compress(stored.versions, stayed)]
@@ -288,8 +307,11 @@ class Retries:
     def earlier_answer(
         self, request: Request, slots: Sequence[int], now: float
     ) -> SavedAnswer | None:
-        """For a write with a ``prior`` that is no SET: the answer to repeat, or UNKNOWN_OUTCOME.
-        None if the write is to be applied."""
+        """Decide a write, other than a SET, that is retried after a change of owner.
+
+        Returns:
+            The answer to repeat, an UNKNOWN_OUTCOME, or None if the write is to be applied.
+        """
         known = self.answers.answer(request.client, request.prior)
         # A saved answer is valid only within its epoch, like an entry:
         # 1. We are one of two replicas, and get a write that the other lacks. The owner dies.
@@ -320,8 +342,12 @@ class Retries:
     def earlier_versions(
         self, request: Request, slots: Sequence[int], now: float
     ) -> list[int] | None:
-        """For a SET with a ``prior``: the version that an earlier attempt gave each key, 0 where it
-        is yet to be stored. None if that is unknown for any."""
+        """Decide a SET that is retried after a change of owner.
+
+        Returns:
+            The version that an earlier attempt gave each key, with 0 where the key is yet to be
+            stored. None if that is unknown for any key.
+        """
         first = self.answers.answer(request.client, request.prior)
         assert isinstance(request.fields, Store)
         keys = request.fields.keys
@@ -344,9 +370,13 @@ class Retries:
     def _earlier_version(
         self, key: bytes, slot: int, epochs: dict[int, int], began: float, now: float
     ) -> int | None:
-        """Decide one key of a retried SET: the version that it was stored with, 0 to store it now,
-        or None if unknown. ``epochs``: the epoch of each version that an earlier attempt gave the
-        key."""
+        """Decide one key of a retried SET.
+
+        The mapping ``epochs`` has the epoch of each version that an earlier attempt gave the key.
+
+        Returns:
+            The version with which it was stored, 0 to store it now, or None if that is unknown.
+        """
         if not epochs:
             # A SET is not harmless twice:
             # 1. The last owner stores x = 1, a client reads it, and the writer's answer is lost.
@@ -382,7 +412,7 @@ def is_set(request: Request) -> bool:
 
 
 def rest_of(request: Request, done: Sequence[int]) -> Request:
-    """The request for the keys that are not done."""
+    """Return a retried SET without the keys that earlier attempts have stored."""
     asked = request.fields
     left = [not version for version in done]
     assert isinstance(asked, Store)
@@ -396,7 +426,7 @@ def rest_of(request: Request, done: Sequence[int]) -> Request:
 
 
 def answer_for_all(rest: Result, done: Sequence[int]) -> Result:
-    """The answer for all keys, from the answer to `rest_of`."""
+    """Merge the answer to `rest_of` with the versions that earlier attempts have stored."""
     if not done or not isinstance(rest, Stored):
         return rest
     versions = iter(rest.versions)

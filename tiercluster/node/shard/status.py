@@ -36,7 +36,7 @@ class StatusReports:
         self._view = view
         self._started = now
         self.leader_status = ConsensusReport(
-            None, False, bool(not settings.joins_through), "starting"
+            leader=None, quorum=False, voting=not settings.joins_through, note="starting"
         )
         self.counters: Counter[str] = Counter()
         self.direct_port = 0  # 0: there is none

@@ -29,7 +29,10 @@ REPLAYED_CHANGES = 64  # for one request; they must fit into the connection's se
 
 class Subscribers:
     """Pushes each new map to the subscribed connections, of clients and of other members.
-    ``refused`` counts the subscriptions beyond the limit."""
+
+    Attributes:
+        refused: Counts the subscriptions beyond the limit.
+    """
 
     def __init__(self, view: MapView, replies: Replies, limit: int = LIMIT) -> None:
         self._view = view
@@ -73,7 +76,7 @@ class Subscribers:
         return tuple(event for of_version, event in self._events if of_version > version)
 
     def _changes_since(self, version: int) -> list[MapUpdate]:
-        """The map changes after ``version``; empty if the first one is no longer kept."""
+        """Return the map changes after ``version``; none if the first is no longer kept."""
         if not 0 < version < self._view.version:
             return []
         missed = list(dropwhile(lambda change: change.base != version, self._changes))
@@ -100,8 +103,10 @@ class Subscribers:
             )
 
     def push_quorum(self, is_lost: bool, now: float) -> None:
-        """Tell the clients when this node loses or regains its quorum. A call that waits for a dead
-        member can then say why no other has taken over."""
+        """Tell the clients when this node loses or regains its quorum.
+
+        A call that waits for a dead member can then say why no other member has taken over.
+        """
         if is_lost == self._has_lost_quorum:
             return
         self._has_lost_quorum = is_lost
@@ -142,5 +147,5 @@ class Subscribers:
 
 
 def _update(old: TierMap, new: TierMap) -> MapUpdate:
-    """A base of 0 stands for a whole map."""
+    """Encode the difference between two maps, or the whole new map if ``old`` has version 0."""
     return MapUpdate(old.version, encode_delta(diff(old, new)) if old.version else encode_map(new))
