@@ -48,8 +48,13 @@ class ColdDirectory:
     """An open directory, locked for this process. All methods raise OSError."""
 
     def __init__(self, directory: str, data: str = "", node: str = "") -> None:
-        """Creates the directory if there is none, unless its disk is missing. ``data``: the node's
-        data directory, if that is not the parent. ``node``: its id."""
+        """Open and lock the directory, creating it unless its disk is missing.
+
+        Args:
+            directory: The store's directory.
+            data: The node's data directory, if that is not the parent.
+            node: The node's id.
+        """
         self._directory = directory
         absolute = Path(directory).absolute()
         _check_mount(absolute, Path(data) if data else absolute.parent)
@@ -78,8 +83,7 @@ class ColdDirectory:
         os.close(self._fd)
 
     def check(self) -> None:
-        """FileNotFoundError if the directory is no longer the one that was opened: unmounted, moved
-        away or emptied."""
+        """Raise FileNotFoundError if the directory was unmounted, moved away or emptied."""
         if self._inodes_now() != self._inodes:
             raise gone(f"{self._directory} is not the directory that was opened")
 
@@ -89,7 +93,7 @@ class ColdDirectory:
         return (directory.st_dev, directory.st_ino), (file.st_dev, file.st_ino)
 
     def read_identity(self) -> tuple[int, int]:
-        """Store and session ids, read past the page cache; zeros for a new directory."""
+        """Read the store's id and its session id, past the page cache; zeros if it is new."""
         drop_cached(self._fd)
         data = os.pread(self._fd, IDENTITY.size, 0)
         if not data:
@@ -138,8 +142,14 @@ def _lock(fd: int, path: str) -> None:
 
 
 def _check_mount(directory: Path, data: Path) -> None:
-    """Remember a disk that is mounted at or above the directory, and does not hold ``data``, too;
-    FileNotFoundError if one was, and is not now."""
+    """Record the mount point of the store's own disk, and check that a recorded one is mounted.
+
+    A disk is the store's own if it is mounted at or above the directory, and does not hold
+    ``data``.
+
+    Raises:
+        FileNotFoundError: Such a disk was mounted before, and is not now.
+    """
     note = data / MOUNTED
     was = data / os.fsdecode(note.read_bytes() or b"cold") if note.exists() else None
     if was is not None and directory.is_relative_to(was) and not is_mounted(str(was)):
@@ -182,7 +192,10 @@ def remove_log(directory: str) -> None:
 
 
 def remove_ledger(directory: str) -> None:
-    """The database goes first, and durably: without its other files it would be an older one."""
+    """Delete the ledger's files.
+
+    The database goes first, and durably: without its other files it would show an older state.
+    """
     if os.path.exists(path := os.path.join(directory, LEDGER)):
         os.unlink(path)
         sync_directory(directory)

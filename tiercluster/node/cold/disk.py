@@ -30,8 +30,13 @@ class _Extent:
 
 
 class Flusher:
-    """Flushes appended data to disk in a thread, so that closing the store is quick. `check` and
-    `finish` raise the OSError of an earlier flush that failed. ``flushes`` counts those ended."""
+    """Flushes appended data to disk in a thread, so that closing the store is quick.
+
+    `check` and `finish` raise the OSError of an earlier flush that failed.
+
+    Attributes:
+        flushes: Counts the flushes that have ended.
+    """
 
     def __init__(self) -> None:
         self.flushes = 0
@@ -73,7 +78,7 @@ class Flusher:
         self.check()
 
     def wait(self) -> None:
-        """Wait until it has no file open, whatever has become of the data."""
+        """Wait until all queued flushes have ended and their files are closed. Ignore errors."""
         with self._changed:
             self._changed.wait_for(lambda: not self._is_running)
 

@@ -35,7 +35,7 @@ _ARRAYS = {list, tuple}
 
 
 def encode(message: Message) -> list[Buffer]:
-    """The frame of a message, in pieces."""
+    """Encode a message as a frame, in several buffers so that its bytes are not copied."""
     body: list[Buffer] = []
 
     def to_header(string: str | Buffer) -> str | bytes:
@@ -60,8 +60,10 @@ def send(to: socket, unsent: deque[Buffer]) -> None:
 
 
 def decode(frame: bytes | bytearray) -> Any:
-    """The message in a frame, given without its first length. Both ends are the same program, so
-    the frame is trusted."""
+    """Decode a frame, given without its leading length.
+
+    Both ends are the same program, so the frame is trusted.
+    """
     view = memoryview(frame)
     at = LENGTH.size + LENGTH.unpack_from(frame)[0]
 
@@ -77,7 +79,7 @@ def decode(frame: bytes | bytearray) -> Any:
 
 
 def _with_strings(convert: Convert, items: Iterable[Any]) -> list[Any]:
-    """The items with all their strings and bytes converted, at any depth, in order."""
+    """Return the items with all their strings and bytes converted, at any depth, in order."""
     converted = []
     for item in items:
         if type(item) in _STRINGS:
@@ -101,7 +103,11 @@ class ColdFrameReader:
         self._is_length = is_length
 
     def next(self) -> bytearray | None:
-        """The next frame, None if it has not arrived yet. EOFError if the other end is closed."""
+        """Return the next frame, or None if it has not fully arrived yet.
+
+        Raises:
+            EOFError: The other end is closed.
+        """
         if self._is_length:
             if not self._fill():
                 return None

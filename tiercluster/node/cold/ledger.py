@@ -6,7 +6,7 @@ with a checksum of its own: SQLite reads a row only up to the last column that i
 commit is synced before it is answered. The write-ahead log lets one thread read blocks while
 another waits for that.
 
-A full ledger evicts its rows in the order of their ranks (`store/tiers/ranking.py`).
+A full ledger evicts its rows in the order of their ranks (`store/ranking.py`).
 """
 
 from __future__ import annotations
@@ -46,11 +46,14 @@ from .disk import Damaged
 
 MAX_PROCESSES = 64  # remembered: so many starts in a row may crash before they write a header
 LOADED_ROWS = 4096  # a load ends after the slot that reaches so many
-REMOVED_ROWS, REMOVED_BYTES = 4096, 32 * 2**20  # by one commit, beyond as many as it adds
+REMOVED_ROWS = 4096  # by one commit, beyond as many as it adds
+REMOVED_BYTES = 32 * 2**20  # the same limit in bytes
 BULK_ROWS = 64  # in one statement; SQLite before 3.32 takes only 999 values
 ROW_BYTES = 80  # of the file for an entry, beside its block
-LOG_BYTES, LOG_SHARE = 4 * 2**20, 64  # the write-ahead log is reused from the lesser size on
-SHRINK_BYTES, SHRINK_SHARE = 8 * 2**20, 128  # the file shrinks by the lesser size in one step
+LOG_BYTES = 4 * 2**20  # the write-ahead log is reused from this size on,
+LOG_SHARE = 64  # or from 1 / LOG_SHARE of the ledger's limit if that is less
+SHRINK_BYTES = 8 * 2**20  # the file shrinks by this much in one step,
+SHRINK_SHARE = 128  # or by 1 / SHRINK_SHARE of the ledger's limit if that is less
 MIN_SHRINK_PAGES = 16
 SLACK_SHARE = 8  # of a step may stay free in the file, so most commits need no second sync
 
@@ -105,7 +108,7 @@ class LedgerTables:
 
     @property
     def size_bytes(self) -> int:
-        """Beyond that of an empty ledger."""
+        """The size of the pages in use, beyond those of an empty ledger."""
         pages = self._number("PRAGMA page_count") - self.free_pages
         return max(0, pages - _EMPTY_PAGES) * self.page_bytes
 
@@ -113,8 +116,12 @@ class LedgerTables:
         return int(self._run(query).fetchall()[0][0] or 0)
 
     def open(self, process: str, is_complete: Callable[[bytes], bool]) -> FoundLedger:
-        """Record that this process has the ledger, and forget the parts that a crash has torn.
-        ``is_complete`` is asked about each part whose file had not been synced."""
+        """Record that this process has opened the ledger, and forget parts torn by a crash.
+
+        Args:
+            process: The token of the node's process.
+            is_complete: Asked about each part whose file had not been synced.
+        """
         with self._connection:
             self._run("BEGIN")
             ((commit, last_row, clock, written, header, earlier),) = self._run(_STATE)
@@ -126,8 +133,16 @@ class LedgerTables:
             self._connection.executemany("DELETE FROM parts WHERE name = ?", torn)
             self._run("UPDATE parts SET is_synced = 1 WHERE NOT is_synced")
         parts = self._run("SELECT part, cost, hits, priority, stamp FROM parts").fetchall()
-        ranks = (clock, written), self._lowest
-        return FoundLedger(commit, last_row, self.size_bytes, header, processes, parts, *ranks)
+        return FoundLedger(
+            commit=commit,
+            last_row=last_row,
+            size_bytes=self.size_bytes,
+            header=header,
+            processes=processes,
+            parts=parts,
+            ranking=(clock, written),
+            lowest=self._lowest,
+        )
 
     @property
     def _lowest(self) -> Rank:
@@ -136,14 +151,14 @@ class LedgerTables:
 
     @property
     def _newest_token(self) -> float:
-        """The highest priority that a token has."""
+        """The highest eviction priority among the rows that hold the tokens of tags."""
         query = "SELECT max(priority) FROM entries WHERE stamp = 0"
         return max(self._number(query), TOKEN_PRIORITY)
 
     # --- reading ----------------------------------------------------------------------------------
 
     def block(self, id: int, heads: bool = False) -> bytes | None:
-        """``heads``: only the block's front. The value is then not read."""
+        """Return a row's block, or None. With ``heads``, read only its key and metadata."""
         query = f"SELECT {'head, key' if heads else 'block'} FROM blocks WHERE number = ?"
         rows = self._run(query, (id & ROW_MASK,)).fetchall()
         match rows:
@@ -154,7 +169,7 @@ class LedgerTables:
         return None
 
     def load(self, slots: Iterable[int]) -> list[SlotRows]:
-        """The index of the first of these slots, and of as many more as make a small message."""
+        """Read the index of the first of these slots, and of more while the result is small."""
         query = f"""
             SELECT word, (hash << {ROW_BITS}) | (id & {ROW_MASK}),
                 CASE WHEN {_IS_UNCHECKED} THEN -9e999 ELSE expires END, size
@@ -173,7 +188,8 @@ class LedgerTables:
             rows = {(row[0], row[1] >> ROW_BITS): row for row in found}.values()
             older = set(found).difference(rows) if len(rows) < len(found) else ()
             replaced = [slot << ROW_BITS | row[1] & ROW_MASK for row in older]
-            columns = [array(*one).tobytes() for one in zip("qqdB", zip(*rows))]  # noqa: B905
+            typed = zip("qqdB", zip(*rows))  # noqa: B905
+            columns = [array(code, items).tobytes() for code, items in typed]
             versions = dict(self._run(large, {"slot": slot})) if rows else {}
             worths = array("q", chain(*self._run(of_worths, {"slot": slot})) if rows else ())
             loaded.append(SlotRows(slot, columns, versions, replaced, worths.tobytes()))
@@ -184,8 +200,11 @@ class LedgerTables:
     # --- writing ----------------------------------------------------------------------------------
 
     def commit(self, commit: Commit) -> Committed:
-        """Apply all of it, or nothing. Rows leave before new ones come, so that a ledger on a full
-        file system can reuse their pages."""
+        """Apply a commit atomically.
+
+        Rows are removed before new ones are added, so that a ledger on a full file system can reuse
+        their pages.
+        """
         puts = [*map(Put._make, commit.puts)]
         blocks = [self._columns(Record(*put[-4:])) for put in puts]
         new_bytes = sum(map(_bytes_of, blocks))
@@ -209,11 +228,21 @@ class LedgerTables:
         evicted = self._removed(is_evicted=True)
         swept = self._removed(is_evicted=False)
         earliest = inf if first is None else first
-        return Committed(evicted, swept, gaps, earliest, self.size_bytes, self._lowest, clock)
+        return Committed(
+            evicted=evicted,
+            swept=swept,
+            gaps=gaps,
+            earliest=earliest,
+            size_bytes=self.size_bytes,
+            lowest=self._lowest,
+            clock=clock,
+        )
 
     def delete_ahead(self, ids: Sequence[int], commit: Commit) -> None:
-        """Make these deletes of a commit before it, in a transaction of their own. A row that the
-        commit replaces stays, or a crash would leave its key without any value."""
+        """Carry out some of a commit's deletes before it, in a transaction of their own.
+
+        A row that the commit replaces stays, or a crash would leave its key without any value.
+        """
         words = {Put._make(put).word for put in commit.puts}
         some = ", ".join(f"{id:d}" for id in ids)
         with self._connection:
@@ -222,13 +251,16 @@ class LedgerTables:
             self._delete([id for id, word in rows if word not in words])
 
     def _columns(self, record: Record) -> _Columns:
-        """The head is the block's front without the key, whose checksum it holds."""
+        """Encode a record as the columns head, key and block.
+
+        The head is the block's front without the key. Its checksum still covers the key.
+        """
         front = front_for(record)
         head = front[:KEY_AT] + front[KEY_AT + len(record.key) :]
         return head, record.key, self._packer.pack([record])
 
     def _removed(self, *, is_evicted: bool) -> Removed:
-        """The rows that the ledger has removed by itself since the last answer that arrived."""
+        """Return the rows evicted, or swept, since the last answer that reached the shard."""
         # A row that is here again must stay in the shard's index:
         # 1. A commit stores x, but takes too long. The next one evicts x, and stores it again.
         # 2. If the shard forgot the row, a delete of x would leave it for the next process to find.
@@ -248,7 +280,7 @@ class LedgerTables:
         )
 
     def _rank(self, commit: Commit, newest_token: float) -> None:
-        """Raise the rows that were read, and lower old newcomers and unused tokens."""
+        """Update eviction ranks: raise rows that were read, lower aged rows and unused tokens."""
         self._connection.executemany(
             "UPDATE entries SET worth = ?, priority = ? WHERE id = ?",
             [
@@ -307,7 +339,7 @@ class LedgerTables:
         self._bytes_left += withheld_bytes
 
     def _evict(self, commit: Commit, puts: list[Put], max_bytes: int) -> float:
-        """Evict down to this size, as far as no part ranks lower. Return the clock after that."""
+        """Evict rows down to this size, unless a part ranks lower. Return the new aging clock."""
         if commit.yielding:
             ids = ", ".join(f"{id:d}" for id in commit.yielding)
             self._remove(f"WHERE id IN ({ids})", self._bytes_left)
@@ -327,8 +359,14 @@ class LedgerTables:
         return min(self._rows_left, self._bytes_left) > 0
 
     def _remove(self, which: str, most: float = inf, **values: float) -> list[Rank]:
-        """Remove the first of these rows, until the commit is long, and return their ranks. An
-        eviction also ends when they have ``most`` bytes, and remembers their keys."""
+        """Remove the rows that an SQL clause selects, within the commit's limits.
+
+        A finite ``most`` makes this an eviction, which stops after so many bytes and records the
+        rows' keys.
+
+        Returns:
+            The ranks of the removed rows.
+        """
         is_eviction = most < inf
         key = f"(SELECT key FROM blocks WHERE number = id & {ROW_MASK})" if is_eviction else "x''"
         query = f"SELECT id, word, {key}, bytes, stamp, priority FROM entries {which}"
@@ -336,8 +374,8 @@ class LedgerTables:
         ranks = []
         with closing(self._run(query, values)) as rows:
             while most > 0 and self._may_remove and (row := rows.fetchone()):
-                id, word, its_key, size_bytes, *rank = row
-                removed.append((id, word, its_key if type(its_key) is bytes else b"", is_eviction))
+                id, word, row_key, size_bytes, *rank = row
+                removed.append((id, word, row_key if type(row_key) is bytes else b"", is_eviction))
                 ranks.append(Rank(*rank))
                 most -= size_bytes
                 self._bytes_left -= size_bytes
@@ -354,8 +392,10 @@ class LedgerTables:
         self._in_bulk(f"INSERT OR REPLACE INTO {table} VALUES {{}}", rows)
 
     def _in_bulk(self, statement: str, rows: Sequence[tuple[object, ...]]) -> None:
-        """Run the statement with a list of these rows in its braces. `executemany` would give up
-        the GIL for each row, and wait for it behind the thread that reads."""
+        """Run a statement for many rows at a time, with their placeholders in its braces.
+
+        `executemany` would release the GIL for each row, and wait for it behind the reading thread.
+        """
         marks = f"({', '.join('?' * len(rows[0]))})" if rows else ""
         for at in range(0, end := len(rows) - len(rows) % BULK_ROWS, BULK_ROWS):
             values = [*chain.from_iterable(rows[at : at + BULK_ROWS])]
@@ -430,8 +470,11 @@ class LedgerFile:
         return found
 
     def _is_complete(self, packed: bytes) -> bool:
-        """Verify a part's file, and sync it. True after an I/O error: it may pass, and otherwise
-        the first read removes the part. Raised here, a bad sector would fail every start."""
+        """Verify and sync a part's file, and return whether it is intact.
+
+        An I/O error counts as intact: it may pass, and otherwise the first read removes the part.
+        If it were raised here, a bad sector would fail every start.
+        """
         part = read_part(packed)
         buffer = memoryview(bytearray(bytes_of(1)))
         try:
@@ -483,8 +526,11 @@ class LedgerFile:
             raise Damaged("a file of the ledger was removed or replaced")
 
     def _limit_log(self, log_bytes: int) -> None:
-        """Have the log reused if it has grown beyond its limit. SQLite does that only after a
-        transaction that has succeeded, and only if nothing is being read at that moment."""
+        """Checkpoint and restart the write-ahead log if it has grown beyond its limit.
+
+        SQLite itself does so only after a successful transaction, and only if nothing is being read
+        at that moment.
+        """
         with suppress(FileNotFoundError):  # `commit` finds that out
             if os.stat(f"{self._path}-wal").st_size > 2 * log_bytes:
                 self._writing.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
@@ -502,7 +548,10 @@ class LedgerFile:
 
     @contextmanager
     def _translated(self) -> Iterator[None]:
-        """SQLite has no checksums, so damage may also show as a value of the wrong type."""
+        """Turn SQLite's errors into OSError or `Damaged`.
+
+        SQLite has no checksums, so damage may also show as a value of the wrong type.
+        """
         try:
             yield
         except (sqlite3.Error, TypeError, ValueError, OverflowError, SerializationError) as error:
@@ -528,7 +577,10 @@ _ERRNOS = {
 
 
 def _with_numbered_tokens(puts: list[Put], newest_token: float) -> list[Put]:
-    """Give each new token the next priority. It is no newcomer, so the index has all in order."""
+    """Give the rows of new tag tokens consecutive eviction priorities.
+
+    They get no stamp as recent writes, so that the index by rank has all tokens in order.
+    """
     priorities = count(newest_token + 1)
     return [
         put._replace(stamp=0, priority=next(priorities)) if put.priority == TOKEN_PRIORITY else put
@@ -537,7 +589,7 @@ def _with_numbered_tokens(puts: list[Put], newest_token: float) -> list[Put]:
 
 
 def _bytes_of(block: _Columns) -> int:
-    """What an entry takes of the file."""
+    """Return the bytes that an entry takes in the database file."""
     return sum(map(len, block)) + ROW_BYTES
 
 

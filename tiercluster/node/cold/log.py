@@ -43,13 +43,15 @@ Block = tuple[int, Buffer]  # number and content
 
 
 def stored_bytes(blocks: Sequence[Block]) -> int:
-    """The size of these blocks on disk."""
+    """Return the size of these blocks on disk, with their headers."""
     return sum(HEADER.size + len(content) for _, content in blocks)
 
 
 def _with_headers(blocks: Sequence[Block], seed: int) -> bytes:
-    """The blocks in their on-disk format. Each store has its own ``seed``, so blocks left by an
-    earlier store fail their checksum."""
+    """Encode the blocks in their on-disk format.
+
+    Each store has its own ``seed``, so blocks left by an earlier store fail their checksums.
+    """
     chunks: list[Buffer] = []
     for number, content in blocks:
         start = _start_checksum(number, content, seed)
@@ -59,8 +61,11 @@ def _with_headers(blocks: Sequence[Block], seed: int) -> bytes:
 
 
 def _content_of(stored: Buffer, number: int, size: int, seed: int) -> Buffer:
-    """The content of block ``number``, which takes ``size`` bytes, or as much of it as is within
-    START_BYTES. Damaged if it is corrupt."""
+    """Verify a stored block of ``size`` bytes, or its first START_BYTES, and return the content.
+
+    Raises:
+        Damaged: The block is corrupt, or has another number.
+    """
     start, length, found, total = HEADER.unpack_from(stored)
     if found != number or length != size - HEADER.size:
         raise Damaged("its header does not match")
@@ -148,7 +153,7 @@ def path_of(directory: str, segment: Segment) -> str:
 
 
 def check_files(directory: str, segments: Sequence[Segment]) -> None:
-    """Damaged if a file is missing or shorter than the table says."""
+    """Raise `Damaged` if a segment's file is missing or shorter than the table says."""
     for segment in segments:
         path = path_of(directory, segment)
         if not os.path.exists(path) or os.stat(path).st_size < segment.end:
@@ -193,10 +198,14 @@ class BlockLog:
     # --- writing --------------------------------------------------------------------------------
 
     def append(self, blocks: Sequence[Block], capacity_bytes: int) -> None:
-        """Store all blocks or none, first evicting the oldest segments to stay within the capacity.
-        Blocks already stored (resent after a late answer) are skipped. Damaged if a number belongs
-        to a different block; ValueError if the numbers do not ascend, or if the blocks alone exceed
-        the capacity."""
+        """Store all blocks or none, first evicting the oldest segments to fit the capacity.
+
+        Blocks that are already stored, because they were resent after a late answer, are skipped.
+
+        Raises:
+            Damaged: A number belongs to a different block.
+            ValueError: The numbers do not ascend, or the blocks alone exceed the capacity.
+        """
         size = stored_bytes(blocks)
         if size > capacity_bytes:
             raise ValueError(f"{size} bytes at once, for a store of {capacity_bytes}")
@@ -240,10 +249,12 @@ class BlockLog:
         return location is not None
 
     def drop_before(self, number: int) -> None:
-        """Delete the oldest files as far as they hold only lower numbers. The next block begins a
-        new file, so that a later call can delete all that are here now."""
-        dropped = takewhile(lambda one: one and one.last < number, self.segments)
-        self._evict(self._size - sum(one.end for one in dropped))
+        """Delete the oldest files, as long as they hold only blocks below this number.
+
+        The next block begins a new file, so that a later call can delete all present blocks.
+        """
+        dropped = takewhile(lambda segment: segment and segment.last < number, self.segments)
+        self._evict(self._size - sum(segment.end for segment in dropped))
         self._ended = self._serial
 
     def _evict(self, room_bytes: int) -> None:
@@ -261,7 +272,7 @@ class BlockLog:
         self._unsynced = min(self._unsynced, self._size)
 
     def _segment_for(self, blocks: Sequence[Block], size: int, capacity_bytes: int) -> Segment:
-        """The newest segment, or a new one if it is full, or has higher numbers."""
+        """Return the newest segment, or start a new one if it is full or has higher numbers."""
         first = blocks[0][0]
         last = blocks[-1][0]
         full = min(max(capacity_bytes // SEGMENTS, MIN_SEGMENT_BYTES), MAX_SEGMENT_BYTES)
@@ -297,9 +308,16 @@ class BlockLog:
         check_disk: Callable[[], object] = lambda: None,
         heads: bool = False,
     ) -> tuple[list[Buffer | None], str]:
-        """The blocks (None if missing or damaged), and the error of the first damaged one. After an
-        I/O error ``check_disk`` is called, which raises if the whole disk is unreadable. ``heads``:
-        of a block with a front, only the start is read."""
+        """Read blocks by number.
+
+        Args:
+            numbers: The blocks to read.
+            check_disk: Called after an I/O error. It raises if the whole disk is unreadable.
+            heads: Of a large entry's block, read only the start, which has the key and metadata.
+
+        Returns:
+            The blocks, with None for a missing or damaged one; and the first damaged one's error.
+        """
         locations = [self.find(number) for number in numbers]
         cached = (
             [self._read_cached(location, heads) for location in locations]
@@ -331,8 +349,10 @@ class BlockLog:
         return None
 
     def _read_cached(self, location: Located | None, heads: bool) -> Buffer | None:
-        """A stored block, if it is in the page cache. Otherwise readahead starts, so that the disk
-        fetches all blocks of one command concurrently."""
+        """Return a stored block if it is in the page cache, and otherwise start its readahead.
+
+        This way the disk fetches all blocks of one command concurrently.
+        """
         if location is None:
             return None
         segment, start, size = location

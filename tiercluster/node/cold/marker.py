@@ -28,8 +28,12 @@ COLUMN_BYTES = 4
 
 @dataclass(frozen=True, slots=True)
 class CleanClose:
-    """The saved state of a cleanly closed store. ``store`` identifies the store; ``session``
-    changes each time it is opened."""
+    """The saved state of a cleanly closed store.
+
+    Attributes:
+        store: Identifies the store.
+        session: Changes each time the store is opened.
+    """
 
     store: int
     session: int
@@ -46,7 +50,11 @@ def write_marker(directory: str, clean: CleanClose) -> None:
 
 
 def read_marker(directory: str) -> CleanClose | None:
-    """The state saved by the last close; None if it was unclean, Damaged if it is corrupt."""
+    """Return the state saved by the last close, or None if that close was not clean.
+
+    Raises:
+        Damaged: The marker is corrupt.
+    """
     try:
         file = open(os.path.join(directory, MARKER_NAME), "rb", buffering=0)  # noqa: SIM115
     except FileNotFoundError:
@@ -78,7 +86,7 @@ def _read(fd: int, size: int) -> bytes:
 
 
 def checksum(table: bytes, index: bytes) -> int:
-    """The checksum of everything after the header."""
+    """Return the checksum of everything after the marker's header."""
     total = xxhash.xxh3_64(table)
     total.update(index)
     return total.intdigest()

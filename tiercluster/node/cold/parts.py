@@ -67,9 +67,11 @@ _HUNG = Failure(FailureKind.TIMEOUT, f"a read or write of a part has taken over 
 
 
 class PartWorkers:
-    """Hands the commands about parts to their threads.
+    """Passes the commands about parts from the main thread to worker threads.
 
-    For the main thread. ``send`` takes the answers, from any thread."""
+    Args:
+        send: Takes the answers. It is called from any thread.
+    """
 
     def __init__(self, directory: str, send: Callable[[ColdAnswer], None]) -> None:
         self.directory = directory
@@ -92,7 +94,7 @@ class PartWorkers:
             thread.submit(self._change_directory, command)
             return
         transfer = _Transfer(self, command, connection)
-        running = [one for one in self._transfers if one.thread.is_alive()]
+        running = [other for other in self._transfers if other.thread.is_alive()]
         with suppress(RuntimeError):  # the system allows no more threads
             if len(running) < MAX_THREADS:
                 transfer.thread.start()
@@ -175,24 +177,30 @@ class PartWorkers:
             os.unlink(os.path.join(self.directory, name))
 
     def _watch(self) -> None:
-        """It counts its own looks, not the time, so a pause of the process is nobody's fault."""
+        """Check the running transfers for hangs, for ever.
+
+        The watchdog counts its own checks, not the time, so a pause of the process fails nothing.
+        """
         while self._has_begun.wait():
             self._has_begun.clear()
-            while running := [one for one in self._transfers if one.thread.is_alive()]:
+            while running := [other for other in self._transfers if other.thread.is_alive()]:
                 flushes = self.flusher.flushes
                 time.sleep(WATCH_S)
                 for transfer in running:
                     transfer.watch(self.flusher.flushes > flushes)
 
     def _delay(self, seconds: float) -> None:
-        """An injected delay. It ends early when its plan is over or replaced."""
+        """Sleep for an injected delay, but wake early if the fault ends or is replaced."""
         plan = self.faults.plan
         while self.faults.plan is plan and seconds > 0:
             time.sleep(min(seconds, WATCH_S))
             seconds -= WATCH_S
 
     def failure_of(self, error: OSError, is_write: bool) -> Failure:
-        """A missing file or an unreadable sector costs only its part, if the disk is there."""
+        """Classify an I/O error on a part's file.
+
+        If the disk is otherwise readable, a missing file or a bad sector only corrupts that part.
+        """
         is_of_file = error.errno == errno.ENOENT or (error.errno == errno.EIO and not is_write)
         is_damage = (is_of_file and self._is_disk_readable()) or isinstance(error, DamagedFile)
         return Failure(FailureKind.CORRUPT, str(error)) if is_damage else from_oserror(error)
@@ -231,7 +239,10 @@ class _Transfer:
         self._close()
 
     def watch(self, has_flushed: bool) -> None:
-        """A long wait behind the flushes of other transfers is no hang, as long as those end."""
+        """Count one check of the watchdog, and abort the transfer if it has hung for too long.
+
+        A long wait behind the flushes of other transfers is no hang, as long as those end.
+        """
         self._waited_s = 0.0 if self._is_flushing and has_flushed else self._waited_s + WATCH_S
         if self._is_at_disk and self._waited_s > DISK_S:
             self._answer(_HUNG)
@@ -268,7 +279,10 @@ class _Transfer:
     # --- its own thread ---------------------------------------------------------------------------
 
     def _run(self) -> None:
-        """The shard is answered before the channel closes, so it knows when the caller returns."""
+        """Carry out the transfer, answer the shard, and then close the channel.
+
+        In this order the shard knows the outcome by the time the client's call returns.
+        """
         was_opened = True
         with ExitStack() as stack:
             try:
@@ -280,7 +294,9 @@ class _Transfer:
             except (OSError, ProtocolError) as error:
                 was_opened = not isinstance(error, NotOpened | ProtocolError)
             finally:
-                self._answer(ColdPartDone(self._order.token, b"", False, was_opened))
+                self._answer(
+                    ColdPartDone(self._order.token, is_complete=False, was_opened=was_opened)
+                )
                 self._close()
 
     def _open_channel(self, stack: ExitStack) -> None:
@@ -319,7 +335,10 @@ class _Transfer:
             channel.send(MAGIC)
 
     def _verify(self, file: PartFile) -> None:
-        """Read from the disk, and leave nothing in the page cache to displace what clients read."""
+        """Verify a range on the disk itself, and leave nothing of it in the page cache.
+
+        It would displace what clients read.
+        """
         order = self._order
         buffer = memoryview(bytearray(bytes_of(1)))
         drop_cached(file.descriptor)

@@ -67,7 +67,7 @@ _LEDGER_HANGS = Failure(FailureKind.TIMEOUT, "the ledger's last commit has not e
 
 
 class ColdWorker:
-    """Works for the node at the other end of the sockets."""
+    """The main loop of the cold process, which carries out the node's commands on the disk."""
 
     def __init__(
         self,
@@ -97,8 +97,10 @@ class ColdWorker:
         self._next_check = 0.0
 
     def run(self) -> None:
-        """Run until ColdStop, or until the node is gone, in which case queued commands are dropped.
-        After an unexpected error the last answer is ColdDied."""
+        """Run until ColdStop, or until the node is gone, which drops the queued commands.
+
+        After an unexpected error the last answer is ColdDied.
+        """
         try:
             self._send(ColdStarted())
             while self._turn():
@@ -161,7 +163,7 @@ class ColdWorker:
         self._send(ColdNote("warning", "cold_fault", fields))
 
     def _delay(self, seconds: float) -> None:
-        """An injected delay. It ends early when its plan is over or replaced."""
+        """Sleep for an injected delay, but wake early if the fault ends or is replaced."""
         plan = self._faults.plan
         until = monotonic() + seconds
         while self._faults.plan is plan and (left := until - monotonic()) > 0:
@@ -217,7 +219,10 @@ class ColdWorker:
             connection.close()
 
     def _pass_to_ledger(self, command: ColdLedgerCommand, started: float) -> None:
-        """The shard sends the next command only after an answer, or when it has given one up."""
+        """Run a commit or a load on the ledger's thread, or fail it if that thread is busy.
+
+        The shard sends the next command only after an answer, or after giving up on the last.
+        """
         failure = self._gone or self._store.check_open()
         if failure or (self._ledger_work and not self._ledger_work.done()):
             self._finish(command.token, failure or _LEDGER_HANGS, started)
@@ -341,7 +346,7 @@ class ColdWorker:
             self._check_ledger()
 
     def _check_ledger(self) -> None:
-        """Report a removed ledger once. An idle node has no commit that would."""
+        """Report once that a ledger file was removed. An idle node has no commit to notice it."""
         was_gone = self._ledger_gone
         self._ledger_gone = self._store.check_ledger()
         if self._ledger_gone is not None and was_gone is None:
@@ -349,7 +354,11 @@ class ColdWorker:
 
 
 def _plan_of(fault: ColdFault) -> FaultPlan | None:
-    """The plan of this fault: None if it clears the current one, ValueError if it is invalid."""
+    """Return the plan for this fault, or None if it clears the current fault.
+
+    Raises:
+        ValueError: The fault is invalid.
+    """
     if not fault.kind:
         return None
     return FaultPlan(fault.kind, fault.ms, fault.rate, fault.for_ms)

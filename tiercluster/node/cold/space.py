@@ -15,8 +15,12 @@ _LOGS = "-wal", "-shm"  # SQLite's; the store does not count them, so they are n
 
 
 class SpaceGauge:
-    """``report`` gets the bytes of the store's files plus those that are free, from a thread. The
-    store's own writes do not change that sum, so it is right for as long as others write nothing.
+    """Measures the size of the store's files plus the file system's free space.
+
+    The store's own writes do not change that sum, so it stays right until other programs write.
+
+    Args:
+        report: Called with the sum in bytes, from a thread.
     """
 
     def __init__(self, directory: str, report: Callable[[int], None]) -> None:
@@ -26,8 +30,10 @@ class SpaceGauge:
         self._free_bytes: int | None = None  # at the last measurement
 
     def poll(self) -> None:
-        """Begin a measurement if the free space has changed. It reads the whole directory, so it is
-        made seldom while there is much space."""
+        """Begin a measurement if the free space has changed by a fair share.
+
+        A measurement reads the whole directory, so it is rare while there is much space.
+        """
         if self._thread is not None and self._thread.is_alive():
             return
         with suppress(OSError, RuntimeError):  # the disk is sick, or the system has no more threads

@@ -46,8 +46,13 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Opened:
-    """``marker`` and ``index`` come from the last clean close. ``note`` describes a damaged file
-    that was set aside."""
+    """What the store has found on its disk when it was opened.
+
+    Attributes:
+        marker: The incarnation and generation of the last clean close, if any.
+        index: The node's index, as saved by that close.
+        note: Describes a damaged file that was set aside.
+    """
 
     marker: tuple[str, int] | None = None
     index: bytes = b""
@@ -56,10 +61,15 @@ class Opened:
 
 
 class ColdStore:
-    """One store below ``directory``, used by one thread. Disk errors are returned, never raised.
-    ``data``: the node's data directory, if that is not the parent. ``node``: its id.
+    """The log and the ledger in one directory. Disk errors are returned, never raised.
 
-    A second thread may call `commit` and `load`, but not during `open`, `close` or `probe`."""
+    One thread uses it. A second may call `commit` and `load`, but not during `open`, `close` or
+    `probe`.
+
+    Args:
+        data: The node's data directory, if that is not the parent of ``directory``.
+        node: The node's id.
+    """
 
     def __init__(self, directory: str, faults: Faults, data: str = "", node: str = "") -> None:
         self._node = node
@@ -90,7 +100,7 @@ class ColdStore:
 
     @property
     def has_ledger(self) -> bool:
-        """True in doubt, because a store without a ledger removes all its files."""
+        """Whether a ledger exists. True in doubt, since a store without one removes its files."""
         try:
             return os.path.getsize(os.path.join(self._path, LEDGER)) > 0
         except OSError as error:
@@ -134,7 +144,7 @@ class ColdStore:
         return Opened(last.marker, last.index, note, ledger)
 
     def _last_close(self, directory: ColdDirectory) -> tuple[CleanClose | None, str]:
-        """The state saved by the last clean close if it is intact, and a note on any damage."""
+        """Return the state saved by the last clean close if intact, and a note on any damage."""
         try:
             last = self._read_marker(directory)
             if last is None:
@@ -147,7 +157,10 @@ class ColdStore:
         return last, ""
 
     def _read_marker(self, directory: ColdDirectory) -> CleanClose | None:
-        """An I/O error in two attempts to open a readable disk is a bad sector, and so damage."""
+        """Read the marker of the last clean close, if there is one.
+
+        A second I/O error on an otherwise readable disk means a bad sector, and raises `Damaged`.
+        """
         try:
             return read_marker(self._path)
         except OSError as error:
@@ -171,8 +184,11 @@ class ColdStore:
         self._log = BlockLog(self._path, store, self._faults, segments, self.flusher)
 
     def close(self, marker: tuple[str, int] | None = None, index: bytes = b"") -> Failure | None:
-        """Flush and close; with ``marker``, a restart may trust the stored data. No file is open
-        afterwards, even if it fails. On a full file system the oldest blocks make room for it."""
+        """Flush and close the store. No file is open afterwards, even after a failure.
+
+        With a ``marker``, a restart may trust the stored data, and gets ``index`` back. On a full
+        file system the oldest blocks are evicted to make room for the marker.
+        """
         failure = self._caught(lambda: self._flush(marker, index)) if self._directory else None
         self.release()
         self.flusher.wait()
@@ -220,9 +236,16 @@ class ColdStore:
     def read(
         self, numbers: Sequence[int], heads: bool = False
     ) -> tuple[tuple[Buffer | None, ...], Failure | None] | Failure:
-        """The blocks (None if missing or damaged), and the failure of the first damaged one.
-        Without numbers it reads the store's identity from the disk. ``heads``: of a block with a
-        front, only that."""
+        """Read blocks of the log, and for negative numbers, rows of the ledger.
+
+        Args:
+            numbers: What to read. If empty, test the disk by reading the store's identity.
+            heads: Only keys and metadata are needed.
+
+        Returns:
+            The blocks, with None for a missing or damaged one, and the first damaged one's failure.
+            Only a Failure if the whole disk is unreadable.
+        """
 
         def read() -> tuple[list[Buffer | None], str]:
             if not numbers:
@@ -254,7 +277,7 @@ class ColdStore:
     # --- the ledger -----------------------------------------------------------------------------
 
     def commit(self, commit: Commit, faults: Faults) -> Committed | Failure:
-        """``faults``: those of the calling thread."""
+        """Apply a commit to the ledger, under the injected ``faults`` of the calling thread."""
 
         def write() -> Committed:
             faults.before_io(writes=True)
@@ -286,7 +309,7 @@ class ColdStore:
         return self._ledger
 
     def close_ledger(self) -> None:
-        """Call this on the thread that reads, before a commit that replaces the ledger."""
+        """Close the ledger. The reading thread must do so before a commit that replaces it."""
         ledger, self._ledger = self._ledger, None
         if ledger is not None:
             ledger.close()
@@ -296,7 +319,7 @@ class ColdStore:
         remove_ledger(self._path)
 
     def _reopen_ledger(self, commits: range) -> None:
-        """Keep only the ledger that the shard has an index of."""
+        """Reopen the ledger if its last commit is in the shard's range, and else remove it."""
         with suppress(Damaged):
             if commits and self.has_ledger:
                 self._ledger = _twice(partial(LedgerFile, self._path))
@@ -319,12 +342,14 @@ class ColdStore:
         return self._caught(lambda: self._opened()[0].check())
 
     def probe(self, commits: range = range(0)) -> Failure | None:
-        """Write, sync, read back, verify and delete a block. A store that is closed, or whose
-        directory was replaced, is reopened first, but never on an empty mount point. ``commits``:
-        see `ColdProbe`.
+        """Write, sync, read back, verify and delete a test block.
+
+        A store that is closed, or whose directory was replaced, is reopened first, but never on an
+        empty mount point. See `ColdProbe` for ``commits``.
 
         `probed_s` leaves out the opening and the sync, which no read or write waits for: the figure
-        is compared with theirs, and with their deadline."""
+        is compared with theirs, and with their deadline.
+        """
         self.probed_s = 0.0
         return self._caught(lambda: self._probe(commits))
 
@@ -334,8 +359,10 @@ class ColdStore:
         self._write_and_read(_sync_now)
 
     def probe_in_use(self) -> Failure | None:
-        """Read the store's identity from the disk, and probe without waiting for the sync. As with
-        any write, a sync that fails is the failure of the next one."""
+        """Check the store's identity on the disk, and probe without waiting for the sync.
+
+        As with any write, a failed sync is reported by the next write or probe.
+        """
         return self._io(self._probe_in_use, writes=True)
 
     def _probe_in_use(self) -> None:
@@ -422,15 +449,17 @@ class ColdStore:
 
 
 def _twice(work: Callable[[], T]) -> T:
-    """Damage costs the whole ledger, so it must show again. SQLite reports a read that has failed
-    once as corruption."""
+    """Run a ledger operation, and retry it once if it reports damage.
+
+    Damage costs the whole ledger, and SQLite reports even a single failed read as corruption.
+    """
     with suppress(Damaged):
         return work()
     return work()
 
 
 def _sync_now(fd: int) -> None:
-    """Afterwards a read comes from the disk."""
+    """Sync a file and drop it from the page cache, so that the next read comes from the disk."""
     sync_file(fd)
     drop_cached(fd)
 
