@@ -1,5 +1,4 @@
-"""Blocks: a few entries packed together and compressed as one. Warm keeps them in memory, cold on
-disk.
+"""Blocks: a few entries compressed together. Warm keeps them in memory, and cold on disk.
 
     checksum (8 bytes) | method (1) | number of entries (1), where each ends, the entries
 
@@ -67,7 +66,7 @@ class Packer:
         self._unpacker = zstandard.ZstdDecompressor()
 
     def pack(self, records: Sequence[Record]) -> bytes:
-        """The block of 1 to MAX_ENTRIES records."""
+        """Pack 1 to MAX_ENTRIES records into a block, compressed if that saves enough."""
         plain = _joined(records)
         is_large = len(records) == 1 and len(plain) > LARGE_BYTES
         front = front_for(records[0]) if is_large else b""
@@ -77,7 +76,11 @@ class Packer:
         return b"".join((front, xxh3_64_digest(plain, 0), _STORED, plain))
 
     def unpack(self, block: _Data, heads: bool = False) -> _Data | bytes | Failure:
-        """The entries of a block, for `record_at`. ``heads``: their values may be left out."""
+        """Verify and decompress a block. With ``heads``, the values may be left out.
+
+        Returns:
+            The entries, for `record_at`; or a Failure if the block is corrupt.
+        """
         if not is_intact(block, heads):
             return Failure(FailureKind.CORRUPT, "a block does not match its checksum")
         start = front_bytes(block)
@@ -97,9 +100,16 @@ class Packer:
     def cut(
         self, blocks: Iterable[Buffer | None], ordinals: Iterable[int], heads: bool = False
     ) -> tuple[Buffer | None, ...]:
-        """Extract one entry per block by ordinal, for `record_of`; None if it is missing or the
-        block is damaged. ``heads``: see `head_of`. Once the ordinals run out, return the block
-        itself. Nothing is copied."""
+        """Extract one entry from each block, without copying it.
+
+        Args:
+            blocks: The packed blocks.
+            ordinals: The entry's position in each. Blocks beyond these are returned whole.
+            heads: Keep only the metadata of each value; see `head_of`.
+
+        Returns:
+            The entries, for `record_of`, with None where one is missing or its block is damaged.
+        """
         excerpts: list[Buffer | None] = []
         unpacked: Buffer | None = None
         plain: Buffer | Failure = b""
@@ -116,14 +126,14 @@ class Packer:
 
 
 def front_for(record: Record) -> bytes:
-    """The front of this record's block. Its key begins at KEY_AT."""
+    """Return a record's front: a small block without the value. Its key begins at KEY_AT."""
     key, version, flags, value = record
     plain = _joined([(key, version, flags, head_of(value, flags))])
     return b"".join((xxh3_64_digest(plain, 2), _FRONT, plain))
 
 
 def front_bytes(block: Buffer) -> int:
-    """The size of the front with which the block begins; 0 if it has none."""
+    """Return the size of the block's leading section of key and metadata; 0 if it has none."""
     if len(block) < _FRONT_START.size:
         return 0
     method, _, entry_bytes = _FRONT_START.unpack_from(block)
@@ -193,5 +203,5 @@ def record_of(entry: Buffer | None) -> Record | None:
 
 
 def record_at(plain: Buffer, ordinal: int) -> Record | None:
-    """The entry with this ordinal, from 0; None if the block has fewer."""
+    """Return an unpacked block's entry at this position, from 0; None if the block has fewer."""
     return record_of(_entry_at(plain, ordinal))

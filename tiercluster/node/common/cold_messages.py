@@ -28,8 +28,12 @@ _Blocks = Annotated[tuple[tuple[int, Buffer], ...], Form(lambda rows: tuple(map(
 
 @dataclass(frozen=True, slots=True)
 class ColdWrite:
-    """Append blocks, given as (number, bytes) in ascending order; answered by ColdWritten. Blocks
-    already stored are skipped. The oldest blocks are evicted to stay within ``capacity_bytes``."""
+    """Append blocks to the log; answered by ColdWritten.
+
+    Attributes:
+        blocks: Pairs of number and bytes, in ascending order. Those already stored are skipped.
+        capacity_bytes: The oldest blocks are evicted to stay within this size.
+    """
 
     token: int
     blocks: _Blocks
@@ -38,8 +42,11 @@ class ColdWrite:
 
 @dataclass(frozen=True, slots=True)
 class ColdTrim:
-    """Evict the oldest blocks down to ``capacity_bytes``; answered by ColdWritten. With ``before``,
-    see `BlockLog.drop_before`."""
+    """Evict the oldest blocks down to ``capacity_bytes``; answered by ColdWritten.
+
+    Attributes:
+        before: Also delete the files with only lower block numbers (`BlockLog.drop_before`).
+    """
 
     token: int
     capacity_bytes: int
@@ -48,9 +55,14 @@ class ColdTrim:
 
 @dataclass(frozen=True, slots=True)
 class ColdRead:
-    """Read blocks or, with ``ordinals``, one entry from each (`Packer.cut`); answered by
-    ColdBlocks. ``heads``: see `head_of`. Without numbers it only tests that the disk can be
-    read. A negative number is minus the id of a row of the ledger."""
+    """Read blocks, or one entry from each; answered by ColdBlocks.
+
+    Attributes:
+        numbers: The blocks. A negative number is minus the id of a ledger row. Without numbers, the
+            command only tests that the disk can be read.
+        ordinals: The position of the wanted entry in each block (`Packer.cut`).
+        heads: Only the metadata of each value is needed; see `head_of`.
+    """
 
     token: int
     numbers: tuple[int, ...]
@@ -60,11 +72,16 @@ class ColdRead:
 
 @dataclass(frozen=True, slots=True)
 class ColdProbe:
-    """Write, read back, verify and delete a probe block through the real path; answered by ColdDone
-    with the time for writing and reading alone, or a failure. Opens a store that is closed.
-    ``is_routine``: for a store in use. It opens nothing and waits for no sync, as that would hold
-    up the commands behind it. ``commits``: a store that is opened keeps its ledger and its parts if
-    the ledger's last commit is in this range."""
+    """Write, read back, verify and delete a test block, opening the store if it is closed.
+
+    The answer is a failure, or ColdDone with the time for writing and reading alone.
+
+    Attributes:
+        is_routine: The store is in use. Such a probe opens nothing and waits for no sync, as that
+            would hold up the commands behind it.
+        commits: A store that is opened keeps its ledger and its parts if the ledger's last commit
+            is in this range.
+    """
 
     token: int
     is_routine: bool = False
@@ -73,8 +90,11 @@ class ColdProbe:
 
 @dataclass(frozen=True, slots=True)
 class ColdOpen:
-    """Open the store, and empty it if ``wipe``; answered by ColdOpened. ``process``: the token of
-    the node's process, which the ledger records."""
+    """Open the store, and empty it if ``wipe``; answered by ColdOpened.
+
+    Attributes:
+        process: The token of the node's process, which the ledger records.
+    """
 
     token: int
     wipe: bool
@@ -83,9 +103,14 @@ class ColdOpen:
 
 @dataclass(frozen=True, slots=True)
 class ColdClose:
-    """Flush and close the store, so that the disk may be unmounted; answered by ColdDone.
-    ``marker`` (incarnation, generation) marks it as clean: a restart may trust it, and gets
-    ``index`` back. If blocks were evicted to make room for that, the answer is ColdWritten."""
+    """Flush and close the store, so that the disk may be unmounted.
+
+    The answer is ColdDone, or ColdWritten if blocks were evicted to make room for the marker.
+
+    Attributes:
+        marker: The incarnation and generation. It marks the store as clean, for a restart to trust.
+        index: Saved with the marker, and returned by the next open.
+    """
 
     token: int
     marker: tuple[str, int] | None = None
@@ -94,9 +119,14 @@ class ColdClose:
 
 @dataclass(frozen=True, slots=True)
 class ColdFault:
-    """Inject a fault into the store's own I/O path: eio, enospc, slow, corrupt, hang; "" clears it.
-    ``ms`` is for slow and hang, ``rate`` is the share of operations hit, 0 to 1, and ``for_ms`` is
-    how long the fault lasts (0: until it is cleared)."""
+    """Inject a fault into the store's own I/O path.
+
+    Attributes:
+        kind: One of eio, enospc, slow, corrupt and hang; "" clears the fault.
+        ms: The delay, for slow and hang.
+        rate: The share of operations that are affected, from 0 to 1.
+        for_ms: How long the fault lasts; 0 means until it is cleared.
+    """
 
     kind: str
     ms: float
@@ -130,10 +160,10 @@ class ColdMovePart:
 
     Attributes:
         data: The one piece to write, if there is no channel. One that is read is in the answer.
-        ticket: That of the channel (`ChannelTicket.pack`), if there is one.
+        ticket: The channel's ticket (`ChannelTicket.pack`), if there is a channel.
         to: The address of the member to which to open the channel.
-        descriptor: Otherwise its socket, in the shard; a copy travels beside the command.
-        identity: With that, the certificate and key for TLS.
+        descriptor: The shard's socket of an incoming channel; a copy travels beside the command.
+        identity: The certificate and key for TLS on an incoming channel.
         is_scrub: The pieces are only verified, on the disk itself and not in the page cache.
     """
 
@@ -175,8 +205,10 @@ class ColdListParts:
 
 @dataclass(frozen=True, slots=True)
 class ColdCheckParts:
-    """Look for the files of a CBOR list of parts (`Part.pack`). The ``data`` of the answer has a
-    byte for each, which is 1 if its file is missing or too short."""
+    """Check the files of a CBOR list of parts (`Part.pack`).
+
+    The answer's ``data`` has a byte for each part, which is 1 if its file is missing or too short.
+    """
 
     token: int
     parts: _Copied = field(repr=False)
@@ -237,7 +269,9 @@ ColdCommand = (
 class ColdDone:
     """A command has succeeded.
 
-    ``is_empty``: a probe found no block in the store. ``has_ledger``: it found a ledger.
+    Attributes:
+        is_empty: A probe has found no block in the store.
+        has_ledger: A probe has found a ledger.
     """
 
     token: int
@@ -248,8 +282,12 @@ class ColdDone:
 
 @dataclass(frozen=True, slots=True)
 class ColdWritten:
-    """The blocks are stored. ``oldest``: the lowest block number left; ``size_bytes``: the store's
-    size on disk."""
+    """The blocks are stored.
+
+    Attributes:
+        oldest: The lowest block number that is left.
+        size_bytes: The log's size on disk.
+    """
 
     token: int
     oldest: int
@@ -259,8 +297,12 @@ class ColdWritten:
 
 @dataclass(frozen=True, slots=True)
 class ColdBlocks:
-    """The requested blocks or entries, in order; None for a missing or corrupt one. ``damaged``
-    describes the first corrupt one."""
+    """The answer to a ColdRead.
+
+    Attributes:
+        blocks: The requested blocks or entries, in order; None for a missing or corrupt one.
+        damaged: Describes the first corrupt one.
+    """
 
     token: int
     blocks: _Excerpts
@@ -291,22 +333,26 @@ class ColdStarted:
 
 @dataclass(frozen=True, slots=True)
 class ColdOpening:
-    """Comes before the answer to a ColdOpen that has a ledger, or a marker of this size."""
+    """Says that a ColdOpen may take long: it has found a ledger, or a marker of this size."""
 
     size_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
 class ColdSpace:
-    """Answers no command. The store's files and the free space are so many bytes together."""
+    """An unasked report of the size of the store's files plus the file system's free space."""
 
     size_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
 class ColdPartDone:
-    """The answer to a `ColdPartCommand` in which the disk has not failed. Its channel may have:
-    in the middle (not ``is_complete``), or at the start (not even ``was_opened``)."""
+    """The answer to a `ColdPartCommand` in which the disk has not failed.
+
+    Attributes:
+        is_complete: False if the transfer's connection has failed.
+        was_opened: False if that connection could not even be opened.
+    """
 
     token: int
     data: _Copied = field(default=b"", repr=False)
@@ -327,8 +373,10 @@ UNASKED = -1
 
 @dataclass(frozen=True, slots=True)
 class ColdFailed:
-    """A command failed. With the token UNASKED, the store's directory or ledger was found missing
-    while no command was running."""
+    """A command has failed.
+
+    The token UNASKED means that the directory or the ledger was found missing between commands.
+    """
 
     token: int
     failure: Failure
@@ -337,8 +385,10 @@ class ColdFailed:
 
 @dataclass(frozen=True, slots=True)
 class ColdDied:
-    """The process has exited; all commands in flight are lost. The next ColdOpen or ColdProbe
-    restarts it."""
+    """The cold process has exited, and all commands in flight are lost.
+
+    The next ColdOpen or ColdProbe restarts it.
+    """
 
     reason: str
 

@@ -27,8 +27,12 @@ NOT_KEPT: Answer = Status.UNKNOWN_OUTCOME, Refusal("its response was lost"), b""
 
 @dataclass(frozen=True, slots=True)
 class Watching:
-    """The watch under which a read was registered. ``added``: its keys that were not watched
-    before."""
+    """The near cache's subscription under which a read's keys are watched.
+
+    Attributes:
+        seq: The number of the last invalidation message before the read.
+        added: The read's keys that were not watched before.
+    """
 
     subscription: int
     seq: int
@@ -39,12 +43,15 @@ class Watching:
 class Origin:
     """The sender and context of a request, kept until the request is answered.
 
-    ``deadline``: in monotonic seconds; 0: none.
-    ``client``: set only for writes, whose answers are remembered under this id for retries.
-    ``watching``: set only for reads whose values the client keeps in its near cache.
-    ``under``: the map version under which the request was admitted.
-    ``prior``, ``done``: for the retry of a SET, the id of the first request, and the result of
-        `Retries.earlier_versions`.
+    Attributes:
+        identity: Identifies the connection.
+        rid: The request's id.
+        deadline: In monotonic seconds; 0 for none.
+        client: Set only for writes, whose answers are remembered under this id for retries.
+        watching: Set only for reads whose values the client keeps in its near cache.
+        under: The map version under which the request was admitted.
+        prior: For the retry of a SET, the id of the first request.
+        done: For the retry of a SET, the result of `Retries.earlier_versions`.
     """
 
     identity: bytes
@@ -67,7 +74,7 @@ class Origin:
 
 @dataclass(slots=True)
 class LateAnswer:
-    """The late answer to a request for which its verb returned None."""
+    """The answer to a request that had to wait, as for a disk or a replica."""
 
     origin: Origin
     status: Status
@@ -77,8 +84,11 @@ class LateAnswer:
 
 @dataclass(slots=True)
 class Release:
-    """Send an answer that was held for the replicas' confirmation. ``is_good`` is False if the
-    confirmation may never come."""
+    """Send an answer that was held for the replicas' confirmation.
+
+    Attributes:
+        is_good: False if the confirmation may never come, so that the request must be refused.
+    """
 
     origin: Origin
     answered: Answer
@@ -98,8 +108,7 @@ class Remembered:
 
 @dataclass(slots=True)
 class ToItself:
-    """A request that this node sends to itself in place of a `ToPeer`. It passes the gate like any
-    other request."""
+    """A request from this node to itself, in place of a `ToPeer`. It is checked like any other."""
 
     kind: Kind
     fields: Fields
@@ -125,6 +134,8 @@ class SetKeys(NamedTuple):
 
 @dataclass(slots=True)
 class ToCold:
+    """A command for the cold process."""
+
     command: ColdCommand
 
 
@@ -141,6 +152,8 @@ class ToPeer:
 
 @dataclass(slots=True)
 class ToControl:
+    """A report for the control worker."""
+
     report: ShardReport
 
 

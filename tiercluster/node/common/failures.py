@@ -8,6 +8,8 @@ from enum import StrEnum
 
 
 class FailureKind(StrEnum):
+    """Why an operation on a tier has failed. Those in COUNTS can trip the tier's breaker."""
+
     IO_ERROR = "io_error"  # EIO and similar errors
     NO_SPACE = "no_space"  # ENOSPC below the tier's own limit
     READ_ONLY = "read_only"  # EROFS, EACCES, EPERM
@@ -54,6 +56,6 @@ class Failure:
 
 
 def from_oserror(error: OSError) -> Failure:
-    """The Failure for an OSError from a tier's I/O."""
+    """Classify an OSError from a tier's I/O by its errno."""
     kind = _BY_ERRNO.get(error.errno or 0, FailureKind.IO_ERROR)
     return Failure(kind, str(error))

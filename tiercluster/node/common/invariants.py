@@ -13,7 +13,9 @@ class InvariantError(AssertionError):
 
 
 def require(holds: bool, invariant: str) -> None:
-    """Raise `InvariantError` unless the invariant holds. Code that runs for every request raises
-    the error itself, to save the call."""
+    """Raise `InvariantError` unless the invariant holds.
+
+    Code that runs for every request raises the error itself, to save the call.
+    """
     if not holds:
         raise InvariantError(invariant)

@@ -15,8 +15,7 @@ _SLOTS = 26 * _STEPS + _STEPS
 
 
 class Pace(NamedTuple):
-    """The 95th percentile of the durations (at worst a quarter too high), and the number of
-    operations."""
+    """The 95th percentile of some operations' latency (up to 25 % too high), and their number."""
 
     p95_s: float = 0.0
     operations: int = 0
@@ -26,8 +25,10 @@ IDLE = (Pace(), Pace())
 
 
 class LatencyMeter:
-    """Measures one kind of operation on one tier. A figure covers at least half of ``window_s`` and
-    at most all of it."""
+    """Measures the latency of one kind of operation on one tier.
+
+    A figure covers at least half of ``window_s``, and at most all of it.
+    """
 
     def __init__(self, window_s: float) -> None:
         self._step_s = window_s / 2
@@ -46,7 +47,7 @@ class LatencyMeter:
         self._here[_slot(min(int(took_s * 1e6), _MAX_US))] += 1
 
     def pace(self, now: float) -> Pace:
-        """The latency over the window; zero operations if there were none."""
+        """Return the latency over the window, with zero operations if there were none."""
         self._turn(now)
         counts = [a + b for a, b in zip(self._last, self._here, strict=True)]
         total = sum(counts)
@@ -68,7 +69,7 @@ class LatencyMeter:
 
 
 def _slot(us: int) -> int:
-    """The bucket of a duration: its bit length and its next two bits."""
+    """Return the histogram bucket of a duration, from its bit length and its next two bits."""
     octave = us.bit_length()
     if octave < 3:
         return us
@@ -76,6 +77,6 @@ def _slot(us: int) -> int:
 
 
 def _upper_us(slot: int) -> int:
-    """The exclusive upper bound of a bucket."""
+    """Return the exclusive upper bound of a histogram bucket."""
     octave, step = divmod(slot, _STEPS)
     return slot + 1 if octave == 0 else (5 + step) << (octave - 3)

@@ -6,8 +6,15 @@ from tiercluster.tiermap import MapState, Member, NodeState, encode_map
 
 
 class MapView:
-    """The applied map as the process ``token`` of ``node`` sees it. It advances before any
-    component of the shard reacts to a new map, so all of them read the same version."""
+    """The applied tier map, and what follows from it for this process.
+
+    The view advances before any component of the shard reacts to a new map, so all of them read the
+    same version.
+
+    Args:
+        node: This node's id.
+        token: Identifies this process.
+    """
 
     def __init__(self, node: str, token: str, now: float = 0.0) -> None:
         self.node = node
@@ -48,9 +55,13 @@ class MapView:
 
     @property
     def is_of_predecessor(self) -> bool:
-        """Whether the map still shows an earlier process of this node. It may be long outdated: a
-        starting node applies all maps in its log."""
-        return self.me is not None and self.me.process == self.predecessor != ""
+        """Whether the map still shows an earlier process of this node.
+
+        Such a map may be long outdated, because a starting node applies all maps in its log.
+        """
+        return (
+            self.me is not None and self.predecessor != "" and self.me.process == self.predecessor
+        )
 
     @property
     def encoded(self) -> bytes:

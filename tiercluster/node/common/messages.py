@@ -35,8 +35,11 @@ class TierTripped:
 
 @dataclass(frozen=True, slots=True)
 class RecoveryAttempted:
-    """The result of a strategy (`recovery_table`) that keeps the tier in use, or of an emergency.
-    ``ok`` only if it was carried out and seen to help."""
+    """The result of a remedy (`recovery_table`) that keeps the tier in use, or of an emergency.
+
+    Attributes:
+        ok: The remedy was carried out, and was seen to help.
+    """
 
     tier: Tier
     strategy: str
@@ -47,6 +50,8 @@ class RecoveryAttempted:
 
 @dataclass(frozen=True, slots=True)
 class Probed:
+    """The result of a tier's probe, in answer to `RunProbe`."""
+
     tier: Tier
     failure: Failure | None  # None: it succeeded
     took_s: float
@@ -63,9 +68,13 @@ class ProbeDenied:
 
 @dataclass(frozen=True, slots=True)
 class PingReceived:
-    """A member's ping arrived at ``at`` (monotonic seconds). Our answer lets the member serve until
-    ``leased_until``. ``lacking``: its incomplete slots. The fields after it are as in
-    `ShardTurn`."""
+    """A member's ping has arrived. The fields after ``lacking`` are as in `ShardTurn`.
+
+    Attributes:
+        at: When it arrived, in monotonic seconds.
+        leased_until: This node's answer lets the member serve until then.
+        lacking: The number of the member's incomplete slots.
+    """
 
     node: str
     incarnation: str
@@ -83,8 +92,12 @@ class PingReceived:
 
 @dataclass(frozen=True, slots=True)
 class SplitBrainDetected:
-    """The history that we recovered in map ``since`` must win a split brain against a history that
-    has reached ``version``."""
+    """The map has two competing histories, and this node's must win.
+
+    Attributes:
+        since: The map version in which this side's voters were recovered by force.
+        version: The version that the other history has reached.
+    """
 
     since: int
     version: int
@@ -92,8 +105,12 @@ class SplitBrainDetected:
 
 @dataclass(frozen=True, slots=True)
 class SplitBrainLost:
-    """This node is on the losing side of a split brain: the voters were recovered in map
-    ``version``, which it lacks. The member at ``address`` has that map."""
+    """This node is on the losing side of a split brain.
+
+    Attributes:
+        address: A member that has the winning map.
+        version: The map in which the voters were recovered by force, and which this node lacks.
+    """
 
     address: str
     version: int
@@ -101,8 +118,11 @@ class SplitBrainLost:
 
 @dataclass(frozen=True, slots=True)
 class ClusterHeard:
-    """Another node belongs to another cluster, or has a newer map of ours. ``member``: the member
-    at whose address it has answered; empty if it has called this node."""
+    """Another node belongs to another cluster, or has a newer map of this cluster.
+
+    Attributes:
+        member: The member at whose address it has answered; empty if it has called this node.
+    """
 
     info: ClusterInfo
     member: str = ""
@@ -122,23 +142,24 @@ class PeerLatency:
 class ShardTurn:
     """The shard's sign of life, sent with every heartbeat and after each Withhold.
 
-    ``at``: the time of this turn of the shard's loop, in monotonic seconds.
-    ``withheld``: members that get no grant from now on, and hold only grants already reported.
-    ``fully_synced``: this node has all entries that map ``version`` assigns to it.
-    ``unreachable``: members that have stopped answering our pings or confirming our writes.
-    ``is_news``: this report differs from the last.
-    ``is_full``: the node is not fully synced, but has all entries that it has room for.
-    ``timeout_multiplier``: the shard's; a node that is no grantor takes it from the grantors.
-    ``sole_parts``: the parts of large values here that may be on no member that stays.
-    ``has_ledger``: this node keeps persistent entries.
-    ``ledger_to_void``: the version for a `VoidLedger` that the shard waits for; 0 for none.
-    ``writes_to_disk``: the cold tier takes new entries.
-    ``is_read_only``: its disk has refused a write, but can be read.
-    ``complete_in``: the map under which the store was sealed with all its entries; 0 for none.
-    ``lost``: the costly values that this process has found lost, by cause.
-    ``visits``: the slots in which this node wants to be a guest.
-    ``progress``: rises while its copying gets anywhere (`store/progress.py`).
-    ``keeps_last_copies``: it is stopping, and no other member has room for some costly values.
+    Attributes:
+        at: The time of this turn of the shard's loop, in monotonic seconds.
+        withheld: Members that get no grant from now on, and hold only grants already reported.
+        fully_synced: This node has all entries that map ``version`` assigns to it.
+        unreachable: Members that have stopped answering our pings or confirming our writes.
+        is_news: This report differs from the last.
+        is_full: The node is not fully synced, but has all entries that it has room for.
+        timeout_multiplier: The shard's; a node that is no grantor takes it from the grantors.
+        sole_parts: The parts of large values here that may be on no member that stays.
+        has_ledger: This node keeps persistent entries.
+        ledger_to_void: The version for a `VoidLedger` that the shard waits for; 0 for none.
+        writes_to_disk: The cold tier takes new entries.
+        is_read_only: Its disk has refused a write, but can be read.
+        complete_in: The map under which the store was sealed with all its entries; 0 for none.
+        lost: The costly values that this process has found lost, by cause.
+        visits: The slots in which this node wants to be a guest.
+        progress: Rises while its copying gets anywhere (`store/progress.py`).
+        keeps_last_copies: It is stopping, and no other member has room for some costly values.
     """
 
     at: float
@@ -180,16 +201,22 @@ class DrainDone:
 
 @dataclass(frozen=True, slots=True)
 class ColdAwaited:
-    """The cold process is starting, or opening its store, and has time for that ``until``."""
+    """The cold process is starting or opening its store, with the deadline ``until``."""
 
     until: float
 
 
 @dataclass(frozen=True, slots=True)
 class ColdReady:
-    """The cold store was opened at start. ``keepable``: it holds the data of a clean stop, of
-    ``generation`` and written by ``incarnation``. Otherwise it may hold a ledger that was complete
-    under ``ledger_map``, and has been in the hands of ``processes`` since."""
+    """The cold store was opened at the node's start.
+
+    Attributes:
+        keepable: The store holds the data of a clean stop.
+        incarnation: The incarnation that wrote that data.
+        generation: The tier's generation at that stop.
+        ledger_map: Without a clean stop, the map under which the store's ledger was complete.
+        processes: The processes that have had that ledger open since.
+    """
 
     keepable: bool
     incarnation: str
@@ -201,8 +228,11 @@ class ColdReady:
 
 @dataclass(frozen=True, slots=True)
 class ServingChanged:
-    """Whether the shard answers for its slots now, and if not, why. ``is_in_minority``: it has no
-    lease, because too few grantors answer."""
+    """Whether the shard answers for its slots now, and if not, why.
+
+    Attributes:
+        is_in_minority: The shard has no lease, because too few grantors answer.
+    """
 
     serving: bool
     reason: str
@@ -212,6 +242,8 @@ class ServingChanged:
 
 @dataclass(frozen=True, slots=True)
 class TierStats:
+    """A tier's current size, and its hits and misses since the start."""
+
     entries: int
     bytes: int
     capacity_bytes: int  # the limit in force now
@@ -233,8 +265,10 @@ class ShardStats:
 
 @dataclass(frozen=True, slots=True)
 class StoreClosed:
-    """A stop has saved so many ``entries`` for the next process, and could not save ``lost``.
-    The fields are those of `NodeSaved`."""
+    """A stop has saved ``entries`` entries for the next process, and failed to save ``lost``.
+
+    The fields are those of `NodeSaved`.
+    """
 
     entries: int
     lost: int
@@ -292,9 +326,15 @@ class UseMap:
 
 @dataclass(frozen=True, slots=True)
 class Withhold:
-    """Members whose pings get no grant: those that this node has reported (until its withdrawal is
-    applied), or all while it is not caught up (``ready`` False). ``timeout_multiplier``: how many
-    times longer than usual a grant holds (`membership.timeout_multiplier`)."""
+    """Tells the shard which members' pings must not be answered with a lease.
+
+    Attributes:
+        nodes: The members that this node has reported as unreachable, until the withdrawal of that
+            report is applied.
+        ready: False while this node has not caught up with the map. Then no member gets a lease.
+        timeout_multiplier: How many times longer than usual a lease holds
+            (`membership.timeout_multiplier`).
+    """
 
     nodes: frozenset[str]
     ready: bool
@@ -303,14 +343,18 @@ class Withhold:
 
 @dataclass(frozen=True, slots=True)
 class RunProbe:
-    """Probe the tier through its real path; answered by Probed (perhaps the result of a probe
-    already running) or ProbeDenied."""
+    """Probe the tier through its real I/O path.
+
+    The answer is ProbeDenied, or Probed, perhaps with the result of a probe already running.
+    """
 
     tier: Tier
 
 
 @dataclass(frozen=True, slots=True)
 class AdminAnswer:
+    """The control worker's answer to the `AdminRequested` with this token."""
+
     token: int
     status: Status
     fields: Result
@@ -318,11 +362,16 @@ class AdminAnswer:
 
 @dataclass(frozen=True, slots=True)
 class ConsensusReport:
-    """The consensus as this node sees it, for `status`. ``digest_mismatches``: how often another
-    member computed a different state from the same commands. ``latched``: this node's tiers that
-    relapsed too often and are no longer probed. ``is_first_hand``: its own Raft worker reports the
-    quorum, not a member that it subscribes to. ``failed_frames``: committed commands that
-    its Raft worker could not apply. ``other_voters``, ``strangers``: as in NodeStatus."""
+    """The state of the consensus as this node sees it, for `status`.
+
+    Attributes:
+        digest_mismatches: How often another member computed another state from the same commands.
+        latched: This node's tiers that have relapsed too often, and are no longer probed.
+        is_first_hand: This node's own Raft worker reports the quorum, not another member.
+        failed_frames: The committed commands that the Raft worker could not apply.
+        other_voters: As in `NodeStatus`.
+        strangers: As in `NodeStatus`.
+    """
 
     leader: str | None
     quorum: bool
@@ -338,8 +387,10 @@ class ConsensusReport:
 
 @dataclass(frozen=True, slots=True)
 class LendDisk:
-    """The cold tier may grow beyond its size, up to ``max_bytes``, while keys move between the
-    shards of a machine. 0 ends that: it shrinks again, and dead entries go first."""
+    """Let the cold tier grow up to ``max_bytes`` while keys move between a machine's shards.
+
+    With 0 the tier shrinks back to its own size, and dead entries go first.
+    """
 
     max_bytes: int
 
@@ -351,9 +402,11 @@ class HandOver:
 
 @dataclass(frozen=True, slots=True)
 class StopServing:
-    """Answer no more data requests, say goodbye to the peers, move what fits to cold within
-    ``grace_s``, close the cold store with a clean marker, and end with ShardStopped.
-    The grace begins anew whenever entries have moved."""
+    """Stop serving, save the entries to disk, and end with ShardStopped.
+
+    The shard says goodbye to its peers, moves to cold what it can within ``grace_s``, and closes
+    the cold store with a clean marker. The grace begins anew whenever entries have moved.
+    """
 
     grace_s: float
 
@@ -365,14 +418,14 @@ class Dismiss:
 
 @dataclass(frozen=True, slots=True)
 class UseKeys:
-    """The keys were reloaded; sent to both shard and control."""
+    """The node's security keys were reloaded; sent to both shard and control."""
 
     keys: NodeKeys
 
 
 @dataclass(frozen=True, slots=True)
 class UseCredentials:
-    """What the core needs to know of `UseKeys`, to end what revoked credentials hold."""
+    """The credentials now valid, so the core can end the locks and transfers of revoked ones."""
 
     admitted: Admitted
 
@@ -384,7 +437,7 @@ class KeysNotRenewed:
 
 @dataclass(frozen=True, slots=True)
 class UseRedisSecrets:
-    """For new connections to the Redis port."""
+    """Use these reloaded secrets for new connections to the Redis port."""
 
     secrets: RedisSecrets
 

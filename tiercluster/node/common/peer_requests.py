@@ -1,5 +1,4 @@
-"""Requests to other nodes, such as those for values that only a replica has: bounded, with
-deadlines."""
+"""Requests to other nodes, limited in number and size, and with deadlines."""
 
 from __future__ import annotations
 
@@ -25,8 +24,11 @@ class _Pending:
 
 
 class PeerRequests:
-    """The requests in progress. ``finish`` is called exactly once, with None if the peer failed or
-    was late. ``node``: this one, which can be asked for keys like any other."""
+    """The requests to members that are in progress.
+
+    Args:
+        node: This node's id. It can be asked for keys like any other member.
+    """
 
     def __init__(self, node: str, deadline_s: float, outbox: Outbox) -> None:
         self._node = node
@@ -47,8 +49,15 @@ class PeerRequests:
         now: float,
         min_timeout_s: float = 0.0,
     ) -> bool:
-        """Send a request. False, without a call of ``finish``, if too much is in progress.
-        ``min_timeout_s`` extends the usual deadline, for an answer that may need a disk."""
+        """Send a request to a member.
+
+        The callback ``finish`` is called exactly once: with the reply, or with None if the peer
+        failed or was late. For an answer that may need a disk, ``min_timeout_s`` extends the usual
+        deadline.
+
+        Returns:
+            False if too much is in progress. Then ``finish`` is not called.
+        """
         if len(self._asked) >= MAX_ASKED or self._bytes + len(body) > MAX_BYTES:
             self.refused += 1
             return False
@@ -67,11 +76,13 @@ class PeerRequests:
         return not self._asked
 
     def finish(self, token: int, reply: Reply | None, now: float) -> None:
+        """Give a request its reply, or None for a failure. An unknown token is ignored."""
         asked = self._asked.pop(token, None)
         if asked is None:
             return
         self._bytes -= asked.size
-        self.failures += reply is None
+        if reply is None:
+            self.failures += 1
         asked.finish(reply, now)
 
     def give_up(self, is_gone: Callable[[str], bool], now: float) -> None:

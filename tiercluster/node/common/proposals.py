@@ -52,8 +52,12 @@ class Decided:
 
 @dataclass(slots=True)
 class _InFlight:
-    """A command without an outcome. It is sent next at ``again_at``; ``is_new`` until first
-    sent."""
+    """A proposed command without an outcome yet.
+
+    Attributes:
+        again_at: When it is sent next.
+        is_new: It has not been sent yet.
+    """
 
     key: Hashable
     command: Command
@@ -82,8 +86,10 @@ class Proposer:
         return frozenset(node for report in reports for node, _ in report.about)
 
     def applied(self, state: MapState, now: float) -> list[Decided]:
-        """Return the commands in flight that this state has decided. Each is paused for PAUSE_S, so
-        that a refused command is not proposed again at every tick."""
+        """Return the commands in flight that this state has decided.
+
+        Each is paused for PAUSE_S, so that a refused command is not proposed again at every tick.
+        """
         subjects = {p.command.id: subject for subject, p in self._in_flight.items()}
         decided = []
         for outcome in _newer(state.outcomes, self._last_seen):
@@ -110,7 +116,7 @@ class Proposer:
         for subject, proposal in wanted.items():
             if subject not in self._in_flight and not self._is_paused(proposal):
                 command = replace(proposal.command, id=self._new_id(), time=wall)
-                self._in_flight[subject] = _InFlight(proposal.key, command, now, True)
+                self._in_flight[subject] = _InFlight(proposal.key, command, now, is_new=True)
         return [self._proposed(p, now) for p in self._in_flight.values() if now >= p.again_at]
 
     def _drop_unwanted(self, wanted: dict[str, Proposal]) -> None:
@@ -132,12 +138,14 @@ class Proposer:
 
     def _proposed(self, flight: _InFlight, now: float) -> tuple[Command, bool]:
         """Mark a command as sent. Return it, and whether this is the first time."""
-        is_new, flight.is_new, flight.again_at = flight.is_new, False, now + AGAIN_S
+        is_new = flight.is_new
+        flight.is_new = False
+        flight.again_at = now + AGAIN_S
         return flight.command, is_new
 
 
 def _newer(outcomes: tuple[Outcome, ...], last_seen: str) -> list[Outcome]:
-    """The outcomes after ``last_seen``; all of them if it is no longer there."""
+    """Return the outcomes after the command ``last_seen``; all if that is no longer listed."""
     newer = []
     for outcome in reversed(outcomes):
         if outcome.command_id == last_seen:
@@ -147,7 +155,7 @@ def _newer(outcomes: tuple[Outcome, ...], last_seen: str) -> list[Outcome]:
 
 
 def facts_of(command: Command) -> dict[str, object]:
-    """The facts about a command for a log line: its subject and the evidence."""
+    """Return a command's subject and evidence, as fields for a log line."""
     facts: dict[str, object] = {}
     for name in ("ref", "node", "generation", "incarnation", "reason", "keep"):
         value = getattr(command, name, None)

@@ -27,15 +27,17 @@ class Stamp(NamedTuple):
 class WallClock:
     """Translates between Unix time and monotonic time.
 
-    ``offset_s``: the wall clock minus the monotonic one. ``boot_id``: names the machine's boot,
-    within which all processes share the monotonic clock; empty if unknown.
+    Attributes:
+        offset_s: The wall clock minus the monotonic clock.
+        boot_id: Identifies the machine's boot, within which all processes share the monotonic
+            clock; empty if unknown.
     """
 
     offset_s: float = 0.0
     boot_id: str = ""
 
     def adjust(self, wall: float, earliest: float, latest: float) -> None:
-        """The wall clock showed ``wall`` between these two monotonic times."""
+        """Correct the offset by a wall clock reading taken between two monotonic times."""
         # The offset moves only as far as the reading proves it wrong. Were it taken anew each time:
         # 1. A client sets an expiry time, which is translated with the true offset.
         # 2. A busy host holds up this thread for 5 ms between its readings of the two clocks.
@@ -47,10 +49,10 @@ class WallClock:
 
     def is_same_boot(self, stamp: Stamp, now: float) -> bool:
         """Whether the monotonic clock has run on since the stamp."""
-        return stamp.boot_id == self.boot_id != "" and stamp.monotonic <= now
+        return self.boot_id != "" and stamp.boot_id == self.boot_id and stamp.monotonic <= now
 
     def shift_s(self, stamp: Stamp, now: float) -> float:
-        """What to add to the monotonic times of the process that made the stamp, to get ours."""
+        """Return the offset from the stamping process's monotonic times to this process's."""
         if self.is_same_boot(stamp, now):
             return 0.0
         downtime_s = now + self.offset_s - stamp.wall
