@@ -267,7 +267,8 @@ class HitReporter(Hits):
     for it."""
 
     def __init__(self, backend: Backend, gate: Gate, timeout_s: float) -> None:
-        super().__init__()
+        # A local cache keeps them anyway, and a script that only hits must not wait for its disk.
+        super().__init__(persists_uses=backend.store.directory is None)
         self.last_report_s = min(timeout_s, LAST_REPORT_S)
         self._gate = gate
         self._backend = backend

@@ -11,6 +11,7 @@ import inspect
 import sys
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
+from datetime import timedelta
 from types import FunctionType, MethodType
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
@@ -18,6 +19,7 @@ from tiercluster.memoize import bugs
 from tiercluster.memoize.calls import autoreload
 from tiercluster.memoize.calls.batches import calls_of
 from tiercluster.memoize.calls.cached_calls import Caching, UncachedCalls
+from tiercluster.memoize.catalog.pruning import UNUSED_S
 from tiercluster.memoize.catalog.reports import CachedResult, Explanation, summary_html
 from tiercluster.memoize.code.origins import (
     adopt_package,
@@ -328,14 +330,21 @@ class CachedFunction(_Cached, Generic[P, T]):
         Cluster failures are raised even with ``on_error="miss"``."""
         self._run(self._run.calls.clear())
 
-    def prune(self) -> int:
-        """Delete the results of earlier code: all that were computed with other code, globals or
-        closure variables than the function has now. Results with a custom ``key`` stay.
+    def prune(self, *, older_than: float | timedelta = UNUSED_S, dry_run: bool = False) -> int:
+        """Delete the results of earlier code that nobody has used for a while.
+
+        Earlier code has other code, globals or closure variables than the function has now. A hit
+        on any of its results keeps all of them. Results with a custom ``key`` stay.
+
+        Args:
+            older_than: For how many seconds the code must have been unused. The default is 30 days;
+                0 deletes the results of all earlier code.
+            dry_run: Only count the results.
 
         Returns:
             The number of results deleted.
         """
-        return int(self._run(self._run.calls.prune()))
+        return int(self._run(self._run.calls.prune(older_than, is_dry=dry_run)))
 
     def explain(self, /, *args: P.args, **kwargs: P.kwargs) -> Explanation:
         """Tell whether this call would hit, and why not, without running the function."""
@@ -415,14 +424,23 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
         Cluster failures are raised even with ``on_error="miss"``."""
         await self._run(self._run.calls.clear())
 
-    async def prune(self) -> int:
-        """Delete the results of earlier code: all that were computed with other code, globals or
-        closure variables than the function has now. Results with a custom ``key`` stay.
+    async def prune(
+        self, *, older_than: float | timedelta = UNUSED_S, dry_run: bool = False
+    ) -> int:
+        """Delete the results of earlier code that nobody has used for a while.
+
+        Earlier code has other code, globals or closure variables than the function has now. A hit
+        on any of its results keeps all of them. Results with a custom ``key`` stay.
+
+        Args:
+            older_than: For how many seconds the code must have been unused. The default is 30 days;
+                0 deletes the results of all earlier code.
+            dry_run: Only count the results.
 
         Returns:
             The number of results deleted.
         """
-        return int(await self._run(self._run.calls.prune()))
+        return int(await self._run(self._run.calls.prune(older_than, is_dry=dry_run)))
 
     async def explain(self, /, *args: P.args, **kwargs: P.kwargs) -> Explanation:
         """Tell whether this call would hit, and why not, without running the function."""

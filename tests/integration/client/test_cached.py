@@ -210,7 +210,10 @@ def test_the_command_lists_and_prunes_what_processes_have_left(
     listed = json.loads(functions("--json"))["functions"]
     (one,) = [one for one in listed if one["namespace"] == namespace]
     assert (one["results"], one["hits"], one["earlier_bytes"]) == (2, 4, 4)
-    assert json.loads(functions("--namespace", namespace, "--prune", "--json")) == {"deleted": 1}
+    prune = ("--namespace", namespace, "--prune", "--json")
+    assert json.loads(functions(*prune)) == {"deleted": 0}
+    assert json.loads(functions(*prune, "--older-than=0", "--dry-run"))["would_delete"] == 1
+    assert json.loads(functions(*prune, "--older-than=0")) == {"deleted": 1}
     _, row = functions("--namespace", namespace, "report").splitlines()
     assert row.split()[1:4] == ["year=2026", "6", "B"]
 

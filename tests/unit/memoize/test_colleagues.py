@@ -286,7 +286,7 @@ def test_a_worker_without_the_checkout_derives_the_same_key(run: Run, tmp_path: 
 
 def prune(served: ServedCluster, cache: Client) -> str:
     words = ["functions", "--prune", "--cluster", served.address, "--namespace", cache.namespace]
-    return CliRunner().invoke(cli, words).output.split()[-1]
+    return CliRunner().invoke(cli, [*words, "--older-than", "0"]).output.split()[-1]
 
 
 @pytest.mark.slow
@@ -302,7 +302,7 @@ def test_two_projects_neither_share_nor_prune_the_results_of_their_scripts(
         files = origin(f"git@host:{name}") | {"train.py": text, "data.csv": "1"}
         found.append(run(write(tmp_path / name / "project", files) / "train.py"))
     assert [one["hit"] for one in found] == [False] * 3
-    assert [prune(served, cache), found[-1]["load"].prune()] == ["0", 0]
+    assert [prune(served, cache), found[-1]["load"].prune(older_than=0)] == ["0", 0]
 
 
 @pytest.mark.slow
@@ -320,6 +320,6 @@ def test_another_python_is_named_as_the_reason_for_a_miss_and_keeps_its_results(
     f(1)
     assert load("0311", 4).explain(1).changed == ("function app.f",)
     assert [one.is_current for one in f.results()] == [True, True, False]
-    assert [f.prune(), prune(served, cache), prune(served, cache)] == [0, "1", "0"]
+    assert [f.prune(older_than=0), prune(served, cache), prune(served, cache)] == [0, "1", "0"]
     assert load("0311", 2).explain(1)
     assert load("0313", 3).explain(1)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -10,8 +12,10 @@ import pytest
 from tests.harness.memory_node import Memory
 from tests.harness.projects import Project
 from tiercluster import Client, export_archive, import_archive, local
+from tiercluster.client.setup import api_of, runner_of
 from tiercluster.memoize.calls import variants
 from tiercluster.memoize.calls.batches import BatchedCalls, batch_caching
+from tiercluster.memoize.catalog import catalog, pruning
 from tiercluster.memoize.keys.trust import Trust
 from tiercluster.store.operations import Operation
 
@@ -150,3 +154,31 @@ def test_custom_keys_that_differ_in_their_last_digit_are_no_variants(
     )
     f = cache.cached(key="n:{number}")(wrap)
     assert [f(number)[0] for number in (1, 2, 2, 3)] == [1, 2, 2, 3]
+
+
+@pytest.mark.parametrize("decorator", ["cached", "batched"])
+def test_pruning_goes_by_the_last_use_and_spares_the_code_that_was_used_last(
+    project: Project, cache: Client, monkeypatch: Patch, decorator: str
+) -> None:
+    def use(branch: str) -> Any:
+        f = project.load(
+            f"from caches import *\n@cache.{decorator}\ndef f(x): return [{branch!r}]"
+        ).f
+        f([1])
+        cache.functions()  # which reports the hits
+        return f
+
+    def prune_after(periods: float) -> int:
+        clock = SimpleNamespace(time=lambda: time.time() + periods * pruning.UNUSED_S)
+        for module in (catalog, pruning):
+            monkeypatch.setattr(module, "time", clock)
+        prune = pruning.Pruning(api_of(cache), "app.f:").run(pruning.UNUSED_S, is_dry=False)
+        return runner_of(cache)(prune)
+
+    for branch in ("main", "release", "abandoned"):
+        use(branch)
+    assert prune_after(0.9) == 0
+    use("release")
+    main = use("main")
+    assert [prune_after(1.1), prune_after(2), prune_after(3)] == [1, 1, 0]
+    assert main.explain([1])

@@ -10,12 +10,13 @@ from tiercluster import Client
 from tiercluster.cli.clients import open_client
 from tiercluster.cli.exit_codes import print_note
 from tiercluster.cli.invocation import invocation_of
-from tiercluster.cli.options import deadline_flag, json_flag, reach_cache
+from tiercluster.cli.options import Seconds, deadline_flag, json_flag, reach_cache
 from tiercluster.cli.progress import Bar, progress_bar
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.cli.suggestions import not_found
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.memoize.catalog.listings import Function, Listing, is_named
+from tiercluster.memoize.catalog.pruning import UNUSED_S, Pruning
 from tiercluster.memoize.catalog.reports import (
     FUNCTION_HEADINGS,
     RESULT_HEADINGS,
@@ -31,9 +32,17 @@ from tiercluster.values.labels import DEFAULT
 @click.option(
     "--prune",
     is_flag=True,
-    help="Delete the results of earlier code: all that have other code or globals than the "
-    "newest result of their function on the same version of Python.",
+    help="Delete the results of earlier code that nobody has used for a while. The code that a "
+    "function has used last always keeps its results.",
 )
+@click.option(
+    "--older-than",
+    type=Seconds(min=0),
+    metavar="TIME",
+    help="With --prune: for how long the code must have been unused, such as 12h, or 0 for all "
+    "earlier code. [default: 30d]",
+)
+@click.option("--dry-run", is_flag=True, help="With --prune: only count what would be deleted.")
 @click.option(
     "--namespace",
     envvar="TIERCLUSTER_NAMESPACE",
@@ -48,6 +57,8 @@ def functions(
     ctx: click.Context,
     name: str | None,
     prune: bool,
+    older_than: float | None,
+    dry_run: bool,
     namespace: str | None,
     timeout: float,
     as_json: bool,
@@ -62,10 +73,20 @@ def functions(
       tiercluster functions
       tiercluster functions --prune
     """
+    if not prune and (dry_run or older_than is not None):
+        raise click.UsageError("--older-than and --dry-run need --prune.")
     with open_client(invocation_of(ctx), namespace or "", timeout) as client:
         assert isinstance(client, Client)
         if prune:
-            _prune(client, name, everywhere=namespace is None, as_json=as_json)
+            unused_s = UNUSED_S if older_than is None else older_than
+            _prune(
+                client,
+                name,
+                unused_s,
+                is_dry=dry_run,
+                everywhere=namespace is None,
+                as_json=as_json,
+            )
         elif name is None:
             _print_functions(client, everywhere=namespace is None, as_json=as_json)
         else:
@@ -82,18 +103,31 @@ def listing_of(client: Client, bar: Bar, *, everywhere: bool) -> Listing:
     return Listing(api_of(client), everywhere=everywhere, on_keys=bar.counter("listing"))
 
 
-def _prune(client: Client, name: str | None, *, everywhere: bool, as_json: bool) -> None:
+def _prune(
+    client: Client,
+    name: str | None,
+    unused_s: float,
+    *,
+    is_dry: bool,
+    everywhere: bool,
+    as_json: bool,
+) -> None:
     run = runner_of(client)
     with progress_bar() as bar:
         listing = listing_of(client, bar, everywhere=everywhere)
         found = run(listing.functions())
         found = found if name is None else named(name, found)
-        run(listing.find_current(found))
         on_keys = bar.counter("pruning")
-        count = sum(run(function.catalog.prune(function.current, on_keys)) for function in found)
+        prunings = (Pruning(function.api, f"{function.name}:", on_keys) for function in found)
+        counts = [run(pruning.run(unused_s, is_dry=is_dry)) for pruning in prunings]
+    total = sum(counts)
     if as_json:
-        print_json({"deleted": count})
-    print_note(f"results of earlier code deleted: {count}")
+        print_json({"deleted": 0, "would_delete": total} if is_dry else {"deleted": total})
+    for function, count in zip(found, counts, strict=True):
+        if count:
+            print_note(f"{visible(function.name)}: {count}")
+    fate = "that would be deleted" if is_dry else "deleted"
+    print_note(f"unused results of earlier code {fate}: {total}")
 
 
 def _print_functions(client: Client, *, everywhere: bool, as_json: bool) -> None:

@@ -16,6 +16,7 @@ import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import timedelta
 from functools import partial
 from itertools import compress
 from math import inf
@@ -31,6 +32,7 @@ from tiercluster.memoize import switches
 from tiercluster.memoize.bugs import nothing, shielded, unshielded
 from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.catalog.hits import Hits
+from tiercluster.memoize.catalog.pruning import Pruning
 from tiercluster.memoize.catalog.reports import RESULT_HEADINGS, CachedResult, Explanation, Table
 from tiercluster.memoize.caveats import Caveat, Caveats
 from tiercluster.memoize.code.origins import innermost
@@ -349,7 +351,7 @@ class CachedCalls:
                 api.lookup(encoded_key, fetch), self._variants.note_unreadable
             )
             if found is not None:
-                self._hits.note(self._catalog.start, monotonic() - began, call.key)
+                self._hits.note(self._catalog.start, call.version, monotonic() - began, call.key)
                 return found.value
         else:
             aged = yield from api.or_recompute(
@@ -359,7 +361,7 @@ class CachedCalls:
                 loader = self._loader(call)
                 return self._counted(loader, began, (yield from self._renew(aged, loader)))
             if aged is not None:
-                self._hits.note(self._catalog.start, monotonic() - began, call.key)
+                self._hits.note(self._catalog.start, call.version, monotonic() - began, call.key)
                 return aged.value
         missed = self._missed(call, claim, began, deadline)
         return (yield from claims.withdrawn_on_error([claim], missed))
@@ -377,7 +379,7 @@ class CachedCalls:
             if found and self._caching.fresh.renews and chosen.variant > call.variant:
                 return (yield from self._cached(chosen, began))  # which also reads its age
             if found:
-                self._hits.note(self._catalog.start, monotonic() - began, chosen.key)
+                self._hits.note(self._catalog.start, call.version, monotonic() - began, chosen.key)
                 return found.value
             call = chosen
         yield from self._log_miss(call)
@@ -396,7 +398,9 @@ class CachedCalls:
     def _counted(self, loader: CallLoader, began: float, outcome: Outcome) -> Any:
         """The outcome's value, which counts as a hit if another caller has computed it."""
         if outcome.fate is Fate.FOUND:
-            self._hits.note(self._catalog.start, monotonic() - began, loader.call.key)
+            self._hits.note(
+                self._catalog.start, loader.call.version, monotonic() - began, loader.call.key
+            )
         else:
             self._count_miss(loader.call)
         return outcome.value
@@ -404,7 +408,7 @@ class CachedCalls:
     def _count_miss(self, call: Call) -> None:
         """Take a key that is slow again off the time saved. A quick one is not worth a report."""
         if self._payoff.is_alert:
-            self._hits.note(self._catalog.start, call.check_s)
+            self._hits.note(self._catalog.start, call.version, call.check_s)
 
     def _read_with_age(self, encoded_key: bytes, fetch: Fetch) -> Procedure[AgedResult | None]:
         """Read a result with the remaining TTL and the cost that decide about its renewal; None on
@@ -534,8 +538,13 @@ class CachedCalls:
             RESULT_HEADINGS, (yield from self._catalog.results(self._keys.scheme.version()))
         )
 
-    def prune(self) -> Procedure[int]:
-        count = yield from self._catalog.prune([self._keys.scheme.version()])
+    def prune(self, older_than: float | timedelta, *, is_dry: bool) -> Procedure[int]:
+        given = older_than.total_seconds() if isinstance(older_than, timedelta) else older_than
+        unused_s = number("older_than", given, 0.0, MAX_TTL_S)
+        yield from self._hits.report(self._api.options.timeout)
+        pruning = Pruning(self._api, self._keys.prefix)
+        count = yield from pruning.run(unused_s, is_dry=is_dry, current=self._keys.scheme.version())
+        self._catalog.forget_version()
         return count
 
     def clear(self) -> Procedure[None]:
@@ -564,7 +573,7 @@ class UncachedCalls:
         self._reason = reason
         self.caveats = Caveats(self._name, self._name)
 
-    def _refuse(self, *arguments: object) -> NoReturn:
+    def _refuse(self, *arguments: object, **options: object) -> NoReturn:
         raise NoKey(self._name, self._reason)
 
     key_for = invalidate = explain = results = prune = clear = _refuse

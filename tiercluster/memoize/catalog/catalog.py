@@ -6,6 +6,7 @@ its name:
 
     NAMESPACE:FUNCTION:r{ARGUMENTS}:VERSION:INPUTS   a `Record`; empty once it was invalidated
     NAMESPACE:FUNCTION:vVERSION                      the `Symbols` of one version of the code
+    NAMESPACE:FUNCTION:tVERSION                      the Unix time of its last hit, in microseconds
     NAMESPACE:FUNCTION:iINPUTS                       the `Imports` of a call
     NAMESPACE:FUNCTION:u                             why a call has run `Uncached`
     NAMESPACE:FUNCTION:stake                         see `payoff`; in microseconds
@@ -23,7 +24,7 @@ from __future__ import annotations
 import re
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
@@ -66,6 +67,7 @@ from tiercluster.values.keys import (
 )
 from tiercluster.values.limits import MAX_KEY_BYTES, MAX_TTL_S
 from tiercluster.values.serialization import (
+    COST,
     COSTLY_S,
     ENCODING,
     PERSISTENT,
@@ -89,16 +91,17 @@ from .records import (
     unpacked,
 )
 from .reports import CachedResult, visible
-from .versions import current_versions, earlier_than
+from .versions import current_versions
 
 T = TypeVar("T")
 
 MAX_MARKED: Final = 10_000  # results that `Catalog.clear` marks as invalidated
 MAX_WRITE_S: Final = 2.0  # that a caller waits for a write here, however long its timeout is
 REWRITE_S: Final = 60.0  # between two tries to add the same version
+USE_KEPT_S: Final = 400 * 24 * 3600.0  # how long the time of a hit is remembered
 BATCH: Final = 1000  # keys that are asked for at once
 
-NOTE_NAME: Final = re.compile(r"[0-9a-f]{16}:[iv][0-9a-f]{0,64}")  # see `note_names`
+NOTE_NAME: Final = re.compile(r"[0-9a-f]{16}:[itv][0-9a-f]{0,64}")  # see `note_names`
 # A default key and the key of its record both end with {ARGUMENTS}:VERSION:INPUTS.
 ENDING_BYTES: Final = 84
 VERSION_IN_KEY: Final = slice(-49, -33)
@@ -177,6 +180,10 @@ class Catalog:
         with suppress(TierclusterError):
             yield write
 
+    def forget_version(self) -> None:
+        """Let the next `add_version` write, since the `Symbols` may have been deleted."""
+        self._added = "", 0.0
+
     def add_imports(
         self, call: str, modules: Sequence[str], ttl_s: float | None
     ) -> Procedure[None]:
@@ -206,7 +213,7 @@ class Catalog:
     def stake_and_pin(self) -> Procedure[tuple[float, bool]]:
         stake = _stake_key(self.start)
         pin = _pin_key(self.start)
-        counts = yield from read_entries([stake, pin], _count)
+        counts = yield from read_entries([stake, pin], parse_count)
         return counts[stake] / 1e6, counts[pin] > 0
 
     def imports(self, call: str) -> Procedure[Sequence[str]]:
@@ -253,18 +260,6 @@ class Catalog:
                 count += sum(delete.found)
                 on_keys(len(custom))
         yield from self.clear(on_keys)
-        return count
-
-    def prune(self, current: Collection[str], on_keys: OnKeys = ignore_keys) -> Procedure[int]:
-        """Delete the results of the versions `earlier_than` these, with their entries here. Returns
-        how many."""
-        earlier = earlier_than(current)
-        result = rf"\{{\w{{32}}\}}:{earlier}:\w{{32}}"
-        results = re.compile(re.escape(self._prefix) + result)
-        count = yield from scans.delete_matching(self._api, self._prefix + "{", results, on_keys)
-        entries = re.compile(rf"{self.start}(r{result}|v{earlier})")
-        yield from scans.delete_matching(self._own, self.start, entries, on_keys)
-        self._added = "", 0.0
         return count
 
     def record(self, key: Key) -> Procedure[Record | None]:
@@ -315,7 +310,7 @@ class Catalog:
     def hits(self) -> Procedure[tuple[int, float]]:
         """Return the number of hits, and the seconds that they have saved."""
         hits_key, saved_key = _counter_keys(self.start)
-        counts = yield from read_entries([hits_key, saved_key], _count)
+        counts = yield from read_entries([hits_key, saved_key], parse_count)
         return counts[hits_key], counts[saved_key] / 1e6
 
     def _version_key(self, version: str) -> bytes:
@@ -357,11 +352,19 @@ def add_hits(start: str, hits: Mapping[Key, int], more: int, spent_s: float) -> 
         yield IncrOp(Incr(key, min(delta, 2**62), 0, None))
 
 
+def note_uses(versions: Iterable[tuple[str, str]], *, persist: bool) -> Procedure[None]:
+    """Note that these versions, each after its function's `Catalog.start`, are in use now."""
+    if keys := [_SPACE.encode_key(f"{start}t{version}") for start, version in versions if version]:
+        flags = bytes((RAW | COST | (PERSISTENT if persist else 0),))
+        now = b"%d" % (time.time() * 1e6)
+        yield StoreOp(Mode.SET, keys, [now] * len(keys), flags * len(keys), USE_KEPT_S)
+
+
 # --- archives -----------------------------------------------------------------------------------
 
 
 def note_names(encoded_keys: Iterable[bytes]) -> list[str]:
-    """Return the keys of the `Symbols` and `Imports` among these, without their NAMESPACE."""
+    """Return the keys of the `Symbols`, `Imports` and uses among these, without NAMESPACE."""
     names = (_SPACE.text(key).partition(":")[2] for key in encoded_keys if b"{" not in key)
     return [*filter(NOTE_NAME.fullmatch, names)]
 
@@ -480,7 +483,7 @@ def parse_uncached(encoded_key: bytes, data: bytes | None) -> Uncached | None:
     return note if _uncached_key(start) == encoded_key else None
 
 
-def _count(encoded_key: bytes, data: bytes | None) -> int:
+def parse_count(encoded_key: bytes, data: bytes | None) -> int:
     return int(data) if data and len(data) < 20 and data.removeprefix(b"-").isdigit() else 0
 
 

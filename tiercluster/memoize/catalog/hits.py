@@ -12,7 +12,7 @@ from tiercluster.errors import TierclusterError
 from tiercluster.store.steps import Procedure, with_deadline
 from tiercluster.values.keys import Key
 
-from .catalog import add_hits
+from .catalog import add_hits, note_uses
 
 MAX_PRICED: Final = 256  # keys of one function whose costs are looked up for one report
 _OTHERS = ""  # no key is empty
@@ -21,17 +21,18 @@ _OTHERS = ""  # no key is empty
 class Hits:
     """Shared by all threads of a client. ``pending``: by `Catalog.start`, then by key."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, persists_uses: bool = False) -> None:
+        self._persists_uses = persists_uses
         self.pending = defaultdict[str, Counter[Key]](Counter)
-        self._spent_s = defaultdict[str, float](float)
+        self._spent_s = defaultdict[tuple[str, str], float](float)  # by start and version
 
     def report_soon(self) -> None:
         """Have `report` run in a while. `HitReporter` implements this."""
 
-    def note(self, start: str, spent_s: float, *keys: Key) -> None:
+    def note(self, start: str, version: str, spent_s: float, *keys: Key) -> None:
         """Count a hit on each key, and the time that the cache has taken."""
         with fork_lock():
-            self._spent_s[start] += spent_s
+            self._spent_s[start, version] += spent_s
             is_first = not self.pending
             counts = self.pending[start]
             for key in keys:
@@ -44,8 +45,19 @@ class Hits:
         could count them twice."""
         with fork_lock():
             pending, self.pending = self.pending, defaultdict(Counter)
-            spent_s = {start: self._spent_s.pop(start) for start in pending}
+            by_version = self._spent_s
+            self._spent_s = defaultdict(float)
+        spent_s = defaultdict[str, float](float)
+        uses = defaultdict[str, list[tuple[str, str]]](
+            list
+        )  # by namespace, whose rights may differ
+        for (start, version), seconds in by_version.items():
+            spent_s[start] += seconds
+            uses[start.partition(":")[0]].append((start, version))
         until = monotonic() + timeout_s
+        for versions in uses.values():  # first, as `pruning` relies on them
+            with suppress(TierclusterError):
+                yield from with_deadline(until, note_uses(versions, persist=self._persists_uses))
         for start, counts in pending.items():
             more = counts.pop(_OTHERS, 0)
             with suppress(TierclusterError):

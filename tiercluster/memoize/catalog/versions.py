@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from typing import Final
 
 from .records import Record
@@ -33,9 +33,3 @@ def current_versions(records: Iterable[Record], *known: str) -> frozenset[str]:
     if ordered and not ordered[-1]:
         return frozenset([""])
     return frozenset({python_of(one): one for one in ordered if one}.values())
-
-
-def earlier_than(current: Collection[str]) -> str:
-    """A regular expression for the other versions with the same Pythons as these."""
-    others = (f"(?!{re.escape(one)}){re.escape(one[: len(PYTHON)])}" for one in current if one)
-    return rf"(?:{'|'.join(others) or '(?!)'})\w{{12}}"
