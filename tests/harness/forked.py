@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from tiercluster.cli.main import main
+from tiercluster.platforms.processes import RUNS_NODES
 
 from .mounts import own_mounts
 
@@ -23,8 +24,9 @@ PROGRAM = (sys.executable, "-m", "tiercluster")
 KILLED_WITH_PARENT = 1  # PR_SET_PDEATHSIG
 MAX_FILES = 256
 
-_server = multiprocessing.get_context("forkserver")
-_server.set_forkserver_preload(["__main__", "tiercluster.cli.run.start"])
+if RUNS_NODES:
+    _server = multiprocessing.get_context("forkserver")
+    _server.set_forkserver_preload(["__main__", "tiercluster.cli.run.start"])
 
 
 def can_be_forked(command: Sequence[str], env: Mapping[str, str]) -> bool:

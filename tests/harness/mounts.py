@@ -7,7 +7,6 @@ run and the processes it started have ended, however they ended. Root only.
 from __future__ import annotations
 
 import ctypes
-import fcntl
 import os
 import struct
 import subprocess
@@ -74,6 +73,8 @@ class Ext4Disk:
 
     def cut_power(self) -> None:
         """From now on every access fails, and what was not synced is lost."""
+        import fcntl  # which Windows lacks
+
         handle = os.open(self.where, os.O_RDONLY)
         try:
             fcntl.ioctl(handle, EXT4_SHUTDOWN, struct.pack("I", NO_FLUSH))

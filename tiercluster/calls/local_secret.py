@@ -15,6 +15,8 @@ from typing import Any, Final
 
 from tiercluster.errors import SerializationError
 from tiercluster.platforms.files import sync_file
+from tiercluster.platforms.permissions import is_private
+from tiercluster.platforms.portable import system
 from tiercluster.store.local_directory import LocalDirectory, default_parent
 from tiercluster.values.signed import Secret, checked_secrets
 
@@ -77,10 +79,10 @@ def _real(path: str | Path) -> Path:
 def read_or_create(path: Path) -> bytes:
     if not os.path.lexists(path):
         _create(path)
-    with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:  # a pipe must not block
+    descriptor = system.open(path, os.O_RDONLY | system.O_NONBLOCK)  # a pipe must not block
+    with open(descriptor, "rb") as file:
         status = os.fstat(file.fileno())
-        is_private = status.st_uid == os.geteuid() and not status.st_mode & 0o077
-        if not (is_private and stat.S_ISREG(status.st_mode)):
+        if not (is_private(status) and stat.S_ISREG(status.st_mode)):
             raise ValueError("it is not a file that only you can access; remove it")
         return file.read(MAX_FILE_BYTES).strip()
 

@@ -18,8 +18,9 @@ import click
 
 from tiercluster import __version__
 from tiercluster.common.credentials import credentials_in
-from tiercluster.common.signals import accept_reloads, defer_reloads
 from tiercluster.common.urls import redact_all
+from tiercluster.platforms.processes import NO_NODES, RUNS_NODES, print_unicode
+from tiercluster.platforms.signals import accept_reloads, defer_reloads
 
 from .exit_codes import (
     INTERRUPTED,
@@ -112,6 +113,7 @@ LOCAL_COMMANDS = {
     name: COMMANDS[name]._replace(path=f"tiercluster.cli.admin.local:{name}")
     for name in ("status", "doctor")
 }
+NODE_COMMANDS = ("start", "dev", "demo", "config")  # these run a node, or check that it can start
 # Names that other caches and tools use for our commands.
 OTHER_NAMES = {
     "del": "delete",
@@ -161,6 +163,8 @@ class RootGroup(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         name = args[0]
+        if name in NODE_COMMANDS and not RUNS_NODES:
+            raise Stop(Code.USAGE, NO_NODES)
         if name in COMMANDS and position_of_local(args) is not None:
             return name, _for_local_cache(name), args[1:]
         if not name.startswith("-") and self.get_command(ctx, name) is None:
@@ -324,5 +328,6 @@ def main() -> None:
     """The entry point."""
     defer_reloads()
     _open_standard_streams()
+    print_unicode()
     gc.disable()  # until `_resume_collections`: collections would slow the imports down
-    cli(prog_name="tiercluster")
+    cli(prog_name="tiercluster", windows_expand_args=False)  # "*" in a key names no files

@@ -5,7 +5,6 @@ from __future__ import annotations
 import atexit
 import logging
 import math
-import os
 import threading
 import time
 import weakref
@@ -22,6 +21,7 @@ from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import OnDemand
 from tiercluster.errors import TierclusterError, Unavailable
 from tiercluster.memoize.catalog.hits import Hits
+from tiercluster.platforms.portable import system
 from tiercluster.store.interface import ClientClosed, Connection, NearCache
 from tiercluster.store.operations import Operation
 from tiercluster.store.options import Options
@@ -344,7 +344,7 @@ def _before_exit() -> None:
         reporter.report_at_exit()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+system.register_at_fork(after_in_child=_after_fork)
 # Unlike `atexit`, this runs before a store is closed, and in the workers of `multiprocessing`.
 with suppress(RuntimeError):  # the program is ending already
     _at_exit = getattr(threading, "_register_atexit", atexit.register)

@@ -3,10 +3,11 @@ program gets after its ``random.seed``."""
 
 from __future__ import annotations
 
-import os
 from random import Random
 from typing import Final
 
+from tiercluster.platforms.portable import system
+
 chance: Final = Random()
 
-os.register_at_fork(after_in_child=chance.seed)  # or all workers would retry at the same moments
+system.register_at_fork(after_in_child=chance.seed)  # or all workers would retry at the same time

@@ -14,16 +14,16 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from tiercluster.platforms.clocks import CLOCK_WITH_SLEEP
+from tiercluster.platforms.clocks import read_unix_time, read_uptime
 
-monotonic: Callable[[], float] = partial(time.clock_gettime, CLOCK_WITH_SLEEP)
+monotonic: Callable[[], float] = read_uptime
 """Seconds since the machine booted. All processes of a machine read the same value."""
 
 awake_time: Callable[[], float] = partial(time.monotonic)  # noqa: TID251
 """Seconds in which the machine was awake. Only for watchdogs, which ask whether some work has had
 enough time: nothing works during sleep. Never for a TTL or a lease."""
 
-unix_time: Callable[[], float] = partial(time.clock_gettime, time.CLOCK_REALTIME)
+unix_time: Callable[[], float] = read_unix_time
 """The wall clock, which may be set to any time."""
 
 cpu_time: Callable[[], float] = partial(time.thread_time)

@@ -6,6 +6,8 @@ import os
 import time
 from typing import Final
 
+from tiercluster.platforms.portable import system
+
 TICK_NS: Final = 20_000_000  # two writes within this time may get the same timestamp
 COARSE_TICK_NS: Final = 2_000_000_000  # the same where timestamps are whole seconds
 
@@ -27,6 +29,6 @@ def is_settled(status: os.stat_result) -> bool:
 def touch(descriptor: int) -> Stamp | None:
     """Set the file's times to now; OSError if that fails. Return its new stamp if the file system
     has kept the nanoseconds, because no write will hit the same one."""
-    os.utime(descriptor, ns=(now_ns := time.time_ns(), now_ns))
-    status = os.fstat(descriptor)
+    system.utime(descriptor, ns=(now_ns := time.time_ns(), now_ns))
+    status = system.fstat(descriptor)
     return stamp_of(status) if status.st_mtime_ns == now_ns else None

@@ -6,7 +6,8 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from tiercluster.platforms.files import BINARY_FLAGS, sync_file
+from tiercluster.platforms.files import SYNCS_FOLDERS, sync_file
+from tiercluster.platforms.portable import system
 
 
 class OpenFile:
@@ -15,7 +16,7 @@ class OpenFile:
     def __init__(self, path: Path, flags: int = os.O_RDWR | os.O_CREAT) -> None:
         self.path = path
         self._open: list[int] = []
-        self.descriptor = os.open(path, flags | BINARY_FLAGS, 0o600)
+        self.descriptor = system.open(path, flags, 0o600)
         self._open.append(self.descriptor)
 
     def close(self) -> None:
@@ -38,12 +39,14 @@ class OpenFile:
         return os.fstat(self.descriptor)
 
     def read_at(self, start: int, count: int) -> bytes:
-        return os.pread(self.descriptor, count, start)
+        return system.pread(self.descriptor, count, start)
 
 
 def sync_directory(directory: str | os.PathLike[str]) -> None:
     """Make the names in the directory durable."""
-    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    if not SYNCS_FOLDERS:
+        return
+    fd = system.open(directory, os.O_RDONLY | system.O_DIRECTORY)
     try:
         sync_file(fd)
     finally:
@@ -54,7 +57,7 @@ def write_all(fd: int, data: bytes | bytearray | memoryview, at: int) -> None:
     """Write all of ``data`` at offset ``at``, after short writes too."""
     view = memoryview(data)
     while view:
-        written = os.pwrite(fd, view, at)
+        written = system.pwrite(fd, view, at)
         view = view[written:]
         at = at + written
 
@@ -66,7 +69,7 @@ def replace_file(
     beside = f"{os.fspath(path)}.new"
     at = 0
     flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
-    with open(os.open(beside, flags, mode), "wb", buffering=0) as file:
+    with open(system.open(beside, flags, mode), "wb", buffering=0) as file:
         for chunk in chunks:
             write_all(file.fileno(), chunk, at)
             at += len(chunk)

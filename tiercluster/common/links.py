@@ -54,7 +54,7 @@ def _is_own_file(entry: os.DirEntry[str]) -> bool:
     if not entry.is_file(follow_symlinks=False):
         return False
     with suppress(FileNotFoundError):
-        return bool(_IMMUTABLE.fullmatch(entry.name)) or entry.stat().st_nlink <= 1
+        return bool(_IMMUTABLE.fullmatch(entry.name)) or os.stat(entry).st_nlink <= 1
     return True
 
 

@@ -7,9 +7,10 @@ resolved here again when a connection is lost.
 
 from __future__ import annotations
 
-import os
 import socket
 import threading
+
+from tiercluster.platforms.portable import system
 
 from .addresses import join, split, versions
 from .clock import monotonic
@@ -72,4 +73,4 @@ def _endpoints(address: str) -> tuple[str, ...]:
 
 
 NAMES = Names()
-os.register_at_fork(after_in_child=NAMES.forget_threads)
+system.register_at_fork(after_in_child=NAMES.forget_threads)

@@ -6,6 +6,8 @@ import os
 import threading
 from collections.abc import Callable
 
+from tiercluster.platforms.portable import system
+
 _locks = [threading.RLock()]
 _forks = [0]
 
@@ -27,7 +29,7 @@ def fork_lock() -> threading.RLock:
     return _locks[0]
 
 
-os.register_at_fork(after_in_child=_renew)
+system.register_at_fork(after_in_child=_renew)
 
 
 class OnDemand:

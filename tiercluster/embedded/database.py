@@ -31,7 +31,7 @@ from tiercluster.common.formats import check_formats
 from tiercluster.platforms.clocks import boot_id
 from tiercluster.platforms.files import sync_data
 from tiercluster.platforms.proc import has_open
-from tiercluster.platforms.range_locks import pin
+from tiercluster.platforms.range_locks import NEEDS_PINS, pin
 
 from .directory import NAME, STORE, Folders, free_bytes
 from .rows import ID_BYTES, SCHEMA, UNKNOWN_BOOT, Damaged, State, checked, read_state, with_checksum
@@ -53,7 +53,7 @@ TIGHT_BYTES: Final = 16 * 2**20  # with less free space, each change looks wheth
 
 # By the ending of a file's name, the byte on which a lock tells SQLite that the file is in use.
 # https://www.sqlite.org/walformat.html#locking_matrix
-_IN_USE_BYTES = {"": 2**30 + 2, "-shm": 128}
+_IN_USE_BYTES = {"": 2**30 + 2, "-shm": 128} if NEEDS_PINS else {}
 _SETTINGS = f"""
     PRAGMA trusted_schema = OFF; PRAGMA cell_size_check = ON; PRAGMA secure_delete = OFF;
     PRAGMA synchronous = NORMAL; PRAGMA checkpoint_fullfsync = ON; PRAGMA temp_store = MEMORY;

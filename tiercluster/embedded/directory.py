@@ -18,7 +18,6 @@ from __future__ import annotations
 import errno
 import logging
 import os
-import platform
 import re
 import shutil
 import stat
@@ -38,7 +37,7 @@ from tiercluster.common.links import cut_off, is_hard_link, ways_out
 from tiercluster.errors import Unavailable
 from tiercluster.platforms.clocks import boot_id
 from tiercluster.platforms.files import allocate
-from tiercluster.platforms.machines import is_own_disk, machine_id
+from tiercluster.platforms.machines import host_name, is_own_disk, machine_id
 from tiercluster.store.local_directory import COPIES, TAGS, LocalDirectory
 
 T = TypeVar("T")
@@ -71,6 +70,7 @@ class Marker:
             self._file = OpenFile(path)
             if lock_descriptor(self._file.descriptor, blocking=False) and self._file.is_in_place:
                 return
+            self._file.close()
             time.sleep(MARKER_PAUSE_S)
         raise BlockingIOError(errno.EAGAIN, "another process keeps a new file locked")
 
@@ -92,7 +92,7 @@ def is_marked(path: Path) -> bool:
         with closing(OpenFile(path, os.O_RDONLY)) as file:
             if not lock_descriptor(file.descriptor, blocking=False) or not file.is_in_place:
                 return True
-            with suppress(PermissionError):  # Windows removes no file that anybody has open
+            with suppress(PermissionError):  # Windows may refuse while the file is open
                 path.unlink()
                 return False
         with suppress(PermissionError):
@@ -120,7 +120,7 @@ class User(NamedTuple):
 
     @classmethod
     def here(cls, folder: Path) -> User:
-        host = re.sub(r"[^A-Za-z0-9-]", "-", platform.node())[:64]
+        host = re.sub(r"[^A-Za-z0-9-]", "-", host_name())[:64]
         machine = _hashed(host, machine_id())
         boot = _hashed(boot_id() or machine)
         status = folder.stat()

@@ -29,7 +29,7 @@ from weakref import WeakSet, WeakValueDictionary
 
 from tiercluster.common.clock import awake_time
 from tiercluster.errors import TierclusterError, Unavailable
-from tiercluster.platforms.forks import around_forks
+from tiercluster.platforms.portable import system
 from tiercluster.store.interface import Overloaded
 from tiercluster.store.local_directory import LocalDirectory
 
@@ -438,4 +438,6 @@ def _after_fork() -> None:
     _registry.release()
 
 
-around_forks(_before_fork, _after_fork)
+system.register_at_fork(
+    before=_before_fork, after_in_parent=_after_fork, after_in_child=_after_fork
+)

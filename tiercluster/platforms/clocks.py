@@ -5,10 +5,16 @@ from __future__ import annotations
 import ctypes
 import sys
 import time
+from functools import partial
 from pathlib import Path
 
-# Where CLOCK_BOOTTIME does not exist (macOS), CLOCK_MONOTONIC includes sleep.
-CLOCK_WITH_SLEEP: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+if sys.platform == "win32":
+    read_uptime = partial(time.perf_counter)  # it includes sleep, and is the same in all processes
+    read_unix_time = partial(time.time)
+else:
+    # Where CLOCK_BOOTTIME does not exist (macOS), CLOCK_MONOTONIC includes sleep.
+    read_uptime = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+    read_unix_time = partial(time.clock_gettime, time.CLOCK_REALTIME)
 
 
 def boot_id() -> str:
@@ -16,6 +22,8 @@ def boot_id() -> str:
     system has none."""
     if sys.platform == "darwin":
         return _system_text(b"kern.bootsessionuuid")
+    if sys.platform == "win32":
+        return ""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:

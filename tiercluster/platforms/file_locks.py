@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
-import fcntl
+import os
+import sys
+from pathlib import Path
+
+if sys.platform == "win32":
+    from . import windows as fcntl
+else:
+    import fcntl
 
 SHARED = fcntl.LOCK_SH
 EXCLUSIVE = fcntl.LOCK_EX
@@ -21,3 +28,10 @@ def wait_for(fd: int, mode: int) -> None:
 def release(fd: int) -> None:
     """End the lock, also for the children that have inherited it."""
     fcntl.flock(fd, fcntl.LOCK_UN)
+
+
+def for_folder(folder: Path) -> tuple[Path, int]:
+    """Return the path and the flags to open for a lock on a folder. Windows locks only files."""
+    if sys.platform == "win32":
+        return folder / "folder.lock", os.O_RDWR | os.O_CREAT
+    return folder, os.O_RDONLY

@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import ctypes
 import errno
-import fcntl
 import os
 import sys
+from contextlib import suppress
 
-# With which to open a file only to sync it; and those without which Windows would convert text.
+if sys.platform != "win32":
+    import fcntl
+
+# With which to open a file only to sync it.
 SYNC_FLAGS = os.O_RDWR if sys.platform == "win32" else os.O_RDONLY
-BINARY_FLAGS: int = getattr(os, "O_BINARY", 0)
+SYNCS_FOLDERS = sys.platform != "win32"  # NTFS journals the names by itself
+HAS_DIR_FD = sys.platform != "win32"  # whether a name can be looked up in an open folder
+# Where any user can write, and files outlast a restart.
+LASTING_TEMP = os.path.expanduser("~/AppData/Local/Temp") if sys.platform == "win32" else "/var/tmp"
 
 _UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY)  # by a file system
 _WAIT_WRITE_WAIT = 7  # SYNC_FILE_RANGE_WAIT_BEFORE, _WRITE and _WAIT_AFTER
@@ -19,7 +25,8 @@ _WAIT_WRITE_WAIT = 7  # SYNC_FILE_RANGE_WAIT_BEFORE, _WRITE and _WAIT_AFTER
 def sync_file(fd: int) -> None:
     """Wait until the file, or the names in the directory, would survive a power failure."""
     os.fsync(fd)
-    if hasattr(fcntl, "F_FULLFSYNC"):  # on macOS, fsync leaves the data in the drive's cache
+    # On macOS, fsync leaves the data in the drive's cache.
+    if sys.platform != "win32" and hasattr(fcntl, "F_FULLFSYNC"):
         try:
             fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
         except OSError as error:
@@ -79,3 +86,29 @@ def read_cached(fd: int, start: int, size: int) -> memoryview | None:
             pass
     os.posix_fadvise(fd, start, size, os.POSIX_FADV_WILLNEED)
     return None
+
+
+def open_for_writing() -> set[tuple[int, int]]:
+    """Return the device and inode of each file that this process has open, and cannot read.
+
+    Windows does not list them, so there these are only the files of `logging`'s handlers.
+    """
+    found = set()
+    if sys.platform == "win32":
+        for handler in list(getattr(sys.modules.get("logging"), "_handlerList", ())):
+            with suppress(AttributeError, OSError, TypeError, ValueError):
+                status = os.fstat(handler().stream.fileno())
+                found.add((status.st_dev, status.st_ino))
+        return found
+    with suppress(OSError):
+        for descriptor in map(int, os.listdir("/dev/fd")):
+            with suppress(OSError):  # it has been closed since
+                if fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_WRONLY:
+                    status = os.fstat(descriptor)
+                    found.add((status.st_dev, status.st_ino))
+    return found
+
+
+def is_null_device(status: os.stat_result) -> bool:
+    """Return whether a character device is `os.devnull`. Windows does not tell, so False."""
+    return sys.platform != "win32" and status.st_rdev == os.stat(os.devnull).st_rdev

@@ -11,6 +11,7 @@ from __future__ import annotations
 import ctypes
 import mmap
 import os
+import sys
 from collections.abc import Iterator
 from ctypes import c_int, c_size_t, c_ssize_t, c_void_p
 from pathlib import Path
@@ -86,7 +87,7 @@ def _discard_pages(address: int, size_bytes: int) -> None:
     """Return the pages that lie wholly in this memory, which must be ours. They read as zeros."""
     first = address + -address % mmap.PAGESIZE
     end = address + size_bytes
-    if (whole_bytes := end - end % mmap.PAGESIZE - first) > 0:
+    if sys.platform != "win32" and (whole_bytes := end - end % mmap.PAGESIZE - first) > 0:
         ctypes.pythonapi.madvise(c_void_p(first), c_size_t(whole_bytes), c_int(mmap.MADV_DONTNEED))
 
 
@@ -96,4 +97,4 @@ def resident_bytes() -> int:
         _, pages, of_files, *_ = map(int, Path("/proc/self/statm").read_bytes().split())
     except (OSError, ValueError):  # macOS, or no descriptor is left
         return 0
-    return (pages - of_files) * os.sysconf("SC_PAGE_SIZE")
+    return (pages - of_files) * mmap.PAGESIZE

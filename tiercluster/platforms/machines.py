@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import platform
+import sys
 from contextlib import suppress
 from pathlib import Path
 
@@ -28,3 +30,8 @@ def is_own_disk(folder: Path) -> bool:
     with suppress(OSError):  # on macOS and Windows, the volume that the system has its users on
         return folder.stat().st_dev == os.stat(os.environ.get("SYSTEMDRIVE", "") + "/Users").st_dev
     return False
+
+
+def host_name() -> str:
+    """Return the machine's name. On Windows, `platform.node` would run a program or query WMI."""
+    return os.environ.get("COMPUTERNAME", "") if sys.platform == "win32" else platform.node()

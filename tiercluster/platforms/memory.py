@@ -1,17 +1,50 @@
-"""Advice to the kernel about mapped memory."""
+"""Mapped files, and advice to the kernel about mapped memory."""
 
 from __future__ import annotations
 
+import ctypes
 import mmap
+import os
 import sys
+import weakref
 from contextlib import suppress
-from ctypes import CDLL, c_size_t, c_void_p
+from ctypes import c_int, c_long, c_size_t, c_void_p
 from functools import cache
 
 MADV_POPULATE_READ = 22  # since Linux 5.14
+_MAP_FAILED = c_void_p(-1).value
 
 
-def load_pages(address: int, size_bytes: int) -> bool:
+def map_file(fd: int, size_bytes: int, is_writable: bool) -> tuple[memoryview, bool, bool]:
+    """Map a file copy-on-write, until the last view of it has gone.
+
+    Returns:
+        The bytes; whether all pages were surely in memory already; and whether they surely are now.
+
+    Raises:
+        OSError: The file cannot be mapped.
+    """
+    if sys.platform == "win32":
+        access = mmap.ACCESS_COPY if is_writable else mmap.ACCESS_READ
+        return memoryview(mmap.mmap(fd, size_bytes, access=access)), False, False
+    # Before Python 3.13 `mmap.mmap` keeps a descriptor, so a program that held a thousand results
+    # could open no more files. Hence the C library's function.
+    libc = _libc()
+    protection = mmap.PROT_READ | (mmap.PROT_WRITE if is_writable else 0)
+    address = libc.mmap(None, size_bytes, protection, mmap.MAP_PRIVATE, fd, 0)
+    if address == _MAP_FAILED:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
+    memory = (ctypes.c_ubyte * size_bytes).from_address(address)
+    weakref.finalize(memory, libc.munmap, address, size_bytes).atexit = False
+    pages = ctypes.create_string_buffer(-(-size_bytes // mmap.PAGESIZE))
+    was_in_memory = not libc.mincore(address, size_bytes, pages) and 0 not in pages.raw
+    is_loaded = _load_pages(address, size_bytes)
+    view = memoryview(memory).cast("B")
+    return view if is_writable else view.toreadonly(), was_in_memory, is_loaded
+
+
+def _load_pages(address: int, size_bytes: int) -> bool:
     """Load the pages of a mapped file. False if that fails, or the system cannot do it."""
     if sys.platform != "linux":
         return False
@@ -20,11 +53,16 @@ def load_pages(address: int, size_bytes: int) -> bool:
 
 def prefer_huge_pages(memory: mmap.mmap) -> None:
     """Ask for huge pages, as NumPy's allocator does: they take fewer page faults."""
-    if hasattr(mmap, "MADV_HUGEPAGE"):
+    if sys.platform != "win32" and hasattr(mmap, "MADV_HUGEPAGE"):
         with suppress(OSError):
             memory.madvise(mmap.MADV_HUGEPAGE)
 
 
 @cache
-def _libc() -> CDLL:
-    return CDLL(None)
+def _libc() -> ctypes.CDLL:
+    libc = ctypes.CDLL(None, use_errno=True)
+    libc.mmap.argtypes = c_void_p, c_size_t, c_int, c_int, c_int, c_long
+    libc.mmap.restype = c_void_p
+    libc.munmap.argtypes = c_void_p, c_size_t
+    libc.mincore.argtypes = c_void_p, c_size_t, c_void_p
+    return libc

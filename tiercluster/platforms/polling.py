@@ -1,13 +1,20 @@
 """Waiting for descriptors.
 
-macOS has no epoll. gevent and eventlet patch `select`, and eventlet removes `select.poll`. A
+macOS has no epoll. Windows has only `select`, and only for sockets.
+
+gevent and eventlet patch `select`, and eventlet removes `select.poll`. A
 program may do that at any time, so each function looks when it is called.
 """
 
 from __future__ import annotations
 
+import os
 import select
 import selectors
+import socket
+import sys
+import time
+from io import FileIO, RawIOBase
 from types import BuiltinFunctionType
 from typing import Any
 
@@ -16,6 +23,8 @@ def fastest_poll() -> tuple[Any, int]:
     """Return a new epoll or poll object, and one second in the unit of its timeout."""
     if hasattr(select, "epoll"):
         return select.epoll(), 1
+    if sys.platform == "win32":
+        raise NotImplementedError("only nodes need this")
     return select.poll(), 1000
 
 
@@ -24,17 +33,49 @@ def light_selector() -> selectors.BaseSelector:
     return getattr(selectors, "PollSelector", selectors.DefaultSelector)()
 
 
-def has_greenlets() -> bool:
-    """Whether `select` is patched, so that other greenlets of this thread run during a wait."""
+def must_poll() -> bool:
+    """Return whether a thread must not wait in a receive.
+
+    That is so on Windows, and if `select` is patched so that other greenlets run during a wait.
+    """
     return not isinstance(getattr(select, "poll", None), BuiltinFunctionType)
 
 
 def wait_for_descriptors(descriptors: list[int], writers: list[int], seconds: float) -> None:
     """Wait until a descriptor is readable, or one that is also in ``writers`` is writable."""
-    if not hasattr(select, "poll"):
+    if sys.platform == "win32" and not descriptors:  # which `select` would refuse
+        time.sleep(seconds)
+        return
+    if sys.platform == "win32" or not hasattr(select, "poll"):
         select.select(descriptors, writers, (), seconds)
         return
     poll = select.poll()
     for descriptor in descriptors:
         poll.register(descriptor, select.POLLIN | select.POLLOUT * (descriptor in writers))
     poll.poll(int(seconds * 1000))
+
+
+def pollable_pipe() -> tuple[RawIOBase, RawIOBase]:
+    """Return the reading and the writing end of a pipe that `wait_for_descriptors` can wait for.
+
+    Neither end blocks: a read or a write returns None instead.
+
+    Raises:
+        OSError: The process has no descriptors left.
+    """
+    if sys.platform == "win32":
+        reader, writer = socket.socketpair()
+        with reader, writer:  # their files keep them open
+            reader.settimeout(0)
+            writer.settimeout(0)
+            writer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            return reader.makefile("rb", 0), writer.makefile("wb", 0)
+    reading, writing = os.pipe()
+    os.set_blocking(reading, False)
+    os.set_blocking(writing, False)
+    return FileIO(reading), FileIO(writing, "w")
+
+
+def watches_descriptors(loop: object) -> bool:
+    """Return whether this event loop has `add_reader`. The default loop of Windows does not."""
+    return sys.platform != "win32" or not isinstance(loop, sys.modules["asyncio"].ProactorEventLoop)

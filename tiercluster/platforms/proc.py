@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -13,6 +14,10 @@ MOUNTS = OWN_PROCESS / "mountinfo"
 
 def file_system_type(path: Path) -> str:
     """The type of the path's file system, or empty. OSError if the system lists no mounts."""
+    if sys.platform == "win32":
+        if os.path.realpath(path).startswith(os.sep * 2):  # also for a share with a drive letter
+            return "cifs"
+        raise OSError("Windows lists no mounts")
     mounts = MOUNTS.read_text(errors="replace").splitlines()
     device = path.stat().st_dev
     number = f"{os.major(device)}:{os.minor(device)}"
@@ -29,6 +34,8 @@ def file_system_type(path: Path) -> str:
 
 def has_open(paths: Iterable[Path]) -> bool:
     """Return False if this process has not opened one of these files; True if that is unknown."""
+    if sys.platform == "win32":
+        return True
     missing = {(status.st_dev, status.st_ino) for status in map(os.stat, paths)}
     try:
         descriptors = os.listdir(OWN_PROCESS / "fd")

@@ -15,6 +15,8 @@ from contextlib import contextmanager, suppress
 if sys.platform != "win32":
     import fcntl
 
+NEEDS_PINS = sys.platform != "win32"
+
 # F_OFD_SETLK, which Python lacks if it was built with older headers.
 _SET_ON_LINUX = 37
 _SET_ON_MACOS = 90

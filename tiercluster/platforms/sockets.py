@@ -1,18 +1,23 @@
 """Sends and receives that neither wait nor raise a signal.
 
 Every system obeys AT_ONCE in a receive, but macOS ignores it in a send. So a send that must not
-wait needs either a non-blocking socket, or one from `tcp_socket`.
+wait needs either a non-blocking socket, or one from `tcp_socket`. Windows has no such flag,
+so there a socket never blocks.
 """
 
 from __future__ import annotations
 
 import _socket  # gevent replaces `socket.socket` by one that never waits in the kernel
+import errno
+import struct
 import sys
 from typing import Any
 
 # Plain numbers: combining the enums of `socket` is slower than a send.
-AT_ONCE: int = _socket.MSG_DONTWAIT
+AT_ONCE: int = getattr(_socket, "MSG_DONTWAIT", 0)
 NO_SIGNAL: int = getattr(_socket, "MSG_NOSIGNAL", 0)
+# As ZeroMQ reports it: on Windows by the C runtime's number, while `errno` has Winsock's.
+ZMQ_CONNECTION_RESET = 108 if sys.platform == "win32" else errno.ECONNRESET
 _SO_NOSIGPIPE = 0x1022  # of macOS; Python has no name for it
 
 
@@ -24,10 +29,27 @@ def prevent_sigpipe(connection: _socket.socket) -> None:
 
 def tcp_socket(family: int) -> _socket.socket:
     """Return a socket whose `send` obeys AT_ONCE and NO_SIGNAL, even in blocking mode."""
-    kind = _socket.socket if sys.platform == "linux" else _SwitchingSocket
+    kind = _socket.socket if sys.platform in ("linux", "win32") else _SwitchingSocket
     connection = kind(family, _socket.SOCK_STREAM)
     prevent_sigpipe(connection)
     return connection
+
+
+def start_connecting(connection: _socket.socket, address: tuple[str, int], wait_ms: int) -> None:
+    """Begin to connect, and return at once.
+
+    Args:
+        connection: From `tcp_socket`, with its options set: macOS rejects them after a refusal.
+        address: An IP address and a port.
+        wait_ms: The longest wait of a later receive without AT_ONCE; less than a second.
+    """
+    may_block = sys.platform != "win32"  # where a timeout leaves a socket unusable
+    if may_block:
+        timeval = struct.pack("@ll", 0, wait_ms * 1000)
+        connection.setsockopt(_socket.SOL_SOCKET, _socket.SO_RCVTIMEO, timeval)
+    connection.settimeout(0)
+    connection.connect_ex(address)
+    connection.setblocking(may_block)
 
 
 class _SwitchingSocket(_socket.socket):

@@ -18,6 +18,7 @@ from typing import NamedTuple
 # received.
 _TCP_INFO = 11, Struct("=44xI4xII68xQ")
 _TCP_CONNECTION_INFO = 0x106, Struct("=88xQ")  # of macOS: tcpi_rxbytes
+_SIO_TCP_INFO = 0xD800_0027, Struct("=56xQ24x")  # of Windows: BytesIn of TCP_INFO_v0
 
 
 class Traffic(NamedTuple):
@@ -31,6 +32,8 @@ class Traffic(NamedTuple):
 
 def traffic_of(descriptor: int) -> Traffic:
     """The defaults if the connection is closed."""
+    if sys.platform == "win32":
+        return _traffic_on_windows(descriptor)
     option, layout = _TCP_INFO if sys.platform == "linux" else _TCP_CONNECTION_INFO
     info = ctypes.create_string_buffer(layout.size)
     size = ctypes.c_uint32(layout.size)
@@ -41,6 +44,18 @@ def traffic_of(descriptor: int) -> Traffic:
         return Traffic(received_bytes)
     sent_ms, received_ms, acknowledged_ms = ages_ms
     return Traffic(received_bytes, received_ms / 1000, max(sent_ms, acknowledged_ms) / 1000)
+
+
+if sys.platform == "win32":
+
+    def _traffic_on_windows(descriptor: int) -> Traffic:
+        code, layout = _SIO_TCP_INFO
+        version = ctypes.create_string_buffer(4)
+        info = ctypes.create_string_buffer(layout.size)  # stays zero if the call fails
+        size = ctypes.byref(ctypes.c_uint32())
+        request = ctypes.c_size_t(descriptor), ctypes.c_uint32(code), version, len(version)
+        ctypes.windll.ws2_32.WSAIoctl(*request, info, len(info), size, None, None)
+        return Traffic(*layout.unpack(info.raw))
 
 
 @cache

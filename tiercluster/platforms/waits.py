@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import itertools
-import resource
 import sys
 import threading
 from contextlib import suppress
 from io import FileIO  # by name, like the clocks: a user's test may mock `open` or `time`
-from time import clock_gettime, process_time, thread_time
+from time import process_time, thread_time
 from typing import NamedTuple
+
+if sys.platform != "win32":
+    import resource
+    from time import clock_gettime
 
 _readings = itertools.count()
 

@@ -23,17 +23,20 @@ from tiercluster.common.files import OpenFile
 from tiercluster.common.links import cut_off, is_hard_link, ways_out
 from tiercluster.errors import Unavailable
 from tiercluster.platforms import file_locks
+from tiercluster.platforms.files import HAS_DIR_FD, LASTING_TEMP
+from tiercluster.platforms.permissions import is_own, is_private, lets_others_replace
+from tiercluster.platforms.portable import system
 from tiercluster.platforms.proc import OWN_PROCESS, file_system_type
 
 COPIES = "copies"
-SPARE_PARENT = Path("/var/tmp")
+SPARE_PARENT = Path(LASTING_TEMP)
 NETWORK_FILE_SYSTEMS = frozenset(
     {"nfs", "nfs4", "cifs", "smb3", "afs", "lustre", "gpfs", "beegfs", "ceph", "panfs", "wekafs"}
     | {"fuse.sshfs", "fuse.glusterfs", "fuse.ceph-fuse", "fuse.juicefs", "fuse.gcsfuse"}
 )
 # Version control and backup tools pass over a directory that has these.
 TAGS = {".gitignore": "*\n", "CACHEDIR.TAG": "Signature: 8a477f597d28d172789f06886806bc55\n"}
-_FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
+_FOLDER = os.O_RDONLY | system.O_DIRECTORY | system.O_NOFOLLOW
 
 
 class LockFile(OpenFile):
@@ -72,7 +75,7 @@ class LocalDirectory:
 
     def __init__(self, parent: Path, path: Path | None = None) -> None:
         self.parent = parent
-        self.name = parent / f"tiercluster-{os.geteuid()}"
+        self.name = parent / f"tiercluster-{system.geteuid()}"
         self.path = path or self.name
         self.copies = self.path / COPIES
         self._folder: OpenFile | None = None  # which ``path`` leads through
@@ -102,7 +105,7 @@ class LocalDirectory:
         if not others:
             return ""
         other = self.parent / min(others)
-        uid = os.geteuid()
+        uid = system.geteuid()
         return (
             f"{other} is the cache of another user id, and is not used; if it is yours, move it in "
             f"place of {self.name} and run `chown -R {uid} {self.name}`"
@@ -142,7 +145,7 @@ class LocalDirectory:
             return list(ways_out(self.copies))
 
         if found():
-            with closing(LockFile(self.path, os.O_RDONLY)) as lock:
+            with closing(LockFile(*file_locks.for_folder(self.path))) as lock:
                 file_locks.wait_for(lock.descriptor, file_locks.EXCLUSIVE)
                 try:
                     for path in found():
@@ -153,6 +156,8 @@ class LocalDirectory:
     def open_file(self, relative: str, flags: int) -> int:
         """The descriptor of one existing large value. It is as safe as `held`, and much quicker.
         FileNotFoundError also if a link or a pipe is in its way."""
+        if not HAS_DIR_FD:
+            return system.open(self.name / relative, flags | system.O_NOFOLLOW)
         *folders, name = relative.split("/")
         opened = [os.open(self.name, _FOLDER)]
         try:
@@ -170,9 +175,7 @@ class LocalDirectory:
             if os.path.samestat(link.stat(), found):
                 return LocalDirectory(self.parent, link)
         for folder in reversed(self.name.parents):
-            above = folder.lstat()
-            is_shared = above.st_mode & 0o022 and not above.st_mode & stat.S_ISVTX
-            if is_shared or above.st_uid not in (0, os.geteuid()) or folder.is_symlink():
+            if lets_others_replace(folder.lstat()) or folder.is_symlink():
                 raise Unavailable(
                     f"other users can replace the contents of {folder}: run `chmod +t {folder}` "
                     "if it is yours, or choose another directory"
@@ -185,12 +188,12 @@ class LocalDirectory:
             raise Unavailable(
                 f"{self.name} is a link or a file: remove it, or choose another directory"
             )
-        if found.st_uid != os.geteuid():
+        if not is_own(found):
             raise Unavailable(
                 f"{self.name} belongs to another user: remove it, choose another directory, or "
-                f"run `chown -R {os.geteuid()} {self.name}` if you trust that user"
+                f"run `chown -R {system.geteuid()} {self.name}` if you trust that user"
             )
-        if found.st_mode & 0o077:
+        if not is_private(found):
             raise Unavailable(
                 f"{self.name} is accessible to other users: remove it, or run `chmod -R go= "
                 f"{self.name}` if you trust them"
@@ -221,7 +224,7 @@ def default_parent(on_fallback: Callable[[str], None] = lambda why: None) -> Pat
 
 
 def network_file_system(path: Path) -> str:
-    """The type of the path's file system, if it is known to be on the network; only on Linux."""
+    """The type of the path's file system, if it is known to be on the network; not on macOS."""
     with suppress(OSError):
         if (kind := file_system_type(_nearest(path))) in NETWORK_FILE_SYSTEMS:
             return kind

@@ -15,16 +15,9 @@ mappings valid. Everything here raises OSError.
 from __future__ import annotations
 
 import _thread
-import ctypes
-import mmap
-import os
-import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from ctypes import c_int, c_long, c_size_t, c_void_p
-from functools import cache
 from itertools import chain, islice, takewhile
-from typing import NoReturn
 
 from xxhash import xxh3_64, xxh3_64_digest, xxh3_64_intdigest
 
@@ -33,7 +26,8 @@ from tiercluster.common.file_stamps import Stamp, is_settled, stamp_of, touch
 from tiercluster.common.files import write_all
 from tiercluster.common.recent import Recent
 from tiercluster.platforms.files import allocate
-from tiercluster.platforms.memory import load_pages
+from tiercluster.platforms.memory import map_file
+from tiercluster.platforms.portable import system
 from tiercluster.values.sections import Buffer
 
 from .parts import Part, pieces
@@ -47,7 +41,6 @@ READ_BYTES = 2**20
 MIN_TWO_THREADS_BYTES = 8 * 2**20  # a smaller file is verified before a new thread is of use
 VERIFIED_S = 60.0  # a longer trust would let in pages that another process has read from disk since
 MAX_VERIFIED = 1024  # files that are remembered
-_MAP_FAILED = c_void_p(-1).value
 
 _verified_until: Recent[tuple[Part, Stamp], float] = Recent(MAX_VERIFIED)
 
@@ -92,7 +85,7 @@ class PartFile:
 
     def seal(self) -> None:
         """Make the file read-only: a write in place would change its readers' arrays."""
-        os.fchmod(self.descriptor, 0o400)
+        system.fchmod(self.descriptor, 0o400)
 
     def _checksum(self, start: int, piece: list[memoryview]) -> bytes:
         checksum = xxh3_64(seed=self._seed ^ start)
@@ -102,22 +95,24 @@ class PartFile:
 
     def read(self, start: int, piece: memoryview) -> None:
         """Read a piece into a buffer of its size; `DamagedFile` if it is corrupt."""
-        if os.preadv(self.descriptor, (piece,), start) < len(piece):
+        if system.preadv(self.descriptor, (piece,), start) < len(piece):
             raise DamagedFile(f"{self._part.name} was truncated")
-        checksum = os.pread(self.descriptor, CHECKSUM_BYTES, self._checksum_at(start))
+        checksum = system.pread(self.descriptor, CHECKSUM_BYTES, self._checksum_at(start))
         self._verify(start, piece, checksum)
 
     def map(self, is_writable: bool, *, touches: bool = False) -> memoryview:
         """All bytes of the part, or `DamagedFile`. Writes to the result are private to it. It stays
         valid when the file is closed or unlinked, and holds no descriptor. ``touches``: record this
         use in the file's time of modification."""
-        if (status := os.fstat(self.descriptor)).st_size != file_bytes(self._part):
+        if (status := system.fstat(self.descriptor)).st_size != file_bytes(self._part):
             raise DamagedFile(f"{self._part.name} has the wrong size")
         until = _verified_until.get((self._part, stamp_of(status))) or 0.0
         stamp = stamp_of(status) if is_settled(status) else None
         with suppress(OSError):  # a read-only file system still serves what it has
             stamp = touch(self.descriptor) if touches else stamp
-        whole, was_in_memory = _map(self.descriptor, status.st_size, is_writable)
+        whole, was_in_memory, is_loaded = map_file(self.descriptor, status.st_size, is_writable)
+        if not is_loaded:
+            _read_through(self.descriptor, status.st_size)
         if not was_in_memory or monotonic() >= until:
             _verified_until.put((self._part, stamp_of(status)), 0.0)
             self._verify_all(whole)
@@ -183,56 +178,17 @@ def divided(buffers: Iterable[Buffer], size_bytes: int) -> Iterator[list[memoryv
 
 
 def _write_gathered(descriptor: int, views: list[memoryview], at: int) -> None:
-    written = os.pwritev(descriptor, views[:MAX_GATHERED], at)
+    written = system.pwritev(descriptor, views[:MAX_GATHERED], at)
     if written < sum(map(len, views)):
         write_all(descriptor, b"".join(views)[written:], at + written)
 
 
-# --- mapping --------------------------------------------------------------------------------------
-
-
-def _map(descriptor: int, size_bytes: int, is_writable: bool) -> tuple[memoryview, bool]:
-    """Map a file copy-on-write, until the last view of it has gone. Also return whether all its
-    pages were in memory already.
-
-    Before Python 3.13 `mmap.mmap` keeps a descriptor, so a program that held a thousand results
-    could open no more files. Hence the C library's function."""
-    libc = _libc()
-    protection = mmap.PROT_READ | mmap.PROT_WRITE * is_writable
-    address = libc.mmap(None, size_bytes, protection, mmap.MAP_PRIVATE, descriptor, 0)
-    if address == _MAP_FAILED:
-        _raise_errno()
-    memory = (ctypes.c_ubyte * size_bytes).from_address(address)
-    weakref.finalize(memory, libc.munmap, address, size_bytes).atexit = False
-    pages = ctypes.create_string_buffer(-(-size_bytes // mmap.PAGESIZE))
-    was_in_memory = not libc.mincore(address, size_bytes, pages) and 0 not in pages.raw
-    if not load_pages(address, size_bytes):
-        _read_through(descriptor, size_bytes)
-    view = memoryview(memory).cast("B")
-    return view if is_writable else view.toreadonly(), was_in_memory
-
-
 def _read_through(descriptor: int, size_bytes: int) -> None:
-    """Load the file's pages, as `load_pages` does, so that a bad sector is an error here and
-    not a SIGBUS in the checksum."""
+    """Load the file's pages, so that a bad sector is an error here and not a SIGBUS later."""
     try:
         for offset in range(0, size_bytes, READ_BYTES):
-            if len(os.pread(descriptor, READ_BYTES, offset)) < min(READ_BYTES, size_bytes - offset):
+            data = system.pread(descriptor, READ_BYTES, offset)
+            if len(data) < min(READ_BYTES, size_bytes - offset):
                 raise OSError("it was truncated")
     except OSError as error:
         raise DamagedFile(f"a file cannot be read: {error}") from error
-
-
-def _raise_errno() -> NoReturn:
-    number = ctypes.get_errno()
-    raise OSError(number, os.strerror(number))
-
-
-@cache
-def _libc() -> ctypes.CDLL:
-    libc = ctypes.CDLL(None, use_errno=True)
-    libc.mmap.argtypes = c_void_p, c_size_t, c_int, c_int, c_int, c_long
-    libc.mmap.restype = c_void_p
-    libc.munmap.argtypes = c_void_p, c_size_t
-    libc.mincore.argtypes = c_void_p, c_size_t, c_void_p
-    return libc

@@ -17,9 +17,10 @@ from typing import TYPE_CHECKING, Any, Self
 
 import tiercluster
 from tiercluster.common.clock import monotonic
+from tiercluster.platforms.processes import NO_NODES, RUNS_NODES
 
 from .nodes import Nodes
-from .processes import POLL_S, WAIT_TIMEOUT_S, doomed_group, failure
+from .processes import POLL_S, WAIT_TIMEOUT_S, ClusterError, doomed_group, failure
 
 if TYPE_CHECKING:
     from tiercluster import AsyncClient, Client
@@ -53,6 +54,8 @@ class Cluster(Nodes):
         flags: Sequence[str] = (),
         directory: str | os.PathLike[str] | None = None,
     ) -> None:
+        if not RUNS_NODES:
+            raise ClusterError(NO_NODES)
         if nodes < 1:
             raise ValueError(f"a cluster needs at least one node, not {nodes}")
         if isinstance(flags, str):

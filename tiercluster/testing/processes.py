@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import IO, Any, Protocol
 
 from tiercluster.common.clock import monotonic
+from tiercluster.platforms.portable import system
 
 POLL_S = 0.02
 WAIT_TIMEOUT_S = 120.0  # for steps that take a second or two on a quiet machine
@@ -165,4 +166,4 @@ def _close_lifelines() -> None:
         lifeline.close()
 
 
-os.register_at_fork(after_in_child=_close_lifelines)
+system.register_at_fork(after_in_child=_close_lifelines)

@@ -32,7 +32,7 @@ from ipaddress import (
     IPv6Network,
 )
 from itertools import chain, islice
-from pathlib import PosixPath, PurePosixPath
+from pathlib import Path, PurePath, PurePosixPath
 from pickle import PicklingError
 from types import FunctionType, MethodType, UnionType
 from typing import Any, Final, NamedTuple, TypeVar, cast, get_args
@@ -186,8 +186,8 @@ def _columns(kind: type) -> Columns:
 
 
 def _stored_name(kind: type) -> str:
-    if kind in _SHAPES or kind in COLUMNS:
-        return kind.__name__
+    if kind in _NAMES:
+        return _NAMES[kind]
     if name := _REGISTERED[kind][0] if kind in _REGISTERED else library_name(kind):
         return name
     if (scope := current_scope.get()) is not None:
@@ -310,7 +310,7 @@ def exact_text(item: Any) -> str:
 
     ValueError if the text gives another object, and TypeError if attributes would be lost."""
     kind = type(item)
-    text = str(item)
+    text = item.as_posix() if isinstance(item, PurePath) else str(item)
     with suppress(ValueError):
         if (again := kind(text)) == item:
             if not _is_restored(item, again):
@@ -328,7 +328,7 @@ def _is_restored(item: Any, again: Any) -> bool:
         return (item.__func__, item.__self__) == (again.__func__, again.__self__)
     if type(item) is type(again) is FunctionType:
         return item.__code__ is again.__code__ and list(item()) == list(again())
-    found = {} if isinstance(item, PurePosixPath) else attributes(item)
+    found = {} if isinstance(item, PurePath) else attributes(item)
     return item == again and all(
         hasattr(again, name) and _is_restored(held, getattr(again, name))
         for name, held in found.items()
@@ -402,6 +402,7 @@ _FACTORIES: dict[str | None, type | None] = {
     None: None,
     **{kind.__name__: kind for kind in (list, set, dict, tuple, int, float, bool, str, bytes)},
 }
+_PATH = type(Path())
 _SHAPES: dict[type, Shape] = {
     tuple: Shape(lambda item: item, lambda kind, *components: components),
     **dict.fromkeys((set, frozenset), Shape(_member_components, _of_members)),
@@ -419,11 +420,13 @@ _SHAPES: dict[type, Shape] = {
     ),
     ZoneInfo: Shape(_zone_components, lambda kind, name: kind(_zone_name(name))),
     Decimal: _as_text(MAX_TEXT_CHARS, str),  # exact_text would refuse NaN, which equals nothing
-    **dict.fromkeys((PosixPath, PurePosixPath), _as_text(MAX_TEXT_CHARS)),
+    **dict.fromkeys((_PATH, PurePosixPath), _as_text(MAX_TEXT_CHARS)),
     **dict.fromkeys((IPv4Address, IPv4Interface, IPv4Network), _as_text(MAX_NAME_CHARS)),
     **dict.fromkeys((IPv6Address, IPv6Interface, IPv6Network), _as_text(MAX_NAME_CHARS)),
 }
-_BY_NAME = {kind.__name__: kind for kind in (*_SHAPES, *COLUMNS)}
+# A `Path` has one name on all systems, and each reader gets its own kind.
+_NAMES = {kind: kind.__name__ for kind in (*_SHAPES, *COLUMNS)} | {_PATH: "PosixPath"}
+_BY_NAME = {name: kind for kind, name in _NAMES.items()}
 
 # --- Registered types -----------------------------------------------------------------------------
 

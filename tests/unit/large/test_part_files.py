@@ -14,6 +14,7 @@ import pytest
 from tests.harness.small_parts import small_parts
 from tiercluster.common.clock import monotonic
 from tiercluster.common.recent import Recent
+from tiercluster.platforms import memory
 from tiercluster.store import part_files
 from tiercluster.store.part_files import CHECKSUM_BYTES, DamagedFile, PartFile, file_bytes
 from tiercluster.store.parts import Part, pieces, read_part
@@ -161,7 +162,7 @@ def test_a_verification_is_repeated_unless_the_pages_are_the_same(
     elif since == "a minute":
         monkeypatch.setattr(part_files, "monotonic", lambda: monotonic() + part_files.VERIFIED_S)
     elif since == "paged out":  # a file system in memory would never do it
-        monkeypatch.setattr(part_files._libc(), "mincore", lambda *_: 0)  # noqa: SLF001
+        monkeypatch.setattr(memory._libc(), "mincore", lambda *_: 0)  # noqa: SLF001
     elif since == "many others":
         remembered.put(1, 0.0)
         remembered.put(2, 0.0)

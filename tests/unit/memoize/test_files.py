@@ -21,7 +21,6 @@ from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.inputs import file_hashes, files
-from tiercluster.memoize.inputs.hashing_process import framed
 
 Log, Patch = pytest.LogCaptureFixture, pytest.MonkeyPatch
 
@@ -49,7 +48,8 @@ def test_a_file_is_hashed_once_unless_it_could_change_with_the_same_stamp(
     cache: Client, file: Path, monkeypatch: Patch
 ) -> None:
     hashed, key = [], cache.cached(lambda path: 0).key_for
-    monkeypatch.setattr(file_hashes, "framed", lambda paths: hashed.append(1) or framed(paths))
+    ask = file_hashes.Hasher.ask
+    monkeypatch.setattr(file_hashes.Hasher, "ask", lambda *call: hashed.append(1) or ask(*call))
     for tick_ns, count in ((10**12, 2), (-1, 3)):
         monkeypatch.setattr("tiercluster.common.file_stamps.TICK_NS", tick_ns)
         assert (key(file), len(hashed) > 0) == (key(file), True)

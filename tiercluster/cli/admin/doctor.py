@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import resource
 import tempfile
 import time
 from collections.abc import Iterable, Iterator, Sequence
@@ -16,7 +15,6 @@ from tiercluster.cli.connections import open_admin, read_view
 from tiercluster.cli.exit_codes import START_OR_NAME, advice_on
 from tiercluster.cli.invocation import AdminLike, Invocation, invocation_of
 from tiercluster.cli.options import Location, json_flag, reach_cache
-from tiercluster.cli.run import preflight
 from tiercluster.cli.run.config import ConfigError, load
 from tiercluster.common.addresses import port_problem
 from tiercluster.common.credentials import VARIABLE, is_line
@@ -28,10 +26,14 @@ from tiercluster.node.monitoring.unknown_commands import TOOLS
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.etcd_gateway import EtcdPlace, Gateway
 from tiercluster.node.workers.resources import raise_limit
+from tiercluster.platforms.processes import RUNS_NODES, open_file_limit
 from tiercluster.tiermap import LOST, Event
 from tiercluster.tiermap.etcd import EtcdError
 
 from .diagnoses import FAIL, OK, WARN, Diagnosis, report
+
+if RUNS_NODES:
+    from tiercluster.cli.run import preflight
 
 CLOCK_AHEAD_S = 2.0  # an event from further in the future means that clocks differ
 LOSS_SHOWN_S = 7 * 86_400.0  # after its event
@@ -78,8 +80,10 @@ def _diagnose(invocation: Invocation, file: Path | None) -> Iterator[Diagnosis]:
     with open_admin(invocation) as admin:
         of_cluster = list(_reach_cluster(invocation, admin))
         responds = any((one.check, one.level) == ("cluster", OK) for one in of_cluster)
-        yield from _diagnose_settings(file, invocation, admin, cluster_responds=responds)
-    yield file_limit(resource.getrlimit(resource.RLIMIT_NOFILE)[0])
+        if RUNS_NODES:
+            yield from _diagnose_settings(file, invocation, admin, cluster_responds=responds)
+    if limit := open_file_limit():
+        yield file_limit(limit)
     yield from of_cluster
 
 

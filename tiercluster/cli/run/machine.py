@@ -29,7 +29,6 @@ from tiercluster.common.clock import monotonic
 from tiercluster.common.files import replace_file
 from tiercluster.common.formats import check_formats, record_formats
 from tiercluster.common.interpreter import python_command, python_environment
-from tiercluster.common.signals import accept_reloads, blocked
 from tiercluster.errors import TierclusterError
 from tiercluster.node.access.security import load_node_keys
 from tiercluster.node.control.actions import Log
@@ -43,6 +42,7 @@ from tiercluster.node.workers.machine_http import machine_handler
 from tiercluster.node.workers.process import END_OF_INPUT
 from tiercluster.node.workers.resources import raise_limit
 from tiercluster.node.workers.supervisor import Supervisor
+from tiercluster.platforms.signals import accept_reloads, blocked
 from tiercluster.tiermap import TIERS, Command, RemoveNode, Restore
 from tiercluster.tiermap.raft import lock_directory
 

@@ -37,6 +37,7 @@ from tiercluster.memoize.catalog import catalog
 from tiercluster.memoize.catalog.records import MAX_ENTRY_BYTES, Record, unpacked
 from tiercluster.memoize.inputs.traces import MAX_TRACE_BYTES
 from tiercluster.platforms.files import sync_file
+from tiercluster.platforms.portable import system
 from tiercluster.store.parts import PIECE_BYTES
 from tiercluster.values.keys import MAX_USER_NAMESPACE_BYTES
 from tiercluster.values.limits import MAX_COST_S, MAX_KEY_BYTES, MAX_TTL_S, MAX_VALUE_BYTES
@@ -189,7 +190,7 @@ def _created_at_path(path: str | os.PathLike[str]) -> Iterator[Writer]:
             _check_replaceable(path, target)
         with open(beside, "xb") as file:
             with suppress(FileNotFoundError):
-                os.fchmod(file.fileno(), target.stat().st_mode & 0o777)
+                system.fchmod(file.fileno(), target.stat().st_mode & 0o777)
             with _writing(file) as writer:
                 yield writer
             sync_file(file.fileno())
@@ -393,7 +394,7 @@ class Archive:
     def read(self, offset: int, size_bytes: int) -> bytes:
         """Any thread may call this."""
         with self._still_intact():
-            return os.pread(self._file.fileno(), size_bytes, offset)
+            return system.pread(self._file.fileno(), size_bytes, offset)
 
     @contextmanager
     def _refusing(self, what: str) -> Iterator[None]:
@@ -457,7 +458,7 @@ class Archive:
         with self._members.open(info) as member:  # which compares the checksum at its end
             while piece := member.read(PIECE_BYTES):
                 self._note_checked(len(piece))
-        header = os.pread(self._file.fileno(), _LOCAL_HEADER.size, info.header_offset)
+        header = system.pread(self._file.fileno(), _LOCAL_HEADER.size, info.header_offset)
         offset = info.header_offset + len(header) + sum(_LOCAL_HEADER.unpack(header))
         return LargeValue(self, offset, info.file_size)
 

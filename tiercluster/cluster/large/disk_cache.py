@@ -31,6 +31,7 @@ from tiercluster.common.formats import check_formats, record_formats
 from tiercluster.common.units import short_size
 from tiercluster.errors import DiskCacheError, TierclusterError, Unavailable
 from tiercluster.platforms import file_locks
+from tiercluster.platforms.portable import system
 from tiercluster.store.local_directory import (
     COPIES,
     TAGS,
@@ -166,7 +167,7 @@ class _Copy:
         self._options = options
         self._is_writable = is_writable
         self._report = report
-        self._directory = _directory_of(options.directory, os.geteuid())
+        self._directory = _directory_of(options.directory, system.geteuid())
         manifest = download.manifest
         self._part = part = Part(manifest.id, 0, 0, manifest.size_bytes, download.encoded_key)
         self._key = xxh3_128_hexdigest(part.key)
@@ -239,7 +240,8 @@ class _Copy:
             path = folder / f"{self._name}{PARTIAL}"
             if _is_being_written(path):
                 return _mtime(path)
-            with LockFile(folder, os.O_RDONLY).taken(file_locks.EXCLUSIVE) as is_our_turn:
+            lock = LockFile(*file_locks.for_folder(folder))
+            with lock.taken(file_locks.EXCLUSIVE) as is_our_turn:
                 # In this order, or a download that is renamed between the two would be missed.
                 if not is_our_turn or _is_being_written(path) or (folder / self._name).exists():
                     return _mtime(folder)
@@ -309,7 +311,8 @@ def _make_room(folder: Path, key: str, needed_bytes: int, limit_bytes: int) -> N
     (folder / NEW).unlink(missing_ok=True)
     sizes = {match[0]: int(match[1]) for match in map(_NAME.fullmatch, os.listdir(folder)) if match}
     for name in [name for name in sizes if _is_dead(folder, name, key)]:
-        with suppress(FileNotFoundError):  # a download that has just been completed still counts
+        # A download that has just been completed still counts, as does a mapped file on Windows.
+        with suppress(FileNotFoundError, PermissionError):
             (folder / name).unlink()
             del sizes[name]
     disk = shutil.disk_usage(folder)
@@ -322,9 +325,12 @@ def _make_room(folder: Path, key: str, needed_bytes: int, limit_bytes: int) -> N
             f"{short_size(limit_bytes)}, and the disk has {short_size(disk.free)} free"
         )
     while room_bytes < needed_bytes:
+        if not copies:
+            raise OSError("no room for another value: the copies that fill it cannot be deleted")
         copies.remove(victim := _victim(folder, copies))
-        (folder / victim).unlink(missing_ok=True)
-        room_bytes += sizes[victim]
+        with suppress(PermissionError):  # Windows deletes no mapped file
+            (folder / victim).unlink(missing_ok=True)
+            room_bytes += sizes[victim]
 
 
 def _is_dead(folder: Path, name: str, key: str) -> bool:
@@ -341,7 +347,7 @@ def _victim(folder: Path, names: list[str]) -> str:
 
 def _is_being_written(path: Path) -> bool:
     try:
-        return LockFile(path, os.O_RDONLY | os.O_NONBLOCK).is_held
+        return LockFile(path, os.O_RDONLY | system.O_NONBLOCK).is_held
     except FileNotFoundError:
         return False
 

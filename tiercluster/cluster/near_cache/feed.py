@@ -15,6 +15,7 @@ import os
 import threading
 import time
 from collections.abc import Iterable
+from io import RawIOBase
 
 import zmq
 
@@ -39,6 +40,7 @@ from tiercluster.cluster.session.members import Members
 from tiercluster.common.chance import chance
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import ProtocolError, TierclusterError, Unavailable
+from tiercluster.platforms.polling import pollable_pipe
 from tiercluster.tiermap import TierMap
 
 from .copies import Copies
@@ -99,7 +101,7 @@ class NearFeed:
         self._audits: dict[int, tuple[str, list[tuple[bytes, int]]]] = {}
         self._is_stopped = False
         self._wake = -1  # becomes readable when the thread must end
-        self._wakers: list[int] = []  # its write end; the caller that removes it closes it
+        self._wakers: list[RawIOBase] = []  # its write end; the caller that removes it closes it
         self._thread = threading.Thread(target=self._run, name="tiercluster-near", daemon=True)
 
     def start(self) -> None:
@@ -115,24 +117,25 @@ class NearFeed:
         """Tell the thread to end soon."""
         self._is_stopped = True
         with contextlib.suppress(IndexError):  # already done, or the thread has not started
-            os.close(self._wakers.pop())
+            self._wakers.pop().close()
 
     # --- the thread -----------------------------------------------------------------------------
 
     def _run(self) -> None:
         while not self._is_stopped:
             try:
-                self._wake, waker = os.pipe()
+                woken, waker = pollable_pipe()
             except OSError as error:  # out of file descriptors
                 _log.info("near cache: %s", error)
                 time.sleep(AGAIN_S)
                 continue
+            self._wake = woken.fileno()
             self._wakers.append(waker)
             try:
                 self._serve()
             finally:
                 self.stop_soon()
-                os.close(self._wake)
+                woken.close()
 
     def _serve(self) -> None:
         while (context := self._new_context()) is None:

@@ -74,7 +74,7 @@ def make_keys(directory: str | os.PathLike[str], name: str) -> Path:
     try:
         zmq.auth.create_certificates(str(folder), name)
         for file in files:
-            with file.open("rb") as written:
+            with file.open("r+b") as written:
                 sync_file(written.fileno())
     except BaseException:
         for file in files:

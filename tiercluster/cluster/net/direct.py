@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import _socket
 import socket
-import struct
 import weakref
 from collections import deque
 from collections.abc import Callable
@@ -28,7 +27,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.round_trip import RECEIVING_S
 from tiercluster.common.clock import monotonic
-from tiercluster.platforms.sockets import AT_ONCE, tcp_socket
+from tiercluster.platforms.sockets import AT_ONCE, start_connecting, tcp_socket
 from tiercluster.tiermap import process_of
 
 from .stream import Stream
@@ -41,8 +40,6 @@ MAX_UNSENT_BYTES = 128 * 2**20  # of large requests that wait for room in the so
 # anything arrives. That includes the first repetition of a request (`attempt.SILENCE_S`).
 DOUBT_S = 0.1
 SILENT_S = 3.0  # without an answer: the connection is broken
-
-_WAIT = struct.pack("@ll", 0, QUICK_WAIT_MS * 1000)  # struct timeval
 
 ConnectDirect = Callable[[str, int], _socket.socket]
 
@@ -271,10 +268,6 @@ def connect_direct(endpoint: str, port: int) -> _socket.socket:
     host = endpoint.rpartition(":")[0].strip("[]")
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     made = tcp_socket(family)
-    # Options come first: macOS rejects them once the connection has been refused.
     made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    made.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _WAIT)
-    made.setblocking(False)
-    made.connect_ex((host, port))
-    made.setblocking(True)  # blocks unless AT_ONCE is given, for at most QUICK_WAIT_MS
+    start_connecting(made, (host, port), QUICK_WAIT_MS)
     return made

@@ -30,6 +30,7 @@ from tiercluster.common.credentials import HOW_TO_GET
 from tiercluster.common.names import NAMES
 from tiercluster.errors import TierclusterError, Unauthorized, Unavailable
 from tiercluster.platforms.polling import wait_for_descriptors
+from tiercluster.platforms.sockets import ZMQ_CONNECTION_RESET
 from tiercluster.store.operations import NEAR, Path
 
 from .curve_keys import CurveKeys
@@ -84,7 +85,7 @@ WATCHED = (
     | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
     | zmq.EVENT_HANDSHAKE_FAILED_AUTH
 )
-_CLOSED = {errno.EPIPE, errno.ECONNRESET}  # by the other side
+_CLOSED = {errno.EPIPE, ZMQ_CONNECTION_RESET}  # by the other side
 
 
 class Link:

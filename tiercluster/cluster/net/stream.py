@@ -10,7 +10,7 @@ from tiercluster.platforms.sockets import AT_ONCE, NO_SIGNAL
 
 READ_BYTES = 127 * 1024  # glibc maps and unmaps a buffer of 128 KiB, which takes 25 us
 _SEND = AT_ONCE | NO_SIGNAL
-_LATER = {errno.EAGAIN, errno.ENOTCONN}
+_LATER = {errno.EAGAIN, errno.EWOULDBLOCK, errno.ENOTCONN}
 
 
 class Stream:

@@ -26,6 +26,7 @@ from tiercluster.cluster.protocol.routing import Router
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock, process
 from tiercluster.errors import DeadlineExceeded, TierclusterError
+from tiercluster.platforms.polling import watches_descriptors
 from tiercluster.store.interface import ClientClosed, Counts
 from tiercluster.store.operations import GetOp, Operation
 
@@ -107,7 +108,7 @@ class LoopSession:
         """The version of the newest map. A caller that waits for a newer one must poll this:
         without waiting calls nothing else renews the subscription, and the member drops it after a
         while."""
-        if monotonic() >= self.session.wake_at():
+        if monotonic() >= self.session.wake_at() or not watches_descriptors(self.loop):
             self._pump_all_soon()
         return self.session.feed.version
 
@@ -130,6 +131,8 @@ class LoopSession:
                 call.finish(ClientClosed("the client was closed"))
 
     def _opened(self, link: Link) -> None:
+        if not watches_descriptors(self.loop):  # then only `known_version` uses this session
+            return
         for descriptor in link.descriptors():
             self.loop.add_reader(descriptor, self._pump_all_soon)
         if link.direct is not None:
@@ -138,7 +141,7 @@ class LoopSession:
             self.loop.add_writer(descriptor, self._pump_soon)
 
     def _closing(self, link: Link) -> None:
-        if not self.loop.is_closed():
+        if watches_descriptors(self.loop) and not self.loop.is_closed():
             for descriptor in link.descriptors():
                 self.loop.remove_reader(descriptor)
             for descriptor in link.writers():
@@ -296,7 +299,8 @@ class Loops:
         current = self._current
         loop = asyncio.get_running_loop()
         if current is None or current.loop is not loop or current.pid != os.getpid():
-            current = self._current = self._session_of(loop, MAX_SESSIONS)
+            current = self._session_of(loop, MAX_SESSIONS) if watches_descriptors(loop) else None
+            self._current = current
         return (current or SharedLoopSession(self._overflow.shared())).call(operation, timeout)
 
     @property

@@ -55,7 +55,7 @@ from tiercluster.errors import (
     TierclusterError,
     Unavailable,
 )
-from tiercluster.platforms.polling import has_greenlets
+from tiercluster.platforms.polling import must_poll, pollable_pipe
 from tiercluster.store.interface import ClientClosed, Counts
 from tiercluster.store.operations import Operation, Patience
 
@@ -265,7 +265,7 @@ class Session:
         if now + timeout < operation.until:
             operation.until = now + timeout
         try:
-            if has_greenlets():  # the fast path waits in the kernel, which would stop them all
+            if must_poll():  # the fast path waits in the kernel
                 attempt: Attempt | None = self.begin(operation, now, operation.until)
             else:
                 attempt = self.try_fast_path(operation, now, operation.until, monotonic)
@@ -900,12 +900,11 @@ class SharedSession:
     def __init__(self, pool: Pool) -> None:
         """Unavailable if the process has run out of file descriptors."""
         try:
-            self._woken, self._waker = os.pipe()
+            self._woken, self._waker = pollable_pipe()
         except OSError as error:
             raise Unavailable(f"cannot open a connection: {error}") from error
-        for descriptor in (self._woken, self._waker):
-            weakref.finalize(self, os.close, descriptor).atexit = False
-            os.set_blocking(descriptor, False)
+        for end in (self._woken, self._waker):
+            weakref.finalize(self, end.close).atexit = False
         self._pool = weakref.ref(pool)  # it owns us
         self._inbox: deque[SharedCall] = deque()
         self._waiting: dict[Attempt, SharedCall] = {}
@@ -963,8 +962,7 @@ class SharedSession:
         self.thread.join(LATE_S)
 
     def _wake(self) -> None:
-        with suppress(BlockingIOError):  # it has been woken often enough
-            os.write(self._waker, b"!")
+        self._waker.write(b"!")  # if the pipe is full, the thread has been woken often enough
 
     # --- in its own thread ----------------------------------------------------------------------
 
@@ -987,14 +985,13 @@ class SharedSession:
     def _loop(self, pool: Pool, session: Session) -> None:
         used_at = 0.0
         while True:
-            with suppress(BlockingIOError):
-                os.read(self._woken, 65536)
+            self._woken.read(65536)
             now = monotonic()
             used_at = now if self._inbox or self._waiting else used_at
             self._turn(session, now)
             if not self._waiting and (pool.is_closed or now >= used_at + IDLE_S):
                 return
-            session.wait(math.inf, self._woken)
+            session.wait(math.inf, self._woken.fileno())
 
     def _turn(self, session: Session, now: float) -> None:
         while call := self._next():

@@ -16,6 +16,8 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from tiercluster.platforms.portable import system
+
 MAX_HOMES: Final = 256  # that are remembered
 MAX_CLONES: Final = 8  # in a chain of checkouts, each a clone of the next
 NAME_CHARS: Final = 12  # of a hash that names a repository
@@ -65,7 +67,7 @@ def _is_trusted(file: Path, code: str) -> bool:
     In a shared folder such as /tmp, anybody can put a ``.git`` above the scripts of others."""
     try:
         status = os.lstat(file)
-        if status.st_uid in (0, os.geteuid()):
+        if status.st_uid in (0, system.geteuid()):
             return True
         of_code = os.lstat(os.path.realpath(code))
     except (OSError, ValueError):

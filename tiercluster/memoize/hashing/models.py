@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.platforms.portable import system
 from tiercluster.values.classes import (
     MAX_CLASSES,
     attributes,
@@ -253,7 +254,7 @@ def _file_content(file: Any) -> bytes:
     if type(file) is io.BytesIO:
         return file.getvalue()
     if type(getattr(file, "raw", file)) is io.FileIO:
-        return os.pread(file.fileno(), os.fstat(file.fileno()).st_size, 0)
+        return system.pread(file.fileno(), os.fstat(file.fileno()).st_size, 0)
     position = file.tell()
     try:
         file.seek(0)

@@ -7,17 +7,15 @@ thread or library took them. SQLite and DuckDB rely on such locks:
 2. Another process closes the database, sees no lock, and deletes the write-ahead log.
 3. The program goes on committing to a file that no longer has a name.
 
-So `hashing_process` reads the files. See docs/decisions/0064-files-as-inputs.md.
+So `hashing_process` reads the files, except on Windows, whose locks belong to a handle. See
+docs/decisions/0064-files-as-inputs.md.
 """
 
 from __future__ import annotations
 
-import _socket
 import atexit
 import errno
-import marshal
 import os
-import posix
 import stat
 import threading
 from collections.abc import Mapping
@@ -25,26 +23,29 @@ from contextlib import suppress
 from functools import cache
 from typing import Final
 
-import blake3
-
 from tiercluster.common.file_stamps import Stamp, is_settled, stamp_of
 from tiercluster.common.interpreter import interpreter
 from tiercluster.common.recent import Recent
-from tiercluster.platforms.sockets import NO_SIGNAL, prevent_sigpipe
+from tiercluster.platforms.hashers import Hasher
+from tiercluster.platforms.hashing_process import (
+    Answer,
+    Question,
+    look_up,
+    opened_table,
+)
+from tiercluster.platforms.portable import system
 
 from .depends_on import NoValidator
-from .hashing_process import Answer, Question, framed, look_up, opened_table, receive
 
 MAX_DIGESTS: Final = 200_000  # files whose hash is remembered
 MAX_HASHERS: Final = 8  # processes of one program; further threads take turns
 TABLE: Final = "tiercluster-file-hashes"  # beside the default directory of a local cache
 
-_BOOT = "import sys; sys.path += sys.argv[2:]; import hashing_process as p; p.main(sys.argv[1])"
 _KERNEL = ("/proc/", "/sys/")
 
 _digests: Recent[Stamp, bytes] = Recent(MAX_DIGESTS)
 _turns = [threading.RLock() for _ in range(MAX_HASHERS)]  # reentrant, for signal handlers
-_idle: list[_Hasher] = []
+_idle: list[Hasher] = []
 
 
 def hashes(files: Mapping[str, os.stat_result]) -> dict[str, bytes]:
@@ -83,7 +84,7 @@ def hashes(files: Mapping[str, os.stat_result]) -> dict[str, bytes]:
 
 def _from_table(stamps: Mapping[str, Stamp]) -> dict[str, bytes]:
     """Return the hashes that this user's processes have already computed, by path."""
-    if (table := opened_table(_table_path(os.geteuid()))) is None:
+    if (table := opened_table(_table_path(system.geteuid()))) is None:
         return {}
     try:
         found = {path: known for path in stamps if (known := look_up(table, stamps[path]))}
@@ -115,10 +116,10 @@ def _ask(questions: list[Question]) -> list[Answer]:
     with _turns[threading.get_native_id() % MAX_HASHERS]:
         with suppress(IndexError, OSError, EOFError):  # there is none, or it has ended since
             return _ask_of(_idle.pop(), questions)
-        return _ask_of(_Hasher(), questions)
+        return _ask_of(Hasher(interpreter, _table_path(system.geteuid())), questions)
 
 
-def _ask_of(hasher: _Hasher, questions: list[Question]) -> list[Answer]:
+def _ask_of(hasher: Hasher, questions: list[Question]) -> list[Answer]:
     try:
         answers = hasher.ask(questions)
     except BaseException:
@@ -126,77 +127,6 @@ def _ask_of(hasher: _Hasher, questions: list[Question]) -> list[Answer]:
         raise
     _idle.append(hasher)
     return answers
-
-
-class _Hasher:
-    """The link to one `hashing_process`, which ends when this is closed.
-
-    It uses `posix` and `_socket`, which gevent and eventlet do not replace. Their versions work in
-    only one thread, and would let another greenlet run while this one has a turn."""
-
-    def __init__(self) -> None:
-        self._link, theirs = _socket.socketpair()
-        self._identity = self._identity_now()
-        try:
-            self._link.setblocking(True)  # whatever `socket.setdefaulttimeout` says
-            theirs.setblocking(True)
-            prevent_sigpipe(self._link)
-            self._group = _spawn(theirs.fileno())
-        except BaseException:
-            self._link.close()
-            raise
-        finally:
-            theirs.close()
-        with suppress(ChildProcessError):  # the program ignores SIGCHLD, or was quicker
-            posix.waitpid(self._group, 0)
-
-    def ask(self, questions: list[Question]) -> list[Answer]:
-        if self._identity_now() != self._identity:
-            raise OSError("the program has changed its user, or closed its descriptors")
-        self._link.sendall(framed(questions), NO_SIGNAL)
-        answers: list[Answer] = marshal.loads(receive(self._link))
-        return answers
-
-    def _identity_now(self) -> tuple[int, int, int]:
-        return os.geteuid(), os.getegid(), self._inode_now()
-
-    def _inode_now(self) -> int:
-        try:
-            return os.fstat(self._link.fileno()).st_ino
-        except OSError:
-            return -1
-
-    def close(self) -> None:
-        if self._inode_now() == self._identity[-1]:
-            self._link.close()
-        else:  # a daemon has closed all its descriptors, and the number may be in use again
-            self._link.detach()
-        if os.getpid() == 1:  # as in a container: orphans become our children, and then zombies
-            with suppress(ChildProcessError):
-                posix.waitpid(-self._group, os.WNOHANG)
-
-
-def _spawn(descriptor: int) -> int:
-    """Start the process in a group of its own, which ctrl-c does not reach, and return its id. This
-    neither copies the program's memory, nor runs its handlers for a fork."""
-    python = interpreter()
-    search_path = os.path.dirname(__file__), os.path.dirname(blake3.__path__[0])
-    environment = {
-        name: value
-        for name, value in os.environ.items()
-        if not name.startswith("PYTHON") or name == "PYTHONHOME"
-    }
-    return posix.posix_spawn(
-        python,
-        [python, "-S", "-P", "-B", "-c", _BOOT, _table_path(os.geteuid()), *search_path],
-        environment,
-        file_actions=[
-            (os.POSIX_SPAWN_DUP2, descriptor, 0),
-            (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
-            (os.POSIX_SPAWN_DUP2, 1, 2),
-        ],
-        setpgroup=0,
-    )
 
 
 @atexit.register
@@ -212,4 +142,4 @@ def _begin_anew() -> None:
     _close_idle()
 
 
-os.register_at_fork(after_in_child=_begin_anew)
+system.register_at_fork(after_in_child=_begin_anew)

@@ -5,7 +5,6 @@ See docs/decisions/0064-files-as-inputs.md.
 
 from __future__ import annotations
 
-import fcntl
 import glob
 import os
 import re
@@ -23,11 +22,13 @@ from tiercluster.common.file_stamps import stamp_of
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.origins import is_in_adopted_package
+from tiercluster.platforms.files import is_null_device
+from tiercluster.platforms.hashing_process import DIGEST_BYTES
+from tiercluster.platforms.portable import system
 
 from .depends_on import NoValidator
 from .environment import dotenv_digest, is_dotenv
 from .file_hashes import hashes
-from .hashing_process import DIGEST_BYTES
 
 MAX_FILES: Final = 100_000  # in one directory and those below it
 MAX_DOTENV_BYTES: Final = 2**20
@@ -105,7 +106,7 @@ def _walk(
     while waiting:
         one = waiting.pop()
         try:
-            status = os.stat(one)
+            status = system.stat(one)
             if stat.S_ISREG(status.st_mode):
                 regular[one] = status
             elif stat.S_ISDIR(status.st_mode) and with_directories:
@@ -132,7 +133,7 @@ def _walk(
 def _is_stream(status: os.stat_result) -> bool:
     """Whether this is a pipe or a device, as ``/dev/stdin`` may be. ``/dev/null`` has no input."""
     if stat.S_ISCHR(status.st_mode):
-        return status.st_rdev != os.stat(os.devnull).st_rdev
+        return not is_null_device(status)
     return stat.S_ISFIFO(status.st_mode) or stat.S_ISBLK(status.st_mode)
 
 
@@ -146,7 +147,7 @@ def side_files(path: str) -> list[str]:
 
 def status_of(path: str) -> os.stat_result | None:
     try:
-        return os.stat(path)
+        return system.stat(path)
     except (OSError, ValueError):
         return None
 
@@ -263,18 +264,6 @@ def changed_at_ns(path: str, status: os.stat_result) -> int:
     """The Unix time of a file's last change. Of a database's log only writes count: under root,
     SQLite sets the log's owner whenever it opens it, even to read."""
     return status.st_mtime_ns if path.endswith(_LOGS) else status.st_ctime_ns
-
-
-def open_for_writing() -> set[tuple[int, int]]:
-    """The device and inode of each file that this process has open, and cannot read."""
-    found = set()
-    with suppress(OSError):
-        for descriptor in map(int, os.listdir("/dev/fd")):
-            with suppress(OSError):  # it has been closed since
-                if fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_WRONLY:
-                    status = os.fstat(descriptor)
-                    found.add((status.st_dev, status.st_ino))
-    return found
 
 
 def working_directory() -> str:

@@ -16,6 +16,7 @@ from tiercluster.common.file_stamps import TICK_NS, stamp_of
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.file_names import may_name_file
+from tiercluster.platforms.files import open_for_writing
 
 from . import environment, files
 from .files import ABSENT, EMPTY, Listing
@@ -469,7 +470,7 @@ class Recording:
 
     @cached_property
     def _open_for_writing(self) -> set[tuple[int, int]]:
-        return files.open_for_writing()
+        return open_for_writing()
 
     # --- what it has written --------------------------------------------------------------------
 

@@ -501,7 +501,7 @@ def _unaudited_id() -> Any:
     """Return `id` without its audit event: CPython's function behind it, as a method of `object`.
 
     `copy.deepcopy` calls `id` so often that any audit hook, even an empty one, doubles its time."""
-    api = ctypes.PyDLL(None)
+    api = ctypes.PyDLL("python", handle=ctypes.pythonapi._handle)  # with prototypes of its own
     api.PyDescr_NewMethod.restype = ctypes.py_object
     address_of = ctypes.cast(api.PyLong_FromVoidPtr, ctypes.c_void_p)
     definition = _MethodDef(b"id", address_of, _METH_NOARGS)

@@ -12,8 +12,8 @@ import sys
 import traceback
 from socket import socket
 
-from tiercluster.common.signals import STOP_AND_RELOAD
 from tiercluster.platforms.heap import keep_free_pages
+from tiercluster.platforms.signals import STOP_AND_RELOAD
 
 from .process import ColdWorker
 

@@ -19,7 +19,6 @@ import zmq
 
 from tiercluster.common.clock import awake_time, monotonic
 from tiercluster.common.interpreter import python_command, python_environment
-from tiercluster.common.signals import STOP_AND_RELOAD, blocked
 from tiercluster.node.cold.frames import ColdFrameReader, decode, encode, send
 from tiercluster.node.common.blocks import Buffer
 from tiercluster.node.common.cold_messages import (
@@ -42,6 +41,7 @@ from tiercluster.node.common.cold_messages import (
     ColdStarted,
     ColdStop,
 )
+from tiercluster.platforms.signals import STOP_AND_RELOAD, blocked
 
 WAITING_LIMIT = 2048  # commands that are not answered yet
 WAITING_BYTES_LIMIT = 32 * 2**20  # their total size; may be exceeded by one command

@@ -35,7 +35,6 @@ from tiercluster.cluster.protocol.node_status import decode_status
 from tiercluster.common.addresses import is_loopback, split
 from tiercluster.common.clock import monotonic
 from tiercluster.common.formats import check_formats, record_formats
-from tiercluster.common.signals import accept_reloads
 from tiercluster.errors import TierclusterError
 from tiercluster.node.access.security import (
     NodeKeys,
@@ -51,6 +50,7 @@ from tiercluster.node.control.identity import DataFound, Start, plan_start
 from tiercluster.node.control.map_source import Consensus
 from tiercluster.node.settings import NodeSettings
 from tiercluster.platforms.heap import keep_free_pages, return_free_pages, share_one_heap
+from tiercluster.platforms.signals import accept_reloads
 from tiercluster.tiermap import (
     MapState,
     Member,

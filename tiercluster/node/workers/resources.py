@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import resource
-from contextlib import suppress
-
 from tiercluster.cluster.net.listener import Places
 from tiercluster.node.settings import MiB
+from tiercluster.platforms.processes import open_file_limit, raise_open_file_limit
 
 SPARE_DESCRIPTORS = 256  # for files, other sockets, and connections not yet closed
 MAX_DESCRIPTORS = 16_384  # our own upper limit; each connection may cost 33 KiB
@@ -24,11 +22,7 @@ def default_disk_bytes(free_bytes: int) -> int:
 
 def raise_limit() -> None:
     """Raise the limit on open files above the usual 1,024, as far as the system allows."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = MAX_DESCRIPTORS if hard == resource.RLIM_INFINITY else min(MAX_DESCRIPTORS, hard)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        with suppress(ValueError, OSError):  # the system may allow less than it reports
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+    raise_open_file_limit(MAX_DESCRIPTORS)
 
 
 def client_places(tcp_ports: int = 0) -> Places:
@@ -47,5 +41,4 @@ def tcp_places() -> int:
 
 
 def _limit() -> int:
-    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return MAX_DESCRIPTORS if soft == resource.RLIM_INFINITY else soft
+    return open_file_limit() or MAX_DESCRIPTORS

@@ -20,18 +20,20 @@ import pickle
 import socket
 import struct
 from collections.abc import Callable
-from typing import IO, Any, NoReturn
+from typing import IO, TYPE_CHECKING, Any, NoReturn
 
 import pysyncobj.journal
 import pysyncobj.pickle
 import pysyncobj.syncobj
 from pysyncobj import SyncObjConf
-from pysyncobj.pipe_notifier import PipeNotifier
 from pysyncobj.version import VERSION
 
 from tiercluster.common.clock import monotonic
 
 from .settings import MAX_FRAME_BYTES
+
+if TYPE_CHECKING:  # it cannot be imported on Windows
+    from pysyncobj.pipe_notifier import PipeNotifier
 
 if VERSION != "0.3.17":
     # Every override in consensus.py was checked against the source of this release. In another one

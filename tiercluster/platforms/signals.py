@@ -6,25 +6,34 @@ A blocked signal stays pending, and is delivered when it is unblocked. A child i
 from __future__ import annotations
 
 import signal
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-STOP_AND_RELOAD = signal.SIGINT, signal.SIGTERM, signal.SIGHUP
+if sys.platform == "win32":  # which has neither SIGHUP nor masks
+    STOP_AND_RELOAD = signal.SIGINT, signal.SIGTERM
+else:
+    STOP_AND_RELOAD = signal.SIGINT, signal.SIGTERM, signal.SIGHUP
 
 
 def defer_reloads() -> None:
     """Keep SIGHUP pending until `accept_reloads`."""
-    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
+    if sys.platform != "win32":
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
 
 
 def accept_reloads() -> None:
     """Deliver SIGHUP from now on, including one that arrived while the process was starting."""
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})
+    if sys.platform != "win32":
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})
 
 
 @contextmanager
 def blocked(*numbers: signal.Signals) -> Iterator[None]:
     """A child that this thread starts meanwhile begins with these signals blocked."""
+    if sys.platform == "win32":
+        yield
+        return
     before = signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
     try:
         yield

@@ -12,14 +12,20 @@ Programs read the table themselves, and start this process only for what it lack
 
 from __future__ import annotations
 
-import fcntl
 import marshal
 import os
 import select
 import stat
+import sys
 from _socket import SHUT_RDWR, socket
 
 from blake3 import blake3
+
+if sys.platform == "win32":  # where the program itself calls `answer`
+    from . import windows as system
+else:
+    import fcntl
+    import os as system
 
 Question = tuple[bytes, tuple[int, ...]]  # a path, and its stamp if that is settled, else ()
 Answer = tuple[int, int, bytes] | int  # device, inode and hash; or an errno
@@ -59,7 +65,7 @@ def main(table_path: str) -> None:
     try:
         while _is_readable(link, IDLE_S):
             questions = marshal.loads(receive(link))
-            link.sendall(framed([_answer(path, stamp, table, link) for path, stamp in questions]))
+            link.sendall(framed([answer(path, stamp, table, link) for path, stamp in questions]))
     finally:
         link.shutdown(SHUT_RDWR)  # a fork of the program may have a copy of our end
 
@@ -69,7 +75,7 @@ def _detach() -> None:
     may wait for all its children."""
     os.closerange(3, max(map(int, os.listdir("/dev/fd"))) + 1)
     os.chdir("/")
-    if os.fork():
+    if sys.platform != "win32" and os.fork():
         os._exit(0)
 
 
@@ -78,12 +84,18 @@ def opened_table(path: str) -> int | None:
     try:
         if not os.path.exists(path):
             os.makedirs(os.path.dirname(path), 0o700, exist_ok=True)
-        table = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
+        table = system.open(
+            path, os.O_RDWR | os.O_CREAT | system.O_NOFOLLOW | system.O_NONBLOCK, 0o600
+        )
     except OSError:
         return None
-    status = os.fstat(table)
-    is_private = status.st_uid == os.geteuid() and not status.st_mode & 0o077
-    if is_private and stat.S_ISREG(status.st_mode) and status.st_nlink == 1:
+    status = system.fstat(table)
+    is_private = status.st_uid == system.geteuid() and not status.st_mode & 0o077
+    if (
+        (is_private or sys.platform == "win32")
+        and stat.S_ISREG(status.st_mode)
+        and status.st_nlink == 1
+    ):
         return table
     os.close(table)
     return None
@@ -94,7 +106,7 @@ def look_up(table: int, stamp: tuple[int, ...]) -> bytes:
 
     This needs no lock, because a place that is half written fails its own check."""
     try:
-        held = os.pread(table, PLACE_BYTES, _place_of(stamp))
+        held = system.pread(table, PLACE_BYTES, _place_of(stamp))
     except OSError:
         return b""
     digest = held[:DIGEST_BYTES]
@@ -109,25 +121,29 @@ def _entry(stamp: tuple[int, ...], digest: bytes) -> bytes:
     return digest + blake3(repr(stamp).encode() + digest).digest(DIGEST_BYTES)
 
 
-def _answer(path: bytes, stamp: tuple[int, ...], table: int | None, link: socket) -> Answer:
+def answer(path: bytes, stamp: tuple[int, ...], table: int | None, link: socket | None) -> Answer:
+    """Hash a file, or find its hash in the table. Give up if the link becomes readable."""
+    flags = os.O_RDONLY | system.O_NONBLOCK | system.O_NOCTTY
     try:
-        with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY), "rb", 0) as file:
-            status = os.fstat(file.fileno())
+        with open(system.open(path, flags), "rb", 0) as file:
+            status = system.fstat(file.fileno())
             if table is not None and stamp == _stamp(file.fileno()):
                 digest = _remembered(file.fileno(), stamp, table, link)
             else:
                 digest = _hashed(file.fileno(), link)
     except OSError as error:
+        if sys.platform == "win32" and isinstance(error, PermissionError):
+            raise
         return error.errno or 0
     return status.st_dev, status.st_ino, digest
 
 
 def _stamp(file: int) -> tuple[int, ...]:
-    status = os.fstat(file)
+    status = system.fstat(file)
     return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
-def _remembered(file: int, stamp: tuple[int, ...], table: int, link: socket) -> bytes:
+def _remembered(file: int, stamp: tuple[int, ...], table: int, link: socket | None) -> bytes:
     """The place is locked meanwhile, so that workers that start together read the file once."""
     at = _place_of(stamp)
     try:
@@ -143,10 +159,13 @@ def _remembered(file: int, stamp: tuple[int, ...], table: int, link: socket) -> 
             _write(table, _entry(stamp, digest), at)
         return digest
     finally:
-        fcntl.lockf(table, fcntl.LOCK_UN, PLACE_BYTES, at)
+        if sys.platform != "win32":
+            fcntl.lockf(table, fcntl.LOCK_UN, PLACE_BYTES, at)
 
 
 def _lock(table: int, at: int) -> bool:
+    if sys.platform == "win32":  # then two workers may both read a new file
+        return True
     try:
         fcntl.lockf(table, fcntl.LOCK_EX | fcntl.LOCK_NB, PLACE_BYTES, at)
     except (BlockingIOError, PermissionError):
@@ -156,22 +175,22 @@ def _lock(table: int, at: int) -> bool:
 
 def _write(table: int, data: bytes, at: int) -> None:
     try:  # noqa: SIM105 - `contextlib` is slow to import
-        os.pwrite(table, data, at)
+        system.pwrite(table, data, at)
     except OSError:  # the disk is full, and the next process will read the file again
         pass
 
 
-def _hashed(file: int, link: socket) -> bytes:
+def _hashed(file: int, link: socket | None) -> bytes:
     hashed = blake3()
-    is_regular = stat.S_ISREG(os.fstat(file).st_mode)
+    is_regular = stat.S_ISREG(system.fstat(file).st_mode)
     while is_regular and (data := os.read(file, READ_BYTES)):
         hashed.update(data)
         _wait(link, 0.0)
     return hashed.digest(DIGEST_BYTES)
 
 
-def _wait(link: socket, timeout_s: float) -> None:
-    if _is_readable(link, timeout_s):
+def _wait(link: socket | None, timeout_s: float) -> None:
+    if link is not None and _is_readable(link, timeout_s):
         raise EOFError("the program has ended, or was interrupted")
 
 
