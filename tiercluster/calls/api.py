@@ -11,7 +11,7 @@ from contextlib import suppress
 from copy import copy
 from datetime import timedelta
 from math import inf
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock
@@ -113,10 +113,20 @@ class Description(NamedTuple):
     is_large: bool
 
 
+class TraceCheck(Protocol):
+    """Decides about the traces that are stored with the results of a cached function."""
+
+    def accepts(self, encoded_key: bytes, data: bytes) -> Procedure[bool]:
+        """Return whether a value with this trace is a hit, before a large one is downloaded."""
+
+    def is_lasting(self, data: bytes) -> bool:
+        """Return whether a trace that was just accepted needs no check at further hits."""
+
+
 class Api:
     """The calls for one namespace."""
 
-    _accepts: Callable[[bytes, bytes], Procedure[bool]] | None = None
+    _trace_check: TraceCheck | None = None
     # Gets the seconds that a large value took to download, and those that it took to compute.
     on_download: Callable[[float, float], None] | None = None
 
@@ -156,11 +166,10 @@ class Api:
         other.near = near
         return other
 
-    def with_trace_check(self, accepts: Callable[[bytes, bytes], Procedure[bool]]) -> Api:
-        """The same calls, but a value with a trace reads as absent unless ``accepts`` takes that.
-        It gets the encoded key and the trace, before a large value is downloaded."""
+    def with_trace_check(self, check: TraceCheck) -> Api:
+        """Return the same calls, for which a value is absent unless its trace is accepted."""
         other = copy(self)
-        other._accepts = accepts
+        other._trace_check = check
         return other
 
     def ttl_of(self, ttl: TTL | Default) -> float | None:
@@ -291,15 +300,22 @@ class Api:
     def _put_back(
         self, read: GetOp, sealed: Mapping[int, bytes], valid: dict[int, Envelope], tries: int
     ) -> Procedure[dict[int, Metadata]]:
-        if self._accepts is not None:
-            for index, one in list(valid.items()):
-                trace = one.metadata.trace
-                if trace and not (yield from self._accepts(read.keys[index], trace)):
+        lasting = set[bytes]()  # the items of a batch mostly have the same trace
+        if (check := self._trace_check) is not None:
+            for index, entry in list(valid.items()):
+                if not (trace := entry.metadata.trace) or trace in lasting:
+                    continue
+                if not (yield from check.accepts(read.keys[index], trace)):
                     del valid[index]
+                elif check.is_lasting(trace):
+                    lasting.add(trace)
         metadata = {index: one.metadata for index, one in valid.items() if one.flags != MANIFEST}
         for index in metadata:
             _, data, flags = valid[index]
             read.put(index, self.values.with_trace(data, flags, metadata[index].trace), flags)
+        if lasting and self.near is not None:
+            untagged = (index for index in metadata if not metadata[index].tokens)
+            self.near.keep_opened(read, {at for at in untagged if metadata[at].trace in lasting})
         for index in [index for index in valid if index not in metadata]:
             began = monotonic()
             if (yield from self._download(read, index, valid[index])):
@@ -1082,6 +1098,8 @@ class Tags:
         monotonic seconds."""
         opened = {index: _opened(data) for index, data in sealed.items()}
         ids = {one for envelope in opened.values() for one, _ in envelope.metadata.tokens}
+        if not ids:
+            return opened
         known = yield from self._tokens(ids, until)
         return {
             index: envelope

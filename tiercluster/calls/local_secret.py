@@ -23,17 +23,20 @@ from tiercluster.values.signed import Secret, checked_secrets
 SECRET_BYTES: Final = 32  # stored in hexadecimal, so that it can be copied into a variable
 MAX_FILE_BYTES: Final = 4096
 
+_FOR_PICKLES = "hmac_key"  # the name of its file
+
 
 class LocalSecret(Secret):
     """Reads or creates the file when the first pickle is stored or found."""
 
-    def __init__(self, directory: LocalDirectory) -> None:
+    def __init__(self, directory: LocalDirectory, name: str = _FOR_PICKLES) -> None:
         super().__init__()
+        self._name = name
         self._directory = directory
 
     def keys(self) -> tuple[bytes, ...]:
         if not self._keys:
-            path = secret_path()
+            path = secret_path().with_name(self._name)
             try:
                 _check_place(path, self._directory)
                 self._keys = checked_secrets(read_or_create(path), "its content")
@@ -43,7 +46,7 @@ class LocalSecret(Secret):
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Leave the secret out: a copy reads the file of its own machine."""
-        return LocalSecret, (self._directory,)
+        return LocalSecret, (self._directory, self._name)
 
 
 def existing_keys(directory: LocalDirectory | None) -> tuple[bytes, ...]:
@@ -58,7 +61,7 @@ def secret_path() -> Path:
     """Not in ``~/.config``, which people publish with their other settings."""
     state = os.environ.get("XDG_STATE_HOME", "")
     parent = state if os.path.isabs(state) else os.path.expanduser("~/.local/state")
-    return Path(parent, "tiercluster", "hmac_key")
+    return Path(parent, "tiercluster", _FOR_PICKLES)
 
 
 def _check_place(path: Path, directory: LocalDirectory) -> None:

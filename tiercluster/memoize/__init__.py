@@ -5,7 +5,7 @@ A result may be returned only while everything that the function depends on is u
 1. What is known before the call is hashed into the *key*: the arguments, and the user's code and
    variables that the function can get to by name, which is its *reach*.
 2. What shows only during the run, such as the files that it opens, is stored with the result as
-   its *trace*, and is checked at each hit.
+   its *trace*, and is checked at each hit. Another version of a library is only reported.
 3. What can be neither hashed nor checked causes a warning, or a run without the cache.
 
 Looking must cost less than running. So a large value is hashed once and then only checked, only

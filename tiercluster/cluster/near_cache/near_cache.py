@@ -189,6 +189,12 @@ class NearCache:
         elif isinstance(operation, GetOp) and operation.meta:
             self._locked(lambda own: own.drop_outdated(operation))
 
+    def keep_opened(self, read: GetOp, indices: set[int]) -> None:
+        """Keep these values of a read after all, now that they are out of their envelopes."""
+        if isinstance(read, WatchOp):
+            read.kept = [kept for kept in read.kept if kept.at in indices]
+            self.end(read)
+
     def forget(self, keys: Sequence[bytes] | None) -> None:
         """Drop the copies of these keys (None: of all), and keep none from reads under way."""
         self._locked(lambda own: own.copies.wrote_all() if keys is None else own.copies.wrote(keys))

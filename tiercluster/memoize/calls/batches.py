@@ -179,11 +179,14 @@ class BatchedCalls(CachedCalls):
             shared, calls = yield from self._derived(given)
         except (NoValidator, SerializationError) as error:
             return self._explainer.said("bypassed", why_uncached(error))
-        missing = []
-        for at, call in enumerate(calls):
-            missing += [] if (yield from self._explainer.key_of_hit(call)) else [at]
+        hits = []
+        for call in calls:
+            hits.append((yield from self._explainer.hit_of(call)))
+        missing = [at for at, hit in enumerate(hits) if hit is None]
         if not missing:
-            return self._explainer.said("hit", f"{len(calls)} of {len(calls)} items")
+            return self._explainer.said_of_hits(
+                f"{len(calls)} of {len(calls)} items", filter(None, hits)
+            )
         if (
             yield from self._import_noted(shared, [calls[at] for at in missing[: self._batch_size]])
         ):

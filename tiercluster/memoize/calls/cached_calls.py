@@ -223,7 +223,7 @@ class CachedCalls:
         )
         api = api_for_results(api, self._keys.caveats)
         trust = Trust(api, self._keys)
-        api = api.with_trace_check(trust.accepts)
+        api = api.with_trace_check(trust)
         if api.store.directory is None and api.options.disk_cache is None:
             api.on_download = partial(note_download, self._keys.caveats)
         self._api = api

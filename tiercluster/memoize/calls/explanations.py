@@ -10,7 +10,7 @@ from enum import Enum
 from functools import lru_cache, partial
 from pathlib import PurePath
 from types import FunctionType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from tiercluster.calls.api import Api
 from tiercluster.common.patterns import lazy_pattern
@@ -22,7 +22,7 @@ from tiercluster.memoize.catalog.records import MAX_SYMBOLS, Digests, Record
 from tiercluster.memoize.catalog.reports import Explanation, Reason, visible
 from tiercluster.memoize.catalog.versions import python_of
 from tiercluster.memoize.hashing.columns import SCALARS
-from tiercluster.memoize.inputs.traces import unpacked
+from tiercluster.memoize.inputs.traces import Input, Trace, unpacked
 from tiercluster.memoize.keys.arguments import Argument, ClassOf
 from tiercluster.memoize.keys.default_keys import Call, listed
 from tiercluster.memoize.keys.function_keys import FunctionKeys
@@ -59,6 +59,13 @@ _SECRET_TEXT = lazy_pattern(
     r"|\?[\w.-]+=.*|(password|pwd|secret|token|key)[\"' ]*[=:].*|(?<=Bearer ).*|(?<=Basic )\S+$",
     re.I | re.S,
 )
+
+
+class Hit(NamedTuple):
+    """The key of a result that a call would get, and those of its advisories that have changed."""
+
+    key: Key
+    changed: Sequence[Input]
 
 
 class Explainer:
@@ -118,17 +125,27 @@ class Explainer:
         return objections
 
     def explain(self, call: Call) -> Procedure[Explanation]:
-        if not (key := (yield from self.key_of_hit(call))):
+        if (hit := (yield from self.hit_of(call))) is None:
             return (yield from self.miss(call))
-        record = yield from self.catalog.record(key)
-        return self.said("hit", f"computed {short_time(record.age_s)} ago" if record else "")
+        record = yield from self.catalog.record(hit.key)
+        age = f"computed {short_time(record.age_s)} ago" if record else ""
+        return self.said_of_hits(age, [hit])
 
-    def key_of_hit(self, call: Call) -> Procedure[Key]:
-        """Return the key of the variant that the call would hit; empty if it would miss."""
+    def hit_of(self, call: Call) -> Procedure[Hit | None]:
+        """Return the variant that the call would hit; None if it would miss."""
         for encoded_key, entry in (yield from self._entries(call)).items():
             if (yield from self._would_hit(call, encoded_key, entry)):
-                return self._api.space.text(encoded_key)
-        return ""
+                trace = unpacked(entry.metadata.trace) or Trace()
+                changed = self._keys.advisories.changed(trace.advisories, call)
+                return Hit(self._api.space.text(encoded_key), changed)
+        return None
+
+    def said_of_hits(self, detail: str, hits: Iterable[Hit]) -> Explanation:
+        """Explain a call that would hit, with the libraries and secrets that have changed since."""
+        advisories = dict.fromkeys(advisory for hit in hits for advisory in hit.changed)
+        changes = [advisory.change for advisory in advisories]
+        since = f"before a change of the {listed(changes)}" if changes else ""
+        return self.said("hit", ", ".join(filter(None, (detail, since))), changes)
 
     def _entries(self, call: Call) -> Procedure[dict[bytes, Envelope]]:
         """Return the stored variants of a call by their encoded keys, newest first."""

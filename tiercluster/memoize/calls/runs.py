@@ -9,7 +9,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final
 
 from tiercluster.common.recent import Recent
@@ -20,7 +20,7 @@ from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.origins import globals_in, is_users
 from tiercluster.memoize.inputs import environment
 from tiercluster.memoize.inputs.recording import Recording
-from tiercluster.memoize.inputs.traces import MAX_CAVEATS, Input, Kind, Root, Trace
+from tiercluster.memoize.inputs.traces import MAX_CAVEATS, MAX_KEPT, Input, Kind, Root, Trace
 from tiercluster.memoize.inputs.watching import MAX_WATCHED, Reader, Watch
 from tiercluster.memoize.keys.default_keys import Call, DefaultKeys, ImportedLate, listed
 from tiercluster.memoize.keys.function_keys import FunctionKeys
@@ -37,6 +37,7 @@ _TOO_MANY = Caveat(
     remedy="List their directory in untracked=, and a file that changes with them in depends_on=",
 )
 
+_packed = lru_cache(MAX_KEPT)(Trace.packed)  # for traces without inputs, which are small and recur
 _numpy_states = Recent[bytes, bytes](1)
 
 
@@ -164,11 +165,14 @@ class Run:
             for pattern in sorted(self._untracked)
         ]
         place = default.surroundings.place() if any(inputs) else b""
+        inherited = list(self._watch.advisories)
+        if advisories := self._keys.advisories.of_run(after, recording.secrets(), inherited):
+            self._keys.advisories.pass_on(advisories)
         packed = {}
         for distinct in dict.fromkeys(inputs):  # the items of a batch mostly have the same
             default.surroundings.pass_on(distinct)
-            trace = Trace((*distinct, *options), caveats, place if distinct else b"")
-            packed[distinct] = trace.packed()
+            trace = Trace((*distinct, *options), caveats, place if distinct else b"", advisories)
+            packed[distinct] = _packed(trace) if advisories and not distinct else trace.packed()
         return [packed[of_item] for of_item in inputs]
 
     def _findings(self, default: DefaultKeys, after: Call) -> Iterator[Caveat]:

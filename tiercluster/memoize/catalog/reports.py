@@ -44,7 +44,8 @@ class Explanation:
             call would not read the cache.
         detail: More about the reason, for people.
         changed: What differs from the most similar call that was cached, such as
-            ``"global shop.RATES"`` or ``"argument year"``.
+            ``"global shop.RATES"`` or ``"argument year"``. For a hit, the libraries and secrets
+            that have changed since it was computed.
     """
 
     function: str

@@ -37,7 +37,12 @@ class Version(NamedTuple):
 
     def __str__(self) -> str:
         """Show both versions if they differ, as after an upgrade under a running notebook."""
-        if not self.loaded or f"{self.installed}.".startswith(f"{self.loaded}."):
+        release = self.loaded.partition("+")[0]  # as in "2.5.0+cpu"
+        if (
+            not release
+            or self.installed == release
+            or self.installed.startswith((f"{release}.", f"{release}+"))
+        ):
             return self.installed
         return f"{self.loaded}/{self.installed}"
 

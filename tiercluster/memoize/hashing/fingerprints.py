@@ -131,11 +131,16 @@ class StandsFor:
 
 
 class Labels:
-    """Gives each thing a label of its own: its name, with a number if another thing has that."""
+    """Gives each thing a label of its own: its name, with a number if another thing has that.
+
+    Attributes:
+        modules: Those of the things that count by name alone, such as the functions of libraries.
+    """
 
     def __init__(self) -> None:
         self._labels: dict[tuple[int, str], tuple[str, object]] = {}  # holding it keeps its id
         self._counts: dict[str, int] = {}
+        self.modules: set[str] = set()
 
     def of(self, thing: object, name: str) -> str:
         if (id(thing), name) not in self._labels:
@@ -293,6 +298,15 @@ class Description:
         self.paths: list[str] = []
         self._earlier: dict[int, tuple[Any, Any]] = {}  # the numbered objects of earlier values
         self._clients: dict[int, tuple[Exception, Any]] = {}  # owners of what has no fingerprint
+
+    @property
+    def modules(self) -> set[str]:
+        """The `Labels.modules` of the values so far."""
+        return self._labels.modules
+
+    def _note_module(self, name: str) -> None:
+        if self._context.holder is Holder.USER:  # what a library holds inside is its own business
+            self._labels.modules.add(name)
 
     def digest(self, value: Any) -> bytes:
         """The hash of a value. TypeError says which part of it has no fingerprint."""
@@ -570,6 +584,7 @@ class Description:
         if found is None:
             return None
         self._note_group(group)
+        self._note_module(package_of(kind))
         name = self._class(kind) if are_records else library_name(kind) or kind.__name__
         within = nesting._replace(groups=(*nesting.groups, group))
         self._context = self._context_in(group[0]) if are_records else outer
@@ -691,6 +706,7 @@ class Description:
 
     def _table(self, name: str, value: Any, levels: int) -> Any:
         """Describe a value that has a shape in `values.arrays`, if that shape can hold it all."""
+        self._note_module(name)
         if name.startswith("torch.") and hasattr(value, "requires_grad"):
             self.has_tensors = True
         if name == "numpy.ndarray" and value.dtype.kind == "O" and not value.dtype.metadata:
@@ -720,7 +736,8 @@ class Description:
         if issubclass(kind, type):
             return ["class", *self._class(value)]
         if issubclass(kind, ModuleType):
-            name = f"module {module_name(globals_in(value))}"
+            self._note_module(module := module_name(globals_in(value)))
+            name = f"module {module}"
             return ["module", self._defined(value, name) if is_users(value) else name]
         if kind is CodeType:
             return ["code", analyze(value).digest]
@@ -732,6 +749,7 @@ class Description:
         if kind in _DESCRIPTORS:
             return ["method", self._class(value.__objclass__), value.__name__]
         if imported := _imported_name(value):
+            self._note_module(imported)
             return ["imported", imported]
         if kind is FunctionType:
             if self._context.owner is not None and _is_callback(value):
@@ -745,6 +763,7 @@ class Description:
         """Describe what a library's decorator has made of a function, by that function and the
         options. A private attribute that its class changes later is a cache, or compiled code."""
         kind: type = type(value)
+        self._note_module(package_of(kind))
         if kind is MEMO:
             self._defined(value, f"the memo of {getattr(value, '__name__', 'a function')}")
         inside = self._each((wrapped, own_attribute(value, "_self_wrapper")), levels)  # of wrapt
@@ -788,6 +807,7 @@ class Description:
         is_made = class_named(f"{module_of(kind)}:{kind.__qualname__}") is not kind
         if is_made and (is_dataclass(kind) or module_of(kind) in ("abc", "types")):
             return [self._defined(kind, name)]  # the standard library has made it for the user
+        self._note_module(package_of(kind))
         return [name, kind.__qualname__]
 
     def _object(self, value: Any, levels: int) -> Any:

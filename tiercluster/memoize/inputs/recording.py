@@ -117,6 +117,15 @@ class Recording:
         """The same for those that its code only names."""
         return {thing: state for thing, state in self._all_states() if not self._is_seen(thing)}
 
+    def secrets(self) -> dict[str, str]:
+        """Return the secret variables that the run or its libraries have read, and not set."""
+        read = {name: seen.value for name, seen in list(self._watch.variables.items())}
+        return {
+            name: value
+            for name, value in (read | self._variables).items()
+            if value and name not in self._watch.replaced and environment.is_secret(name, value)
+        }
+
     def _all_states(self) -> Iterator[tuple[str, bytes]]:
         for path, file in self._files.items():
             if path not in self._outputs:

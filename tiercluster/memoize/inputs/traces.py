@@ -45,6 +45,7 @@ MAX_TRACE_BYTES: Final = MAX_VALUE_BYTES // 2  # compressed and signed
 MAX_PLAIN_BYTES: Final = 16 * MAX_TRACE_BYTES
 MAX_ITEMS: Final = 2**22  # in its CBOR: an input has about seven
 MAX_CAVEATS: Final = 1000
+MAX_ADVISORIES: Final = 256
 MAX_KEPT: Final = 256  # traces that are kept in their parsed form
 MAX_KEPT_BYTES: Final = 2048  # of such a one
 SAMPLES: Final = 64  # of a large result, in which to search for a path
@@ -65,6 +66,8 @@ class Kind(StrEnum):
     CHECKOUT = "location of the checkout"  # the result holds a path that depends on it
     UNTRACKED = "option untracked"  # a pattern in it that has left something out of this trace
     PICKLED = "version of"  # Python, or a library whose objects are in the result's pickle
+    LIBRARY = "library"  # this and the next are `advisories`
+    SECRET = "secret"
 
 
 ON_DISK: Final = frozenset(
@@ -87,7 +90,7 @@ class Input:
     Attributes:
         name: A path or a name, encoded like a file's.
         pattern: That of a `Listing`, the suffixes that a tree leaves out with slashes between them,
-            or the distributions of a library.
+            the distributions of a library, or the owner of a secret.
         states: The beginnings of the hashes with which the result is still right.
         version: That of a library, for messages.
     """
@@ -102,6 +105,11 @@ class Input:
     def present_version(self) -> str:
         """Return the version of this library here; empty if it is not installed."""
         return str(library_version(os.fsdecode(self.name), os.fsdecode(self.pattern)))
+
+    @property
+    def option(self) -> str:
+        """How ``untracked`` names this library or variable."""
+        return f"{'package' if self.kind is Kind.LIBRARY else 'env'}:{os.fsdecode(self.name)}"
 
     @property
     def change(self) -> str:
@@ -121,7 +129,10 @@ class Input:
 def version_input(kind: Kind, package: str) -> Input:
     """Return the present version of a library, or of `PYTHON`, as an input."""
     version = library_version(package)
-    states = (digest_of(str(version))[:STATE_BYTES],)
+    texts = {str(version)}
+    if kind is Kind.LIBRARY:  # a reader may not have imported it
+        texts.add(version.installed)
+    states = tuple(digest_of(text)[:STATE_BYTES] for text in sorted(texts))
     distributions = os.fsencode(version.distributions)
     return Input(kind, Root.NONE, os.fsencode(package), distributions, states, str(version))
 
@@ -135,15 +146,29 @@ def _can_import(package: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Trace:
-    """``place``: the `Surroundings.place` of its run, if that has read anything."""
+    """What is stored with a result about its run.
+
+    Attributes:
+        inputs: A change of any of these makes the result a miss.
+        caveats: The warnings that a hit repeats.
+        place: The `Surroundings.place` of the run, if it has inputs.
+        advisories: The inputs whose change is only reported.
+    """
 
     inputs: tuple[Input, ...] = ()
     caveats: Annotated[tuple[Caveat, ...], Size(MAX_CAVEATS)] = ()
     place: Annotated[bytes, Size(STATE_BYTES)] = b""
+    advisories: Annotated[tuple[Input, ...], Size(MAX_ADVISORIES)] = ()
+
+    def __post_init__(self) -> None:
+        """Refuse other kinds of advisories, since those are checked whoever has written them."""
+        for advisory in self.advisories:
+            if advisory.kind not in (Kind.LIBRARY, Kind.SECRET):
+                raise ValueError(f"a {advisory.kind} is no advisory")
 
     def packed(self) -> bytes:
         """Empty if there is nothing in it. SerializationError if it is too large."""
-        if not (self.inputs or self.caveats):
+        if not (self.inputs or self.caveats or self.advisories):
             return b""
         plain = codec.dumps(codec.to_plain(self))
         data = zlib.compress(plain)
@@ -184,11 +209,13 @@ class Surroundings(NamedTuple):
         project: The directory of its checkout with a final slash, or empty.
         untracked: That option of the function.
         settings: Returns its `environment.named_settings`.
+        secret: Returns the present state of a secret, if that can be told.
     """
 
     project: str
     untracked: Collection[str]
     settings: Callable[[], dict[str, str]]
+    secret: Callable[[Input], bytes | None] = lambda _: None
 
     def place(self) -> bytes:
         """Tells this host and these directories from those of a colleague."""
@@ -216,10 +243,12 @@ class Surroundings(NamedTuple):
         return _extended(data, inputs, self.place())
 
     def untracked_by(self, thing: str) -> str:
-        """The pattern in ``untracked`` that matches an absolute path or ``env:NAME``, if any."""
+        """Return the pattern in ``untracked`` that matches an absolute path or an `Input.option`."""
         return min((one for one in self.untracked if self._matches(thing, one)), default="")
 
     def _matches(self, thing: str, pattern: str) -> bool:
+        if thing.startswith("package:"):
+            return fnmatchcase(thing, pattern)
         if thing.startswith("env:"):
             return fnmatchcase(thing, pattern) or fnmatchcase(thing.removeprefix("env:"), pattern)
         if "/" not in pattern:
@@ -231,12 +260,18 @@ class Surroundings(NamedTuple):
             for whole in map(os.path.normpath, wholes)
         )
 
-    def changed(self, inputs: Sequence[Input]) -> list[Input]:
-        """Return the inputs that are not as the run has found them, or cannot be checked."""
+    def changed(self, inputs: Sequence[Input], *, if_unknown: bool = True) -> list[Input]:
+        """Return the inputs that are not as the run has found them.
+
+        Args:
+            inputs: Those of a trace.
+            if_unknown: Whether an input that cannot be checked counts as changed.
+        """
         return [
             recorded
             for recorded, state in zip(inputs, self.states(inputs), strict=True)
-            if state not in recorded.states and not self._is_left_out(recorded)
+            if (if_unknown if state is None else state not in recorded.states)
+            if not self._is_left_out(recorded)
         ]
 
     def as_it_is(self, wanted: Input) -> Input:
@@ -278,6 +313,10 @@ class Surroundings(NamedTuple):
                 state = digest_of(name in self.untracked)
             case Kind.PICKLED:
                 state = digest_of(wanted.present_version()) if _can_import(name) else None
+            case Kind.LIBRARY:
+                state = digest_of(version) if (version := wanted.present_version()) else None
+            case Kind.SECRET:
+                state = self.secret(wanted)
             case _:
                 assert_never(wanted.kind)
         return state
@@ -294,8 +333,8 @@ class Surroundings(NamedTuple):
             return False
         if recorded.kind in ON_DISK:
             return bool(self.untracked_by(os.path.abspath(self.path_of(recorded))))
-        is_variable = recorded.kind in (Kind.VARIABLE, Kind.SETTINGS)
-        return is_variable and bool(self.untracked_by(f"env:{os.fsdecode(recorded.name)}"))
+        has_option = recorded.kind in (Kind.VARIABLE, Kind.SETTINGS, Kind.LIBRARY, Kind.SECRET)
+        return has_option and bool(self.untracked_by(recorded.option))
 
     def path_of(self, one: Input) -> str:
         if one.root is Root.NONE:
@@ -329,7 +368,7 @@ class Surroundings(NamedTuple):
                         watch.note_variable(name, os.environ.get(name), Reader.USER)
                 case Kind.SETTINGS:
                     watching.note_copy()
-                case Kind.CHECKOUT | Kind.UNTRACKED | Kind.PICKLED:
+                case Kind.CHECKOUT | Kind.UNTRACKED | Kind.PICKLED | Kind.LIBRARY | Kind.SECRET:
                     pass
                 case _:
                     assert_never(one.kind)

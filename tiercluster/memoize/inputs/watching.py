@@ -114,6 +114,7 @@ class Watch:
         commands: The arguments of the programs that it has run.
         unpickled: The module and name of the classes and functions that pickles have referred to.
         imports: The modules that Python has begun to import.
+        advisories: Those of the cached results that it has used.
         is_incomplete: There were more than `MAX_WATCHED` things of one kind.
         bug: An unexpected error in noting something, which `running` raises at its end.
     """
@@ -139,6 +140,7 @@ class Watch:
         self.commands: set[str] = set()
         self.unpickled: set[tuple[str, str]] = set()
         self.imports: set[str] = set()
+        self.advisories: dict[Any, None] = {}
         self.is_incomplete = False
         self.is_running = False
         self.bug: Exception | None = None
@@ -255,7 +257,7 @@ def _innermost() -> Watch | None:
 
 
 def is_watched() -> bool:
-    return bool(_watches())
+    return _innermost() is not None
 
 
 def watches_of_file(name: str) -> Iterator[Watch]:
@@ -280,6 +282,12 @@ def note_files(names: Sequence[str]) -> None:
     for name in names if _watches() else ():
         for watch in watches_of_file(name):
             watch.note_read(name, Reader.USER)
+
+
+def note_advisories(advisories: Sequence[Any]) -> None:
+    """Tell the enclosing runs about the libraries and secrets of an inner cached call."""
+    for watch in _watches():
+        watch.advisories.update(dict.fromkeys(advisories))
 
 
 def note_copy() -> None:

@@ -120,6 +120,7 @@ class Call:
         inputs: The fingerprints of the arguments and of what is outside the program, by label.
         hashed: The arguments that can change. In a batch, each item has a list of its own.
         paths: Those in the arguments.
+        modules: Those of the objects in the arguments, once the function has run.
         has_tensors: The arguments do, as in `Description`.
         files: The hash of each file in the key, by path.
         absent: The paths in the key at which there is nothing.
@@ -145,6 +146,7 @@ class Call:
     paths: Sequence[str] = ()
     absent: Sequence[str] = ()
     trees: Sequence[str] = ()
+    modules: frozenset[str] = frozenset()
     inputs: Mapping[str, bytes] = MappingProxyType({})
     files: Mapping[str, bytes] = MappingProxyType({})
 
@@ -448,6 +450,7 @@ class DefaultKeys:
         """The call with the modules that it has just imported. Raises ``late`` unless that is
         certain to describe what the function has read. ``older``: the modules from before it."""
         now = self.call(call.args, call.kwargs)
+        now.modules = call.modules
         ids = {id(globals_in(one)) for one in older}
         importers = {label for reach in call.reaches for label in reach.importers}
         differing = (label for label, _ in now.inputs.items() - call.inputs.items())
@@ -726,7 +729,7 @@ class DefaultKeys:
     def check_arguments(self, call: Call) -> None:
         """`ChangedArgument` if one is no longer as the key describes it. A hit would not change it,
         and the program would go on with other data. This hashes the arguments a second time."""
-        pairs = [pair for hashed in call.hashed for pair in self._hashed_again(hashed)]
+        pairs = [pair for hashed in call.hashed for pair in self._hashed_again(call, hashed)]
         if not pairs:
             return
         code = getattr(innermost(self.function), "__code__", None)
@@ -738,7 +741,9 @@ class DefaultKeys:
         for _, before, after in pairs:
             note_fills(before, after)
 
-    def _hashed_again(self, hashed: _Hashed) -> Iterator[tuple[str, Fingerprint, Fingerprint]]:
+    def _hashed_again(
+        self, call: Call, hashed: _Hashed
+    ) -> Iterator[tuple[str, Fingerprint, Fingerprint]]:
         """Each name, with the old and the new fingerprint. A default is a variable of the reach."""
         description = self._description()
         for argument, before in hashed:
@@ -748,6 +753,7 @@ class DefaultKeys:
                 after = Fingerprint(b"", b"")
             if argument.value is not argument.default:
                 yield argument.name, before, after
+        call.modules |= description.modules
 
     def after(self, call: Call) -> Call:
         """The call with the outside as it is now, to be completed like a new one.

@@ -33,6 +33,7 @@ from tiercluster.values.keys import Key, decode_text, encode_key, encode_text
 from tiercluster.values.limits import MAX_KEY_BYTES
 from tiercluster.values.serialization import checked_tags
 
+from .advisories import Advisories
 from .arguments import signature_of
 from .default_keys import Call, DefaultKeys, NoKey
 
@@ -55,6 +56,7 @@ class FunctionKeys:
         prefix: The start of all its default keys, in all versions. `clear` deletes by it.
         caveats: Its warnings.
         scheme: Derives the keys.
+        advisories: Its libraries and secrets.
         template: The key template, if ``key`` is one.
         own_tag: A tag added to every result if `clear` could not recognize the results by their
             keys; otherwise None.
@@ -108,6 +110,7 @@ class FunctionKeys:
             arguments = self._arguments_for([key] if isinstance(key, str) else [])
             self.scheme = CustomKeys(self.name, key, arguments, self._suffix)
             self.template = self.scheme.template
+        self.advisories = Advisories(self.name, self.scheme.surroundings)
         is_findable_by_key = key is None or (
             self.template is not None and self.template.is_distinct
         )

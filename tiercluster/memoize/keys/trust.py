@@ -21,11 +21,12 @@ from dataclasses import replace
 from fnmatch import fnmatchcase
 from functools import cached_property, partial
 from itertools import filterfalse
-from typing import Final, assert_never
-from weakref import WeakValueDictionary
+from typing import Final, NamedTuple, assert_never
+from weakref import WeakValueDictionary, ref
 
 from tiercluster.calls.api import Api
 from tiercluster.common.clock import cpu_time
+from tiercluster.common.recent import Recent
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.catalog.catalog import DEFAULT_KEY
 from tiercluster.memoize.code.file_names import MAX_NAME_CHARS
@@ -33,11 +34,20 @@ from tiercluster.memoize.code.libraries import PYTHON
 from tiercluster.memoize.inputs import environment, files
 from tiercluster.memoize.inputs.files import Listing
 from tiercluster.memoize.inputs.named_files import NATIVE_SUFFIXES
-from tiercluster.memoize.inputs.traces import ON_DISK, SIGNATURE_BYTES, Input, Kind, Trace, unpacked
+from tiercluster.memoize.inputs.traces import (
+    MAX_KEPT_BYTES,
+    ON_DISK,
+    SIGNATURE_BYTES,
+    Input,
+    Kind,
+    Trace,
+    unpacked,
+)
 from tiercluster.store.steps import FileWork, Procedure
 from tiercluster.values.keys import encode_key
 from tiercluster.values.signed import VARIABLE
 
+from .advisories import MAX_REMEMBERED
 from .default_keys import Call, DefaultKeys
 from .function_keys import FunctionKeys
 
@@ -55,6 +65,17 @@ _MEDIA_TYPES = re.compile(r"/etc/(\w+/)?mime\.types")
 _TEMPLATE = re.compile(r".*(\{\}|[*?]).*\.\w+")  # without a suffix, it may be any message
 
 
+class _Comparison(NamedTuple):
+    """A check of some advisories.
+
+    Attributes:
+        call: If they include secrets, the call at whose end the check is void.
+    """
+
+    call: ref[Call] | None
+    is_unchanged: bool
+
+
 class Trust:
     """Signs and checks the traces of one function."""
 
@@ -62,9 +83,14 @@ class Trust:
         self._api = api
         self._keys = keys
         self._calls = WeakValueDictionary[bytes, Call]()
+        # Most pickles of a function ask the same, which needs a signature only the first time.
+        self._usual_versions: tuple[Input, ...] = ()
+        self._compared = Recent[tuple[Input, ...], _Comparison](MAX_REMEMBERED)
 
     def signed(self, call: Call, data: bytes) -> bytes:
         """A packed trace with its signature, which `unpacked` passes over."""
+        if _without_inputs(data):  # anybody's is followed, and equal ones are checked only once
+            return data + bytes(SIGNATURE_BYTES)
         return signed_trace(self._secrets[0], encode_key(call.key), data)
 
     def accepts(self, encoded_key: bytes, data: bytes) -> Procedure[bool]:
@@ -78,9 +104,32 @@ class Trust:
                 scheme.has_outdated = scheme.has_variants
                 return False
             scheme.surroundings.pass_on(trace.inputs)
-        untracked = scheme.surroundings.untracked
-        self._keys.caveats.add(*(one for one in trace.caveats if one.name not in untracked))
+        for caveat in trace.caveats:
+            if caveat.name not in scheme.surroundings.untracked:
+                self._keys.caveats.add(caveat)
+        if trace.advisories:
+            self._advise(encoded_key, trace.advisories)
         return True
+
+    def _advise(self, encoded_key: bytes, recorded: tuple[Input, ...]) -> None:
+        """Warn of changes. Libraries are compared once, and secrets once in each call."""
+        advisories = self._keys.advisories
+        advisories.pass_on(recorded)
+        last = self._compared.get(recorded)
+        if last and (last.call is None or last.call()):
+            return
+        has_secrets = any(advisory.kind is Kind.SECRET for advisory in recorded)
+        call = self._call_at(encoded_key) if has_secrets else None
+        changed = advisories.changed(recorded, call)
+        self._keys.caveats.add(*map(advisories.caveat, changed))
+        self._compared.put(recorded, _Comparison(ref(call) if call else None, not changed))
+
+    def is_lasting(self, data: bytes) -> bool:
+        """Return whether a trace that was just accepted needs no check at further hits."""
+        if (trace := _without_inputs(data[:-SIGNATURE_BYTES])) is None:
+            return False
+        last = self._compared.get(trace.advisories)
+        return last is not None and last.is_unchanged
 
     def objections(self, call: Call, data: bytes, trace: Trace) -> list[str]:
         """The labels of the inputs that make a result miss. ``data``: the stored form of its trace.
@@ -93,11 +142,17 @@ class Trust:
         return list(dict.fromkeys(recorded.change for recorded in changed))
 
     def _holds(self, encoded_key: bytes, data: bytes, trace: Trace) -> Procedure[bool]:
+        if trace.inputs == self._usual_versions:
+            return not self._keys.scheme.surroundings.changed(trace.inputs)
         if (call := self._call_at(encoded_key)) is None:
             return False
         check = partial(self.objections, call, data, trace)
         reads_files = any(recorded.kind in ON_DISK for recorded in trace.inputs)
-        return not ((yield FileWork(check)) if reads_files else check())
+        if (yield FileWork(check)) if reads_files else check():
+            return False
+        if all(recorded.kind is Kind.PICKLED for recorded in trace.inputs):
+            self._usual_versions = trace.inputs
+        return True
 
     def _refused(self, call: Call, inputs: Sequence[Input]) -> Input | None:
         """Return an input that a stranger may not ask about. A custom key names none."""
@@ -135,6 +190,12 @@ class Trust:
             )
             return (*secret.keys(), *existing_keys(self._api.store.directory))
         return (_OF_PROCESS,)
+
+
+def _without_inputs(packed: bytes) -> Trace | None:
+    """Return a small trace if it has no inputs. A large one is not worth parsing again."""
+    trace = unpacked(packed) if len(packed) <= MAX_KEPT_BYTES else None
+    return trace if trace and not trace.inputs else None
 
 
 def signed_trace(secret: bytes, key: bytes, data: bytes) -> bytes:
@@ -185,7 +246,7 @@ class _Named:
                 return self._kinds[one.kind] == 1
             case Kind.UNTRACKED:
                 return True
-            case Kind.PICKLED:  # its check imports the library
+            case Kind.PICKLED | Kind.LIBRARY | Kind.SECRET:  # a hit would tell what is here
                 return False
             case _:
                 assert_never(one.kind)

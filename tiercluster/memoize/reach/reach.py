@@ -701,6 +701,7 @@ class _Walk:
         assert summary is not None
         self._follow(label, context)
         self._found.strings |= summary.strings
+        self._labels.modules |= summary.modules
         self._found.words |= summary.words
         if "__file__" in summary.words and (file := file_of(variable.known)):
             self._found.directories.add(os.path.dirname(file))
@@ -1037,6 +1038,7 @@ class _Walk:
     ) -> Any:
         """A function that a library has made, mostly the wrapper of a decorator. It holds the
         user's function and options; what it changes is the library's own."""
+        self._labels.modules.add(module_name(function.__globals__))
         is_exact = self._origin.is_argument and context.unknown is Unknown.REFUSE
         if wrapped := vars(function).get("__wrapped__"):
             self._variable(function, "", f"what {label} wraps", lambda: wrapped, context)
@@ -1128,6 +1130,7 @@ class _Walk:
             return
         if _is_untracked(context, f"{name}.{one.variable}", None):
             return
+        self._labels.modules.add(package)
         if is_own and (unimported := first_unimported(name, one)):
             self._guards.expect(partial(sys.modules.get, unimported), None)
             self._found.unimported.add(unimported)

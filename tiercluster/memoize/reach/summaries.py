@@ -22,7 +22,14 @@ from numbers import Number
 from operator import is_
 from pathlib import PurePath
 from threading import local
-from types import CodeType, FunctionType, MappingProxyType, MethodType, ModuleType
+from types import (
+    BuiltinFunctionType,
+    CodeType,
+    FunctionType,
+    MappingProxyType,
+    MethodType,
+    ModuleType,
+)
 from typing import Any, Final
 
 from tiercluster.common.recent import Recent
@@ -65,6 +72,7 @@ class Summary:
         imports: The modules that it may import, each with the names that it may use there.
         computes_imports: It may also import modules by computed names.
         packages: The user's other packages among those.
+        modules: Those of the libraries that it holds or imports, among others.
         others: What has to be read exactly: the user's other code, tables, models and paths.
         skipped: Caches and libraries' objects, by the name of what holds them.
         strings: Those that may name files, which native code opens unseen.
@@ -79,6 +87,7 @@ class Summary:
         self.computes_imports = False
         self.words = set[str]()
         self.packages = set[str]()
+        self.modules = set[str]()
         self.others: list[Any] = []
         self.skipped: list[tuple[str, Any]] = []
         self.bindings: dict[tuple[int, str], Binding] = {}
@@ -137,6 +146,8 @@ class Summary:
         package = package_with(value if is_definition else kind)
         if package not in ("", self._package) or issubclass(kind, (StandsFor, PurePath)):
             return self._other(value)
+        if not package:
+            self.modules.add(_module_with(value))
         if issubclass(kind, ModuleType):
             self._link(globals_in(value) if package else {}, ())
             return module_name(globals_in(value))
@@ -322,6 +333,7 @@ class Summary:
         parents = accumulate(f"{part}." for part in module_name(known).split("."))
         self.imports += [(f"{start}{module}".rstrip("."), names) for start in ("", *parents)]
         package = module.partition(".")[0]
+        self.modules.add(package)
         is_other = package not in ("", self._package) and _is_users_package(package, *sys.path)
         if is_other and any(found[:2] == (module, 0) for found in analyze(code).imports):
             self.packages.add(package)
@@ -392,6 +404,14 @@ def named_in(
 @lru_cache(MAX_MODULES)
 def _is_cache(name: str) -> bool:
     return bool(_CACHE.fullmatch(name))
+
+
+def _module_with(value: Any) -> str:
+    """Return the name of a module, or of the module that defines a value or its class."""
+    if known := globals_in(value):
+        return module_name(known)
+    is_named = issubclass(type(value), (FunctionType, BuiltinFunctionType, type))
+    return str(module_of(value if is_named else type(value)))
 
 
 def _compiles_itself(value: Any) -> bool:

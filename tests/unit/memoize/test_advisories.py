@@ -1,0 +1,202 @@
+"""An upgraded library or a rotated secret leaves a result a hit, and is reported once."""
+
+from __future__ import annotations
+
+import sys
+import zlib
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.harness.cluster import wait_until
+from tests.harness.process import WAIT_TIMEOUT_S
+from tests.harness.projects import Project
+from tests.harness.served_cluster import ServedCluster
+from tiercluster import Client
+from tiercluster.client.setup import api_of, runner_of
+from tiercluster.memoize.code import libraries
+from tiercluster.memoize.inputs.traces import Input, Kind, Root, Trace, unpacked
+from tiercluster.memoize.keys import advisories
+from tiercluster.memoize.reach import packages
+from tiercluster.store.operations import GetOp
+
+Patch = pytest.MonkeyPatch
+Log = pytest.LogCaptureFixture
+
+LIBRARY = """
+def score(): return {0}
+class Scale:
+    def score(self): return {0}
+"""
+UPGRADE = "library scoring (from 1.0 to 2.0)"
+PLAIN = "import scoring\n@cache.cached\ndef f(): return scoring.score()"
+LAZY = "@cache.cached\ndef f():\n import scoring\n return scoring.score()"
+NESTED = f"{PLAIN}\n@cache.cached\ndef outer(): return f()"
+WAYS = {
+    "a module": PLAIN,
+    "a function": "from scoring import score\n@cache.cached\ndef f(): return score()",
+    "an import inside": LAZY,
+    "a global": "import scoring\ns = scoring.Scale()\n@cache.cached\ndef f(): return s.score()",
+    "a base": "import scoring\nclass S(scoring.Scale): ...\nf = cache.cached(lambda: S().score())",
+    "an argument": (
+        "import scoring\ng = cache.cached(lambda s: s.score())\ndef f(): return g(scoring.Scale())"
+    ),
+    "a cached helper": f"{PLAIN}\ng = f\n@cache.cached\ndef f(): return g()",
+}
+
+
+def installed(project: Project, version: int, app: str) -> Any:
+    """Load an application beside a library whose distribution has another name."""
+    files = {
+        "scoring.py": LIBRARY.format(version),
+        f"py_scores-{version}.0.dist-info/RECORD": "scoring.py,,\n",
+        "helpers.py": "from scoring import score\ndef help_out(): return score()",
+    }
+    return project.load(f"from caches import cache\n{app}", files)
+
+
+def trace_of(cache: Client, function: Any) -> bytes:
+    read = GetOp((api_of(cache).space.encode_key(function.key_for()),), meta=True)
+    return bytes(runner_of(cache)(api_of(cache).head(read)).metadata.trace)
+
+
+@pytest.mark.parametrize("app", WAYS.values(), ids=WAYS)
+def test_an_upgrade_is_a_hit_with_one_warning(project: Project, caplog: Log, app: str) -> None:
+    assert [installed(project, 1, app).f() for _ in range(2)] == [1, 1]
+    assert not caplog.messages
+    upgraded = installed(project, 2, app).f
+    assert [upgraded(), upgraded()] == [1, 1]
+    [warning] = caplog.messages
+    assert UPGRADE in warning
+    assert ".clear()" in warning
+
+
+def test_the_libraries_of_a_large_package_count(
+    project: Project, caplog: Log, monkeypatch: Patch
+) -> None:
+    monkeypatch.setattr(packages, "MAX_FOLLOWED_BYTES", 0)
+    app = "import helpers\n@cache.cached\ndef f(): return helpers.help_out()"
+    assert [installed(project, version, app).f() for version in (1, 2)] == [1, 1]
+    assert UPGRADE in caplog.text
+
+
+def test_explain_names_the_upgrade_until_the_result_is_recomputed(project: Project) -> None:
+    installed(project, 1, PLAIN).f()
+    upgraded = installed(project, 2, PLAIN).f
+    assert (upgraded.explain().reason, upgraded.explain().changed) == ("hit", (UPGRADE,))
+    assert UPGRADE in str(upgraded.explain())
+    upgraded.clear()
+    assert (upgraded(), upgraded.explain().changed) == (2, ())
+
+
+def test_a_batch_reports_the_upgrade_of_its_older_items(project: Project, caplog: Log) -> None:
+    app = "import scoring\n@cache.batched\ndef f(items): return [scoring.score() for _ in items]"
+    installed(project, 1, app).f([2, 3])
+    upgraded = installed(project, 2, app).f
+    assert upgraded([1, 2, 3]) == [2, 1, 1]
+    assert caplog.text.count(UPGRADE) == 1
+    assert UPGRADE in str(upgraded.explain([1, 2, 3]))
+
+
+def test_a_hit_neither_imports_nor_searches(project: Project, monkeypatch: Patch) -> None:
+    installed(project, 1, LAZY).f()
+    monkeypatch.delattr(libraries, "_owners")
+    assert installed(project, 2, LAZY).f() == 1
+    assert "scoring" not in sys.modules
+
+
+def test_a_result_is_no_newer_than_the_hit_that_it_has_used(project: Project) -> None:
+    installed(project, 1, NESTED).f()
+    upgraded = installed(project, 2, NESTED)
+    upgraded.outer()
+    upgraded.f.clear()
+    assert upgraded.outer.explain().changed == (UPGRADE,)
+
+
+def test_untracked_accepts_an_upgrade_and_keeps_the_result(project: Project, caplog: Log) -> None:
+    installed(project, 1, PLAIN).f()
+    accepting = PLAIN.replace("cached", "cached(untracked=['package:scoring'])")
+    assert (installed(project, 2, accepting).f(), caplog.text) == (1, "")
+
+
+def test_a_reader_without_the_library_is_not_warned(project: Project, caplog: Log) -> None:
+    installed(project, 1, LAZY).f()
+    assert (project.load(f"from caches import cache\n{LAZY}").f(), caplog.text) == (1, "")
+
+
+def test_an_upgrade_under_a_running_program_shows_both_versions(project: Project) -> None:
+    installed(project, 2, PLAIN).scoring.__version__ = "1.0"
+    assert str(libraries.library_version("scoring")) == "1.0/2.0"
+
+
+def test_the_advisories_have_a_limit(project: Project, cache: Client, monkeypatch: Patch) -> None:
+    monkeypatch.setattr(advisories, "MAX_ADVISORIES", 0)
+    function = installed(project, 1, PLAIN).f
+    function()
+    assert not trace_of(cache, function)
+
+
+@pytest.mark.slow
+def test_only_a_result_without_other_inputs_or_tags_stays_in_the_near_cache(
+    served: ServedCluster, tmp_path: Path, monkeypatch: Patch
+) -> None:
+    others = (
+        "\nimport os\n@cache.cached\ndef reads(): return scoring.score(), os.getenv('REGION')"
+        "\n@cache.cached(tags=['t'])\ndef tagged(): return scoring.score(), os.urandom(8)"
+    )
+    client = Client(served.address, near_cache=9, timeout=WAIT_TIMEOUT_S)
+    with client, Project(tmp_path, client) as project:
+        app = installed(project, 1, PLAIN + others)
+        near: Any = api_of(client).near
+        wait_until(lambda: app.f() and near.copies.hits, "a hit in the near cache")
+        before = [(app.reads(), app.tagged()) for _ in range(3)][-1]
+        monkeypatch.setenv("REGION", "north")
+        client.invalidate_tag("t")
+        assert app.reads() != before[0]
+        assert app.tagged() != before[1]
+
+
+# --- secrets --------------------------------------------------------------------------------------
+
+ASKS = (
+    "import os\nfrom caches import cache\n"
+    "@cache.cached\ndef f(): return len(os.environ['SHOP_API_KEY'])"
+)
+
+
+def test_a_rotated_secret_is_a_hit_with_one_warning(
+    project: Project, cache: Client, caplog: Log, monkeypatch: Patch
+) -> None:
+    monkeypatch.setenv("SHOP_API_KEY", "hunter2")
+    function = project.load(ASKS).f
+    assert ([function(), function()], caplog.text) == ([7, 7], "")
+    monkeypatch.setenv("SHOP_API_KEY", "hunter22")
+    assert [function(), function()] == [7, 7]
+    [warning] = caplog.messages
+    assert "the secret SHOP_API_KEY" in warning
+    assert b"hunter" not in warning.encode() + zlib.decompress(trace_of(cache, function))
+
+
+@pytest.mark.parametrize("key", [b"the key of a colleague", b""])
+def test_only_its_owner_can_compare_a_secret(
+    project: Project, cache: Client, caplog: Log, monkeypatch: Patch, key: bytes
+) -> None:
+    monkeypatch.setenv("SHOP_API_KEY", "hunter2")
+    function = project.load(ASKS).f
+    function()
+    [advisory] = (unpacked(trace_of(cache, function)) or Trace()).advisories
+    monkeypatch.setattr(advisories, "_private_key", lambda: key)
+    monkeypatch.setenv("SHOP_API_KEY", "hunter22")
+    assert (function(), caplog.text) == (7, "")
+    monkeypatch.setenv("SHOP_API_KEY", "hunter2")
+    function.refresh()
+    again = (unpacked(trace_of(cache, function)) or Trace()).advisories
+    assert advisory.states not in [other.states for other in again]
+
+
+@pytest.mark.parametrize("kind", [Kind.FILE, Kind.PICKLED])
+def test_a_forged_trace_cannot_pass_another_input_off_as_an_advisory(kind: Kind) -> None:
+    forged = Trace()
+    object.__setattr__(forged, "advisories", (Input(kind, Root.NONE, b"this"),))
+    assert unpacked(forged.packed()) is None

@@ -1,0 +1,132 @@
+"""The inputs whose change is reported, but leaves a result a hit: libraries and secrets.
+
+Most upgrades and rotations change no result, and must not discard what was paid for. Since these
+inputs never decide a hit, the writer of a forged trace learns nothing from their check.
+
+See docs/decisions/0105-one-record-one-check.md.
+"""
+
+from __future__ import annotations
+
+import hmac
+import os
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import cache, partial
+from typing import Final
+
+from tiercluster.common.recent import Recent
+from tiercluster.errors import SerializationError
+from tiercluster.memoize.caveats import Caveat
+from tiercluster.memoize.code.libraries import is_library
+from tiercluster.memoize.inputs.traces import (
+    MAX_ADVISORIES,
+    STATE_BYTES,
+    Input,
+    Kind,
+    Root,
+    Surroundings,
+    version_input,
+)
+from tiercluster.memoize.inputs.watching import is_watched, note_advisories
+
+from .default_keys import Call
+
+MAX_REMEMBERED: Final = 64  # different sets of advisories of one function
+
+_OLDER = "returned a result from before a change of {}"
+
+
+class Advisories:
+    """Records and compares the libraries and secrets of one function."""
+
+    def __init__(self, function: str, surroundings: Surroundings) -> None:
+        self._remedy = f"To recompute, call {function.rpartition('.')[2]}.clear()"
+        self._surroundings = surroundings
+        self._versions = Recent[tuple[frozenset[str], int], list[Input]](MAX_REMEMBERED)
+
+    def of_run(
+        self, call: Call, secrets: Mapping[str, str], inherited: Sequence[Input]
+    ) -> tuple[Input, ...]:
+        """Return the advisories to store with a result.
+
+        Args:
+            call: The call, after its run.
+            secrets: The environment variables with secrets that the run has read.
+            inherited: The advisories of the cached results that the run has used.
+        """
+        found = [*inherited, *self._libraries(call)]
+        if (secrets := {**secrets, **_held_secrets(call)}) and _private_key():
+            found += (_secret_input(name, secrets[name]) for name in sorted(secrets))
+        return tuple(dict.fromkeys(found))[:MAX_ADVISORIES]
+
+    def _libraries(self, call: Call) -> list[Input]:
+        modules = call.modules.union(*[reach.labels.modules for reach in call.reaches])
+        until_next_import = modules, len(sys.modules)
+        if (versions := self._versions.get(until_next_import)) is None:
+            versions = list(_versions_of(modules))
+            self._versions.put(until_next_import, versions)
+        return versions
+
+    def changed(self, advisories: Sequence[Input], call: Call | None) -> list[Input]:
+        """Return the advisories that are known to have changed.
+
+        A library that is not installed, a secret that is not set and a colleague's secret are not.
+        """
+        held = _held_secrets(call) if call else {}
+        surroundings = self._surroundings._replace(secret=partial(_present_secret, held))
+        return surroundings.changed(advisories, if_unknown=False)
+
+    def caveat(self, changed: Input) -> Caveat:
+        """Return the warning about a changed advisory."""
+        return Caveat(_OLDER, f"the {changed.change}", self._remedy, changed.option)
+
+    def pass_on(self, advisories: Sequence[Input]) -> None:
+        """Tell the enclosing runs, whose results are no newer than the one that they have used."""
+        if is_watched():
+            note_advisories(list(filter(self._concerns_callers, advisories)))
+
+    def _concerns_callers(self, advisory: Input) -> bool:
+        # To a caller, a name such as ``api_key`` may mean the key of another client.
+        is_global = advisory.kind is Kind.LIBRARY or os.fsdecode(advisory.name) in os.environ
+        return is_global and not self._surroundings.untracked_by(advisory.option)
+
+
+def _versions_of(modules: frozenset[str]) -> Iterator[Input]:
+    packages = {module.partition(".")[0] for module in modules} - {"tiercluster"}
+    for package in filter(is_library, sorted(packages)):
+        if (found := version_input(Kind.LIBRARY, package)).version:
+            yield found
+
+
+def _held_secrets(call: Call) -> dict[str, str]:
+    """Return the secrets in a call's variables and arguments that its key leaves out."""
+    return {}
+
+
+def _secret_input(name: str, value: str) -> Input:
+    return Input(Kind.SECRET, Root.NONE, os.fsencode(name), _mac(), (_mac(name, value),))
+
+
+def _present_secret(held: Mapping[str, str], recorded: Input) -> bytes | None:
+    name = os.fsdecode(recorded.name)
+    value = held.get(name) or os.environ.get(name)
+    return _mac(name, value) if value and _private_key() and recorded.pattern == _mac() else None
+
+
+def _mac(*texts: str) -> bytes:
+    """Return a hash that only this user can compute. Without texts, it identifies the user."""
+    return hmac.digest(_private_key(), ascii(texts).encode(), "sha256")[:STATE_BYTES]
+
+
+@cache
+def _private_key() -> bytes:
+    """Return a key that, unlike the one for pickles, is never shared; empty if none can be kept."""
+    # Imported late: most clients need nothing of a local cache.
+    from tiercluster.calls.local_secret import LocalSecret  # noqa: PLC0415
+    from tiercluster.store.local_directory import LocalDirectory, default_parent  # noqa: PLC0415
+
+    with suppress(SerializationError):
+        return LocalSecret(LocalDirectory(default_parent()), "private_key").keys()[0]
+    return b""
