@@ -18,10 +18,11 @@ from tiercluster.memoize import switches
 from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.origins import globals_in, is_users
+from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.inputs import environment
 from tiercluster.memoize.inputs.recording import Recording
 from tiercluster.memoize.inputs.traces import MAX_CAVEATS, MAX_KEPT, Input, Kind, Root, Trace
-from tiercluster.memoize.inputs.watching import MAX_WATCHED, Reader, Watch
+from tiercluster.memoize.inputs.watching import MAX_WATCHED, Reader, Watch, settings_read_by
 from tiercluster.memoize.keys.default_keys import Call, DefaultKeys, ImportedLate, listed
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.reach.imports import Workers
@@ -151,6 +152,7 @@ class Run:
         what `after` has returned. SerializationError if an input has changed during the run."""
         default = self._default
         self._caveats += self._findings(default, after)
+        self._note_earlier_settings(after)
         names = default.names_of(after, (*items, *self._settings()))
         surroundings = default.surroundings_of(after)
         recording = Recording(self._watch, names, surroundings, after.files, self._began_ns)
@@ -175,6 +177,12 @@ class Run:
             packed[distinct] = _packed(trace) if advisories and not distinct else trace.packed()
         return [packed[of_item] for of_item in inputs]
 
+    def _note_earlier_settings(self, call: Call) -> None:
+        """Add the variables from which an earlier run may have made a client that this run used."""
+        for reach in call.reaches:
+            for name in settings_read_by(reach.functions, reach.words):
+                self._watch.note_variable(name, os.environ.get(name), Reader.LIBRARY)
+
     def _findings(self, default: DefaultKeys, after: Call) -> Iterator[Caveat]:
         """The caveats that only a run can show, so that a hit must repeat them."""
         for reach in after.reaches_after or after.own_reaches:
@@ -187,7 +195,7 @@ class Run:
     def _settings(self) -> Iterator[str]:
         """The values of the variables that the user's code has read, which may name files."""
         for name, (value, reader) in list(self._watch.variables.items()):
-            is_setting = environment.may_be_named(name) and not environment.is_secret(name, value)
+            is_setting = environment.may_be_named(name) and not is_secret(name, value)
             if value and is_setting and reader is Reader.USER:
                 yield value
 

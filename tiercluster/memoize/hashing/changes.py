@@ -45,6 +45,7 @@ class Fingerprint(NamedTuple):
         entries: What its caches hold, by a hash of ``settled`` and of the entry's place.
         positions: Those of its streams.
         refusal: Why ``digest`` must not be used; empty if it may.
+        secrets: The credentials that ``digest`` leaves out, by name.
     """
 
     digest: bytes
@@ -52,6 +53,7 @@ class Fingerprint(NamedTuple):
     entries: Mapping[bytes, Entry] = MappingProxyType({})
     positions: Sequence[Position] = ()
     refusal: str = ""
+    secrets: Mapping[str, str] = MappingProxyType({})
 
 
 def is_fill(place: bytes, entry: Entry) -> bool:

@@ -69,9 +69,11 @@ from tiercluster.values.shapes import library_name, library_shape, registered_sh
 from . import columns
 from .cache_attributes import Role, is_written, roles
 from .changes import Entry, Fingerprint, Position, is_fill
+from .clients import Settings, holds_headers, may_be_client
 from .columns import LEAVES, MIN_ROWS, SCALARS, Column
 from .models import is_model, is_module, model_state, with_sorted_indices
 from .references import DataPath, path_in, texts_in, variables_in
+from .secrets import masked_attributes, may_hold_secret
 from .states import (
     State,
     is_compared_by_identity,
@@ -188,7 +190,7 @@ class Holder(Enum):
 
 class _Context(NamedTuple):
     """Where a part lies. ``owner``: the outermost of the library's objects that hold it, among
-    those that are compared by identity. If the part is a socket or a lock, that is a client."""
+    those that are compared by identity. If the part is a socket or a lock, that is a handle."""
 
     holder: Holder = Holder.USER
     owner: Any = None
@@ -278,6 +280,7 @@ class Description:
         definitions: The functions, classes and modules in the values whose names do not say
             everything about them, by label.
         paths: The paths in the values.
+        secrets: The credentials in the values that their fingerprints leave out, by name.
         has_tensors: The values hold a tensor or a module of PyTorch.
         classes_count: The code of the classes will be added, so their names need not be unique.
     """
@@ -296,8 +299,9 @@ class Description:
         self._checkout = checkout
         self.definitions: dict[str, Any] = {}
         self.paths: list[str] = []
+        self.secrets: dict[str, str] = {}
         self._earlier: dict[int, tuple[Any, Any]] = {}  # the numbered objects of earlier values
-        self._clients: dict[int, tuple[Exception, Any]] = {}  # owners of what has no fingerprint
+        self._handles: dict[int, tuple[Exception, Any]] = {}  # owners of what has no fingerprint
 
     @property
     def modules(self) -> set[str]:
@@ -347,13 +351,13 @@ class Description:
     # --- the walk -------------------------------------------------------------------------------
 
     def _settled(self, value: Any) -> bytes:
-        """The hash of all but the caches. A client counts by its class alone, since the rest of it
+        """The hash of all but the caches. A handle counts by its class alone, since the rest of it
         changes with use. That an object is one turns out only within it, so walk once more."""
         definitions = dict(self.definitions)
         paths = len(self.paths)
-        clients = len(self._clients)
+        handles = len(self._handles)
         digest = self._walk(value)
-        if len(self._clients) == clients:
+        if len(self._handles) == handles:
             return digest
         self.definitions = definitions
         del self.paths[paths:]
@@ -366,7 +370,7 @@ class Description:
         try:
             while graph.waiting:
                 graph.current, self._context = graph.waiting.popleft()
-                if id(self._context.owner) not in self._clients:
+                if id(self._context.owner) not in self._handles:
                     described.append(digest_of(self._tolerantly(graph.current, MAX_DEPTH)))
         finally:
             self._context = outer
@@ -437,7 +441,7 @@ class Description:
             if type(error) is TooLarge or not self._leaves_out(error):
                 raise
             if (owner := self._context.owner) is not None:
-                self._clients.setdefault(id(owner), (error, owner))
+                self._handles.setdefault(id(owner), (error, owner))
             return ["unseen", self.any_class(type(value))]
 
     def _leaves_out(self, error: Exception) -> bool:
@@ -515,6 +519,7 @@ class Description:
     def _adopt(self, inner: Description) -> None:
         self.definitions.update(inner.definitions)
         self.paths += inner.paths
+        self.secrets |= inner.secrets
         self.has_tensors |= inner.has_tensors
 
     def _exactly(self, value: Any, hash_by: HashBy) -> bytes:
@@ -678,7 +683,7 @@ class Description:
         extras: list[Any] = [caches, self._shared(), graph.variables, offsets]
         extras += graph.layouts
         digest = digest_of([settled, extras]) if any(extras) else settled
-        return Fingerprint(digest, settled, entries, graph.positions, refusal)
+        return Fingerprint(digest, settled, entries, graph.positions, refusal, self.secrets)
 
     def _in_cache(self, cached: _Cached, enclosing: Sequence[_Graph]) -> tuple[bytes, Fingerprint]:
         """The fingerprints of the key and of the value. Each entry is described on its own, so that
@@ -848,14 +853,16 @@ class Description:
 
     def _any_object(self, value: Any, levels: int) -> Any:
         kind: type = type(value)
-        if id(value) in self._clients:
-            raise self._clients[id(value)][0]
+        if id(value) in self._handles:
+            raise self._handles[id(value)][0]
         if self._context.owner is None and is_inert(kind) and not is_users(kind):
             return ["inert"]
         if self._context.holder is not Holder.USER and (name := singleton_name(value)):
             return ["imported", name]
         if is_compared_by_identity(kind) and value is not self._graph.current:
             return self._graph.number(value, self._context)
+        if may_be_client(kind) and holds_headers(value):
+            return self._client(value, levels)
         state = self._state(value)
         described = self._within(self._context_in(value), value, state, levels)
         alias = vars(value).get(ALIAS) if kind.__dictoffset__ else None
@@ -863,6 +870,19 @@ class Description:
         # A pickle says how the object is made. Its class may have no name, like a zone of pytz.
         is_named = state.is_direct or is_users(kind)
         return ["object", self._class(kind) if is_named else self.any_class(kind), described, hint]
+
+    def _client(self, client: Any, levels: int) -> list[Any]:
+        settings = self._settings(client)
+        self.secrets |= settings.secrets
+        state = State({}, tuple(settings.others))
+        others = self._within(self._context_in(client), client, state, levels)
+        return ["client", self.any_class(type(client)), settings.digest, others]
+
+    def _settings(self, client: Any) -> Settings:
+        return Settings(client, is_shared=False)
+
+    def _without_secrets(self, held: dict[str, Any]) -> dict[str, Any]:
+        return masked_attributes(held, self.secrets)
 
     def _state(self, value: Any) -> State:
         if issubclass(type(value), io.BytesIO | io.StringIO):
@@ -895,8 +915,8 @@ class Description:
             return _OUTSIDE
         if holder is Holder.USER and not is_standard(kind):
             holder = Holder.LIBRARY
-        is_client = is_compared_by_identity(kind) and not (callable(value) or is_model(kind))
-        return _Context(holder, value if owner is None and is_client else owner)
+        is_handle = is_compared_by_identity(kind) and not (callable(value) or is_model(kind))
+        return _Context(holder, value if owner is None and is_handle else owner)
 
     def _within(self, context: _Context, value: Any, state: State, levels: int) -> list[Any]:
         outer = self._context
@@ -908,6 +928,8 @@ class Description:
                     n: one for n, one in held.items() if n not in state.omitted or _is_plain(one)
                 }
             held = self._without_caches(value, held)
+            if any(map(may_hold_secret, held)):
+                held = self._without_secrets(held)
             self.paths += state.paths
             described = self._each(held.values(), levels)
             return [self._each(held, levels), described, self._each(state.rest, levels)]
@@ -1048,6 +1070,10 @@ def _is_disguised(value: Any) -> bool:
 
 @lru_cache(MAX_CLASSES)
 def is_inert(kind: type) -> bool:
+    """Return whether objects of this class only report on a computation or schedule it."""
+    is_limiter = kind.__name__.endswith(("Limiter", "Throttler")) and hasattr(kind, "acquire")
+    if is_limiter and not is_users(kind):
+        return True
     return any(_INERT.fullmatch(f"{module_of(one)}.{one.__name__}") for one in kind.__mro__)
 
 

@@ -37,7 +37,7 @@ from tiercluster.values.classes import (
 )
 from tiercluster.values.shapes import library_name, registered_shape
 
-from .cache_attributes import names_in_library
+from .cache_attributes import Role, names_in_library, roles
 
 _PROTOCOL = 4  # the next one hands out buffers instead of values
 _ARGUMENTS = ("__getnewargs_ex__", "__getnewargs__")
@@ -207,9 +207,18 @@ def _reduced(value: Any) -> State:
         _check_no_handle(value)
     is_named = type(state) is dict and all(type(name) is str for name in state)
     kept: Any = state if is_named else {}
+    if type(kept.get("__dict__")) is dict:  # as in the state of a pydantic model
+        kept = kept | {"__dict__": _without_private_caches(theirs, kept["__dict__"])}
     rest = make, arguments, None if is_named else state, list(items or ()), list(pairs or ())
     omitted = _omitted(value, kept)
     return State(without_notes(kept | omitted), rest, omitted=omitted.keys())
+
+
+def _without_private_caches(kind: type, held: dict[str, Any]) -> dict[str, Any]:
+    """Leave out the private cached properties of a library's class, which no program assigns."""
+    special = roles(kind, tuple(held))
+    caches = [name for name in special if special[name] is Role.PROPERTY and name[0] == "_"]
+    return {name: value for name, value in held.items() if name not in caches} if caches else held
 
 
 def _is_pickle(part: Any) -> bool:

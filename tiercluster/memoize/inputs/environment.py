@@ -9,21 +9,18 @@ from typing import Final
 
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.hashing.secrets import is_secret
 
-MIN_KEY_CHARS: Final = 16  # letters and digits in a row; with fewer, S3_KEY holds no secret
-
-_SECRET_NAME = lazy_pattern(
-    r"PASS(WORD|WD|PHRASE)|SECRET|CREDENTIAL|(API|ACCESS|PRIVATE|LICEN[CS]E|HMAC)_?KEY"
-    r"|(TOKEN|(^|_)(PASS|PAT|JWT|AUTH|COOKIE))(_\d+)?$",
-    re.I,
-)
-_SPECIAL_TOKEN = lazy_pattern(r"(^|_)(MAX|MIN|PAD|[BE]OS|UNK|SEP|STOP)_TOKEN$", re.I)
-_RANDOM = lazy_pattern(rf"[A-Za-z\d]{{{MIN_KEY_CHARS}}}")
-_SETTING = lazy_pattern(r"\d{1,2}(\.\d+)?|true|false|yes|no|on|off", re.I)  # as of USE_AUTH
 _LOGIN = lazy_pattern(r"@|(password|pwd|secret|token|key)=", re.I)
 _BASE64 = lazy_pattern(r"(?=.*[a-z])(?=.*[A-Z])[A-Za-z\d+/]{20,}=*")
 _CREDENTIALS_IN_URL = lazy_pattern(r"(?<=://)([^/:@]*):[^/@]*@")
 _ASSIGNMENT = lazy_pattern(r"\s*(?:export\s+)?(\w+)\s*=(.*)")
+_SERVICE = lazy_pattern(
+    r"(?!.*(PROXY|OTEL_|METADATA))(\w+_)?((BASE|API|SERVER)_(URL|BASE|HOST|VERSION)|(?<=_)HOST"
+    r"|ENDPOINT(_URL\w*)?|REGION(_NAME)?|CLOUD_(LOCATION|PROJECT)|(MODEL|DEPLOYMENT)(_NAME|_ID)?"
+    r"|(CUSTOM|DEFAULT)_(HEADERS|QUERY))",
+    re.I,
+)
 # These differ among shells and users, and have names that programs also use for other things.
 _OF_SESSION = frozenset(
     (
@@ -40,16 +37,6 @@ OF_PYTHON: Final = re.compile(
 OF_TEMPFILE: Final = ("TMPDIR", "TEMP", "TMP")
 
 
-def is_secret(name: str, value: str | None) -> bool:
-    """Whether this looks like a credential. One that is not set is none: the function may have
-    used a fallback in its place."""
-    if not value or _SETTING().fullmatch(value):
-        return False
-    if name.upper().endswith("KEY") and _RANDOM().search(value) and not value.islower():
-        return True
-    return bool(_SECRET_NAME().search(name)) and not _SPECIAL_TOKEN().search(name)
-
-
 def may_be_credential(text: str) -> bool:
     """Whether this string has the form of an address, a connection string or a key."""
     return bool(_LOGIN().search(text) or _BASE64().fullmatch(text))
@@ -58,6 +45,11 @@ def may_be_credential(text: str) -> bool:
 def value_digest(value: str | None) -> bytes:
     """The hash of a variable's value, without the password in a URL."""
     return digest_of(value and _CREDENTIALS_IN_URL().sub(r"\1@", value))
+
+
+def selects_service(name: str) -> bool:
+    """Return whether a library's setting of this name says which service or model answers."""
+    return bool(_SERVICE().fullmatch(name))
 
 
 def may_be_named(name: str) -> bool:

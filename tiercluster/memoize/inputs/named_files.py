@@ -22,6 +22,7 @@ from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.bytecode import PARAMETER
 from tiercluster.memoize.code.file_names import MAX_NAME_CHARS, may_name_file
 from tiercluster.memoize.code.origins import is_users
+from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.values.classes import attributes
 
 from . import environment
@@ -451,7 +452,7 @@ class Names:
         for value in self._arguments.values():
             named += islice(value.items(), MAX_SEARCHED) if type(value) is dict else ()
         texts = ((_text_of(name), _text_of(value)) for name, value in named)
-        found = [text for name, text in texts if environment.is_secret(name, text)]
+        found = [text for name, text in texts if is_secret(name, text)]
         return {os.path.normpath(one).lstrip("/") for one in found if not _is_clearly_path(one)}
 
     def variables(self) -> list[str]:

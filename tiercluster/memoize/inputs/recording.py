@@ -16,6 +16,7 @@ from tiercluster.common.file_stamps import TICK_NS, stamp_of
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.file_names import may_name_file
+from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.platforms.files import open_for_writing
 
 from . import environment, files
@@ -123,7 +124,7 @@ class Recording:
         return {
             name: value
             for name, value in (read | self._variables).items()
-            if value and name not in self._watch.replaced and environment.is_secret(name, value)
+            if value and name not in self._watch.replaced and is_secret(name, value)
         }
 
     def _all_states(self) -> Iterator[tuple[str, bytes]]:
@@ -573,7 +574,7 @@ class Recording:
         for name, value in sorted(self._variables.items()):
             # The run may have set the variable itself, as `load_dotenv` does.
             values = (value, self._watch.replaced.get(name, value))
-            if not environment.is_secret(name, value):
+            if not is_secret(name, value):
                 yield _input(
                     Kind.VARIABLE, Root.NONE, name, "", map(environment.value_digest, values)
                 )
@@ -591,7 +592,8 @@ class Recording:
         found = {
             name: one.value
             for name, one in seen.items()
-            if one.reader is Reader.USER and name not in environment.OF_TEMPFILE
+            if one.reader is Reader.USER or environment.selects_service(name)
+            if name not in environment.OF_TEMPFILE
         }
         uses_any = not _ENVIRONMENT.isdisjoint(self._names.words)
         if uses_any or len(found) < len(seen):

@@ -243,7 +243,7 @@ class Surroundings(NamedTuple):
         return _extended(data, inputs, self.place())
 
     def untracked_by(self, thing: str) -> str:
-        """Return the pattern in ``untracked`` that matches an absolute path or an `Input.option`."""
+        """Return the ``untracked`` pattern that matches an absolute path or an `Input.option`."""
         return min((one for one in self.untracked if self._matches(thing, one)), default="")
 
     def _matches(self, thing: str, pattern: str) -> bool:

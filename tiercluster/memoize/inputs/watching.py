@@ -20,11 +20,14 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from enum import IntEnum
 from functools import cache, lru_cache, partial, update_wrapper, wraps
-from types import FrameType
+from operator import attrgetter
+from types import CodeType, FrameType, FunctionType
 from typing import Any, Final, Literal, NamedTuple
 from urllib.parse import unquote, urlsplit
 from weakref import WeakKeyDictionary, ref
 
+from tiercluster.common.recent import Recent
+from tiercluster.common.threads import fork_lock
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.bugs import is_bug
 from tiercluster.memoize.code.origins import (
@@ -34,8 +37,9 @@ from tiercluster.memoize.code.origins import (
     is_in_library,
     is_users_frame,
 )
+from tiercluster.memoize.hashing.clients import note_received
 
-from . import files
+from . import environment, files
 from .files import Listing
 
 MAX_WATCHED: Final = files.MAX_FILES  # things of each kind that are noted for one run
@@ -47,6 +51,8 @@ _METH_NOARGS = 4
 _LOOKUPS = ("get", "__contains__")  # the methods of a mapping that no copy uses
 _GLOBS = ("glob", "rglob", "_iglob", "select_wildcard", "select_recursive_step")
 _RESOLVERS = ("realpath", "resolve")  # these give the same path whether or not a file is there
+
+_settings: Recent[CodeType | str, frozenset[str]] = Recent(MAX_MODULES)  # see `settings_read_by`
 
 
 class Reader(IntEnum):
@@ -149,6 +155,8 @@ class Watch:
     @contextmanager
     def running(self) -> Iterator[None]:
         _install()
+        if "http.cookiejar" in sys.modules:
+            _watch_cookies(getattr(sys.modules["http.cookiejar"], "CookieJar", None))
         self.is_running = True
         try:
             with _watched_by((self, *_watches())):
@@ -614,6 +622,50 @@ def _opened_as(descriptor: int) -> str:
     return ""
 
 
+def settings_read_by(functions: Iterable[FunctionType], words: Iterable[str]) -> set[str]:
+    """Return the variables by which some code has chosen a service, in any run of this process.
+
+    A client that is made on first use reads its variables in one run, and serves all later runs.
+
+    Args:
+        functions: The user's functions.
+        words: The names in those functions, which include the names of libraries.
+    """
+    readers: list[CodeType | str] = [*map(attrgetter("__code__"), functions), *words]
+    return set[str]().union(*filter(None, map(_settings.get, readers)))
+
+
+def _remember_setting(frame: FrameType | None, name: str) -> None:
+    """Note a variable for the user's nearest function, and for the library that this has called."""
+    library = ""
+    while frame is not None and not is_users_frame(frame):
+        if _role_of(frame.f_code.co_filename) == "reader":
+            library = str(frame.f_globals.get("__name__")).partition(".")[0]
+        frame = frame.f_back
+    if frame is not None and library:
+        with fork_lock():
+            for reader in (library, frame.f_code):
+                _settings.put(reader, frozenset((name, *(_settings.get(reader) or ()))))
+
+
+@cache
+def _watch_cookies(jar_class: Any) -> None:
+    """Report the cookies that arrive during a run. The class is None while it is being imported."""
+    if jar_class is None:
+        return
+    make = jar_class.make_cookies
+
+    @wraps(make)
+    def make_cookies(jar: Any, response: Any, request: Any) -> Any:
+        cookies = make(jar, response, request)
+        if _watches():
+            with _deferring_bugs():
+                note_received(jar, cookies)
+        return cookies
+
+    jar_class.make_cookies = make_cookies
+
+
 def _watching_variable(get: Callable[[Any, str], str]) -> Callable[[Any, str], str]:
     is_finalizing = sys.is_finalizing
 
@@ -627,6 +679,8 @@ def _watching_variable(get: Callable[[Any, str], str]) -> Callable[[Any, str], s
         for watch in watches_of_variable(name):
             note(watch, name, value, reader)
             lowest = min(lowest, watch.variables[name].reader if name in watch.variables else 0)
+        if lowest and environment.selects_service(name):
+            _remember_setting(caller, name)
         return lowest
 
     @wraps(get)

@@ -57,7 +57,7 @@ class Advisories:
             inherited: The advisories of the cached results that the run has used.
         """
         found = [*inherited, *self._libraries(call)]
-        if (secrets := {**secrets, **_held_secrets(call)}) and _private_key():
+        if (secrets := {**secrets, **call.secrets}) and _private_key():
             found += (_secret_input(name, secrets[name]) for name in sorted(secrets))
         return tuple(dict.fromkeys(found))[:MAX_ADVISORIES]
 
@@ -74,7 +74,7 @@ class Advisories:
 
         A library that is not installed, a secret that is not set and a colleague's secret are not.
         """
-        held = _held_secrets(call) if call else {}
+        held = call.secrets if call else {}
         surroundings = self._surroundings._replace(secret=partial(_present_secret, held))
         return surroundings.changed(advisories, if_unknown=False)
 
@@ -98,11 +98,6 @@ def _versions_of(modules: frozenset[str]) -> Iterator[Input]:
     for package in filter(is_library, sorted(packages)):
         if (found := version_input(Kind.LIBRARY, package)).version:
             yield found
-
-
-def _held_secrets(call: Call) -> dict[str, str]:
-    """Return the secrets in a call's variables and arguments that its key leaves out."""
-    return {}
 
 
 def _secret_input(name: str, value: str) -> Input:

@@ -165,6 +165,13 @@ class Call:
         """The paths in the key, whether or not there is a file."""
         return (*self.files, *self.absent)
 
+    @property
+    def secrets(self) -> dict[str, str]:
+        """The credentials in the variables and arguments that the key leaves out, by name."""
+        held = [found.secrets for hashed in self.hashed for _, found in hashed]
+        held += [reach.secrets for reach in self.reaches]
+        return {name: value for secrets in held for name, value in secrets.items()}
+
     def add_file_time(self, seconds: float) -> None:
         self.check_s += seconds
         self.files_s += seconds

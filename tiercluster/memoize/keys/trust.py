@@ -31,6 +31,7 @@ from tiercluster.errors import SerializationError
 from tiercluster.memoize.catalog.catalog import DEFAULT_KEY
 from tiercluster.memoize.code.file_names import MAX_NAME_CHARS
 from tiercluster.memoize.code.libraries import PYTHON
+from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.inputs import environment, files
 from tiercluster.memoize.inputs.files import Listing
 from tiercluster.memoize.inputs.named_files import NATIVE_SUFFIXES
@@ -269,9 +270,19 @@ class _Named:
         return {
             name
             for name in variables
-            if name.upper() in named or environment.OF_PYTHON.fullmatch(name)
-            if not environment.is_secret(name, os.getenv(name))
+            if name.upper() in named
+            or environment.OF_PYTHON.fullmatch(name)
+            or self._is_of_client(name)
+            if not is_secret(name, os.getenv(name))
         }
+
+    def _is_of_client(self, name: str) -> bool:
+        """Return whether a variable chooses a service, and is unset or of a library in the code."""
+        if not environment.selects_service(name):
+            return False
+        library = name.partition("_")[0].lower()
+        is_named = any(word.lower().endswith(library) for word in self._names.words)
+        return name not in os.environ or (bool(library) and is_named)
 
     def _allows_file(self, one: Input) -> bool:
         if not (path := self._path_of(one)):

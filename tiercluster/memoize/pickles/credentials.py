@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from tiercluster.common.credentials import PREFIX
 from tiercluster.common.patterns import lazy_pattern
-from tiercluster.memoize.inputs.environment import is_secret
+from tiercluster.memoize.hashing.secrets import CURSOR, LOGIN_COOKIE, NOT_THE_SECRET, is_secret
 from tiercluster.values.classes import attributes
 
 from .pickling import Dump
@@ -37,7 +37,6 @@ _HEADERS = ("authorization", "auth", "auth_header")
 _KEYS = (*_PASSWORDS, *_HEADERS, "token", "secret", "hmac_key", "subscription_key")
 _URLS = ("url", "uri", "dsn", "connection_string")
 _NAMES = (*_KEYS, *_URLS, "cookie", "body")
-_CURSOR = lazy_pattern("(page|pagination|next|continuation|resumption|sync)_?token$")
 # The last letters of all those names, which rule out most texts at little cost.
 _ENDINGS = frozenset(
     ending
@@ -57,13 +56,10 @@ _LOGIN_FORM = lazy_pattern(
     rf'([^\s&=]+=[^\s&]*&)*({"|".join(_PASSWORDS)})=[^&\s]|{{.*"({"|".join(_PASSWORDS)})": ?"[^"]',
     re.I,
 )
-_SESSION_COOKIE = lazy_pattern(
-    r"(^|; ?)(?![^=]*[cx]srf)[^=;]*((sess|auth|token|jwt|login)[^=;]*|sid)=[^;]{16}", re.I
-)
+_SESSION_COOKIE = lazy_pattern(rf"(^|; ?){LOGIN_COOKIE}=[^;]{{16}}", re.I)
 _STRONG_PASSWORD = lazy_pattern(r"(?=.*\d)(?=.*[A-Za-z])(?=.*[^a-z\d_./-])[^\s/.~]\S{11,}")
 _LONG_RUN = lazy_pattern(r"[A-Za-z\d]{12,}")
 _WORDS = lazy_pattern(r"([A-Z]?[a-z]++)([A-Z][a-z]++)*\d*")  # as in ``getElementsByTagName``
-_NOT_THE_SECRET = ("_NAME", "_ID", "_ARN", "_FILE", "_PATH", "_DIR", "_URL")  # as in SECRET_NAME
 _PLAIN = frozenset((str, bytes, tuple, list, dict))
 
 
@@ -85,7 +81,7 @@ def _is_secret_variable(name: str, value: str) -> bool:
     if _LOGIN().search(value):
         return True
     is_distinctive = _KEY().fullmatch(value) or _STRONG_PASSWORD().fullmatch(value)
-    if not is_distinctive or name.endswith(_NOT_THE_SECRET):
+    if not is_distinctive or name.endswith(NOT_THE_SECRET):
         return False
     return is_secret(name, value) and not os.path.exists(value)
 
@@ -121,7 +117,7 @@ def _credential_name(text: str | bytes) -> str:
     """Return the text as our lists would spell it; empty unless it ends with one of their names."""
     name = _text(text).lower().replace("-", "_")
     is_listed = name.isidentifier() and name.endswith(_NAMES)
-    return name if is_listed and not _CURSOR().search(name) else ""
+    return name if is_listed and not CURSOR().search(name) else ""
 
 
 def _entries(objects: Sequence[Any], names: Collection[Any]) -> Iterator[tuple[Any, Any]]:

@@ -30,6 +30,7 @@ from functools import cached_property, lru_cache, partial
 from importlib import import_module
 from itertools import chain
 from logging import Logger
+from operator import getitem
 from pathlib import PurePath
 from threading import Lock, RLock
 from types import BuiltinFunctionType, FunctionType
@@ -410,6 +411,9 @@ def _full_name(kind: type) -> str:
 
 def _class_by_name(kind: type) -> Any:
     """Pickle would look in ``__main__``, which in a worker is another program."""
+    generic = vars(kind).get("__pydantic_generic_metadata__")
+    if generic and generic["origin"]:  # ``Page[Item]`` is a class that no module needs to hold
+        return getitem, (generic["origin"], generic["args"])
     if module_of(kind) != SCRIPT and not (is_users(kind) and _fields_of(kind)):
         return NotImplemented
     return _class, (name_of(kind), _fields_of(kind))

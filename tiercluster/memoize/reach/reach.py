@@ -64,7 +64,7 @@ from tiercluster.memoize.hashing.fingerprints import (
 from tiercluster.memoize.hashing.models import is_model
 from tiercluster.memoize.inputs.depends_on import Outside
 from tiercluster.memoize.inputs.named_files import may_write, strings_in
-from tiercluster.values.classes import SCRIPT, module_of, package_of
+from tiercluster.values.classes import SCRIPT, attributes, module_of, package_of
 from tiercluster.values.shapes import library_name
 
 from .imports import absolute_name, closure_of, first_unimported, may_prepare, source_files
@@ -81,6 +81,7 @@ from .members import (
 from .packages import WORK_OF_VARIABLE, Budget, Sources, TooLarge, package_with, sources_of
 from .selections import WHOLE, Selection, is_plain
 from .summaries import Binding, Summary, guard_of, imported_by, named_in, summary_of
+from .tallies import tallies_of
 from .texts import (
     Language,
     imports_in,
@@ -98,6 +99,7 @@ from .uses import (
     only_records,
     options_in,
     reads_frames,
+    settings_of,
     static_attribute,
     written_parts,
 )
@@ -207,6 +209,7 @@ class _Variable(NamedTuple):
     is_mutable: bool
     fingerprint: Fingerprint
     summary: Summary | None = None
+    has_client: bool = False
 
 
 class _Context(NamedTuple):
@@ -340,6 +343,7 @@ class Reach:
         words: The attributes and globals that the code reads, and the fields of its classes.
         strings: Those in the code and the variables, which may name files.
         held: The ``strings`` that are in the variables.
+        secrets: As in `Description`.
         has_tensors: As in `Description`.
         functions: Those of the user's.
         variables: By label.
@@ -374,6 +378,7 @@ class Reach:
     words: set[str] = field(default_factory=set)
     strings: set[str] = field(default_factory=set)
     held: set[str] = field(default_factory=set)
+    secrets: dict[str, str] = field(default_factory=dict)
     has_tensors: bool = False
     functions: list[FunctionType] = field(default_factory=list)
     variables: dict[str, _Variable] = field(default_factory=dict)
@@ -798,7 +803,9 @@ class _Walk:
         name = place[1]
         is_strict = context.unknown is Unknown.REFUSE
         origin = self._origin
-        how = self._labels, context.tracking.hash_by, origin.checkout, is_strict, origin.large
+        hash_by = context.tracking.hash_by
+        is_global = label.startswith("global ")
+        how = self._labels, hash_by, origin.checkout, is_strict, origin.large, is_global
         reading = _CountingReading(*how)
         reading.values = {}
         value = selection.content() if selection else getter()
@@ -824,6 +831,7 @@ class _Walk:
         held = strings_in(value)
         self._found.strings.update(held)
         self._found.held.update(held)
+        self._found.secrets |= reading.secrets
         if reading.unseen:
             subject = f"the {label} ({reading.unseen})"
             remedy = "Say what identifies such a value with hash_by="
@@ -834,7 +842,9 @@ class _Walk:
                 self._found.warnings.append(warning)
         is_mutable = reading.is_volatile or not reading.guards.is_empty
         found = reading.definitions, reading.paths, reading.has_tensors
-        return _Variable(place, id(value), digest, *found, is_mutable, whole)
+        return _Variable(
+            place, id(value), digest, *found, is_mutable, whole, has_client=reading.has_client
+        )
 
     def _before_own_change(self, label: str, variable: _Variable, context: _Context) -> _Variable:
         change = _own_changes.get(variable.place)
@@ -844,7 +854,8 @@ class _Walk:
         self._found.changes.append(change)
         if variable.place not in self._reverted:
             return variable
-        if context.unknown is not Unknown.PASS:
+        is_lazy_client = variable.has_client and not change.before.has_client
+        if context.unknown is not Unknown.PASS and not is_lazy_client:
             remedy = "Its own changes are not in the key, and a hit does not repeat them"
             warning = Caveat(OWN_CHANGE, f"the {label}", remedy, name)
             self._found.warnings.append(warning)
@@ -863,6 +874,11 @@ class _Walk:
         if only_records(value, use):
             self._altered.add(id(value))
             return None
+        if not context.tracking.hash_by and (tallies := tallies_of(value, use)):
+            self._altered.add(id(value))
+            self._guards.expect(getter, value)
+            return self._bookkeeper(value, label, use, tallies, context)
+        self._library_settings(value, context)
         for part in handed_on(value, use):
             inner = partial(_attribute_of, getter, part)
             inner_label = f"{part.strip('_')} of the {label}"
@@ -884,6 +900,33 @@ class _Walk:
             self._readers.append((reader, use.route, frozenset()))
             return self._labels.hashed(self._label(owner, label, context))
         return self._variable(owner, use.name, label, getter, context, is_log=is_log)
+
+    def _bookkeeper(
+        self, value: Any, label: str, use: Use, tallies: Collection[str], context: _Context
+    ) -> str:
+        """Add the class and the attributes of an object, except for its `tallies`."""
+        for name in sorted({*attributes(value), *use.path}.difference(tallies)):
+            getter = partial(static_attribute, value, (name,))
+            self._found.written[name].add(self._visiting)
+            self._variable(value, name, f"attribute {name} of the {label}", getter, context)
+        kind = partial(type, value)
+        return self._variable(value, use.name, f"class of the {label}", kind, context)
+
+    def _library_settings(self, module: Any, context: _Context) -> None:
+        """Add the `settings_of` a library, except those that the code itself assigns."""
+        for name in settings_of(module):
+            known = globals_in(module)
+            getter = partial(known.get, name)
+            if name in self._found.assigned:
+                continue
+            value = getter()
+            if type(value) is dict and not value:  # which a library may make of None at first use
+                self._guards.expect(getter, value)
+                self._guards.contents(value)
+            elif value is None or callable(value) or globals_in(value):
+                self._guards.expect(getter, value)
+            else:
+                self._global(known, Use(name, is_global=True), context)
 
     def _global(self, known: dict[str, Any], use: Use, context: _Context) -> str | None:
         name = f"{module_name(known)}.{use.name}"
@@ -1144,6 +1187,9 @@ class _Walk:
         for watched in (package, name) if is_own else (package,):
             self._guards.expect(partial(sys.modules.get, watched), sys.modules.get(watched))
         module: Any = sys.modules.get(name if one.is_from else package)
+        # Unless the script has imported the library, the key would change with the first call.
+        if globals_in(sys.modules.get(SCRIPT)).get(package) is module:
+            self._library_settings(module, context)
         for use in uses:
             if is_own or leads_to_input(module, use.path):
                 yield self._within(module, use, context)

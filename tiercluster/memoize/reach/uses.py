@@ -6,14 +6,16 @@ import inspect
 import sys
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import lru_cache
 from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any
 
 from tiercluster.memoize.code.bytecode import ITEM, Access, Code, Use
-from tiercluster.memoize.code.origins import globals_in, is_users
+from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_users
 from tiercluster.memoize.hashing.cache_attributes import is_written
 from tiercluster.memoize.hashing.fingerprints import StandsFor
 from tiercluster.memoize.hashing.states import is_proxy
+from tiercluster.memoize.inputs.environment import selects_service
 from tiercluster.values.classes import attributes, derives_from, module_of
 
 from .variables import CONTAINERS, MISSING
@@ -48,6 +50,20 @@ def leads_to_input(module: Any, path: Sequence[str]) -> bool:
     if issubclass(type(found), ModuleType | type):
         return leads_to_input(found, path[1:])
     return is_proxy(type(found))
+
+
+def settings_of(module: Any) -> tuple[str, ...]:
+    """Return the variables of a library that choose its service, such as ``openai.base_url``."""
+    known = globals_in(module)
+    if not known or is_users(module) or known.get("__name__") in sys.stdlib_module_names:
+        return ()
+    return _settings_among(tuple(known))
+
+
+@lru_cache(MAX_MODULES)
+def _settings_among(names: tuple[str, ...]) -> tuple[str, ...]:
+    public = (name for name in names if name.islower() and not name.startswith("_"))
+    return tuple(filter(selects_service, public))
 
 
 def is_lookup(value: Any, use: Use) -> bool:

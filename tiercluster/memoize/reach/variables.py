@@ -29,9 +29,11 @@ from typing import Any, Final, NamedTuple
 
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.origins import globals_in, is_users, module_name, portable
+from tiercluster.memoize.hashing import secrets
 from tiercluster.memoize.hashing.cache_attributes import Role
 from tiercluster.memoize.hashing.changes import Fingerprint
-from tiercluster.memoize.hashing.columns import LEAVES, plain_memory
+from tiercluster.memoize.hashing.clients import Settings
+from tiercluster.memoize.hashing.columns import LEAVES, MIN_ROWS, plain_memory
 from tiercluster.memoize.hashing.fingerprints import (
     Description,
     HashBy,
@@ -158,14 +160,16 @@ class Guards:
 
 class Reading(Description):
     """The description of one variable's value. ``is_strict``: refuse it if any part is unknown.
-    ``large``: the `packages` that are not followed.
+    ``large``: the `packages` that are not followed. ``is_global``: a module holds the variable.
 
     Attributes:
         unseen: Why a part of the value is not in its fingerprint; empty if all are.
         guards: While these hold, the fingerprint stays the same, unless the value ``is_volatile``.
         is_volatile: The value can change without a trace, as an array can.
+        has_client: The value holds an API client.
     """
 
+    has_client = False
     _is_of_library = False  # the whole value is a library's callable
 
     def __init__(
@@ -175,10 +179,13 @@ class Reading(Description):
         checkout: str,
         is_strict: bool,
         large: Collection[str] = (),
+        is_global: bool = False,
     ) -> None:
         super().__init__(labels, hash_by, checkout)
         self._is_strict = is_strict
         self._large = large
+        self._is_global = is_global
+        self._credentials = secrets.of_environment()
         self._leaves = LEAVES - {str} if checkout else LEAVES
         self._begin()
 
@@ -189,7 +196,7 @@ class Reading(Description):
 
     def fingerprint(self, value: Any) -> Fingerprint:
         try:
-            found = super().fingerprint(value)
+            found = super().fingerprint(self._masked(value))
         except TypeError as error:  # it is too large
             self._begin()
             if not self._leaves_out(error):
@@ -212,7 +219,7 @@ class Reading(Description):
         return digest
 
     def _check_size(self) -> None:
-        """Unlike a client, a library's callable counts by the parts that can be seen. But one as
+        """Unlike a handle, a library's callable counts by the parts that can be seen. But one as
         large as a registry of units takes seconds at each call, and changes with each use."""
         is_large = self._graph.objects > MAX_PARTLY_SEEN
         if is_large and self.unseen and self._is_of_library and not self.has_tensors:
@@ -220,6 +227,26 @@ class Reading(Description):
 
     def of(self, value: Any, levels: int) -> Any:
         return self._portable(value) if type(value) is str else super().of(value, levels)
+
+    def _each(self, items: Collection[Any], levels: int) -> list[Any]:
+        if self._credentials and len(items) < MIN_ROWS:
+            items = list(map(self._masked, items))
+        return super()._each(items, levels)
+
+    def _masked(self, value: Any) -> Any:
+        if self._credentials and type(value) is str:
+            return secrets.masked(value, self._credentials, self.secrets)
+        return value
+
+    def _without_secrets(self, held: dict[str, Any]) -> dict[str, Any]:
+        """Keep the dicts, which need guards. `_each` masks their contents."""
+        return {name: self._masked(value) for name, value in held.items()}
+
+    def _settings(self, client: Any) -> Settings:
+        settings = Settings(client, is_shared=self._is_global)
+        self.guards.expect(settings.is_current, value=True)
+        self.has_client = True
+        return settings
 
     def _portable(self, text: str) -> str:
         if (name := portable(text, self._checkout)) is text:

@@ -1,0 +1,309 @@
+"""The settings of an API client count; its connections and the program's secrets do not."""
+
+from __future__ import annotations
+
+import threading
+import uuid
+from collections.abc import Callable, Iterator
+from functools import cached_property
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from typing import Any
+
+import pydantic
+import pytest
+
+from tests.harness.projects import Project
+from tiercluster.memoize.hashing import clients, secrets
+from tiercluster.memoize.hashing.fingerprints import is_inert
+from tiercluster.memoize.hashing.states import state_of
+from tiercluster.memoize.pickles import pickling
+
+from .test_reach import program
+
+pytestmark = pytest.mark.slow
+
+Log = pytest.LogCaptureFixture
+Start = Callable[..., Any]
+
+IMPORTS = """
+import os, sqlite3, threading, time, httpx2, openai, redis, requests
+KEY = os.environ['OPENAI_API_KEY']
+def session(**headers):
+ made = requests.Session()
+ made.headers.update(headers)
+ return made
+class Wrapper:
+ def __init__(self, model):
+  self.model = model
+  self.api_key = os.environ['OPENAI_API_KEY']
+  self.lock = threading.Lock()
+  self.client = openai.OpenAI()
+"""
+CLIENTS = (
+    "openai.OpenAI(base_url='http://SETTING')",
+    "openai.AsyncOpenAI(default_headers={'X-Beta': 'SETTING'}).chat",
+    "httpx2.Client(params={'v': 'SETTING'}, headers={'Authorization': f'Bearer {KEY}'})",
+    "httpx2.Client(transport=httpx2.MockTransport(lambda request: 'SETTING'))",
+    "httpx2.Client(cookies={'language': 'SETTING'})",
+    "session(Language='SETTING', Authorization=KEY)",
+    "Wrapper('SETTING')",
+)
+
+
+@pytest.fixture
+def start(project: Project, monkeypatch: pytest.MonkeyPatch) -> Start:
+    """Return a function that loads a program as a new process would, with a new API key."""
+
+    def load(above: str, body: str = "return 1", **variables: str) -> Any:
+        monkeypatch.setattr(secrets, "_firsts", {})
+        for name, value in ({"OPENAI_API_KEY": f"sk-{uuid.uuid4()}"} | variables).items():
+            monkeypatch.setenv(name, value)
+        return project.load(program(IMPORTS + above, body))
+
+    return load
+
+
+class SetsCookie(BaseHTTPRequestHandler):
+    """Sets a random cookie, whose name is the path."""
+
+    def do_GET(self) -> None:
+        self.send_response_only(204)
+        self.send_header("Set-Cookie", f"{self.path[1:]}={uuid.uuid4()}")
+        self.end_headers()
+
+
+@pytest.fixture(scope="module")
+def url() -> Iterator[str]:
+    with HTTPServer(("127.0.0.1", 0), SetsCookie) as server:
+        thread = threading.Thread(target=server.serve_forever)
+        thread.start()
+        yield f"http://127.0.0.1:{server.server_port}"
+        server.shutdown()
+        thread.join()
+
+
+def runs(app: Any, *arguments: Any) -> int:
+    for argument in arguments or (0,):
+        app.f(argument)
+    return len(app.RUNS)
+
+
+@pytest.mark.parametrize("client", CLIENTS)
+@pytest.mark.parametrize("place", ["global", "argument"])
+def test_a_setting_counts_and_a_rotated_key_or_a_proxy_does_not(
+    start: Start, caplog: Log, client: str, place: str
+) -> None:
+    body = "return bool(C)" if place == "global" else "return 1"
+    for setting, proxy, expected in (("a", "", 1), ("a", "http://proxy", 0), ("b", "", 1)):
+        app = start(f"C = {client.replace('SETTING', setting)}", body, https_proxy=proxy)
+        assert runs(app, 0 if place == "global" else app.C) == expected
+    assert "will not notice" not in caplog.text
+
+
+def test_a_global_client_may_have_its_key_from_anywhere(start: Start) -> None:
+    for key, expected in (("sk-1", 1), ("sk-2", 0)):
+        app = start(f"C = openai.OpenAI(api_key={key!r})", "return bool(C)")
+        assert runs(app) == expected
+    app.C.api_key = "sk-of-a-tenant"
+    assert runs(app) == 1
+    app.C.base_url = "http://other"
+    assert runs(app) == 2
+    completions = app.C.chat.completions
+    assert runs(app) == 2
+    completions.create = app.session
+    assert runs(app) == 3
+
+
+@pytest.mark.parametrize(
+    "client",
+    [
+        "openai.OpenAI(api_key=USER)",
+        "session(Authorization=USER)",
+        "httpx2.Client(auth=('me', USER))",
+        "httpx2.Client(cookies={'who': USER})",
+        "KEY",
+    ],
+)
+def test_users_share_no_results_even_as_the_first_of_a_process(start: Start, client: str) -> None:
+    for user in ("ann-1", "bob-2"):
+        app = start(f"USER = {user!r}\nC = {client}")
+        assert runs(app, app.C, app.C) == 1
+
+
+@pytest.mark.parametrize("body", ["return bool(C)", "return bool(KEY)", "return 1"])
+def test_a_hit_tells_of_a_rotated_key(start: Start, body: str) -> None:
+    for expected in (1, 0):
+        app = start(f"C = openai.OpenAI(api_key='sk-{expected}')", body)
+        argument = app.openai.OpenAI() if body == "return 1" else 0
+        assert runs(app, argument) == expected
+    assert "api_key" in str(app.f.explain(argument).changed).lower()
+
+
+def test_a_second_secret_in_one_variable_counts(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app = start("")
+    assert runs(app, app.openai.OpenAI()) == 1
+    monkeypatch.setenv("OPENAI_API_KEY", "sk-of-bob")
+    assert runs(app, app.openai.OpenAI()) == 2
+
+
+@pytest.mark.parametrize("value", ["KEY", "{'Authorization': 'Bearer ' + KEY}"])
+def test_a_secret_in_a_global_does_not_count(start: Start, value: str) -> None:
+    assert [runs(start(f"G = {value}", "return len(G)")) for _ in range(2)] == [1, 0]
+
+
+@pytest.mark.parametrize("name", ["SORT_KEY", "PAD_TOKEN", "MASK_TOKEN", "SECRET_NAME"])
+def test_a_setting_with_the_name_of_a_secret_counts(start: Start, name: str) -> None:
+    for value in ("<a>", "<b>", "CustomerLifetimeValue", "CustomerAcquisitionCost"):
+        app = start(f"{name} = os.environ[{name!r}]", f"return {name}", **{name: value})
+        assert app.f() == value
+
+
+@pytest.mark.parametrize(
+    "above",
+    [
+        "C = sqlite3.connect(':memory:')\nC.close()",
+        "C = redis.Redis()",
+        "C = session()\nC.pool = sqlite3.connect(':memory:')\nC.pool.close()",
+    ],
+)
+def test_a_database_warns_even_inside_a_client(start: Start, caplog: Log, above: str) -> None:
+    start(above, "return bool(C)").f()
+    assert "the global app.C" in caplog.text
+
+
+@pytest.mark.parametrize("client", ["session()", "httpx2.Client()"])
+def test_only_cookies_from_outside_a_run_count(start: Start, url: str, client: str) -> None:
+    app = start(f"C = {client}\nD = {client}", f"return x.get('{url}/who').status_code")
+    with app.C, app.D:
+        assert runs(app, app.C, app.C, app.D) == 1
+        app.C.get(f"{url}/who")
+        app.D.get(f"{url}/who")
+        assert runs(app, app.C, app.D, app.C, app.D) == 3
+
+
+def test_a_login_during_a_run_is_a_change(start: Start, url: str) -> None:
+    app = start("", f"return x.get('{url}/sessionid').status_code")
+    assert runs(app, app.session(), app.session()) == 2
+
+
+@pytest.mark.parametrize(
+    "above",
+    [
+        "def get(): return openai.OpenAI()",
+        "@functools.cache\ndef get(): return openai.OpenAI()",
+        "C = None\ndef get():\n global C\n C = C or openai.OpenAI()\n return C",
+    ],
+)
+def test_the_variables_of_a_client_count_for_all_calls_that_use_the_client(
+    start: Start, caplog: Log, above: str
+) -> None:
+    for host, expected in (("a", 2), ("a", 0), ("b", 2)):
+        variables = {"OPENAI_BASE_URL": f"http://{host}", "https_proxy": f"http://p{expected}"}
+        app = start(above, "return get().base_url.host", **variables)
+        assert (app.f(1), app.f(2), len(app.RUNS)) == (host, host, expected)
+    assert "app.C" not in caplog.text
+
+
+def test_the_endpoint_in_a_library_counts(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    app = start("", "return getattr(openai, 'base_url')")
+    for endpoint in (None, "http://a", "http://b"):
+        monkeypatch.setattr(app.openai, "base_url", endpoint)
+        assert app.f() == endpoint
+
+
+BOOKS = """
+class Books:
+ def __init__(self, total, step):
+  self.total = total
+  self.step = step
+  self.lock = threading.Lock()
+ def note(self, row, put):
+  with self.lock: self.count()
+  {}
+ def count(self): self.total += max(self.step, time.time() * 0)
+B = Books({}, {})
+"""
+KEEPS_BOOKS = "row = [0]\n return B.note(row, row.append), row"
+
+
+def test_a_tally_does_not_count_and_the_rest_of_its_object_does(start: Start, caplog: Log) -> None:
+    for total, step, expected in ((0, 1, 2), (5, 1, 0), (5, 2, 2)):
+        assert runs(start(BOOKS.format("", total, step), KEEPS_BOOKS), 1, 2) == expected
+    assert "app.B" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    "leak",
+    [
+        "return self.total",
+        "return self.total or None",
+        "row[0] = self.total",
+        "row.append(self.total)",
+        "row += [self.total]",
+        "put(self.total)",
+        "[put(self.total) for _ in 'a']",
+    ],
+)
+def test_a_tally_counts_if_the_caller_can_see_its_value(start: Start, leak: str) -> None:
+    first, second = (start(BOOKS.format(leak, total, 1), KEEPS_BOOKS).f() for total in (0, 5))
+    assert first != second
+
+
+def test_a_limiter_and_a_private_cache_of_a_library_do_not_count() -> None:
+    class RateLimiter:
+        __module__ = "pytest"
+        acquire = None
+
+    class Model(pydantic.BaseModel):
+        __module__ = "pytest"
+
+        @cached_property
+        def _serialized(self) -> str:
+            return "text"
+
+    model = Model()
+    assert hasattr(model, "_serialized")
+    assert state_of(model) == state_of(Model())
+    assert is_inert(RateLimiter)
+
+
+def test_an_object_of_a_generic_model_is_pickled(start: Start) -> None:
+    generic = start("").openai.types.chat.ParsedChatCompletionMessage
+    message = generic[int](role="assistant", parsed=1)
+    assert pickling.load(pickling.dump(message, is_guarded=True).stream, ()) == message
+
+
+def test_beyond_the_limit_of_places_all_credentials_count(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(secrets, "_firsts", {})
+    assert all(secrets.is_first(place, "key") for place in range(secrets.MAX_PLACES))
+    assert not secrets.is_first("another", "key")
+
+
+def made(name: str, **held: Any) -> Any:
+    """Return an object of a library that is not about HTTP."""
+    part = type(name, (), {"__module__": "pytest"})()
+    vars(part).update(held)
+    return part
+
+
+def test_a_native_object_is_found_in_the_private_parts_of_a_client() -> None:
+    native = threading.local()
+    client = made("Client", _part=made("Part", _inner=made("Part", _all=[native])))
+    assert clients.Settings(client, is_shared=False).others == [native]
+
+
+def test_headers_are_found_only_to_a_limited_depth() -> None:
+    client = made("Part", headers={})
+    for _ in range(clients.MAX_DEPTH):
+        assert clients.holds_headers(client)
+        client = made("Client", part=client)
+    assert not clients.holds_headers(client)
+
+
+@pytest.mark.parametrize(("excess", "expected"), [(0, 2), (1, 1)])
+def test_only_a_small_private_dict_of_a_part_counts(excess: int, expected: int) -> None:
+    tables = (dict.fromkeys(range(clients.MAX_OPTIONS + excess), value) for value in "ab")
+    both = (made("Client", part=made("Part", _options=table)) for table in tables)
+    assert len({clients.Settings(client, is_shared=False).digest for client in both}) == expected

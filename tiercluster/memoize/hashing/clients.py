@@ -1,0 +1,307 @@
+"""The rule for API clients: their settings count in a key, and their machinery does not.
+
+A *client* is an object of a library's class ``...Client`` or ``...Session`` that holds HTTP
+headers, and has none of the methods of a database. Its *parts* are the objects in it that come from
+the same library or from an HTTP library.
+
+    text, numbers and containers in it and in its parts     count
+    pools, locks, caches, timeouts, proxies, versions       do not count
+    credentials                                             see `secrets`
+    any other object, such as a hook or a tokenizer         is left to the general rule
+
+See docs/decisions/0107-api-clients.md.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterable, Mapping
+from enum import Enum
+from functools import lru_cache
+from itertools import islice
+from operator import is_
+from types import FunctionType, MethodType
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+from tiercluster.common.patterns import lazy_pattern
+from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.memoize.code.origins import globals_in, is_users
+from tiercluster.values.classes import (
+    MAX_CLASSES,
+    attributes,
+    derives_from,
+    module_of,
+    native_base,
+    package_of,
+)
+
+from . import secrets
+from .cache_attributes import Role, names_in_library, roles
+from .columns import LEAVES
+from .states import is_compared_by_identity, is_standard
+
+MAX_DEPTH: Final = 4  # of the searches for headers and for native objects
+MAX_OPTIONS: Final = 16  # in a private dict of a part; a larger dict is a table of the library
+
+_DATABASE_METHODS = ("cursor", "commit", "rollback", "query", "upsert", "scroll", "sql")
+_PLAIN_MODULES = ("builtins", "collections", "functools")
+_HTTP_PACKAGE = lazy_pattern(r"\w*(http|urllib|requests)\w*")
+_MACHINERY = lazy_pattern(
+    r"_thread\.(lock|RLock)|asyncio\.(locks\.\w+|events\.AbstractEventLoop)|ssl\.SSLContext"
+    r"|contextlib\._BaseExitStack|weakref\.ProxyType|logging\.Logger"
+    r"|concurrent\.futures\._base\.Executor|\w*http[\w.]*Connector"
+)
+# The names of attributes that say how a request travels, and not what it asks for.
+_DELIVERY = lazy_pattern(
+    r"(^|_)(timeout|retry|retries|proxy|proxies|verify|ssl|locks?|loop|user_agent|otel|telemetry"
+    r"|tracer|keepalive)(_|$)"
+)
+_POOL = lazy_pattern(r"(^|_)(pools?|poolmanager|connections)($|_(?!id|name))")
+_SOFTWARE_HEADER = lazy_pattern(r"(user-agent|x-[\w-]*client): .*python|accept-encoding:", re.I)
+
+# For each cookie that a cached function has received, the value that counts in its place.
+_received: WeakKeyDictionary[Any, str | None] = WeakKeyDictionary()
+
+
+@lru_cache(MAX_CLASSES)
+def may_be_client(kind: type) -> bool:
+    """Return whether the names and methods of a class are those of an API client."""
+    names = [base.__name__ for base in kind.__mro__ if not is_users(base)]
+    if not any(name.endswith(("Client", "Session", "PoolManager")) for name in names):
+        return False
+    bases = [base for base in kind.__mro__ if not (_is_of_http(base) or is_users(base))]
+    is_database = any(name in vars(base) for base in bases for name in _DATABASE_METHODS)
+    return native_base(kind) is object and not is_database
+
+
+def holds_headers(client: Any) -> bool:
+    """Return whether an object or one of its parts has an attribute for HTTP headers."""
+    kind: type = type(client)
+    level = [client]
+    for _ in range(MAX_DEPTH):
+        states = list(map(attributes, level))
+        if any(name.endswith("headers") for state in states for name in state):
+            return True
+        level = [part for state in states for part in state.values() if _is_part(part, kind)]
+    return False
+
+
+def note_received(jar: Any, cookies: Iterable[Any]) -> None:
+    """Keep the cookies that a cached function is receiving from changing the key of its client.
+
+    A renewed cookie counts by its earlier value. A new login counts like any other change.
+
+    Args:
+        jar: The `http.cookiejar.CookieJar`, which does not hold the cookies yet.
+        cookies: The cookies of a response.
+    """
+    for cookie in cookies:
+        if not re.fullmatch(secrets.LOGIN_COOKIE, cookie.name, re.I):
+            _received[cookie] = _cookies_in(jar).get((cookie.domain, cookie.path, cookie.name))
+
+
+class Settings:
+    """What counts of one client at one moment.
+
+    Args:
+        client: An object that `may_be_client` and `holds_headers`.
+        is_shared: The client is in a global, so its key belongs to the program and not to a caller.
+
+    Attributes:
+        digest: The hash of the plain settings.
+        others: The objects in the client that this rule cannot judge.
+        secrets: The credentials that ``digest`` leaves out, by name.
+    """
+
+    def __init__(self, client: Any, *, is_shared: bool) -> None:
+        self._client = client
+        self._kind: type = type(client)
+        self._release = globals_in(sys.modules.get(package_of(self._kind))).get("__version__")
+        self._is_shared = is_shared
+        self._variables = secrets.of_environment()
+        self._numbers: dict[int, int] = {}  # of the parts so far, by id
+        self._keys: dict[str, str] = {}  # the name of the attribute that holds each credential
+        self._providers: list[Any] = []
+        self._cookies: list[Any] = []
+        self.others: list[Any] = []
+        self.secrets: dict[str, str] = {}
+        plain = self._part(client)
+        # A client that has a key does not log in, so its cookies are those of load balancers.
+        settings = digest_of([plain, len(self.others), [] if self._keys else self._cookies])
+        self.digest = digest_of([settings, self._counted_credentials(settings)])
+
+    def is_current(self) -> bool:
+        """Return whether the client still has these settings."""
+        now = Settings(self._client, is_shared=self._is_shared)
+        return now.digest == self.digest and all(map(is_, now.others, self.others))
+
+    def _counted_credentials(self, settings: bytes) -> list[str]:
+        """Return the credentials that may tell one user of the program from another."""
+        keys = [secrets.masked(key, self._variables, self.secrets) for key in self._keys]
+        if self._is_shared and secrets.is_first(settings, (keys, self._providers)):
+            self.secrets.update({self._keys[key]: key for key in keys if key in self._keys})
+            return [key for key in keys if key not in self._keys]
+        self.others += self._providers
+        return keys
+
+    def _part(self, part: Any) -> Any:
+        if id(part) in self._numbers:
+            return ["again", self._numbers[id(part)]]
+        self._numbers[id(part)] = len(self._numbers)
+        kind: type = type(part)
+        held = attributes(part)
+        described: list[Any] = [kind.__name__]
+        for name, role in _roles_of_settings(kind, tuple(held)):
+            value = held[name]
+            if value is None or value is self._release:
+                continue
+            if self._counts(kind, name, role, value):
+                if (setting := self._attribute(name, value)) is not None:
+                    described.append([name, setting])
+            elif role in (Role.STATE, Role.PROPERTY):
+                self.others += _foreign_in(value, self._kind, MAX_DEPTH)
+        return described
+
+    def _counts(self, owner: type, name: str, role: Role, value: Any) -> bool:
+        """Return False for the caches and the tables that the library keeps for itself."""
+        kind: type = type(value)
+        if role is Role.STATE and (kind in LEAVES or name[0] != "_"):
+            return True
+        if role is Role.MEMO and kind in LEAVES and name[0] != "_":  # such as ``use_cache``
+            return True
+        is_plain = kind in LEAVES or issubclass(kind, list | set | dict)
+        if not (is_plain or _is_part(value, self._kind)):
+            return not (issubclass(kind, Enum) and _is_of_http(kind))  # whether a pool is open
+        if role is not Role.STATE:
+            return False
+        if may_be_client(owner) or _is_of_http(owner) or not is_compared_by_identity(owner):
+            return True
+        if kind is dict:
+            return len(value) <= MAX_OPTIONS and LEAVES.issuperset(map(type, value.values()))
+        is_setting = may_be_client(kind) or secrets.may_hold_secret(name)
+        return is_setting or (_is_part(value, self._kind) and not is_compared_by_identity(kind))
+
+    def _attribute(self, name: str, value: Any) -> Any:
+        if type(value) is str and secrets.may_hold_secret(name) and secrets.is_secret(name, value):
+            self._keys.setdefault(value, name)
+        elif name.endswith("credentials") and any(map(callable, attributes(value).values())):
+            self._providers.append(value)  # which renews its tokens by itself
+            return "provider"
+        elif name.endswith("mounts") and type(value) is dict:  # proxies of the environment
+            value = {url: way for url, way in value.items() if way and not hasattr(way, "_pool")}
+        return self._value(value)
+
+    def _value(self, value: Any) -> Any:
+        """Describe a value as nested lists, or as None if it is machinery."""
+        kind: type = type(value)
+        if kind in LEAVES:
+            return self._text(value) if kind is str else value
+        if _is_machinery(kind):
+            return None
+        if derives_from(kind, "http.cookiejar:CookieJar"):
+            self._cookies += sorted(_cookies_in(value).items())
+            return None
+        if kind in (list, tuple) or (issubclass(kind, tuple) and _is_of_http(kind)):
+            return ["items", *map(self._value, value)]
+        if _is_table(kind):
+            return self._entries(value)
+        if _is_part(value, self._kind):
+            return self._part(value)
+        if kind is MethodType and _is_part(value.__self__, self._kind):
+            return self._value((value.__func__, value.__self__))
+        if kind is FunctionType and not (value.__closure__ or is_users(value)):
+            return ["function", value.__module__, value.__qualname__]
+        self.others.append(value)
+        return ["other"]
+
+    def _entries(self, table: Any) -> list[Any]:
+        pairs = table.multi_items() if hasattr(type(table), "multi_items") else table.items()
+        return [
+            [self._value(name), self._value(value)]
+            for name, value in list(pairs)
+            if not _is_about_software(name, value)
+        ]
+
+    def _text(self, text: str) -> Any:
+        if text in self._keys:
+            return ["key", list(self._keys).index(text)]
+        return secrets.masked(text, self._variables, self.secrets)
+
+
+@lru_cache(MAX_CLASSES)
+def _roles_of_settings(kind: type, names: tuple[str, ...]) -> list[tuple[str, Role]]:
+    """Return the attributes that may be settings. Those that the application has added all are."""
+    known = names_in_library(kind) if may_be_client(kind) else frozenset(names)
+    kept = [name for name in names if name not in known or not _DELIVERY().search(name)]
+    of_library = tuple(filter(known.__contains__, kept))
+    caches = {name: role for name, role in roles(kind, of_library).items() if role is not Role.NOTE}
+    caches |= dict.fromkeys(filter(_POOL().search, of_library), Role.SCRATCH)
+    return [(name, caches.get(name, Role.STATE)) for name in kept]
+
+
+def _is_about_software(header: object, value: object) -> bool:
+    """Return whether a header only tells which Python, libraries and codecs are installed."""
+    is_text = type(header) is str and type(value) is str
+    return is_text and bool(_SOFTWARE_HEADER().match(f"{header}: {value}"))
+
+
+def _foreign_in(value: Any, client: type, levels: int) -> list[Any]:
+    """Return what a library's own state must not hide: native objects, and the user's patches."""
+    kind: Any = type(value)
+    if _is_machinery(kind):
+        return []
+    if kind in (list, tuple, dict):
+        members = value.values() if kind is dict else value
+        inner = list(islice(members, MAX_OPTIONS))
+    elif _is_part(value, client):
+        inner = [] if may_be_client(kind) else list(attributes(value).values())
+    elif is_users(value if kind is FunctionType else kind) or package_of(kind) == "unittest":
+        return [value]
+    else:
+        return [] if module_of(native_base(kind)) in _PLAIN_MODULES else [value]
+    objects = [item for item in inner if levels and type(item) not in LEAVES]
+    return [found for item in objects for found in _foreign_in(item, client, levels - 1)]
+
+
+def _cookies_in(jar: Any) -> dict[tuple[str, str, str], str]:
+    with jar._cookies_lock:
+        return {
+            (cookie.domain, cookie.path, cookie.name): value
+            for cookie in jar
+            if (value := _received.get(cookie, cookie.value)) is not None
+        }
+
+
+def _is_part(value: Any, client: type) -> bool:
+    kind: type = type(value)
+    return _is_class_of_part(kind, client)
+
+
+@lru_cache(MAX_CLASSES)
+def _is_class_of_part(kind: type, client: type) -> bool:
+    is_of_http = _is_of_http(kind)
+    if native_base(kind) is not object or is_users(kind) or issubclass(kind, Enum):
+        return False
+    packages = {package_of(base) for base in client.__mro__ if not is_standard(base)}
+    return is_of_http or package_of(kind) in packages
+
+
+@lru_cache(MAX_CLASSES)
+def _is_of_http(kind: type) -> bool:
+    return bool(_HTTP_PACKAGE().fullmatch(package_of(kind))) and not is_users(kind)
+
+
+@lru_cache(MAX_CLASSES)
+def _is_table(kind: type) -> bool:
+    """Return whether this mapping consists of its items alone, as headers do."""
+    is_named_so = kind.__name__.lower().endswith(("dict", "headers", "params"))
+    is_plain = kind is dict or _is_of_http(kind) or kind.__name__ == "OrderedDict"
+    return is_named_so and is_plain and issubclass(kind, Mapping)
+
+
+@lru_cache(MAX_CLASSES)
+def _is_machinery(kind: type) -> bool:
+    names = (f"{module_of(base)}.{base.__name__}" for base in kind.__mro__)
+    return any(map(_MACHINERY().fullmatch, names))
