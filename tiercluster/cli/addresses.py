@@ -9,7 +9,13 @@ DEFAULT_CLUSTER = f"127.0.0.1:{DEFAULT_PORT}"
 
 
 def split_list(text: str) -> tuple[str, ...]:
-    """Parse and check a comma-separated list of addresses; the port defaults to DEFAULT_PORT."""
+    """Parse a comma-separated list of addresses into ``HOST:PORT`` strings.
+
+    A missing port defaults to DEFAULT_PORT.
+
+    Raises:
+        ValueError: The list is empty, or an address is invalid.
+    """
     seeds = [seed.strip() for seed in text.split(",") if seed.strip()]
     if not seeds:
         raise ValueError("expected an address: HOST:PORT[,HOST:PORT...]")

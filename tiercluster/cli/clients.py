@@ -18,7 +18,16 @@ from .invocation import ClientLike, Invocation
 def open_client(
     invocation: Invocation, namespace: str, timeout_s: float
 ) -> AbstractContextManager[ClientLike]:
-    """Open a client; it closes at the end of the block."""
+    """Open a client of the cluster or local cache that the flags name, for a ``with`` block.
+
+    Args:
+        invocation: The command's connection settings.
+        namespace: The namespace of the client's keys; empty for the default namespace.
+        timeout_s: The timeout of each call.
+
+    Raises:
+        Stop: The namespace is invalid, or the credentials cannot be read.
+    """
     if invocation.make_client is not None:
         return invocation.make_client(invocation, namespace, timeout_s)
     return _client(invocation, namespace, timeout_s)

@@ -21,7 +21,11 @@ MAX_CONCURRENT = 32  # STATUS requests: the members of a silent machine take one
 
 
 def open_admin(invocation: Invocation) -> AbstractContextManager[AdminLike]:
-    """Open an admin connection to any reachable member; it closes at the end of the block."""
+    """Open an admin connection to any reachable member, for a ``with`` block.
+
+    Raises:
+        Stop: The credentials cannot be read.
+    """
     return invocation.make_admin(invocation) if invocation.make_admin else _admin(invocation)
 
 
@@ -38,12 +42,17 @@ def _admin(invocation: Invocation) -> Iterator[AdminLike]:
 
 
 def fetch_view(invocation: Invocation) -> View:
-    """Get the tier map from any member, and the status of every node that is UP or awaited."""
+    """Connect to the cluster, and return its tier map with the status of its nodes."""
     with open_admin(invocation) as admin:
         return read_view(admin)
 
 
 def read_view(admin: AdminLike) -> View:
+    """Fetch the tier map, and the status of each node that is UP or expected to return.
+
+    Raises:
+        TierclusterError: No member has supplied the tier map.
+    """
     tier_map = admin.hello()
     asked = {*tier_map.awaited, *(member.id for member in up_members(tier_map))}
     return View(tier_map, read_statuses(admin, (m for m in tier_map.members if m.id in asked)))
@@ -54,7 +63,11 @@ def up_members(tier_map: TierMap) -> list[Member]:
 
 
 def read_statuses(admin: AdminLike, members: Iterable[Member]) -> dict[str, NodeStatus]:
-    """Ask all members for their STATUS at once; omit those that do not answer in time."""
+    """Request the status of these members in parallel.
+
+    Returns:
+        The statuses by node ID, without the members that did not answer in time.
+    """
 
     def status_of(member: Member) -> NodeStatus | None:
         try:

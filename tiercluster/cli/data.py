@@ -57,8 +57,8 @@ def get(
     """Print the value of KEY, or exit with 1 if it does not exist.
 
     Text and bytes are printed unchanged and other values as JSON, followed by a newline. Add `-`
-    after the key to write the exact bytes without a newline. Of an array or a table, only the type
-    and the shape are printed.
+    after the key to write the exact bytes without a newline. For an array or a table, only the
+    type and the shape are printed.
 
     --json also shows the version, the remaining TTL and the location; binary values appear as
     {"base64": ...}. Without --json, binary values of any size are streamed.
@@ -106,7 +106,14 @@ def _stream_out(client: ClientLike, key: str) -> None:
 def _copy(
     pieces: Iterable[bytes], write: Callable[[bytes], object], size_bytes: int, *, is_shown: bool
 ) -> None:
-    """``is_shown``: with a progress bar, if stderr is a terminal. ``size_bytes``: 0 if unknown."""
+    """Pass each piece of a large value to ``write``.
+
+    Args:
+        pieces: The consecutive pieces of the value.
+        write: Writes a piece to the destination.
+        size_bytes: The total size, or 0 if that is unknown.
+        is_shown: Whether to draw a progress bar, provided that stderr is a terminal.
+    """
     is_shown = is_shown and sys.stderr.isatty()
     done_bytes = 0
     try:
@@ -121,7 +128,7 @@ def _copy(
 
 
 def _progress(done_bytes: int, size_bytes: int) -> str:
-    """Drawn by hand, because the data commands start without importing rich."""
+    """Format a progress bar, without rich, whose import would slow these commands down."""
     if size_bytes < done_bytes:
         return f"{done_bytes >> 20} MiB"
     bar = "#" * (BAR_WIDTH * done_bytes // size_bytes)
@@ -153,8 +160,11 @@ def _name(key: Any) -> str:
 
 
 def _text(value: Any) -> str:
-    """An array, a table or an object is only named. The writer chooses what is in it, and printing
-    an empty array with the shape (999, 999, 999, 0) can keep its library busy for minutes."""
+    """Format a scalar as text, and any other value only as its type and shape.
+
+    Values come from untrusted writers. Printing even an empty array with the shape (999, 999, 999,
+    0) can keep its library busy for minutes.
+    """
     kind: type = type(value)
     if is_scalar(kind) or kind is bytearray:
         # numpy and pandas cannot print all of their scalars, and raise errors of many classes.
@@ -231,7 +241,11 @@ def set_(
 def _stream_in(
     client: ClientLike, key: str, start: bytes, ttl: float | None, persist: bool | None
 ) -> None:
-    """``start`` has been read from stdin already. An endless input ends with ValueTooLarge."""
+    """Store all of stdin as a large value, without holding the value in memory.
+
+    ``start`` is the beginning of the input, which the caller has already read. An endless input
+    ends with ValueTooLarge.
+    """
     stdin = sys.stdin.buffer
     size_bytes = 0
     with suppress(OSError):
@@ -377,7 +391,10 @@ def scan(
 
 
 def _key_line(key: str) -> bytes:
-    """The exact bytes for a script. A terminal would obey the control characters among them."""
+    """Encode a key for output: exactly for a pipe, but with escapes for a terminal.
+
+    A terminal would interpret the control characters in a key.
+    """
     return encode_text(visible(key) if sys.stdout.isatty() else key)
 
 

@@ -74,7 +74,7 @@ _PAGE = re.compile(r"\bdocs/([\w-]+\.md(?:#[\w-]+)?)")
 
 
 def commands() -> Iterator[tuple[str, click.Command, click.Context]]:
-    """Every command with its full name, each group before its commands."""
+    """Yield the full name, object and context of every command, each group before its members."""
     root = click.Context(cli, info_name="tiercluster", **cli.context_settings)
     for name in COMMANDS:
         command = cli.get_command(root, name)
@@ -101,15 +101,15 @@ def _with_inner(
 
 
 def markdown() -> str:
-    """The whole page."""
+    """Return the text of docs/cli.md."""
     every = list(commands())
     get = next(context for name, _, context in every if name == "get")
-    connection = _options([one for one in get.command.params if one.name in _CONNECTION], get)
-    common = _options([one for one in get.command.params if one.name not in _CONNECTION], get)
+    connection = _options([param for param in get.command.params if param.name in _CONNECTION], get)
+    common = _options([param for param in get.command.params if param.name not in _CONNECTION], get)
     lines = [_HEAD.format(common="\n".join(common), connection="\n".join(connection))]
     for name, lazy in COMMANDS.items():
         lines.append(f"| [`{name}`](#tiercluster-{name}) | {_marked(lazy.short_help)} |")
-    paragraphs = (paragraph for one in every for paragraph in _section(*one, common))
+    paragraphs = (paragraph for entry in every for paragraph in _section(*entry, common))
     return "\n\n".join(["\n".join(lines), *paragraphs]) + "\n"
 
 
@@ -120,11 +120,11 @@ def _section(
     yield f"{'###' if ' ' in name else '##'} tiercluster {name}"
     yield f"`{context.command_path} {' '.join(command.collect_usage_pieces(context))}`"
     yield from filter(None, map(_paragraph, description.split("\n\n")))
-    connects = {one.name for one in command.params}.issuperset(_CONNECTION)
-    own = [one for one in command.params if not (connects and one.name in _CONNECTION)]
+    connects = {param.name for param in command.params}.issuperset(_CONNECTION)
+    own = [param for param in command.params if not (connects and param.name in _CONNECTION)]
     options = _options(own, context)
-    lines = [one for one in options if one not in common]
-    named = [one.removeprefix("- ").partition(":")[0] for one in options if one in common]
+    lines = [line for line in options if line not in common]
+    named = [line.removeprefix("- ").partition(":")[0] for line in options if line in common]
     if connects:
         named.append("[connection options](#connection-options)")
     if named:
@@ -135,7 +135,10 @@ def _section(
 
 
 def _paragraph(text: str) -> str:
-    """Click does not rewrap a paragraph that begins with a backspace."""
+    """Convert a paragraph of help text to Markdown.
+
+    A leading backspace is click's mark for preformatted text, which becomes a code block.
+    """
     if not text.startswith("\b"):
         return _marked(text.strip())
     lines = textwrap.dedent(text.removeprefix("\b")).strip("\n")
@@ -143,13 +146,13 @@ def _paragraph(text: str) -> str:
 
 
 def _options(params: list[click.Parameter], context: click.Context) -> list[str]:
-    options = (one for one in params if isinstance(one, click.Option))
-    records = filter(None, (one.get_help_record(context) for one in options))
+    options = (param for param in params if isinstance(param, click.Option))
+    records = filter(None, (param.get_help_record(context) for param in options))
     return [f"- `{names}`: {_marked(' '.join(text.split()))}" for names, text in records]
 
 
 def _marked(text: str) -> str:
-    """Help text as Markdown."""
+    """Convert help text to Markdown, with options as code and names of pages as links."""
     text = _CODE.sub(lambda found: f"`{found[0].strip('`')}`", text)
     return _PAGE.sub(r"[\1](\1)", text)
 

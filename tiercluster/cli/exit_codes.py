@@ -33,7 +33,7 @@ INTERRUPTED = 130  # 128 + SIGINT, as shells report it
 
 
 class Stop(click.ClickException):
-    """End the command with this code and this one line on stderr."""
+    """An error that ends the command with an exit code and a one-line message on stderr."""
 
     def __init__(self, code: Code, message: str) -> None:
         super().__init__(message)
@@ -57,12 +57,16 @@ _CODES: tuple[tuple[type[Exception], Code], ...] = (
 
 
 def code_of(error: Exception) -> Code | None:
-    """The exit code for this error; None if the error is unexpected."""
+    """Return the exit code for an error, or None if the error is unexpected."""
     return next((code for kind, code in _CODES if isinstance(error, kind)), None)
 
 
 def advice_on(error: Exception) -> str:
-    """Advice that the error itself cannot give; empty if there is none."""
+    """Return advice for the command line to append to an error's message.
+
+    Returns:
+        Text that starts with "; ", or an empty string if there is no advice.
+    """
     text = str(error)
     if isinstance(error, errors.Unavailable) and "requires credentials" in text:
         return (
@@ -101,5 +105,8 @@ def drop_output(stream: TextIO) -> None:
 
 
 def one_line(text: str) -> str:
-    """``text`` on a single line, for scripts and log collectors. It may quote a stored value."""
+    """Join a text into a single line, and escape its control characters.
+
+    Scripts and log collectors read messages by line, and a message may quote an untrusted value.
+    """
     return visible(" ".join(text.split()))

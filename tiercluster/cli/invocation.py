@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from tiercluster.cluster.protocol.usage import NodeUsage
     from tiercluster.tiermap import Command, Event, TierMap
 
-# Set by the flags.
+# The keys in click's `Context.meta` under which the connection flags leave their values.
 CLUSTER_META = "tiercluster.cluster"
 LOCAL_META = "tiercluster.local"
 CREDENTIALS_META = "tiercluster.credentials"
@@ -130,11 +130,19 @@ ClientMaker = Callable[["Invocation", str, float], AbstractContextManager[Client
 
 @dataclass(frozen=True, slots=True)
 class Invocation:
-    """``make_admin`` and ``make_client`` are None except in tests. ``local``: the directory of
-    --local."""
+    """The settings with which a command connects to a cluster or a local cache.
+
+    Attributes:
+        cluster: Addresses of members, separated by commas.
+        credentials: The directory of the credentials, or a token that contains them.
+        make_admin: Opens a fake admin connection. None except in tests.
+        make_client: Opens a fake client. None except in tests.
+        local: The directory that --local means, or None for a cluster.
+        proxy: The URL of a SOCKS proxy to connect through.
+    """
 
     cluster: str = DEFAULT_CLUSTER
-    credentials: Path | None = field(default=None, repr=False)  # may be a line, which is a secret
+    credentials: Path | None = field(default=None, repr=False)  # a token is a secret
     make_admin: AdminMaker | None = None
     make_client: ClientMaker | None = None
     local: Path | None = None
@@ -142,19 +150,27 @@ class Invocation:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """The members to try."""
+        """The ``HOST:PORT`` of each member that the command may connect to."""
         return split_list(self.cluster)
 
     def at(self, cluster: str | None, credentials: Path | None) -> Invocation:
-        """This invocation, with a command's own flags applied."""
+        """Return a copy with another cluster and other credentials; None keeps the setting."""
         return replace(
             self, cluster=cluster or self.cluster, credentials=credentials or self.credentials
         )
 
 
 def invocation_of(ctx: click.Context, *, creates: bool = False) -> Invocation:
-    """The invocation of the root command, with this command's flags applied. ``creates``: --local
-    makes a cache if there is none."""
+    """Combine the connection flags from before and after the command's name.
+
+    Args:
+        ctx: The context of the running command.
+        creates: Whether --local may name a cache that does not exist yet.
+
+    Raises:
+        click.UsageError: --local is combined with flags for a cluster.
+        Stop: The local cache does not exist.
+    """
     invocation = ctx.find_object(Invocation) or Invocation()
     if PROXY_META in ctx.meta and LOCAL_META not in ctx.meta and invocation.local is None:
         invocation = replace(invocation, proxy=ctx.meta[PROXY_META])
@@ -169,8 +185,11 @@ def invocation_of(ctx: click.Context, *, creates: bool = False) -> Invocation:
 
 
 def _find_local(given: Path | None, *, creates: bool) -> Path:
-    """Return the directory that --local means. Unless the command ``creates`` a cache, it stops if
-    there is none, because the path is probably mistyped."""
+    """Return the directory that --local means: the given directory, or else the default.
+
+    Raises:
+        Stop: The directory has no cache, and ``creates`` is false. The path is probably mistyped.
+    """
     from tiercluster.embedded.store import EmbeddedStore  # noqa: PLC0415 - too slow for --help
 
     directory = EmbeddedStore.of(given).directory

@@ -19,7 +19,10 @@ _PATH_STARTS = ("/", "./", "../", "~")
 
 
 def with_local_last(ctx: click.Context, words: list[str]) -> list[str]:
-    """The command line with ``--local`` as its last option, where no word can follow it."""
+    """Move ``--local`` behind all other options, so that click gives it no wrong value.
+
+    If the word after the flag is its directory, both are joined as ``--local=DIR``.
+    """
     at = position_of_local(words)
     if at is None:
         return words
@@ -31,7 +34,7 @@ def with_local_last(ctx: click.Context, words: list[str]) -> list[str]:
     if flag == FLAG and after and _is_directory(ctx, before, after[0], after[1:] + rest):
         flag += f"={after.pop(0)}"
     others = before + after
-    has_command = not all(one.startswith("-") for one in others)
+    has_command = not all(word.startswith("-") for word in others)
     return [*others, flag, *rest] if has_command else others + rest
 
 
@@ -59,12 +62,12 @@ def _is_directory(ctx: click.Context, before: list[str], word: str, after: list[
 
 
 def _takes_no_argument(words: list[str]) -> bool:
-    """Whether the command's optional argument is ruled out, by --local itself or by --all."""
+    """Return whether --local or --all rules out the command's optional argument."""
     return words[0] == "status" or (words[0] == "clear" and "--all" in words)
 
 
 def _is_complete(ctx: click.Context, words: list[str]) -> bool:
-    """Whether the words name a command, and neither too few nor too many arguments for it."""
+    """Return whether the words name a command with the right number of arguments."""
     command = ctx.command
     while True:
         inner = click.Context(command, resilient_parsing=True, help_option_names=["-h", "--help"])
@@ -74,5 +77,5 @@ def _is_complete(ctx: click.Context, words: list[str]) -> bool:
         if not words or (found := command.get_command(inner, words.pop(0))) is None:
             return False
         command = found
-    needed = [one for one in command.params if isinstance(one, click.Argument) and one.required]
-    return not words and all(isinstance(given.get(str(one.name)), str | tuple) for one in needed)
+    needed = [arg for arg in command.params if isinstance(arg, click.Argument) and arg.required]
+    return not words and all(isinstance(given.get(str(arg.name)), str | tuple) for arg in needed)

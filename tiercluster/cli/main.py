@@ -39,8 +39,12 @@ from .suggestions import correction
 
 
 class LazyCommand(NamedTuple):
-    """A command's location, as ``module:attribute``, and its line in the group's help. The line is
-    kept here so that ``--help`` imports no commands."""
+    """A command whose module is imported only when the command runs.
+
+    Attributes:
+        path: Where the command is defined, as ``module:attribute``.
+        short_help: The command's line in the main help, kept here so that --help imports nothing.
+    """
 
     path: str
     short_help: str
@@ -149,8 +153,10 @@ class _ReaderLeft(Exception):
 
 
 class RootGroup(click.Group):
-    """Imports a command only when it runs, and ends every command with an exit code. Shows a
-    traceback only if TIERCLUSTER_DEBUG is 1."""
+    """The top-level command, which imports subcommands lazily and turns errors into exit codes.
+
+    A traceback is shown only if TIERCLUSTER_DEBUG is 1.
+    """
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
@@ -256,8 +262,10 @@ def _print_error(text: str, code: int) -> int:
 
 
 def _open_standard_streams() -> None:
-    """Open missing standard streams (`>&-`, some supervisors) on /dev/null. Otherwise the next file
-    or socket would take their descriptor."""
+    """Open /dev/null in place of each standard stream that is closed.
+
+    `>&-` and some supervisors close them. The next file or socket would then take the descriptor.
+    """
     for number, name in enumerate(("stdin", "stdout", "stderr")):
         if getattr(sys, name) is None:
             opened = os.open(os.devnull, os.O_RDWR)  # the lowest free descriptor
@@ -268,8 +276,10 @@ def _open_standard_streams() -> None:
 
 
 def _discard_unwritten_output() -> None:
-    """Discard output that cannot be written (a full disk, a closed pipe). Otherwise Python would
-    retry at exit, print its own error and change the exit code."""
+    """Discard buffered output that cannot be written, as on a full disk or a closed pipe.
+
+    Otherwise Python would retry at exit, print its own error and change the exit code.
+    """
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
@@ -308,7 +318,7 @@ def cli(ctx: click.Context, cluster: str | None) -> None:
       tiercluster tier drain n2/cold --wait
     """
     _resume_collections()
-    if ctx.invoked_subcommand != "start":  # which does so once it has its handler
+    if ctx.invoked_subcommand != "start":  # `start` first installs its handler for SIGHUP
         accept_reloads()
     if proxy := os.environ.get("TIERCLUSTER_PROXY"):
         ctx.meta.setdefault(PROXY_META, proxy)
@@ -318,14 +328,17 @@ def cli(ctx: click.Context, cluster: str | None) -> None:
 
 
 def _resume_collections() -> None:
-    """Call once the command is imported. What was imported stays, so no collection need walk it."""
+    """Turn the garbage collector back on, after the command's module has been imported.
+
+    Imported objects live until exit, so they are frozen, and later collections skip them.
+    """
     if not gc.isenabled():
         gc.freeze()
         gc.enable()
 
 
 def main() -> None:
-    """The entry point."""
+    """Run the `tiercluster` command, and exit with its code."""
     defer_reloads()
     _open_standard_streams()
     print_unicode()

@@ -36,7 +36,7 @@ class Number(click.FloatRange):
 
 
 class Seconds(Number):
-    """Seconds, or a number and its unit: ``90``, ``500ms``, ``10m``, ``2h``, ``7d``."""
+    """A duration, in seconds or with a unit: ``90``, ``500ms``, ``10m``, ``2h``, ``7d``."""
 
     def convert(
         self, value: Any, param: click.Parameter | None, ctx: click.Context | None
@@ -49,8 +49,10 @@ class Seconds(Number):
 
 
 class Location(click.Path):
-    """A file or directory. An empty path, as from an unset variable, is rejected: it would mean the
-    current directory."""
+    """The path of a file or directory.
+
+    An empty path, as from an unset variable, is rejected: it would mean the current directory.
+    """
 
     def __init__(self, **rules: Any) -> None:
         super().__init__(path_type=Path, **rules)
@@ -62,7 +64,7 @@ class Location(click.Path):
 
 
 def size(most: int | None = None) -> Callable[[str], int]:
-    """Bytes, or a number and its unit: ``4096``, ``64MiB``."""
+    """Return a parser for sizes such as ``4096`` or ``64MiB``, of at most ``most`` bytes."""
 
     def read(text: str) -> int:
         try:
@@ -77,7 +79,7 @@ def size(most: int | None = None) -> Callable[[str], int]:
 
 
 def lifetime(text: str) -> float:
-    """Seconds to live, written like `Seconds`; an entry with 0 expires at once."""
+    """Parse a TTL such as ``90`` or ``10m`` into seconds. A TTL of 0 expires at once."""
     try:
         seconds = parse_seconds(text)
     except ValueError as error:
@@ -88,7 +90,7 @@ def lifetime(text: str) -> float:
 
 
 def integer(text: str) -> int:
-    """A signed 64-bit integer, like a counter."""
+    """Parse a signed 64-bit integer, which is the range of a counter."""
     try:
         found = int(text)
     except ValueError:
@@ -99,7 +101,7 @@ def integer(text: str) -> int:
 
 
 def file_name(text: str) -> str:
-    """The name of a node or an application, which is also the name of its key files."""
+    """Check that the name of a node or an application can be used to name its key files."""
     if not text or text.startswith(".") or not all(c.isalnum() or c in "-_." for c in text):
         raise click.BadParameter(
             f"{text!r} is not a valid name: use letters, digits, '-', '_' or '.'."
@@ -124,7 +126,7 @@ json_flag = click.option("--json", "as_json", is_flag=True, help="Print JSON ins
 
 
 def not_empty(text: str) -> str:
-    """Any text but an empty one, as from an unset variable."""
+    """Reject an empty value, which usually comes from an unset shell variable."""
     if not text:
         raise click.BadParameter("must not be empty.")
     return text
@@ -148,7 +150,7 @@ credentials_flag = click.option(
     metavar="DIR",
     expose_value=False,
     callback=_keep,
-    help="Directory or line from `tiercluster keygen`. [env: TIERCLUSTER_CREDENTIALS]",
+    help="Directory or token from `tiercluster keygen`. [env: TIERCLUSTER_CREDENTIALS]",
 )
 
 
@@ -163,7 +165,7 @@ proxy_flag = click.option(
 
 
 def reach_cache(function: F) -> F:
-    """Add the flags of `reach_cluster`, and --local, which stands for all; see `local_flag`."""
+    """Add --local and the flags of `reach_cluster` to a command."""
     function = click.option(
         "--local",
         is_flag=False,
@@ -177,8 +179,10 @@ def reach_cache(function: F) -> F:
 
 
 def reach_cluster(function: F) -> F:
-    """Add --cluster, --credentials and --proxy, which are also accepted before the command's name;
-    see `invocation_of`."""
+    """Add --cluster, --credentials and --proxy to a command.
+
+    The flags are also accepted before the command's name. `invocation_of` returns their values.
+    """
     function = credentials_flag(proxy_flag(function))
     return click.option(
         "--cluster",

@@ -11,7 +11,7 @@ from rich.progress import BarColumn, Progress, TaskID, TaskProgressColumn, TimeR
 
 
 class Bar:
-    """Shows the stage that was reported last."""
+    """A progress bar that shows the current stage of a command."""
 
     def __init__(self, display: Progress) -> None:
         self._display = display

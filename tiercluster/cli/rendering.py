@@ -32,12 +32,12 @@ MAX_FITTED_ROWS = 2000  # a longer table is only aligned: fitting a row takes ab
 
 
 def print_json(document: Any, *, one_line: bool = False) -> None:
-    """One JSON document; ``one_line`` for streams."""
+    """Print a JSON document to stdout, indented unless ``one_line`` is set."""
     click.echo(json.dumps(document, indent=None if one_line else 2, default=str))
 
 
 def console() -> Console:
-    """A console that writes to the current ``sys.stdout``."""
+    """Return a rich console that writes to the current ``sys.stdout``."""
     is_terminal = sys.stdout.isatty()
     return Console(
         file=sys.stdout,
@@ -65,7 +65,7 @@ def table(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> Table:
 
 
 def _widest(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> int:
-    """The width that a `table` needs to keep every word whole."""
+    """Return the number of terminal columns that a `table` needs to keep every word whole."""
     width = 0
     for heading, *column in zip(headings, *rows, strict=True):
         cells = [heading.removeprefix("#"), *map(str, column)]
@@ -75,12 +75,12 @@ def _widest(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> int:
 
 
 def _is_whole(heading: str) -> bool:
-    """True if the values in this column are never wrapped."""
+    """Return whether the values in the column with this heading must never be wrapped."""
     return heading.startswith("#") or heading in ("ref", "id", "state", "machine")
 
 
 def records(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> Table:
-    """Rows too wide for a table: one line per value, one block per row."""
+    """Lay out rows that are too wide for a table as blocks, with a line for each value."""
     made = Table(box=None, pad_edge=False, show_header=False)
     made.add_column(style="bold")
     made.add_column(overflow="fold")
@@ -92,15 +92,22 @@ def records(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> Table:
 
 
 def styled(value: object) -> Text:
-    """The value as text; states and results have their colour. Names come from clients, so what
-    the output cannot encode is escaped."""
+    """Convert a table cell to text, in colour if it is a state such as UP or DOWN.
+
+    Names come from clients, so characters that stdout cannot encode are escaped.
+    """
     encoding = getattr(sys.stdout, "encoding", None) or "utf-8"
     text = str(value).encode(encoding, "backslashreplace").decode(encoding)
     return Text(text, style=STYLES.get(text, ""))
 
 
 def print_table(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    """Print a table: fitted to a terminal, with whole lines elsewhere."""
+    """Print a table to stdout. Cells are wrapped only on a terminal.
+
+    Args:
+        headings: The names of the columns. A leading ``#`` marks a right-aligned column of numbers.
+        rows: Each row has a value for each heading.
+    """
     out = console()
     rows = list(rows)
     if len(rows) > MAX_FITTED_ROWS:
@@ -124,7 +131,7 @@ def _print_aligned(headings: Sequence[str], rows: Sequence[Sequence[object]]) ->
 
 
 def print_lines(shown: RenderableType) -> None:
-    """Print for a file or a pipe: without the spaces that pad each line."""
+    """Print a table or text without trailing spaces, for a file or a pipe."""
     out = console()
     with out.capture() as captured:
         out.print(shown)

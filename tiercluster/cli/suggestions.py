@@ -1,4 +1,4 @@
-"""What a mistyped name was meant to be."""
+"""Suggests corrections for mistyped names of commands, settings and nodes."""
 
 from __future__ import annotations
 
@@ -12,8 +12,11 @@ MAX_DIFFERENCE = 2  # characters that only one of two names has: one replaced, o
 
 
 def correction(typed: str, known: Iterable[str]) -> str | None:
-    """The known name of which ``typed`` is a typo, if any. A long common prefix does not make two
-    names alike, and another number is no typo: n4 is not a misspelling of n3."""
+    """Return the known name that the user probably meant to type, or None.
+
+    A long common prefix does not make two names alike. A different number is not a typo either: n4
+    is not a misspelling of n3.
+    """
     typed = typed.lower()
     near = {name.lower(): name for name in known if _is_typo(typed, name.lower())}
     return next((near[name] for name in get_close_matches(typed, near, n=1)), None)
@@ -26,7 +29,13 @@ def _is_typo(typed: str, name: str) -> bool:
 
 
 def not_found(what: str, name: str, known: Iterable[str]) -> Stop:
-    """The error for a name that is not among the known ones."""
+    """Build the error for an unknown name, with a suggestion and a list of the known names.
+
+    Args:
+        what: The kind of thing that was named, such as "node".
+        name: What the user typed.
+        known: The valid names.
+    """
     names = list(known)
     close = correction(name, names)
     hint = f"did you mean {close}? " if close else ""

@@ -1,4 +1,4 @@
-"""`tiercluster export` and `tiercluster import`: results travel in one file."""
+"""`tiercluster export` and `tiercluster import`: move values between caches in an archive."""
 
 from __future__ import annotations
 
@@ -171,7 +171,7 @@ def _print_counts(done: Imported) -> None:
         counts += f", no right: {done.denied:,})"
     print_note(counts)
     if any(done.namespaces):
-        print_note("namespaces: " + ", ".join(visible(one) or DEFAULT for one in done.namespaces))
+        print_note("namespaces: " + ", ".join(visible(name) or DEFAULT for name in done.namespaces))
     if done.namespaces and (own := _own_namespace()) and own not in done.namespaces:
         print_note(f"none went into your namespace {own}: for that, pass --into {own}")
 

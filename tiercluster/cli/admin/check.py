@@ -34,12 +34,14 @@ class PluginLevel(IntEnum):
 
 
 class CheckResult(NamedTuple):
+    """A severity level, with the message that explains it."""
+
     level: PluginLevel
     text: str
 
 
 class Limits(NamedTuple):
-    """The most tiers that may be out without a WARNING, and without a CRITICAL."""
+    """How many tiers may be out of service before the check reports WARNING or CRITICAL."""
 
     warning: int
     critical: int
@@ -136,21 +138,21 @@ def _check_cluster(invocation: Invocation, limits: Limits) -> tuple[CheckResult,
 
 
 def line(found: CheckResult, figures: str = "") -> str:
-    """The plugin's output: status text, then performance data after a "|"."""
+    """Format the line that Nagios reads: the status text, and then the performance data."""
     text = one_line(found.text.replace("|", "/"))
     return f"TIERCLUSTER {found.level.name} - {text}" + (f" | {figures}" if figures else "")
 
 
 def judged(view: View, limits: Limits) -> CheckResult:
-    """The worst level, with the findings in order of severity."""
+    """Summarize the cluster's problems as their worst level, and a list of them by severity."""
     of_tiers = limits.level(_out(view))
-    levels = (CheckResult(_level(one, of_tiers), one.text) for one in findings(view))
-    found = sorted(levels, key=lambda one: -one.level)
+    levels = (CheckResult(_level(finding, of_tiers), finding.text) for finding in findings(view))
+    found = sorted(levels, key=lambda result: -result.level)
     if not found:
         return CheckResult(
             PluginLevel.OK, f"{len(view.map.present)} nodes, {_tiers(view)} tiers up"
         )
-    return CheckResult(found[0].level, listed((one.text for one in found), MAX_LISTED, "; "))
+    return CheckResult(found[0].level, listed((result.text for result in found), MAX_LISTED, "; "))
 
 
 def _level(finding: Finding, of_tiers: PluginLevel) -> PluginLevel:
@@ -162,10 +164,16 @@ def _level(finding: Finding, of_tiers: PluginLevel) -> PluginLevel:
 
 
 def _out(view: View) -> int:
+    """Count the tiers that are out of service, apart from those that an operator has drained."""
     found = findings(view)
-    down = {node for one in found if one.kind is FindingKind.NODE_DOWN for node in one.subjects}
+    down = {
+        node
+        for finding in found
+        if finding.kind is FindingKind.NODE_DOWN
+        for node in finding.subjects
+    }
     with_nodes = (ref for ref, record in view.map.refs() if record.admin is not AdminState.OUT)
-    tiers = sum(len(one.subjects) for one in found if one.kind in TIER_OUT)
+    tiers = sum(len(finding.subjects) for finding in found if finding.kind in TIER_OUT)
     return tiers + sum(ref.node in down for ref in with_nodes)
 
 
@@ -174,7 +182,7 @@ def _tiers(view: View) -> int:
 
 
 def performance(view: View, limits: Limits) -> str:
-    """Performance data in the Nagios format: ``name=value[unit];warning;critical;min;max``."""
+    """Format the cluster's metrics for Nagios: ``name=value[unit];warning;critical;min;max``."""
     tiers = [tier for status in view.statuses.values() for tier in status.tiers]
     return (
         f"tiers_out={_out(view)};{limits.warning};{limits.critical};0;{_tiers(view)} "

@@ -34,7 +34,7 @@ CALL_S = 10.0
     "--namespace",
     envvar="TIERCLUSTER_NAMESPACE",
     metavar="NAME",
-    help=f'Clear this namespace, or only look there for the function. "{DEFAULT}" is that of keys '
+    help=f'Clear this namespace, or only look there for the function. "{DEFAULT}" means the keys '
     "without one. [env: TIERCLUSTER_NAMESPACE]",
 )
 @click.option("--all", "everything", is_flag=True, help="Clear every namespace.")
@@ -61,11 +61,12 @@ def clear(
     timeout: float,
     as_json: bool,
 ) -> None:
-    """Delete the results of the function NAME, a namespace, or everything, and wait until the
-    disk space is free.
+    """Delete the results of the function NAME, a namespace, or everything.
 
-    NAME is as for `tiercluster functions`. Of a function with a custom key, only the results that
-    are listed there are found. On a cluster, the command asks first. Locks and rate limits stay
+    The command waits until the disk space is free.
+
+    NAME is as for `tiercluster functions`. If the function has a custom key, only the results
+    listed there are deleted. On a cluster, the command asks first. Locks and rate limits stay
     until they expire, because running programs rely on them.
 
     \b
@@ -133,7 +134,10 @@ def _clear_function(client: Client, function: Function, on_keys: scans.OnKeys) -
 
 
 def _clear_namespace(client: Client, namespace: bytes, on_keys: scans.OnKeys) -> int:
-    """Delete its keys, its records, and the tokens of its tags, which never expire."""
+    """Delete a namespace's keys, its records of cached functions, and its tag tokens.
+
+    Tag tokens never expire, so they would otherwise remain.
+    """
     run = runner_of(client)
     api = catalog.api_for(api_of(client), namespace)
     count: int = run(catalog.delete_namespace(api, on_keys))
@@ -142,7 +146,10 @@ def _clear_namespace(client: Client, namespace: bytes, on_keys: scans.OnKeys) ->
 
 
 def _clear_all(client: Client, timeout_s: float, on_keys: scans.OnKeys) -> int:
-    """Nodes name only their largest namespaces, so others may appear once those are gone."""
+    """Clear every namespace, and return the number of deleted entries.
+
+    Nodes list only their largest namespaces, so this repeats until no new namespace appears.
+    """
     run = runner_of(client)
     api = api_of(client)
     cleared = set[bytes]()
@@ -150,7 +157,7 @@ def _clear_all(client: Client, timeout_s: float, on_keys: scans.OnKeys) -> int:
     while True:
         names, unnamed_entries = run(api_of(client).store.namespaces())
         if not cleared:  # a namespace may have records of functions, but no results any more
-            names |= {one for one in run(catalog.namespaces(api)) if not one.startswith(b"\0")}
+            names |= {name for name in run(catalog.namespaces(api)) if not name.startswith(b"\0")}
             names.add(b"")  # even in an empty local cache, a clear removes orphaned files
         names -= cleared
         if unnamed_entries and not names:
@@ -168,7 +175,7 @@ def _clear_all(client: Client, timeout_s: float, on_keys: scans.OnKeys) -> int:
 
 
 def _free_space(client: Client, timeout_s: float) -> None:
-    if api_of(client).store.directory is not None:  # it has freed the space already
+    if api_of(client).store.directory is not None:  # a local cache frees the space at once
         return
     from tiercluster.cluster.scans import free_space  # noqa: PLC0415 - not for --local
 

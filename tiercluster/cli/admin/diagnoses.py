@@ -13,13 +13,20 @@ from tiercluster.cli.rendering import print_json, print_table
 OK = "ok"
 WARN = "warn"
 FAIL = "fail"
-LEVELS = (FAIL, WARN, OK)  # as they are printed
+LEVELS = (FAIL, WARN, OK)  # in the order of the output
 
 
 @dataclass(frozen=True, slots=True)
 class Diagnosis:
-    """One line of the diagnosis; ``advice`` is empty if the level is ok. ``see``: the heading of
-    docs/operations.md that says more."""
+    """The result of one check of `tiercluster doctor`.
+
+    Attributes:
+        level: OK, WARN or FAIL.
+        check: What was checked, such as "quorum".
+        text: What was found.
+        advice: What to do; empty if the level is OK.
+        see: The anchor of the section in docs/operations.md that says more, if any.
+    """
 
     level: str
     check: str

@@ -36,7 +36,7 @@ if RUNS_NODES:
     from tiercluster.cli.run import preflight
 
 CLOCK_AHEAD_S = 2.0  # an event from further in the future means that clocks differ
-LOSS_SHOWN_S = 7 * 86_400.0  # after its event
+LOSS_SHOWN_S = 7 * 86_400.0  # for how long a loss of values is reported
 FEW_FILES = 1024
 ENOUGH_FILES = 4096
 ASIDE = (FindingKind.DRAINING, FindingKind.NODE_DRAINED)  # these may be about all tiers of a node
@@ -79,7 +79,7 @@ def _diagnose(invocation: Invocation, file: Path | None) -> Iterator[Diagnosis]:
     raise_limit()  # as a node does
     with open_admin(invocation) as admin:
         of_cluster = list(_reach_cluster(invocation, admin))
-        responds = any((one.check, one.level) == ("cluster", OK) for one in of_cluster)
+        responds = any((result.check, result.level) == ("cluster", OK) for result in of_cluster)
         if RUNS_NODES:
             yield from _diagnose_settings(file, invocation, admin, cluster_responds=responds)
     if limit := open_file_limit():
@@ -90,7 +90,11 @@ def _diagnose(invocation: Invocation, file: Path | None) -> Iterator[Diagnosis]:
 def _diagnose_settings(
     file: Path | None, invocation: Invocation, admin: AdminLike, *, cluster_responds: bool
 ) -> Iterator[Diagnosis]:
-    """The defaults say nothing about a running cluster, but may explain why none has started."""
+    """Check the configuration of the node on this machine.
+
+    If the user gave no configuration, the defaults are checked only when no cluster responds. They
+    say nothing about a running cluster, but may explain why none has started.
+    """
     environ = {k: v for k, v in os.environ.items() if not (k == VARIABLE and is_line(v))}
     try:
         effective = load(file, environ)
@@ -111,20 +115,22 @@ def _diagnose_settings(
         others = {k: v for k, v in os.environ.items() if k != VARIABLE}
         with suppress(ConfigError):
             settings = load(file, others).settings
-    for one in diagnose_host(settings, admin):
-        if one.check == "credentials" and invocation.credentials and not settings.credentials:
+    for diagnosis in diagnose_host(settings, admin):
+        if diagnosis.check == "credentials" and invocation.credentials and not settings.credentials:
             advice = "set them there, or pass them to `start` too"
             yield Diagnosis(WARN, "credentials", "the configuration names none", advice)
         else:
-            yield one
+            yield diagnosis
 
 
 def diagnose_host(settings: NodeSettings, admin: AdminLike) -> Iterator[Diagnosis]:
     """Check whether a node with these settings could run on this machine."""
     problems = list(preflight.problems(settings))
-    for one in problems:
-        yield Diagnosis(FAIL, one.check, one.text, one.advice or "fix this, or `start` will fail")
-    failed = {one.check for one in problems}
+    for problem in problems:
+        yield Diagnosis(
+            FAIL, problem.check, problem.text, problem.advice or "fix this, or `start` will fail"
+        )
+    failed = {problem.check for problem in problems}
     if "data" not in failed:
         yield _directory(settings.data, "data")
     for node in preflight.nodes_of(settings) or [settings]:
@@ -175,7 +181,7 @@ def _directory(directory: Path, setting: str) -> Diagnosis:
 
 
 def _node_at(admin: AdminLike, where: str) -> str:
-    """The id of the node that answers at this address; empty if none does."""
+    """Return the ID of the node that answers at this address; empty if no node does."""
     try:
         status = admin.status_of(where)
     except TierclusterError:
@@ -215,7 +221,7 @@ def _reach_cluster(invocation: Invocation, admin: AdminLike) -> Iterator[Diagnos
 
 
 def file_limit(limit: int) -> Diagnosis:
-    """Each connection needs two descriptors."""
+    """Check whether the limit on open files suffices for a node, which needs two per connection."""
     text = f"{limit} open files allowed on this machine"
     if limit < FEW_FILES:
         return Diagnosis(FAIL, "file limit", text, f"run `ulimit -n {ENOUGH_FILES}` before `start`")
@@ -227,13 +233,13 @@ def file_limit(limit: int) -> Diagnosis:
 
 
 def diagnose_cluster(view: View, events: Sequence[Event], now: float) -> Iterator[Diagnosis]:
-    """All lines about a cluster that answered."""
+    """Yield the results of all checks of a reachable cluster. ``now`` is a Unix time."""
     well = _texts_if_well(view)
-    for one in findings(view):
-        check = RULES[one.kind].topic.format(one.subject)
+    for finding in findings(view):
+        check = RULES[finding.kind].topic.format(finding.subject)
         well.pop(check, None)
-        level = FAIL if one.level >= Level.FAILURE else WARN
-        yield Diagnosis(level, check, one.text, one.advice, one.see or "")
+        level = FAIL if finding.level >= Level.FAILURE else WARN
+        yield Diagnosis(level, check, finding.text, finding.advice, finding.see or "")
     yield from (Diagnosis(OK, check, text) for check, text in well.items())
     if calls := view.unknown_commands.get(TOOLS):
         text = f"unsupported monitoring commands or typos were rejected (calls: {calls})"
@@ -243,7 +249,10 @@ def diagnose_cluster(view: View, events: Sequence[Event], now: float) -> Iterato
 
 
 def _earlier_losses(view: View, events: Iterable[Event], now: float) -> Iterator[Diagnosis]:
-    """The last loss of each node that does not report it itself, as after a restart."""
+    """Warn of recent losses of values that only the cluster's event history remembers.
+
+    A node reports its own losses, but forgets them when it restarts.
+    """
     recent = {e.ref: e for e in events if e.to_state == LOST and now < e.time + LOSS_SHOWN_S}
     for node, event in recent.items():
         status = view.statuses.get(node)
@@ -254,11 +263,23 @@ def _earlier_losses(view: View, events: Iterable[Event], now: float) -> Iterator
 
 
 def _texts_if_well(view: View) -> dict[str, str]:
-    """What to say of a topic without a finding."""
+    """Return the message to print for each check, in case that check has found no problem."""
     found = findings(view)
-    sick = {node for one in found if "/" in one.subject or one.kind in ASIDE for node in one.nodes}
-    named = {node for one in found if RULES[one.kind].topic == "node {}" for node in one.nodes}
-    well = (one for one in machines(view.map) if named.isdisjoint(m.id for m in one.members))
+    sick = {
+        node
+        for finding in found
+        if "/" in finding.subject or finding.kind in ASIDE
+        for node in finding.nodes
+    }
+    named = {
+        node
+        for finding in found
+        if RULES[finding.kind].topic == "node {}"
+        for node in finding.nodes
+    }
+    well = (
+        machine for machine in machines(view.map) if named.isdisjoint(m.id for m in machine.members)
+    )
     return {
         "quorum": f"yes, leader {view.leader or 'unknown'}",
         **{f"node {machine.name}": "UP and serving" for machine in well},

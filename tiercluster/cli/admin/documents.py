@@ -1,6 +1,6 @@
-"""The tier map and the status of each node, as the documents that commands print.
+"""Converts the tier map and the nodes' statuses to the JSON documents that commands print.
 
-Pure. The numbers of a node that did not answer are 0 in JSON, as the contract requires.
+This module does no I/O. Scripts rely on the figures of an unresponsive node being 0.
 """
 
 from __future__ import annotations
@@ -17,7 +17,10 @@ SILENT = "no answer"  # the state of what is UP in the map and does not answer
 
 
 def state_of(member: Member, record: TierRecord) -> TierState:
-    """A tier's effective state: DOWN if its node is not UP, unless an operator took it out."""
+    """Return a tier's effective state, which is DOWN if its node is not UP.
+
+    A tier that an operator has drained keeps its own state.
+    """
     if member.state is NodeState.UP or record.admin is AdminState.OUT:
         return record.state
     return TierState.DOWN
@@ -30,7 +33,7 @@ def reason_of(member: Member, record: TierRecord) -> str:
 
 
 def cluster_document(view: View, only: Sequence[Member] | None = None) -> dict[str, Any]:
-    """The output of `status --json`, with all members or ``only`` these."""
+    """Build the output of `status --json`, for the members in ``only`` or else for all."""
     return {
         "cluster": view.map.cluster,
         "version": view.version,
@@ -68,7 +71,7 @@ def tier_document(view: View, member: Member, record: TierRecord) -> dict[str, A
 
 
 def tier_list_document(view: View) -> list[dict[str, Any]]:
-    """The output of `tier list --json`."""
+    """Build the output of `tier list --json`."""
     return [
         {
             **tier_document(view, member, record),
@@ -87,7 +90,7 @@ def _since(member: Member, record: TierRecord) -> int:
 
 
 def node_list_document(view: View) -> list[dict[str, Any]]:
-    """The output of `node list --json`."""
+    """Build the output of `node list --json`."""
     return [
         {
             "id": member.id,
@@ -108,8 +111,14 @@ def node_list_document(view: View) -> list[dict[str, Any]]:
 
 @dataclass(frozen=True, slots=True)
 class Sums:
-    """A machine's figures, of its members that answered. ``state``: what holds for all of it, else
-    UP. ``up``: its members that are UP and answer."""
+    """The statistics of a machine, summed over its members that are UP and have answered.
+
+    Attributes:
+        state: The state that all of the machine's tiers share. If they differ, this is UP, or
+            SILENT if no member has answered.
+        up: The number of members in the sums.
+        tiers_up: How many tiers of those members are UP.
+    """
 
     state: str
     up: int
@@ -148,11 +157,11 @@ def _state_of_machine(machine: Machine, answers: bool) -> str:
 
 
 def is_exception(state: str, sums: Sums) -> bool:
-    """Whether a tier in this state needs a line beside that of its machine."""
+    """Return whether a tier needs a row of its own, because it is not UP but its machine is."""
     return state != TierState.UP and sums.state == TierState.UP
 
 
 def hit_ratio(hits: int, misses: int) -> str:
-    """The hit ratio for a table; a dash if there were no lookups."""
+    """Format the hit ratio as a percentage, or as a dash if there were no lookups."""
     asked = hits + misses
     return f"{hits / asked:.1%}" if asked else "-"

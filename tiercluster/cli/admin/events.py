@@ -38,8 +38,10 @@ def print_events(found: Iterable[Event]) -> None:
 
 
 def event_blocks(found: Iterable[Event]) -> Iterator[Group]:
-    """Events as text for any terminal width. Each day has a heading; each change has its time, with
-    the reason and evidence below."""
+    """Format each event as a block of text that fits any terminal width.
+
+    Each day has a heading. Each change has its time, with the reason and the evidence below.
+    """
     last_day = ""
     for event in found:
         day, _, time_of_day = _clock_time(event.time).partition(" ")
@@ -57,7 +59,10 @@ def event_blocks(found: Iterable[Event]) -> Iterator[Group]:
 
 
 def _before(event: Event) -> str:
-    """The map records a join as a change from LEFT, even of a node that was never a member."""
+    """Return the state before an event, or "(new)" if a node has joined.
+
+    The tier map records a join as a change from LEFT, even if the node was never a member.
+    """
     return "(new)" if event.from_state == NodeState.LEFT else event.from_state or "-"
 
 
@@ -66,7 +71,7 @@ def _evidence(event: Event) -> str:
 
 
 def event_row(event: Event) -> tuple[object, ...]:
-    """One row of EVENT_COLUMNS, in local time."""
+    """Convert an event to a table row for EVENT_COLUMNS, in local time."""
     named = (event.version, _clock_time(event.time), event.ref, _before(event))
     return (*named, event.to_state, event.by, event.reason, _evidence(event))
 
@@ -132,8 +137,10 @@ def following(admin: AdminLike, found: list[Event], since: int) -> Iterator[Even
 
 
 def _wait_for_map(admin: AdminLike, version: int) -> int:
-    """Wait for a newer map and return its version. Not every version has an event, so this may be
-    higher than the version of the last event."""
+    """Wait up to FOLLOW_S for a newer tier map, and return the latest known version.
+
+    Not every version has an event, so the result may be higher than the last event's version.
+    """
     try:
         return admin.watch(version, FOLLOW_S).version
     except (Unavailable, DeadlineExceeded) as error:

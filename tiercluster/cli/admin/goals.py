@@ -1,8 +1,8 @@
-"""What must hold before a command about tiers, nodes or voters exits 0. Pure.
+"""Decides whether an operator's command on tiers, nodes or voters has had its intended effect.
 
-A decision only says that the map took the command, or had no need to. So the command then looks at
-the cluster, and TABLE says what follows from how it finds each of its tiers (decision 0028).
-VOTE_TABLE does the same for votes.
+A commit only means that the tier map has accepted the command, or needed no change. So the command
+then polls the cluster before it exits with 0. TABLE gives the next step for each condition of a
+tier (decision 0028), and VOTE_TABLE does the same for voters. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tiercluster.tiermap import Member, NodeState, Tier, TierRef, TierState
 
 
 class Intent(IntEnum):
-    """The columns of TABLE."""
+    """What the operator has asked for. Each value is the index of a column in TABLE."""
 
     DRAIN = 0
     DRAIN_AND_WAIT = 1
@@ -28,7 +28,7 @@ class Intent(IntEnum):
 
 
 class TierCondition(Enum):
-    """How a tier is found, in the map and in its node's status."""
+    """The observed condition of a tier, from both the tier map and its node's status."""
 
     UP = auto()
     FAILING = auto()  # UP in the map
@@ -42,7 +42,7 @@ class TierCondition(Enum):
 
 
 class Step(IntEnum):
-    """Of several tiers, the highest counts."""
+    """What the command does next. If it acts on several tiers, the highest step applies."""
 
     DONE = 0
     PROBE = 1  # done once a probe succeeds: a disk that nobody uses may be dead
@@ -80,7 +80,15 @@ UNSTABLE = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class Goal:
-    """``version``: of the map in which the command was decided. ``is_new``: it changed that map."""
+    """The effect that a committed command must have before the command line reports success.
+
+    Attributes:
+        intent: What the operator has asked for.
+        nodes: The IDs of the affected members.
+        tiers: The affected tiers of each of those members.
+        version: The version of the tier map at which the command was committed.
+        is_new: Whether the command changed the tier map, rather than finding nothing to do.
+    """
 
     intent: Intent
     nodes: tuple[str, ...]
@@ -98,7 +106,13 @@ class Goal:
 
 
 class Progress(NamedTuple):
-    """``reasons``: why it is not done. ``probes``: the tiers to probe, if that is the step."""
+    """How far the cluster is from a command's goal.
+
+    Attributes:
+        step: What the command does next.
+        reasons: Why the goal is not reached, if the step is WAIT or FAIL.
+        probes: The tiers to probe, if the step is PROBE.
+    """
 
     step: Step
     reasons: tuple[str, ...] = ()
@@ -106,6 +120,7 @@ class Progress(NamedTuple):
 
 
 def judge(goal: Goal, view: View) -> Progress:
+    """Compare the cluster's current state with a goal, and decide on the next step."""
     members = [member for member in view.map.members if member.id in goal.nodes]
     # The member that answers may lag, and show the wanted state for the wrong reason:
     #   1. A tier is UP in version 7, and DOWN in version 8.
@@ -128,15 +143,21 @@ def judge(goal: Goal, view: View) -> Progress:
         unmet = _describe_all({ref: conditions[ref] for ref in refs if steps[ref] is step}, found)
         causes = _holding_up(goal, view, members[0]) if step is WAIT else []
         return Progress(step, tuple(dict.fromkeys([*unmet, *causes])))
-    if goal.waits and (unstable := [one.text for one in found if _is_unstable(goal, one)]):
+    if goal.waits and (
+        unstable := [finding.text for finding in found if _is_unstable(goal, finding)]
+    ):
         return Progress(WAIT, tuple(unstable))
     return Progress(step, probes=tuple(ref for ref in refs if steps[ref] is PROBE))
 
 
 def lacks_of_others(view: View, nodes: Collection[str]) -> list[str]:
-    """The reasons why the other members cannot do without the entries of these."""
+    """Return the reasons why the rest of the cluster still needs the entries on these nodes."""
     kinds = UNSTABLE | {FindingKind.NO_ROOM}
-    return [one.text for one in findings(view) if one.kind in kinds and one.nodes.difference(nodes)]
+    return [
+        finding.text
+        for finding in findings(view)
+        if finding.kind in kinds and finding.nodes.difference(nodes)
+    ]
 
 
 def _condition(view: View, member: Member, ref: TierRef, found: list[Finding]) -> TierCondition:
@@ -151,7 +172,8 @@ def _condition(view: View, member: Member, ref: TierRef, found: list[Finding]) -
     if status is None or status.version < record.since_version:
         return TierCondition.UNCONFIRMED
     is_failing = any(
-        one.kind is FindingKind.TIER_FAILING and str(ref) in one.subjects for one in found
+        finding.kind is FindingKind.TIER_FAILING and str(ref) in finding.subjects
+        for finding in found
     )
     return TierCondition.FAILING if is_failing else TierCondition.UP
 
@@ -159,9 +181,9 @@ def _condition(view: View, member: Member, ref: TierRef, found: list[Finding]) -
 def _describe_all(
     conditions: Mapping[TierRef, TierCondition], found: list[Finding]
 ) -> Iterator[str]:
-    """One reason for each condition, if there are more tiers than a node has."""
+    """Describe each tier's condition. More than three tiers in one condition share a message."""
     for condition in dict.fromkeys(conditions.values()):
-        refs = [ref for ref, its in conditions.items() if its is condition]
+        refs = [ref for ref, actual in conditions.items() if actual is condition]
         if len(refs) <= len(Tier):
             yield from (_describe(ref, condition, found) for ref in refs)
         else:
@@ -172,7 +194,11 @@ def _describe(ref: TierRef, condition: TierCondition, found: list[Finding]) -> s
     match condition:
         case TierCondition.FAILING | TierCondition.DOWN:
             kinds = (FindingKind.TIER_FAILING, FindingKind.TIER_DOWN)
-            return next(one.text for one in found if str(ref) in one.subjects and one.kind in kinds)
+            return next(
+                finding.text
+                for finding in found
+                if str(ref) in finding.subjects and finding.kind in kinds
+            )
         case TierCondition.UNCONFIRMED:
             return f"{ref} is UP in the map, but {ref.node} has not confirmed it"
         case TierCondition.NODE_DOWN:
@@ -190,8 +216,8 @@ def _is_unstable(goal: Goal, finding: Finding) -> bool:
 
 
 def _holding_up(goal: Goal, view: View, member: Member) -> list[str]:
-    """Why the tiers have not got there yet."""
-    causes = [one.text for one in findings(view) if one.kind is FindingKind.NO_QUORUM]
+    """Return the reasons why a drain or a restore has not finished yet."""
+    causes = [finding.text for finding in findings(view) if finding.kind is FindingKind.NO_QUORUM]
     if goal.restores:
         return causes
     if Tier.COLD in goal.tiers:
@@ -209,8 +235,11 @@ def _parts_to_pass_on(view: View, node: str) -> list[str]:
 
 
 def _earlier_drains(goal: Goal, view: View, member: Member) -> list[str]:
-    """Drains take turns, so that two members do not rely on each other's copies; those of whole
-    nodes come first."""
+    """Describe the drains of other members that must finish before this member's drain.
+
+    Drains take turns, so that two members do not rely on each other's copies. Drains of whole nodes
+    come first.
+    """
     began = min(member.tier(tier).since_version for tier in goal.tiers)
     return [
         f"{other.id}/{record.tier} is drained first"
@@ -226,7 +255,10 @@ def _earlier_drains(goal: Goal, view: View, member: Member) -> list[str]:
 
 
 class VoteIntent(IntEnum):
-    """The columns of VOTE_TABLE. `voter replace` has two intents."""
+    """The wanted change of a node's Raft vote. Each value is a column of VOTE_TABLE.
+
+    `voter replace` has two intents: GIVE for the new voter, and TAKE for the old voter.
+    """
 
     GIVE = 0
     TAKE = 1
@@ -234,7 +266,7 @@ class VoteIntent(IntEnum):
 
 
 class VoteCondition(Enum):
-    """How a node's vote is found, in the map and in its status."""
+    """Whether a node is a Raft voter, according to both the tier map and the node's status."""
 
     VOTES = auto()
     UNCONFIRMED = auto()  # a voter in the map; it does not say that it votes with a majority
@@ -243,7 +275,7 @@ class VoteCondition(Enum):
     NONE = auto()
 
 
-# The probe is a decision of the resulting voters.
+# Here PROBE means checking that the new set of voters can commit a command.
 VOTE_TABLE: Mapping[VoteCondition, tuple[Step, Step, Step]] = {
     # give, take, recover
     VoteCondition.VOTES: (PROBE, FAIL, PROBE),
@@ -255,7 +287,13 @@ VOTE_TABLE: Mapping[VoteCondition, tuple[Step, Step, Step]] = {
 
 
 def judge_votes(intents: Mapping[str, VoteIntent], version: int, view: View) -> Progress:
-    """``intents``: by node. ``version``: of the map in which the last of them was decided."""
+    """Compare the current voters with the wanted changes, and decide on the next step.
+
+    Args:
+        intents: The wanted change for each node ID.
+        version: The version of the tier map at which the last change was committed.
+        view: The cluster's current state.
+    """
     if view.map.version < version:
         return Progress(WAIT, (f"the responding member does not have map version {version} yet",))
     votes = {node: _vote(view, node) for node in intents}
@@ -269,13 +307,13 @@ def judge_votes(intents: Mapping[str, VoteIntent], version: int, view: View) -> 
 
 
 def _vote(view: View, node: str) -> tuple[VoteCondition, str]:
-    """The condition, and a sentence that says it."""
+    """Return the condition of a node's vote, and a description of it for the operator."""
     tier_map = view.map
     member = view.map.member(node)
     if tier_map.voter_change.node == node:
         late = [m.id for m in tier_map.next_voters if not tier_map.is_ready_to_vote(m)]
         late = [node] if node in late else late  # the others wait for a learner
-        why = "; ".join(_not_voting(view, one, 0) or f"{one} is not ready" for one in late)
+        why = "; ".join(_not_voting(view, voter, 0) or f"{voter} is not ready" for voter in late)
         condition = VoteCondition.TO_GET if tier_map.voter_change.raft else VoteCondition.TO_LOSE
         return condition, why or "undecided"
     if member is None or not member.votes:
@@ -285,7 +323,7 @@ def _vote(view: View, node: str) -> tuple[VoteCondition, str]:
 
 
 def _not_voting(view: View, node: str, version: int) -> str:
-    """Why the member does not vote, with a map of at least this version; empty if it does."""
+    """Return why a node is not an active voter with at least this map version; else ""."""
     status = view.statuses.get(node)
     member = view.map.member(node)
     if member is not None and member.state is not NodeState.UP:
@@ -300,7 +338,7 @@ def _not_voting(view: View, node: str, version: int) -> str:
 
 
 def _not_serving(view: View, version: int) -> str:
-    """What is lacking until the members that are UP serve under the map of this version."""
+    """Return why the cluster is not yet serving with at least this map version; else ""."""
     for member in view.map.members:
         status = view.statuses.get(member.id)
         if member.state is not NodeState.UP:

@@ -56,7 +56,10 @@ def locate(ctx: click.Context, key: str, namespace: str, timeout: float, as_json
 
 
 def _describe(client: Handle[Any], key: str) -> Description | None:
-    """Not `gets`: the value may be a pickle or a class that only the application can decode."""
+    """Look up the location and size of a value without decoding it; None if it is absent.
+
+    `gets` could fail on a pickle or a class that only the application can decode.
+    """
     found: Description | None = runner_of(client)(api_of(client).describe(key))
     return found
 

@@ -16,7 +16,8 @@ from tiercluster.values.labels import label_of
 
 from . import proposals
 
-MIN_LIMIT_BYTES, MAX_LIMIT_BYTES = 2**20, 2**60  # a forgotten unit must not empty a namespace
+MIN_LIMIT_BYTES = 2**20  # a forgotten unit must not empty a namespace
+MAX_LIMIT_BYTES = 2**60
 
 
 @click.group()
@@ -50,7 +51,8 @@ def limit(ctx: click.Context, name: str, size: str, as_json: bool) -> None:
       tiercluster namespace limit team-a none
     """
     try:
-        encoded, limit_bytes = encode_namespace(name), _limit_bytes(size)
+        encoded = encode_namespace(name)
+        limit_bytes = _limit_bytes(size)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
     command = LimitNamespace(**proposals.envelope(), namespace=encoded, limit_bytes=limit_bytes)

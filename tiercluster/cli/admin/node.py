@@ -57,8 +57,11 @@ def list_(ctx: click.Context, as_json: bool) -> None:
         print_json(document)
         return
     columns = ("id", "state", "address", "raft", "#weight", "hot", "warm", "cold")
-    places = [key for key in ("host", "zone") if len({one[key] for one in document}) > 1]
-    rows = [(*_row(one), *(one[key] or "-" for key in places), one["reason"]) for one in document]
+    places = [key for key in ("host", "zone") if len({member[key] for member in document}) > 1]
+    rows = [
+        (*_row(member), *(member[key] or "-" for key in places), member["reason"])
+        for member in document
+    ]
     print_table((*columns, *places, "reason"), rows)
 
 
@@ -167,9 +170,12 @@ def remove(ctx: click.Context, id_: str, force: bool, as_json: bool) -> None:
 
 
 def _check_loses_nothing(view: View, nodes: tuple[str, ...]) -> None:
-    """A node that is down serves nothing, and while there are replicas, keys move only once they
-    are copied. But a removal that ends replication drops the replicas, and with them whatever their
-    owners lack."""
+    """Refuse to remove these DOWN nodes if that could lose values.
+
+    Usually the removal is safe: a DOWN node serves nothing, and with replicas, keys move only once
+    they are copied. But a cluster that shrinks to two nodes drops its replicas, and with them every
+    value that its owner lacks.
+    """
     ends_replication = (
         view.map.copies > 1 and len(view.map.present) - len(nodes) < MIN_MEMBERS_FOR_COPIES
     )
@@ -217,13 +223,13 @@ def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: boo
     """
     with open_admin(invocation_of(ctx)) as admin:
         tier_map = admin.hello()
-        leaves, comes = (proposals.find_member(tier_map, id_) for id_ in (old, new))
-        if leaves.state is NodeState.UP:
+        old_member, new_member = (proposals.find_member(tier_map, id_) for id_ in (old, new))
+        if old_member.state is NodeState.UP:
             text = f"{old} is UP: stop it first, or keep it with `voter replace {old} {new}`"
             raise Stop(Code.REFUSED, text)
-        if leaves.votes and comes.votes:
+        if old_member.votes and new_member.votes:
             raise Stop(Code.REFUSED, f"{new} is already a voter: choose a node that is not")
-        if not (leaves.votes or comes.votes or _is_half_replaced(admin, tier_map, old)):
+        if not (old_member.votes or new_member.votes or _is_half_replaced(admin, tier_map, old)):
             text = (
                 f"{old} is not a voter: run `node remove {old}`, and `node join {new}` if it "
                 "should vote"
@@ -235,12 +241,15 @@ def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: boo
             raise Stop(Code.REFUSED, f"{loss}; to give them up, run {override}")
         voter.pass_vote(admin, old, new, timeout)
     unchanged = f"{new} was already a voter and {old} was not: the voters are unchanged"
-    click.echo(unchanged if comes.votes else f"{new} has replaced {old} as a voter", err=True)
+    click.echo(unchanged if new_member.votes else f"{new} has replaced {old} as a voter", err=True)
     ctx.invoke(remove, id_=old, force=False, as_json=as_json)
 
 
 def _is_half_replaced(admin: AdminLike, tier_map: TierMap, old: str) -> bool:
-    """Whether the last change of the voters took the vote of ``old``, which was out by then."""
+    """Return whether an interrupted `node replace` has already taken the vote of ``old``.
+
+    That is so if the latest change of voters removed the node, and the node has had no event since.
+    """
     since = tier_map.voters_since
     events = [event for event in admin.events(max(since - 1, 0)) if event.ref == old]
     return [(event.version, event.to_state) for event in events] == [(since, "NON_VOTER")]

@@ -51,13 +51,19 @@ CONFIRM_S = 5.0  # without --wait: until the members know of the decision, and p
 PROGRESS_S = 5.0
 FIGURE = re.compile(r"(?<![\w.])\d[\d,.]*")  # not the digits in a name such as n1.2
 POLL_S = 0.5  # between two checks of the cluster, unless the map changes
-MAX_REASONS = 8  # that a command which waits names at once
+MAX_REASONS = 8  # listed in one message of a waiting command
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """The tiers of one node that a command acts on; ``along``: further members, whose same tiers
-    it acts on. ``name``: what the user called them, if that was a node or a host."""
+    """The tiers that a command acts on.
+
+    Attributes:
+        node: The ID of the first member.
+        tiers: The tiers to act on, which are the same for each member.
+        along: The IDs of further members, such as the other shards of the node.
+        name: The node or host that the user named; empty if the user named tiers.
+    """
 
     node: str
     tiers: tuple[Tier, ...]
@@ -79,23 +85,27 @@ class Target:
 
 
 def whole_node(tier_map: TierMap, name: str) -> Target:
-    """All tiers of what `find_members` finds."""
+    """Return a target for all tiers of the node or host with this name."""
     first, *along = (member.id for member in find_members(tier_map, name))
     return Target(first, TIERS, tuple(along), name)
 
 
 def find_members(tier_map: TierMap, name: str) -> list[Member]:
-    """A node with all its shards, or all members of a host; exit code 4 lists the known names."""
+    """Return all shards of the node with this name, or all members on the host with this name.
+
+    Raises:
+        Stop: The name is unknown. The message lists the known names.
+    """
     if members := members_named(tier_map, name):
         return members
     nodes = (member.first_member for member in tier_map.members)
     raise not_found(
-        "node", name, dict.fromkeys([*nodes, *(one.name for one in machines(tier_map))])
+        "node", name, dict.fromkeys([*nodes, *(machine.name for machine in machines(tier_map))])
     )
 
 
 def parse_target(text: str) -> Target:
-    """``n2/cold`` or ``n2/*``; a usage error for anything else."""
+    """Parse ``n2/cold`` or ``n2/*``, and raise a usage error for anything else."""
     node, slash, tier = text.partition("/")
     if node and slash and tier == "*":
         return Target(node, TIERS)
@@ -106,7 +116,7 @@ def parse_target(text: str) -> Target:
 
 
 def find_member(tier_map: TierMap, node: str) -> Member:
-    """The member with this id; exit code 4 lists the known ones."""
+    """Return the member with this ID, or raise `Stop` with a list of the known IDs."""
     member = tier_map.member(node)
     if member is None:
         raise not_found("node", node, (m.id for m in tier_map.members))
@@ -114,7 +124,7 @@ def find_member(tier_map: TierMap, node: str) -> Member:
 
 
 def find_target(tier_map: TierMap, target: Target) -> Member:
-    """The member that has these tiers; exit code 4 lists the known tiers."""
+    """Return the target's first member, or raise `Stop` with a list of the known tiers."""
     member = tier_map.member(target.node)
     if member is None:
         raise not_found("tier", str(target), (str(ref) for ref, _ in tier_map.refs()))
@@ -122,13 +132,15 @@ def find_target(tier_map: TierMap, target: Target) -> Member:
 
 
 class Envelope(TypedDict):
+    """The fields that every command to the tier map has."""
+
     id: str
     by: str
     time: float
 
 
 def envelope() -> Envelope:
-    """Id, proposer and time of a new command."""
+    """Return the common fields for a new command: a unique ID, ``user@host`` and the time."""
     who = brief(f"{_user()}@{socket.gethostname()}", MAX_WHO_BYTES)
     return {"id": f"cli-{uuid.uuid4().hex}", "by": who, "time": time.time()}
 
@@ -141,8 +153,16 @@ def _user() -> str:
 
 
 def propose(admin: AdminLike, command: Command, what: str) -> Decided:
-    """Propose a command and return the decision, if it is done or was already. Otherwise Stop, or
-    an error of `Admin.propose`."""
+    """Propose a change of the tier map, and return the cluster's decision.
+
+    Args:
+        admin: The connection, whose errors are passed on.
+        command: The change.
+        what: Names the subject of the command in an error message.
+
+    Raises:
+        Stop: The change was neither applied nor already in effect.
+    """
     decided = admin.propose(command)
     if decided.code not in (OutcomeCode.DONE, OutcomeCode.NOOP):
         raise Stop(Code.FAILED, f"{what}: {decided.reason}")
@@ -152,8 +172,14 @@ def propose(admin: AdminLike, command: Command, what: str) -> Decided:
 def achieve(
     admin: AdminLike, command: Command, target: Target, intent: Intent, timeout_s: float = CONFIRM_S
 ) -> tuple[Decided, TierMap]:
-    """Propose the command, and return once `goals` finds the intent fulfilled, with the map that
-    shows it; Stop if it is not."""
+    """Propose a command, and wait until the cluster shows its intended effect.
+
+    Returns:
+        The cluster's decision, and the tier map that shows the effect.
+
+    Raises:
+        Stop: The effect has become impossible, or the time has run out.
+    """
     is_forced = isinstance(command, Drain | RemoveNode) and command.force
     if is_forced and (loss := loss_by(command, admin.hello(), admin.status_of)):
         click.echo(f"warning: {loss}", err=True)
@@ -174,7 +200,7 @@ def achieve(
 
 
 def failure_of(probed: Mapping[str, Any]) -> str:
-    """Why a probe failed, from its node's report; empty if it succeeded."""
+    """Return why a tier's probe failed, according to the node's report; empty if it passed."""
     why = ": ".join(str(probed[key]) for key in ("failure", "detail") if probed.get(key))
     return "" if probed.get("ok") else why or "no reason given"
 
@@ -211,13 +237,16 @@ def drain(
     wait_s: float | None,
     as_json: bool,
 ) -> None:
-    """`tier drain`, and `node drain` of a name."""
+    """Drain tiers, or a whole node or host given by name, and print the resulting states.
+
+    ``wait_s`` is the timeout of --wait, or None without that flag.
+    """
     intent = Intent.DRAIN if wait_s is None else Intent.DRAIN_AND_WAIT
     _carry_out(invocation, target, partial(drain_of, force=force), intent, wait_s, as_json)
 
 
 def drain_of(target: Target, *, force: bool = False) -> Drain:
-    """The command to drain these tiers."""
+    """Build the command that takes the target's tiers out of service."""
     return Drain(
         node=target.node, tiers=target.tiers, force=force, along=target.along, **envelope()
     )
@@ -226,13 +255,16 @@ def drain_of(target: Target, *, force: bool = False) -> Drain:
 def restore(
     invocation: Invocation, target: Target | str, *, wait_s: float | None, as_json: bool
 ) -> None:
-    """`tier restore`, and `node restore` of a name."""
+    """Restore tiers, or a whole node or host given by name, and print the resulting states.
+
+    ``wait_s`` is the timeout of --wait, or None without that flag.
+    """
     intent = Intent.RESTORE if wait_s is None else Intent.RESTORE_AND_WAIT
     _carry_out(invocation, target, restore_of, intent, wait_s, as_json)
 
 
 def restore_of(target: Target) -> Restore:
-    """The command to restore these tiers."""
+    """Build the command that returns the target's tiers to service."""
     return Restore(node=target.node, tiers=target.tiers, along=target.along, **envelope())
 
 
@@ -262,7 +294,10 @@ def _carry_out(
 
 
 def _warn_of_the_rest(tier_map: TierMap, target: Target) -> None:
-    """Whoever has drained a member may be about to turn its machine off."""
+    """Warn if other members on the drained member's machine are still in service.
+
+    The operator may be about to turn that machine off.
+    """
     for machine in machines(tier_map):
         rest = [m.id for m in machine.members if m.has_usable and m.id not in target.nodes]
         if rest and any(member.id == target.node for member in machine.members):
@@ -280,12 +315,22 @@ def wait_until_none(
     *,
     has_wait_flag: bool = True,
 ) -> View:
-    """Wait until ``missing`` returns nothing and return that view. Keeps waiting while no member
-    answers: the only address given may be that of the node being restarted.
+    """Poll the cluster until there is no more reason to wait, and return its state.
 
-    ``has_wait_flag``: the user said --wait. Then the reasons are printed on stderr whenever they
-    change, or every PROGRESS_S if only their figures do, and the exit code after ``timeout_s`` is
-    5; otherwise it is 1."""
+    Polling continues while no member answers, because the only known address may belong to a node
+    that is restarting.
+
+    Args:
+        missing: Returns the reasons to keep waiting, given the cluster's state.
+        admin: The connection to poll.
+        timeout_s: How long to wait.
+        wanted: The adjective in the message "not ... after 60 s".
+        has_wait_flag: Whether the user passed --wait. The reasons are then printed on stderr
+            whenever they change, or every PROGRESS_S if only their figures change.
+
+    Raises:
+        Stop: The time has run out. The exit code is 5 with --wait, and otherwise 1.
+    """
     deadline = monotonic() + timeout_s
     printed = ""
     progress_left = timeout_s
@@ -296,7 +341,8 @@ def wait_until_none(
             if not text:
                 return view
         except (Unavailable, DeadlineExceeded) as error:
-            view, text = None, str(error)
+            view = None
+            text = str(error)
         left = deadline - monotonic()
         if left <= 0:
             code = Code.TIMED_OUT if has_wait_flag else Code.FAILED

@@ -30,9 +30,9 @@ from tiercluster.tiermap import Member, NodeState, listed
 from .documents import Sums, cluster_document, hit_ratio, is_exception, sums_of, tier_document
 from .proposals import find_members, wait_until_none
 
-# The headline or the table says these.
+# These findings need no note, because the headline or the table already shows them.
 SHOWN = (FindingKind.NO_QUORUM, FindingKind.DRAINING, FindingKind.TIER_DRAINED)
-# With one more column they still fit into 80 characters.
+# Even with the column that `top` adds, the tables fit into 80 characters.
 TIER_COLUMNS = ("ref", "state", "#entries", "#size", "#capacity", "#hit ratio")
 MACHINE_COLUMNS = (
     "machine",
@@ -50,8 +50,13 @@ MAX_EXCEPTIONS = 24  # tiers that are listed below the machines
 
 
 class Tables(NamedTuple):
-    """The rows of MACHINE_COLUMNS and of TIER_COLUMNS; either may have none. ``hint``: a line about
-    the tiers that were left out."""
+    """The contents of the two tables that `status` prints. Either table may be empty.
+
+    Attributes:
+        machines: The rows for MACHINE_COLUMNS.
+        tiers: The rows for TIER_COLUMNS.
+        hint: Tells the user how to see the tiers that were left out.
+    """
 
     machines: list[tuple[object, ...]]
     tiers: list[tuple[object, ...]]
@@ -124,24 +129,28 @@ def status(
 
 
 def _reasons_to_wait(view: View, *, redundant: bool = False) -> list[str]:
-    """Map versions differ after every change, so they are named only if nothing else is left."""
+    """Return the reasons why `status --wait` must keep waiting.
+
+    The nodes' map versions differ briefly after every change, so that reason is given only if there
+    is no other.
+    """
     if _is_electing(view):
         return ["the new voters have not elected a leader yet"]
     found = causes(awaited(view))
-    others = [one for one in found if one.kind is not FindingKind.OTHER_VERSION]
-    reasons = [one.text for one in others or found]
+    others = [finding for finding in found if finding.kind is not FindingKind.OTHER_VERSION]
+    reasons = [finding.text for finding in others or found]
     return reasons or (_single_points(view) if redundant else [])
 
 
 def _is_electing(view: View) -> bool:
-    """Whether the quorum is missing just after a change of the voters, while all of them answer."""
+    """Return whether the voters have just changed and all answer, but have no quorum yet."""
     tier_map = view.map
     is_new = not view.has_quorum and tier_map.voters_since == tier_map.version
     return is_new and all(voter.id in view.statuses for voter in tier_map.voters)
 
 
 def _single_points(view: View) -> list[str]:
-    """Why the loss of one host or zone would end the quorum, or lose values."""
+    """Return the reasons why losing one host or zone would end the quorum, or lose values."""
     reasons = _advised(view, SINGLE_POINTS)
     if not reasons and view.map.copies == 1:
         return ["values have no replicas, which takes three nodes and --replicas 2 or more"]
@@ -149,12 +158,17 @@ def _single_points(view: View) -> list[str]:
 
 
 def _advised(view: View, kinds: Sequence[FindingKind]) -> list[str]:
-    return [f"{one.text}; {one.advice}" for one in findings(view) if one.kind in kinds]
+    return [
+        f"{finding.text}; {finding.advice}" for finding in findings(view) if finding.kind in kinds
+    ]
 
 
 def headline(view: View) -> str:
-    """The first line of the status; it names nodes that serve no keys. A node that does not answer
-    is not counted as UP: without a quorum, the map cannot record that it is down."""
+    """Format the first line of the status: name, map version, leader, quorum and nodes.
+
+    A node that does not answer is not counted as UP, because without a quorum the tier map cannot
+    record that the node is down. Nodes that serve no keys are named.
+    """
     nodes = view.map.present
     up = sum(node.state is NodeState.UP and node.id in view.statuses for node in nodes)
     return (
@@ -165,13 +179,20 @@ def headline(view: View) -> str:
 
 
 def _idle(view: View) -> str:
-    idle = [one.who for one in findings(view) if one.kind in IDLE]
+    idle = [finding.who for finding in findings(view) if finding.kind in IDLE]
     return f", {listed(idle)} not serving" if idle else ""
 
 
 def notes(view: View) -> list[str]:
-    """One line for each finding that the table does not show. `doctor` judges the layout."""
-    texts = [one.text for one in causes(findings(view)) if one.kind not in (*SHOWN, *OF_LAYOUT)]
+    """Return a line for each problem that the status tables do not show.
+
+    Advice on the spread over hosts and zones is left to `doctor`.
+    """
+    texts = [
+        finding.text
+        for finding in causes(findings(view))
+        if finding.kind not in (*SHOWN, *OF_LAYOUT)
+    ]
     lines = listed(texts, MAX_NOTES, "\n").splitlines()
     if lines and (repair := view.repair):
         lines.append(f"repair: {repair.text}")
@@ -185,12 +206,12 @@ def tables(view: View) -> Tables:
     sums = [sums_of(view, machine) for machine in found]
     rows = list(map(_machine_row, found, sums))
     if len(view.map.present) <= FEW_MEMBERS:
-        return Tables(rows, tier_rows(view, [m for one in found for m in one.members]))
+        return Tables(rows, tier_rows(view, [m for machine in found for m in machine.members]))
     out = [
         row
-        for machine, its in zip(found, sums, strict=True)
+        for machine, machine_sums in zip(found, sums, strict=True)
         for row in tier_rows(view, machine.members)
-        if is_exception(str(row[1]), its)
+        if is_exception(str(row[1]), machine_sums)
     ]
     more = f"and {len(out) - MAX_EXCEPTIONS} more; " if len(out) > MAX_EXCEPTIONS else ""
     hint = f"{more}`tiercluster status {found[0].name}` lists all tiers of that machine"
@@ -206,7 +227,7 @@ def _machine_row(machine: Machine, sums: Sums) -> tuple[object, ...]:
 
 
 def tier_rows(view: View, members: Sequence[Member]) -> list[tuple[object, ...]]:
-    """The rows of TIER_COLUMNS; unknown numbers are dashes."""
+    """Return a table row for each tier of these members, with dashes for unknown figures."""
     rows: list[tuple[object, ...]] = []
     for member in members:
         for record in member.tiers:

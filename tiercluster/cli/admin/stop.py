@@ -26,7 +26,14 @@ EXIT_S = 10.0  # for the processes to end, once all have saved
 
 
 class Outcome(NamedTuple):
-    """``saved`` and ``lost`` count entries, owned or replicated; None if the node has not said."""
+    """What a node has saved to disk during a shutdown of the cluster.
+
+    Attributes:
+        id: The node's ID.
+        saved: The number of saved entries, including replicas; None if the node did not report.
+        lost: The number of entries that could not be saved; None if the node did not report.
+        note: Why there is no report.
+    """
 
     id: str
     saved: int | None
@@ -79,26 +86,29 @@ def stop(ctx: click.Context, yes: bool, wait: bool, timeout: float, as_json: boo
         _wait_for_exits(admin)
     found = outcomes(before, after, decided.version)
     if as_json:
-        print_json({"version": decided.version, "nodes": [one._asdict() for one in found]})
+        print_json({"version": decided.version, "nodes": [outcome._asdict() for outcome in found]})
     else:
-        rows = [["-" if cell is None else cell for cell in one] for one in found]
+        rows = [["-" if cell is None else cell for cell in outcome] for outcome in found]
         print_table(("id", "#saved", "#lost", "note"), rows)
     was_up = {member.id for member in before.up}
-    if problems := list(_problems([one for one in found if one.id in was_up])):
+    if problems := list(_problems([outcome for outcome in found if outcome.id in was_up])):
         raise Stop(Code.FAILED, ". ".join(problems))
 
 
 def _problems(found: list[Outcome]) -> Iterator[str]:
-    if lacking := ", ".join(one.id for one in found if one.lost):
+    if lacking := ", ".join(outcome.id for outcome in found if outcome.lost):
         text = "values that no other node saved are lost; see its log for the cause"
         yield f"not all entries were saved by {lacking}: {text}"
-    if silent := ", ".join(one.id for one in found if one.lost is None):
+    if silent := ", ".join(outcome.id for outcome in found if outcome.lost is None):
         text = "it crashed, is unreachable, or is still saving; look for `saved` in its log"
         yield f"no report from {silent}: {text}"
 
 
 def _last_map(admin: AdminLike, tier_map: TierMap, version: int, deadline: float) -> TierMap:
-    """Follow the stop of this version until no member is stopping, or none answers."""
+    """Watch a shutdown until no member is stopping or none answers; return the last tier map.
+
+    ``version`` is the map version at which the shutdown began.
+    """
     while tier_map.version < version or any(m.stopping for m in tier_map.members):
         if monotonic() > deadline:
             busy = [m.id for m in tier_map.up if not tier_map.stop.report_of(m)]
@@ -114,7 +124,10 @@ def _last_map(admin: AdminLike, tier_map: TierMap, version: int, deadline: float
 
 
 def _wait_for_exits(admin: AdminLike) -> None:
-    """A script may start the nodes next, which needs their ports and directories."""
+    """Wait up to EXIT_S until no node answers any more.
+
+    A script may start the nodes next, and needs their ports and directories to be free.
+    """
     deadline = monotonic() + EXIT_S
     with suppress(Unavailable, DeadlineExceeded):
         while monotonic() < deadline:
@@ -126,7 +139,7 @@ def _wait_for_exits(admin: AdminLike) -> None:
 
 
 def outcomes(before: TierMap, after: TierMap, version: int) -> list[Outcome]:
-    """What each member has saved in the stop of this version."""
+    """Return what each member has saved in the shutdown that began at this map version."""
     found = []
     for member in before.present:
         report = after.stop.report_of(member) if after.version >= version else None

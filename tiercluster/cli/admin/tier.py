@@ -231,17 +231,17 @@ def why(ctx: click.Context, ref: str, as_json: bool) -> None:
         tier_map = admin.hello()
         proposals.find_target(tier_map, target)
         history = admin.events(0)
-        found = [_explained(tier_map, one, history) for one in target.refs]
+        found = [_explained(tier_map, tier_ref, history) for tier_ref in target.refs]
     if as_json:
-        documents = [_why_document(one) for one in found]
+        documents = [_why_document(explanation) for explanation in found]
         print_json(documents if len(documents) > 1 else documents[0])
         return
-    for one in found:
-        _print_why(one)
+    for explanation in found:
+        _print_why(explanation)
 
 
 def _explained(tier_map: TierMap, ref: TierRef, history: list[Event]) -> dict[str, Any]:
-    """The current state of a tier and the events that led to it."""
+    """Collect the current state of a tier, and the events that led to that state."""
     member: Member = proposals.find_target(tier_map, Target(ref.node, (ref.tier,)))
     record = member.tier(ref.tier)
     return {
@@ -263,7 +263,7 @@ def _why_document(found: dict[str, Any]) -> dict[str, Any]:
 
 
 def _summary(found: dict[str, Any]) -> list[str]:
-    """A tier's state and its reason, in a few lines."""
+    """Format a tier's state and the reason for it as a few lines."""
     suspect = "   SUSPECT: its failover was refused by the guard" if found["suspect"] else ""
     state = f"{found['ref']}   {found['state']}   generation {found['generation']}{suspect}"
     lines = [state]
@@ -290,9 +290,14 @@ def _print_why(found: dict[str, Any]) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Preview:
-    """What a drain would do. ``refused``: why the cluster would not do it; empty if it would.
-    ``goes_to``: the tier that takes the entries, or a description of their fate. ``status``: None
-    if the node is silent."""
+    """What draining a tier would do, for `tier drain --dry-run`.
+
+    Attributes:
+        ref: The tier to drain.
+        refused: Why the cluster would refuse; empty if it would accept.
+        goes_to: The tier that would take the entries, or a description of what happens to them.
+        status: The status of the tier's node; None if the node does not answer.
+    """
 
     ref: TierRef
     refused: str
@@ -308,7 +313,7 @@ class Preview:
         return round(self.status.tier(self.ref.tier).hits / hits, 4) if hits else None
 
     def document(self) -> dict[str, Any]:
-        """For ``--json``. As in `status`, the counts of a silent node are 0."""
+        """Build the output of ``--json``. The counts of an unresponsive node are 0."""
         held = (self.status or NodeStatus()).tier(self.ref.tier)
         return {
             "ref": str(self.ref),
@@ -320,7 +325,7 @@ class Preview:
         }
 
     def lines(self) -> list[str]:
-        """For people."""
+        """Format the preview as lines of text for the operator."""
         refusal = [f"the cluster would refuse it: {self.refused}"] if self.refused else []
         ref = self.ref
         node = self.ref.node

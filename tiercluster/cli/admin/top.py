@@ -63,12 +63,15 @@ def top(ctx: click.Context, interval: float, count: int | None, as_json: bool) -
         elif sys.stdout.isatty() and not console().is_dumb_terminal:
             _show(_frames(readings))
         else:
-            for one in _frames(readings):
-                print_lines(Group(one, ""))
+            for screen in _frames(readings):
+                print_lines(Group(screen, ""))
 
 
 def _readings(invocation: Invocation, interval: float) -> Generator[Reading, None, None]:
-    """The view at each refresh, or the error in its place. Only the first error is raised."""
+    """Yield the cluster's state at each refresh, or the error if it cannot be read.
+
+    An error in the very first reading is raised instead.
+    """
     with open_admin(invocation) as admin:
         yield read_view(admin)
         while True:
@@ -88,7 +91,7 @@ def _print_documents(readings: Iterable[Reading]) -> None:
 
 
 def _show(frames: Iterator[RenderableType]) -> None:
-    """Take over the screen. If the frames run out, the last one stays visible."""
+    """Display the frames in full-screen mode. If they run out, the last frame stays visible."""
     last = next(frames)  # an unreachable cluster is reported before the screen changes
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # restores the screen, too
     live = Live(last, console=console(), screen=True, auto_refresh=False)
@@ -102,7 +105,10 @@ def _show(frames: Iterator[RenderableType]) -> None:
 
 
 def _frames(readings: Iterable[Reading]) -> Iterator[RenderableType]:
-    """An error replaces the tables, which would otherwise show a dead cluster as UP."""
+    """Render each reading of the cluster as the contents of the screen.
+
+    An error replaces the tables, which would otherwise show a dead cluster as UP.
+    """
     before: View | None = None
     before_at = 0.0
     for reading in readings:
@@ -120,7 +126,7 @@ def _problem(error: TierclusterError) -> str:
 
 
 def frame(view: View, rates: dict[str, float]) -> Group:
-    """One frame: headline, notes, machines and tiers."""
+    """Render one screen: the headline, the notes, and the tables of machines and tiers."""
     shown = tables(view)
     parts: list[RenderableType] = [Text(headline(view), style="bold")]
     parts += [Text(note, style="yellow") for note in notes(view)]
@@ -138,8 +144,10 @@ def _rate(rate: float | None) -> str:
 
 
 def lookups_per_s(before: View, after: View, seconds: float) -> dict[str, float]:
-    """Lookups per second by tier ref, and by machine. Omits tiers that did not answer, and those
-    whose counters went back (a restart)."""
+    """Compute the lookups per second of each tier and machine between two readings.
+
+    A tier is omitted if its node did not answer, or if a restart has reset its counters.
+    """
     old = _lookups(before)
     new = _lookups(after)
     rates = {
@@ -148,9 +156,11 @@ def lookups_per_s(before: View, after: View, seconds: float) -> dict[str, float]
         if ref in old and count >= old[ref] and seconds > 0
     }
     found = machines(after.map)
-    for machine in found if is_grouped(found) else ():  # every lookup begins in hot
-        if its := [rates[ref] for m in machine.members if (ref := f"{m.id}/hot") in rates]:
-            rates[machine.name] = sum(its)
+    if not is_grouped(found):
+        return rates
+    for machine in found:  # every lookup begins in the hot tier
+        if hot_rates := [rates[ref] for m in machine.members if (ref := f"{m.id}/hot") in rates]:
+            rates[machine.name] = sum(hot_rates)
     return rates
 
 

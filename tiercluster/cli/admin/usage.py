@@ -78,9 +78,11 @@ def namespaces(ctx: click.Context, limit: int, timeout: float, as_json: bool) ->
         print_json(namespaces_document(summary))
     else:
         usages = [usage for usage in summary.usages if usage != Usage(None)]
-        has_quotas = any(usage.limit_bytes for usage in usages)
-        rows = [_row(usage) + _quota_cells(usage) * has_quotas for usage in usages]
-        print_table(COLUMNS + QUOTA_COLUMNS * has_quotas, rows)
+        if any(usage.limit_bytes for usage in usages):
+            rows = [_row(usage) + _quota_cells(usage) for usage in usages]
+            print_table(COLUMNS + QUOTA_COLUMNS, rows)
+        else:
+            print_table(COLUMNS, [_row(usage) for usage in usages])
         for usage in filter(attrgetter("denied"), summary.usages):
             click.echo(f"requests denied in {label_of(usage.namespace)}: {usage.denied:,}")
     if summary.is_sampled:
@@ -133,7 +135,9 @@ def keys(
             "pass either --hot or --big; to list all keys, use `tiercluster scan`"
         )
     summary = summary_of(ctx, TopKeysQuery(recount=big), limit, timeout)
-    found = [(namespace_of(k), k[1 + k[0] :], n) for k, n in (summary.hot if hot else summary.big)]
+    ranked = summary.hot if hot else summary.big
+    # An encoded key is the length of its namespace in one byte, the namespace, and the key.
+    found = [(namespace_of(encoded), encoded[1 + encoded[0] :], n) for encoded, n in ranked]
     if as_json:
         figure = "reads_per_s" if hot else "bytes"
         listed = [
@@ -148,7 +152,7 @@ def keys(
 
 
 def summary_of(ctx: click.Context, query: Query, limit: int, timeout_s: float) -> Summary:
-    """Ask all nodes, and say on stderr what their figures lack."""
+    """Combine the usage statistics of all nodes, and warn on stderr if they are incomplete."""
     until = monotonic() + timeout_s
     with open_admin(invocation_of(ctx)) as admin:
         tier_map = admin.hello()
@@ -176,7 +180,10 @@ def summary_of(ctx: click.Context, query: Query, limit: int, timeout_s: float) -
 def _reports(
     admin: AdminLike, nodes: list[str], query: Query, until: float
 ) -> dict[str, NodeUsage]:
-    """The last answer of each node. After a recount, they are asked until they have counted."""
+    """Return the latest usage report of each node that answers, by node ID.
+
+    If the query starts a recount, the nodes are polled until they finish, or until the deadline.
+    """
     answers: dict[str, NodeUsage | None] = {}
     waits = query.recount
     with ThreadPoolExecutor(MAX_CONCURRENT) as pool:

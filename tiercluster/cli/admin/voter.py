@@ -160,7 +160,11 @@ def recover(
 
 
 def _recovery(admin: AdminLike, tier_map: TierMap, node: str, forget: bool) -> RecoverVoters:
-    """The command, if the members that answer show that it is needed."""
+    """Build the command that makes a node the only voter.
+
+    Raises:
+        Stop: The node does not answer, or another member has a quorum or a newer tier map.
+    """
     member = proposals.find_member(tier_map, node)
     statuses = read_statuses(admin, tier_map.present)  # without a quorum none can rejoin
     if node not in statuses:
@@ -190,8 +194,11 @@ def _warning(tier_map: TierMap, command: RecoverVoters) -> str:
 
 
 def pass_vote(admin: AdminLike, old: str, new: str, timeout: float) -> None:
-    """Move a vote. Changes nothing unless ``new`` answers; safe to repeat if interrupted. A voter
-    that is out goes first: until then it would count against every majority."""
+    """Transfer a Raft vote from one node to another. This is safe to repeat if interrupted.
+
+    Nothing changes unless the new node answers. An old voter that is not UP is removed first,
+    because it would make every majority harder to reach.
+    """
     tier_map = admin.hello()
     is_out = proposals.find_member(tier_map, old).state is not NodeState.UP
     changes = [(new, _raft_of(admin, tier_map, new, timeout)), (old, "")]
@@ -208,7 +215,7 @@ def pass_vote(admin: AdminLike, old: str, new: str, timeout: float) -> None:
 
 
 def _raft_of(admin: AdminLike, tier_map: TierMap, node: str, timeout: float) -> str:
-    """The node's Raft address; retries if the node is busy."""
+    """Ask a node for its Raft address, and retry for a while if the node is busy."""
     member = proposals.find_member(tier_map, node)
     until = monotonic() + min(timeout, ANSWER_S)
     while member.state is NodeState.UP:
@@ -224,8 +231,18 @@ def _raft_of(admin: AdminLike, tier_map: TierMap, node: str, timeout: float) -> 
 def _change(
     admin: AdminLike, node: str, raft: str, timeout: float, also: Intents | None = None
 ) -> Intents:
-    """Returns its intent once `goals` finds that fulfilled, and ``also`` still so. A change that
-    the resulting voters are not ready for in time is called off."""
+    """Add or remove a voter, and wait until the change has taken effect.
+
+    Args:
+        admin: The connection to the cluster.
+        node: The ID of the node.
+        raft: The node's Raft address to add it as a voter, or "" to remove it.
+        timeout: Seconds after which a change that is still pending is canceled.
+        also: Earlier changes that must remain in effect.
+
+    Returns:
+        The intent of this change, together with ``also``.
+    """
     intents = {**(also or {}), node: VoteIntent.GIVE if raft else VoteIntent.TAKE}
     before = proposals.find_member(admin.hello(), node).raft
     version = _propose_change(admin, node, raft).version
@@ -247,7 +264,7 @@ def _propose_change(admin: AdminLike, node: str, raft: str) -> Decided:
 
 
 def _achieve(admin: AdminLike, intents: Intents, version: int, timeout: float) -> str:
-    """Wait until the intents are fulfilled, or the time is up; returns what is still lacking."""
+    """Wait for changes of the voters to take effect; return "", or why the wait timed out."""
     until = monotonic() + timeout
     while True:
         try:
@@ -263,6 +280,7 @@ def _achieve(admin: AdminLike, intents: Intents, version: int, timeout: float) -
 
 
 def _undecided(admin: AdminLike) -> str:
+    """Test whether the voters can commit a command; return "", or why they cannot."""
     try:
         admin.propose(Barrier(**proposals.envelope()))
     except NoQuorum:
@@ -271,7 +289,7 @@ def _undecided(admin: AdminLike) -> str:
 
 
 def _missing(admin: AdminLike) -> str:
-    """A message that names the voters and those that do not answer."""
+    """Return a message that lists the voters, and says which of them do not answer."""
     voters = admin.hello().voters
     silent = [m.id for m in voters if admin.status_of(m.address) is None]
     named = f"the voters are {', '.join(m.id for m in voters)}"
@@ -282,7 +300,7 @@ def _missing(admin: AdminLike) -> str:
 
 
 def _print_voters(tier_map: TierMap, as_json: bool, old: str = "") -> None:
-    """Print the current voters. ``old``: the node that has just lost its vote."""
+    """Print the current voters and advice. ``old`` names a node that has just lost its vote."""
     voters = [m.id for m in tier_map.voters]
     if as_json:
         print_json({"version": tier_map.version, "voters": voters})
@@ -298,7 +316,7 @@ def _next_steps(tier_map: TierMap, old: str) -> Iterator[str]:
     if len(tier_map.voters) == 2:
         yield "with two voters, losing either one loses the quorum: `tiercluster voter add NODE`"
     if len({m.machine for m in tier_map.present}) > 1:
-        yield from (f"{one.text}; {one.advice}" for one in of_voters_together(tier_map))
+        yield from (f"{finding.text}; {finding.advice}" for finding in of_voters_together(tier_map))
     member = tier_map.member(old)
     if member is not None and member.state is NodeState.DOWN:
         yield f"if {old} does not come back: `tiercluster node remove {old}`"

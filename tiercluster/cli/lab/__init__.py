@@ -1,1 +1,1 @@
-"""Experiments on a cluster: demo and bench. Nothing of the cache imports them."""
+"""The commands `demo` and `bench`, which put load on a cluster. No other package imports them."""

@@ -48,7 +48,7 @@ _LINE_BYTES = MAX_KEY_BYTES + len(b"\r\n")
 
 @dataclass(frozen=True, slots=True)
 class BenchPlan:
-    """The parameters of a run."""
+    """The parameters of a benchmark run, as given by the options of `tiercluster bench`."""
 
     seconds: float | None
     requests: int | None
@@ -63,7 +63,7 @@ class BenchPlan:
     seed: int
 
     def streams(self) -> list[Iterator[list[str]]]:
-        """The batches of each worker."""
+        """Return an iterator for each worker, which yields the keys of each request."""
         found = [batches(keys, self.batch) for keys in self._sources()]
         if self.requests is None:
             return found
@@ -226,7 +226,7 @@ def run(client: ClientLike, plan: BenchPlan) -> list[BenchClient]:
     """Run all workers to the end, on one shared client."""
     streams = plan.streams()
     deadline = monotonic() + (plan.seconds or math.inf)
-    workers = [BenchClient(plan, number, one, deadline) for number, one in enumerate(streams)]
+    workers = [BenchClient(plan, number, stream, deadline) for number, stream in enumerate(streams)]
     with running(workers, lambda: nullcontext(client)) as futures:
         for future in futures:
             future.result()
@@ -234,7 +234,7 @@ def run(client: ClientLike, plan: BenchPlan) -> list[BenchClient]:
 
 
 def report(tally: Tally, took_s: float) -> dict[str, Any]:
-    """The output of `bench --json`; latencies are per request, in ms."""
+    """Build the output of `bench --json`. Latencies are per request, in milliseconds."""
     lookups = tally.hits + tally.misses
     operations = lookups + tally.writes
     return {
@@ -288,8 +288,10 @@ def _show(document: dict[str, Any]) -> None:
 
 @dataclass
 class BenchClient(LoadClient):
-    """Plays batches of keys until there are no more, or until ``deadline``. After a miss it writes
-    the value, which an application would load from its database."""
+    """A benchmark thread that requests batches of keys until they run out, or until a deadline.
+
+    After a miss it writes the value, which a real application would load from its database.
+    """
 
     plan: BenchPlan
     number: int
@@ -307,7 +309,7 @@ class BenchClient(LoadClient):
             yield
 
     def _misses(self, keys: list[str]) -> list[str]:
-        """Read the keys, and check the hits. A failed read has no misses."""
+        """Read the keys, verify the hits, and return the missing keys (none if the read fails)."""
         if (found := self.read(keys).result) is None:
             return []
         self.tally.wrong += sum(not _is_right(key, value) for key, value in found.items())
@@ -322,15 +324,22 @@ def _is_right(key: str, value: Any) -> bool:
 
 
 def value_of(key: str, size: int) -> bytes:
-    """``size`` bytes derived from the key alone, so that any reader can check them. Half of them
-    repeat, as in real values, so that a compressed tier has something to gain."""
+    """Derive a value of ``size`` bytes from the key alone, so that any reader can verify it.
+
+    Half of the bytes are padding, so that a compressed tier has something to gain, as with real
+    values.
+    """
     fresh = hashlib.blake2b(key.encode(errors="surrogateescape"), digest_size=_DIGEST_BYTES)
     unit = fresh.digest() + b"tiercluster bench value padding "
     return (unit * (size // len(unit) + 1))[:size]
 
 
 def trace_keys(file: Path) -> Iterator[str]:
-    """The keys of a trace, one per line, optionally gzipped; OSError if it cannot be read."""
+    """Yield the keys in a trace file, which has one key per line and may be gzipped.
+
+    Raises:
+        OSError: The file cannot be read, or is corrupt.
+    """
     with file.open("rb") as raw:
         is_gzip = raw.read(2) == GZIP_MAGIC
     with gzip.open(file, "rb") if is_gzip else file.open("rb") as lines:
@@ -348,7 +357,7 @@ def trace_keys(file: Path) -> Iterator[str]:
 
 
 def zipf_weights(count: int, skew: float) -> array[float]:
-    """The cumulative weights 1 / k ** skew of ``count`` keys."""
+    """Return the cumulative weights of a Zipf distribution, where key k has 1 / k ** skew."""
     return array("d", itertools.accumulate(1 / k**skew for k in range(1, count + 1)))
 
 
@@ -360,12 +369,12 @@ def zipf_keys(cumulated: array[float], seed: int) -> Iterator[str]:
 
 
 def share(keys: Iterable[str], worker: int, workers: int) -> Iterator[str]:
-    """Every ``workers``-th key, so that all workers together play each once."""
+    """Return one worker's share of the keys, which are dealt to the workers in turn."""
     return itertools.islice(keys, worker, None, workers)
 
 
 def batches(keys: Iterable[str], size: int) -> Iterator[list[str]]:
-    """The keys in lists of ``size``, the last one shorter."""
+    """Group the keys into lists of ``size``. The last list may be shorter."""
     source = iter(keys)
     while batch := list(itertools.islice(source, size)):
         yield batch

@@ -22,8 +22,11 @@ from .measuring import Latencies
 
 @dataclass(slots=True)
 class Tally:
-    """The counts and latencies of some calls. ``failed_reads`` and ``failed_writes`` count calls
-    that raised an error; the other numbers count the keys of answered calls."""
+    """The counts and latencies of a load generator's calls.
+
+    ``failed_reads`` and ``failed_writes`` count calls that raised an error. The other numbers count
+    the keys of answered calls.
+    """
 
     hits: int = 0
     misses: int = 0
@@ -52,7 +55,7 @@ def total(tallies: Iterable[Tally]) -> Tally:
 
 
 class Call(NamedTuple):
-    """A finished call, in monotonic seconds. ``result`` is None if there is an ``error``."""
+    """The start, end (in monotonic seconds) and outcome of a call. An error has no result."""
 
     began: float
     ended: float
@@ -62,8 +65,15 @@ class Call(NamedTuple):
 
 @dataclass(kw_only=True)
 class LoadClient:
-    """One thread of load. ``pace_s`` is the mean time from one step to the next; 0 is as fast as
-    possible. A failed call is counted and returned, never raised."""
+    """One thread of generated load. A failed call is counted and returned, never raised.
+
+    Attributes:
+        pace_s: The mean time from one step to the next; 0 is as fast as possible.
+        tally: Where calls are counted.
+        last_error: The message of the latest failed call.
+        stopping: Set by another thread to end the run.
+        client: The connection, once `run` has opened it.
+    """
 
     pace_s: float = 0.0
     tally: Tally = field(default_factory=Tally)
@@ -72,7 +82,7 @@ class LoadClient:
     client: ClientLike = field(init=False)
 
     def steps(self) -> Iterator[None]:
-        """The workload: call `read`, `write` and `delete`, and yield after each step."""
+        """Perform the workload with `read`, `write` and `delete`, and yield after each step."""
         raise NotImplementedError
 
     def run(self, connection: AbstractContextManager[ClientLike]) -> None:
@@ -111,7 +121,8 @@ class LoadClient:
 
     def delete(self, key: str) -> Call:
         call = self._timed(self.client.delete, key)
-        self.tally.failed_writes += call.error is not None
+        if call.error is not None:
+            self.tally.failed_writes += 1
         return call
 
     def _timed(self, function: Callable[..., Any], *args: Any) -> Call:
@@ -139,8 +150,15 @@ class LoadClient:
 def running(
     workers: Sequence[LoadClient], connect: Callable[[], AbstractContextManager[ClientLike]]
 ) -> Iterator[list[Future[None]]]:
-    """Run each worker in its own thread, at most until the end of the block. The caller must check
-    the futures, which hold the exceptions that ended a worker."""
+    """Run each worker in its own thread, at most until the end of the block.
+
+    Args:
+        workers: The workloads to run.
+        connect: Opens a connection, and is called once for each worker.
+
+    Yields:
+        A future for each worker. The caller must check the futures for exceptions.
+    """
     futures: list[Future[None]] = []
     try:
         futures.extend(_start(worker, connect()) for worker in workers)
@@ -155,7 +173,8 @@ def _start(worker: LoadClient, connection: AbstractContextManager[ClientLike]) -
     """Run the worker in a daemon thread.
 
     Not in a ThreadPoolExecutor, whose threads are joined at exit: after a second ctrl-c, the
-    program would still wait for calls to a frozen cluster, and a third would print a traceback."""
+    program would still wait for calls to a frozen cluster, and a third would print a traceback.
+    """
     future: Future[None] = Future()
 
     def run() -> None:

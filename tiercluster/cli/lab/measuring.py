@@ -1,4 +1,4 @@
-"""What the experiments share: their progress lines and their latencies."""
+"""Progress messages and latency histograms, for `demo` and `bench`."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ _LOG_GROWTH = math.log(GROWTH)
 
 
 class Narrator:
-    """Prints one line per event, with the seconds since the start. Uses stderr if stdout is for a
-    JSON document."""
+    """Prints progress messages, each with the seconds since the start.
+
+    The messages go to stderr if stdout is reserved for a JSON document.
+    """
 
     def __init__(self, *, to_stderr: bool) -> None:
         self._began = monotonic()
@@ -28,8 +30,10 @@ class Narrator:
 
 
 class Latencies:
-    """Latencies of any number of operations in constant space, counted in buckets 5 % apart. A
-    percentile is the upper bound of its bucket: at most 5 % too high, never too low."""
+    """A histogram of latencies, with buckets that are 5 % apart.
+
+    A percentile is the upper bound of its bucket, so it is at most 5 % too high, and never too low.
+    """
 
     __slots__ = ("_counts", "count", "longest_s", "total_s")
 
@@ -52,7 +56,7 @@ class Latencies:
         self.longest_s = max(self.longest_s, other.longest_s)
 
     def percentile(self, percent: float) -> float:
-        """The seconds within which this percentage of operations finished; 0 if there were none."""
+        """Return the latency in seconds at this percentile; 0 if nothing was recorded."""
         wanted = math.ceil(self.count * percent / 100)
         seen = 0
         for bucket, count in sorted(self._counts.items()):

@@ -1,6 +1,7 @@
-"""The processes that `dev` and `start --shards` start, and what they report.
+"""Starts the node processes of `dev` and `start --shards`, and turns their output into events.
 
-Each reads a pipe from us, and stops when that ends: none outlives us, even if we are killed.
+Each child stops when its stdin, a pipe from the parent, is closed. So no child outlives the parent,
+even if the parent is killed.
 """
 
 from __future__ import annotations
@@ -18,13 +19,15 @@ from typing import Any
 
 from tiercluster.node.workers.inbox import Inbox
 
-MAX_EVENTS = 1000  # unread; threads then wait, and the reader has as much room again for its own
+# Reporting threads wait once this many events are unread. The inbox holds twice as many, so that
+# the parent can always add events of its own.
+MAX_EVENTS = 1000
 AGAIN_S = 0.05
 
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """The node serves. ``text``: the rest of that line."""
+    """The node has printed "ready", so it is serving. ``text`` is the rest of that line."""
 
     node: str
     text: str = ""
@@ -32,7 +35,7 @@ class Ready:
 
 @dataclass(frozen=True, slots=True)
 class Said:
-    """Any other line of the node's output: its first word, and the rest."""
+    """The node has printed a line other than "ready", here split after its first word."""
 
     node: str
     word: str
@@ -54,13 +57,22 @@ class StopRequested:
 
 @dataclass(slots=True)
 class Children:
-    """``events`` has what they report, and whatever else their parent waits for."""
+    """The node processes that this process has started.
+
+    Attributes:
+        events: The children's output and exits, and any other event that the parent waits for.
+        running: The processes by node ID.
+    """
 
     events: Inbox[object] = field(default_factory=lambda: Inbox(2 * MAX_EVENTS))
     running: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
 
     def spawn(self, node: str, command: Sequence[str], **options: Any) -> int:
-        """Start a process and return its id; OSError if that fails. ``options``: of `Popen`."""
+        """Start a node's process, with further options for `Popen`, and return its process ID.
+
+        Raises:
+            OSError: The process cannot be started.
+        """
         process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, **options
         )
@@ -69,7 +81,7 @@ class Children:
         return process.pid
 
     def report(self, event: object) -> None:
-        """Tell the parent from another thread. Waits while that is behind."""
+        """Queue an event for the main thread, and wait first if too many events are unread."""
         while len(self.events) >= MAX_EVENTS:
             time.sleep(AGAIN_S)
         self.events.tell(event)
@@ -84,8 +96,11 @@ class Children:
 
 
 class Lifeline:
-    """A named pipe from us, as the input of a node that somebody else starts. Like our children,
-    that node stops when the pipe ends. OSError if it cannot be made."""
+    """A named pipe that ties a node which the user starts by hand to this process.
+
+    The node reads the pipe as its stdin, and stops when this process closes the pipe or dies. The
+    constructor raises OSError if the pipe cannot be created.
+    """
 
     def __init__(self) -> None:
         self.path = Path(tempfile.mkdtemp(prefix="tiercluster-")) / "dev"
@@ -96,7 +111,7 @@ class Lifeline:
 
     @property
     def is_held(self) -> bool:
-        """Whether a process has it as its input."""
+        """Whether some process has the pipe open for reading."""
         try:
             os.close(os.open(self.path, os.O_WRONLY | os.O_NONBLOCK))
         except OSError:
@@ -107,7 +122,7 @@ class Lifeline:
         os.close(self._writer)
 
     def remove(self, is_over: Callable[[], bool]) -> None:
-        """After `cut`: first wait until its process has ended, or the wait ``is_over``."""
+        """Delete the pipe once its reader has exited, or ``is_over()``. Call `cut` first."""
         while self.is_held and not is_over():
             time.sleep(AGAIN_S)
         shutil.rmtree(self.path.parent, ignore_errors=True)

@@ -87,7 +87,13 @@ class ConfigError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """One setting: its name (``hot.size``), its path in NodeSettings and its reader."""
+    """One setting of a node.
+
+    Attributes:
+        name: The name that users write, such as ``hot.size``.
+        path: The attribute names that lead to the setting in `NodeSettings`.
+        read: Parses a given value, and raises ValueError if that is invalid.
+    """
 
     name: str
     path: tuple[str, ...]
@@ -99,7 +105,7 @@ class Setting:
 
     @property
     def is_for_tests(self) -> bool:
-        """Such a setting works like any other, but the docs only name it."""
+        """Whether the setting is meant for tests, so that the docs list it without explanation."""
         is_in_table = len(self.path) > 1
         return self.name not in _FOR_OPERATORS if is_in_table else self.name in _FOR_TESTS
 
@@ -114,14 +120,16 @@ class Given:
 
 @dataclass(frozen=True, slots=True)
 class Effective:
-    """The effective settings, and the origin of each by name."""
+    """A node's settings after merging all sources, and the source of each setting by name."""
 
     settings: NodeSettings
     origins: Mapping[str, str]
 
     def rows(self) -> list[tuple[str, Any, str]]:
-        """(name, value in its written form, origin) of each setting for operators, and of
-        each one for tests that was given."""
+        """Return the name, printable value and origin of each setting.
+
+        Settings that are meant for tests are included only if the user has set them.
+        """
         return [
             (s.name, _written(s, _field(self.settings, s.path)), self.origins[s.name])
             for s in SETTINGS.values()
@@ -173,7 +181,7 @@ def read_size(value: Any) -> int:
 
 
 def read_path(value: Any) -> Path:
-    """An empty path is rejected: it would mean the current directory."""
+    """Parse a path. An empty path is rejected, because it would mean the current directory."""
     if isinstance(value, Path):
         return value
     if not read_text(value):
@@ -182,7 +190,7 @@ def read_path(value: Any) -> Path:
 
 
 def read_credentials(value: Any) -> Path:
-    """Read the path of the credentials directory; reject a key or a line given in its place."""
+    """Parse the path of the credentials directory, and reject a key or a token in its place."""
     path = read_path(value)
     check_directory(path)
     return path
@@ -195,17 +203,17 @@ def read_address(value: Any) -> str:
 
 
 def read_address_or_none(value: Any) -> str:
-    """An empty value means no address."""
+    """Check an optional ``HOST:PORT``, where an empty string means no address."""
     return read_address(value) if value != "" else ""
 
 
 def read_addresses(value: Any) -> str:
-    """Any number, with commas between."""
+    """Check a comma-separated list of ``HOST:PORT`` addresses, which may be empty."""
     return ",".join(map(read_address, read_text(value).split(","))) if value != "" else ""
 
 
 def read_shards(value: Any) -> str:
-    """A number, ``auto``, or empty for a node without a supervisor."""
+    """Check the number of shards: a number, ``auto``, or empty for a single plain process."""
     text = str(value)
     if text not in ("", layout.AUTO, *map(str, range(1, layout.MAX_SHARDS + 1))):
         raise ValueError(f"expected auto or a number from 1 to {layout.MAX_SHARDS}, got {value!r}")
@@ -213,12 +221,12 @@ def read_shards(value: Any) -> str:
 
 
 def read_paths(value: Any) -> tuple[Path, ...]:
-    """``["/a", "/b"]`` or ``/a,/b``."""
+    """Parse ``["/a", "/b"]`` or ``/a,/b`` into absolute paths."""
     if isinstance(value, str):
         value = value.split(",") if value else []
     if not isinstance(value, list | tuple):
         raise ValueError(f"expected a list of directories, got {value!r}")
-    return tuple(Path(os.path.abspath(read_path(one))) for one in value)
+    return tuple(Path(os.path.abspath(read_path(path))) for path in value)
 
 
 def read_domain_name(value: Any) -> str:
@@ -228,8 +236,11 @@ def read_domain_name(value: Any) -> str:
 
 
 def read_host(value: Any) -> str:
-    """Other servers call their listening address ``--host``. Taken for a name, it would put all
-    nodes on one machine."""
+    """Check the name of a machine, and reject a value that looks like a listening address.
+
+    Other servers call that address ``--host``. If "0.0.0.0" were accepted as a name, all nodes
+    would appear to be on the same machine.
+    """
     text = read_text(value)
     if addresses.is_wildcard(text) or ":" in text:
         raise ValueError(
@@ -239,7 +250,7 @@ def read_host(value: Any) -> str:
 
 
 def read_map(value: Any) -> str:
-    """``etcd://HOST:2379,HOST:2379/NAME``; an empty value means Raft."""
+    """Check where the tier map is stored: ``etcd://HOST:2379,.../NAME``, or empty for Raft."""
     text = read_text(value)
     if text:
         EtcdPlace.parse(text)
@@ -247,7 +258,10 @@ def read_map(value: Any) -> str:
 
 
 def read_peers(value: Any) -> tuple[tuple[str, str], ...]:
-    """``{n2 = "h:p"}``, ``["n2=h:p"]`` or ``n2=h:p,n3=h:p``."""
+    """Parse the other voters into pairs of node ID and Raft address.
+
+    The accepted forms are ``{n2 = "h:p"}``, ``["n2=h:p"]`` and ``n2=h:p,n3=h:p``.
+    """
     if isinstance(value, str):
         value = [item for item in value.split(",") if item.strip()]
     if isinstance(value, dict):
@@ -371,8 +385,16 @@ def _unknown(what: str, name: str, known: Iterable[str]) -> str:
 def load(
     file: Path | None, environ: Mapping[str, str], flags: Mapping[str, Any] | None = None
 ) -> Effective:
-    """Load the effective settings; ConfigError carries every problem found. ``flags`` has only the
-    flags that were given, by setting name."""
+    """Merge a node's settings from a file, the environment and flags. Later sources win.
+
+    Args:
+        file: The TOML file, if there is any.
+        environ: The environment variables.
+        flags: Only the flags that the user has passed, by setting name.
+
+    Raises:
+        ConfigError: The settings are invalid. The error lists the problems found.
+    """
     given: dict[str, Given] = {}
     if file is not None:
         given |= from_toml(_contents(file), str(file))
@@ -396,14 +418,14 @@ def _contents(file: Path) -> str:
 
 
 def _flag_name(name: str) -> str:
-    """``hot.size`` is the flag --hot, ``peers`` is --peer."""
+    """Return the flag for a setting, such as --hot for ``hot.size`` or --peer for ``peers``."""
     if name == "peers":
         return "--peer"
     return "--" + name.removesuffix(".size").replace("_", "-")
 
 
 def combine(given: Mapping[str, Given]) -> Effective:
-    """Read every value and check them together."""
+    """Parse the given values into a node's settings, and check them for conflicts."""
     values: dict[str, Any] = {}
     problems: list[str] = []
     for name, item in given.items():
@@ -501,14 +523,14 @@ def _conflicts(settings: NodeSettings) -> Iterable[str]:
 
 
 def _is_beside(direct: str, settings: NodeSettings) -> bool:
-    """Whether a client that reaches the client port may reach this one at the same host."""
+    """Return whether the direct port is on the host at which clients reach the main port."""
     host = addresses.split(direct)[0]
     listening = addresses.split(settings.listen)[0]
     return host == listening or addresses.is_wildcard(host) or addresses.is_wildcard(listening)
 
 
 def exposed(settings: NodeSettings) -> list[str]:
-    """The addresses that other machines can reach without authentication."""
+    """Return the node's addresses that other machines can reach without authentication."""
     if settings.insecure or settings.credentials is not None:
         return []
     ports = ("listen", settings.listen), ("direct", settings.direct), ("raft", settings.raft)
@@ -520,7 +542,7 @@ def exposed(settings: NodeSettings) -> list[str]:
 
 
 def open_to_etcd(settings: NodeSettings) -> list[str]:
-    """The members of etcd that are reached over a network without TLS."""
+    """Return the etcd endpoints that the node would reach over a network without TLS."""
     if not settings.map or settings.insecure:
         return []
     if settings.map_secrets is not None and load_secrets(settings.map_secrets).tls is not None:
@@ -530,7 +552,7 @@ def open_to_etcd(settings: NodeSettings) -> list[str]:
 
 
 def open_to_redis_clients(settings: NodeSettings) -> str:
-    """The reason why the Redis port is unsafe without a password; empty if it is safe."""
+    """Return why the Redis port is unsafe without a password; empty if the port is safe."""
     if not settings.redis or settings.insecure or settings.redis_secrets is not None:
         return ""
     if settings.credentials is not None:
@@ -610,7 +632,7 @@ def load_or_stop(file: Path | None, flags: Mapping[str, object]) -> Effective:
 
 
 def machine_name() -> str:
-    """The name of this machine, with ``-`` for each character that a host cannot have."""
+    """Return this machine's hostname, with ``-`` for each character that --host forbids."""
     return re.sub(r"[^A-Za-z0-9._-]", "-", socket.gethostname())[:MACHINE_NAME_CHARS]
 
 

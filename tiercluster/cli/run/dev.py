@@ -60,7 +60,8 @@ LOG = "log"
 SIZES = "sizes.toml"
 MAX_LINE_BYTES = 64 * 1024  # a longer line of a log is read in pieces
 UNTIL_EOF = "--until-eof"
-NOT_OPENED = {"lost": 0}  # in place of the line `saved`: the disk is as the last run has left it
+# Stands for the `saved` log line of a node that stopped before opening its disk, and lost nothing.
+NOT_OPENED = {"lost": 0}
 COMMAND = python_command("-m", "tiercluster", "start")
 
 
@@ -81,7 +82,7 @@ class NodePlan:
 
     @property
     def domains(self) -> str:
-        """``host=h1 zone=z1 ``, as far as they are pretended."""
+        """The node's simulated host and zone as text, such as ``host=h1 zone=z1 ``, if any."""
         flags = pairwise(self.arguments)
         return "".join(f"{a[2:]}={b} " for a, b in flags if a in ("--host", "--zone"))
 
@@ -94,10 +95,16 @@ class NodePlan:
 
 @dataclass(slots=True)
 class Nodes(Children):
-    """The running node processes. ``command`` replaces COMMAND if it is given, and ``environ`` our
-    own environment. ``logged_before``: the bytes of each node's log that are from earlier runs.
-    ``lifelines``: for the nodes that have ended, should the user start them again; ``restarted``:
-    those that were seen to run again."""
+    """The node processes of a development cluster.
+
+    Attributes:
+        command: The command that starts a node; empty for COMMAND.
+        environ: The nodes' environment; None for that of this process.
+        logged_before: For each node, the offset in its log at which this run begins.
+        lifelines: A pipe for each node that has exited, in case the user restarts the node by hand.
+        restarted: The nodes that were seen running after such a restart.
+        is_hurried: Whether a second signal has cut the shutdown short.
+    """
 
     command: Sequence[str] = ()
     environ: Mapping[str, str] | None = None
@@ -116,7 +123,14 @@ class Nodes(Children):
             return self.spawn(plan.id, command, stderr=log, env=env, start_new_session=True)
 
     def wait_until_ready(self, cluster: Sequence[NodePlan], timeout_s: float) -> bool:
-        """True once these nodes serve, False if we are asked to stop. Stop if one ends first."""
+        """Wait until all these nodes are serving.
+
+        Returns:
+            True once they serve, or False if a signal has asked this process to stop.
+
+        Raises:
+            Stop: A node has exited, or the time has run out.
+        """
         waiting = {plan.id: plan for plan in cluster}
         deadline = awake_time() + timeout_s
         while waiting:
@@ -134,7 +148,7 @@ class Nodes(Children):
         return True
 
     def restart_command(self, plan: NodePlan) -> str:
-        """The shell command that starts a node again, so that it stops with the others."""
+        """Return a shell command that restarts a node, so that it still stops with the others."""
         try:
             lifeline = self.lifelines[plan.id] = Lifeline()
         except OSError:
@@ -146,20 +160,27 @@ class Nodes(Children):
 
     @property
     def running_again(self) -> list[str]:
-        """The nodes that run by `restart_command`."""
+        """The running nodes that the user has restarted with `restart_command`."""
         return [node for node, lifeline in self.lifelines.items() if lifeline.is_held]
 
     def terminate(self) -> None:
-        """End the nodes that are stopping at once."""
+        """Make nodes that are shutting down exit at once, without saving further entries."""
         self.is_hurried = True
         for process in self.running.values():
             process.terminate()
 
     def stop_all(self, has_no_deadline: bool = False) -> list[str]:
-        """Stop all nodes; kill those that are late, and return their ids. ``has_no_deadline``: none
-        is late. A node gives up by itself when its stop makes no progress."""
-        # Not by a signal: whoever has sent ours may have sent the nodes one, too, as a machine
-        # does that shuts down. A second one would end them before they have saved anything.
+        """Stop all nodes, and kill those that take longer than STOP_S.
+
+        Args:
+            has_no_deadline: Wait without a limit instead. A node gives up by itself when its
+                shutdown makes no progress.
+
+        Returns:
+            The IDs of the killed nodes.
+        """
+        # Close the pipes instead of sending a signal. When the machine shuts down, the nodes get a
+        # signal anyway, and a second signal would end them before they have saved anything.
         for process in self.running.values():
             if process.stdin is not None:
                 process.stdin.close()
@@ -185,7 +206,7 @@ def _ended_by(process: subprocess.Popen[bytes], deadline: float | None) -> bool:
 
 
 def _last_line(log: Path) -> str:
-    """The last line in the log of a node that ended; empty if there is none."""
+    """Return the last non-blank line of a node's log; empty if there is none."""
     last = deque(filter(None, map(str.strip, _lines(log))), maxlen=1)
     return "".join(last)
 
@@ -199,9 +220,16 @@ def _lines(log: Path, start: int = 0) -> Iterator[str]:
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """The pretended hosts and zones; 0 for none. Nodes go to the hosts in turn, and hosts to the
-    zones, so the first nodes are as far apart as any. ``kept_voters``: how many an earlier run
-    had, if its data is used."""
+    """The simulated hosts and zones of a development cluster.
+
+    Nodes are assigned to hosts round-robin, and so are hosts to zones. That spreads the first
+    nodes, which are the voters, as widely as possible.
+
+    Attributes:
+        hosts: The number of hosts; 0 to simulate none.
+        zones: The number of zones; 0 to simulate none.
+        kept_voters: The number of voters in an earlier run whose data is reused, or else 0.
+    """
 
     hosts: int = 0
     zones: int = 0
@@ -215,7 +243,7 @@ class Layout:
         return ["--host", f"h{host + 1}", *zone]
 
     def voters(self, nodes: int) -> int:
-        """With three hosts or more, so many that the quorum outlives any one."""
+        """Return how many nodes vote. With three or more hosts, each voter has its own host."""
         if self.kept_voters:
             return min(nodes, self.kept_voters)
         if self.hosts < FEW_VOTERS:
@@ -229,7 +257,15 @@ ONE_MACHINE = Layout()
 def plans(
     nodes: int, port: int, data: Path, extra: Sequence[str] = (), layout: Layout = ONE_MACHINE
 ) -> tuple[NodePlan, ...]:
-    """The nodes of a local cluster: the first ones vote, the rest do not."""
+    """Plan the nodes of a local cluster, of which the first few are voters.
+
+    Args:
+        nodes: The number of nodes.
+        port: The client port of the first node, from which all other ports follow.
+        data: The directory that gets a subdirectory for each node.
+        extra: Further arguments for each node's `tiercluster start`.
+        layout: The simulated hosts and zones.
+    """
     voters = range(layout.voters(nodes))
     return tuple(
         _plan(i, i in voters, voters, port, data, (*layout.flags(i), *extra)) for i in range(nodes)
@@ -237,7 +273,7 @@ def plans(
 
 
 def port_offsets(nodes: int, has_shards: bool = False) -> list[int]:
-    """All ports that a local cluster may use, relative to its first."""
+    """Return all ports that a local cluster may use, as offsets from its first port."""
     width = nodes * (SHARD_PORTS if has_shards else 1)
     return [offset + i for offset in OFFSETS for i in range(width)]
 
@@ -263,7 +299,7 @@ def _kept_voters(data: Path | None) -> int:
 
 
 def _keep_sizes(plan: NodePlan) -> None:
-    """For the next run, in which the default sizes would evict what this one has stored."""
+    """Save the chosen tier sizes for the next run, where the defaults could evict values."""
     flags = dict(pairwise(plan.arguments))
     if sizes := {tier: flags[f"--{tier}"] for tier in Tier if f"--{tier}" in flags}:
         lines = (f'{tier} = "{size}"\n'.encode() for tier, size in sizes.items())
@@ -449,13 +485,14 @@ def run(cluster: Sequence[NodePlan], *, is_kept: bool) -> int:
             print_note(f"{node} did not stop in time and was killed")
         for number, handler in previous.items():
             signal.signal(number, handler)
-    for line in what_is_kept(cluster, nodes) if is_kept else ():
-        print_note(line)
+    if is_kept:
+        for line in what_is_kept(cluster, nodes):
+            print_note(line)
     return Code.DONE
 
 
 def what_is_kept(cluster: Sequence[NodePlan], nodes: Nodes) -> list[str]:
-    """What the nodes have saved, by their exit codes and their logs."""
+    """Describe what the stopped nodes have saved, judging by their exit codes and logs."""
     problems = []
     entries = 0
     is_counted = True
@@ -472,7 +509,8 @@ def what_is_kept(cluster: Sequence[NodePlan], nodes: Nodes) -> list[str]:
             problems.append(f"{plan.id} {how_it_ended(code)} and saved nothing")
         for member, saved in members.items():
             entries += saved.get("entries", 0)
-            is_counted &= saved is not NOT_OPENED
+            if saved is NOT_OPENED:
+                is_counted = False
             if not saved:
                 problems.append(f"{member} saved nothing")
             elif saved["lost"]:
@@ -487,9 +525,13 @@ def what_is_kept(cluster: Sequence[NodePlan], nodes: Nodes) -> list[str]:
 
 
 def _saved(plan: NodePlan, nodes: Nodes) -> dict[str, dict[str, int]]:
-    """The facts of the line ``saved`` in a node's log of this run, by member; empty for one
-    that has died since. One that was stopped without that line had not opened its disk yet. Members
-    that were removed do not count."""
+    """Read from a node's log what each of its shards has saved at the end of this run.
+
+    Returns:
+        The fields of the ``saved`` log line, by member ID. A shard that has died since has no
+        fields. A shard that stopped before opening its disk has NOT_OPENED. Removed shards are left
+        out.
+    """
     saved: dict[str, dict[str, int]] = {}
     removed: set[str] = set()
     for facts in _events(_lines(plan.log, nodes.logged_before[plan.id])):
@@ -536,7 +578,7 @@ def _run_until_stopped(nodes: Nodes, cluster: Sequence[NodePlan], is_kept: bool)
 
 
 def _next_command(listen: str) -> str:
-    """The command to try next; it names the cluster's address unless that is the default."""
+    """Suggest a `status` command, with the cluster's address unless that is the default."""
     export = "" if listen == DEFAULT_CLUSTER else f"export TIERCLUSTER_CLUSTER={listen}; "
     return f"`{export}tiercluster status`"
 

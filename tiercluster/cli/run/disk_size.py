@@ -25,13 +25,19 @@ from tiercluster.tiermap.raft import lock_directory
 
 RECORD = "disk_size"
 MAX_RECORD_BYTES = 64
-LAST_START, FREE_SPACE = "last start", "free space"  # the origins of a size
+# The origins of a chosen size.
+LAST_START = "last start"
+FREE_SPACE = "free space"
 
 log = structlog.get_logger("tiercluster.node")
 
 
 def choose(settings: NodeSettings) -> tuple[NodeSettings, str]:
-    """The settings with that size, and its origin."""
+    """Choose the size of the cold tier, for a node whose settings give none.
+
+    Returns:
+        The settings with that size, and the origin of the size: LAST_START or FREE_SPACE.
+    """
     disks = _disks(settings)
     recorded = _recorded(settings.data, len(disks))
     total_bytes = (recorded or _by_free_space(disks)) * len(disks)
@@ -45,7 +51,7 @@ def default_weight(settings: NodeSettings) -> float:
 
 
 def log_choice(settings: NodeSettings, origin: str) -> None:
-    """Tell the operator the size, if it has come from `choose`."""
+    """Log the size of the cold tier, if it was chosen automatically."""
     size_bytes = settings.cold.capacity_bytes
     said = {"size": short_size(size_bytes), "by": origin, "remedy": "--cold sets another size"}
     if origin == FREE_SPACE and size_bytes == MIN_DISK_BYTES * len(_disks(settings)):
@@ -55,7 +61,11 @@ def log_choice(settings: NodeSettings, origin: str) -> None:
 
 
 def record(settings: NodeSettings) -> None:
-    """Keep the size for the next start. OSError if the data directory is unusable, or in use."""
+    """Save the size of the cold tier in the data directory, for the next start.
+
+    Raises:
+        OSError: The data directory is unusable, or another node is using it.
+    """
     disks = len(_disks(settings))
     each_bytes = settings.cold.capacity_bytes // disks
     if _recorded(settings.data, disks) == each_bytes:
@@ -73,7 +83,7 @@ def _disks(settings: NodeSettings) -> tuple[Path, ...]:
 
 
 def _recorded(data: Path, disks: int) -> int:
-    """The bytes for each disk; 0 if the record is missing or damaged."""
+    """Return the bytes per disk that the last start has saved; 0 if missing or damaged."""
     with suppress(OSError, ValueError), (data / RECORD).open("rb") as file:
         each_bytes = int(file.read(MAX_RECORD_BYTES))
         check_tier_size(each_bytes * disks)
@@ -82,8 +92,11 @@ def _recorded(data: Path, disks: int) -> int:
 
 
 def _by_free_space(disks: tuple[Path, ...]) -> int:
-    """The bytes for each disk. All get the same, so the smallest decides. Directories on one file
-    system divide its space, and one that has failed does not count."""
+    """Choose the cold tier's bytes per disk from the free space.
+
+    All disks get the same size, so the disk with the least space decides. Directories on the same
+    file system divide its space, and a failed disk is ignored.
+    """
     free_bytes = dict[int, int]()
     sharers = Counter[int]()
     for disk in disks:

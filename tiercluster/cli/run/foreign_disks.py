@@ -1,7 +1,7 @@
-"""Whether a machine has been given another member's disk, as after mixed-up mounts. Only reads.
+"""Detects that a node was given another member's disk, as after mixed-up mounts.
 
-The cold process never opens another member's store. But a node that joined without its own disk
-would make that one outdated, so it is better not to start.
+A node never opens another member's store. But if it joined the cluster without its own disk, the
+values on that disk would become outdated, so the node refuses to start. Nothing here writes.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ LOOK_S = 2.0  # a disk that hangs must not keep its node from starting
 
 
 def foreign_disks(settings: NodeSettings, layout: Layout | None) -> list[str]:
-    """Return a sentence with advice for each such disk that is found in time."""
+    """Return an error message for each disk of another member that is found within LOOK_S."""
     found: list[str] = []
     look = threading.Thread(target=found.extend, args=(_find(settings, layout),), daemon=True)
     look.start()
@@ -42,10 +42,12 @@ def _find(settings: NodeSettings, layout: Layout | None) -> Iterator[str]:
 
 
 def _check_not_swapped(node: NodeSettings, layout: Layout) -> None:
-    """Check a --cold-dir that the node has used before. Members may share one.
+    """Check that the disk at a node's earlier --cold-dir was not swapped for another.
+
+    Members may share a disk, so finding another member's store is not enough.
 
     Raises:
-        ForeignDisk: The node's store is gone, and that of a member of another disk is there.
+        ForeignDisk: The node's store is gone, and a store that belongs on another disk is there.
     """
     if node.cold_directory.exists():
         return

@@ -120,11 +120,11 @@ class OutOfOrder(Exception):
     metavar="NEW",
     help="Also write NEW/ID for every node, with only the files that this node needs.",
 )
-@click.option("--line", is_flag=True, help="Print the credentials of the --client as one line.")
+@click.option("--line", is_flag=True, help="Print the --client's credentials as a one-line token.")
 @click.option(
     "--no-pickles",
     is_flag=True,
-    help="Leave the secret for signed pickles out of the line, for jobs that run strangers' code.",
+    help="Leave the secret for signed pickles out of the token, for jobs that run strangers' code.",
 )
 @json_flag
 def keygen(
@@ -147,9 +147,9 @@ def keygen(
     directory that does not exist yet. DIR/clients/NAME is self-contained and lets one application
     read and write.
 
-    --line prints all that one application needs, for TIERCLUSTER_CREDENTIALS or a secret of your
-    CI. It includes the secret for signed pickles: TIERCLUSTER_HMAC_KEY if that is set, or else
-    DIR/hmac_key, which is created if necessary.
+    --line prints a token with all that one application needs, for TIERCLUSTER_CREDENTIALS or a
+    secret of your CI. It includes the secret for signed pickles: TIERCLUSTER_HMAC_KEY if that is
+    set, or else DIR/hmac_key, which is created if necessary.
 
     --read and --write restrict an application to these namespaces, and replace its earlier rights.
     Without either, a new application may use all namespaces. See docs/sharing.md#rights.
@@ -210,7 +210,11 @@ def _create(
     clients: tuple[str, ...],
     rights: Rights | None,
 ) -> tuple[list[str], list[str]]:
-    """Return the stems of the key pairs that were made, and of those that were kept."""
+    """Create the missing key pairs.
+
+    Returns:
+        The paths, without suffix, of the new key pairs and of the existing key pairs.
+    """
     is_new = not any(key_files(out, folder) for folder in key_folders(out))
     ids = nodes or (DEFAULT_NODES if is_new else ())
     wanted = [
@@ -251,8 +255,12 @@ def _report(out: Path, made: list[str], kept: list[str], line: str, as_json: boo
 
 
 def _line(out: Path, client: str, has_hmac_key: bool) -> str:
-    """A line cannot follow a rotation as a directory does. So once a rotation has started, the line
-    has the client's next key and both of the cluster's, and outlasts the remaining steps."""
+    """Encode a client's credentials as a one-line token.
+
+    Unlike a directory, a token cannot be updated at each step of a rotation. So once a rotation has
+    started, the token has the client's next key and both of the cluster's keys, and stays valid
+    through the remaining steps.
+    """
     folder = out / CLIENTS / client
     keys = load_client_keys(folder)
     if is_in_rotation(following := _public(folder / NEXT / CLIENT)):
@@ -300,8 +308,11 @@ def _rotate(
 
 
 def _rotate_hmac_key(out: Path, *, is_full: bool) -> None:
-    """Discard the secret for pickles, so that the next line gets a new one. The old one is not
-    accepted for a while, as keys are: whoever has it may already have stored a pickle."""
+    """In a full rotation, delete the secret for pickles, so that new tokens get a new secret.
+
+    Unlike old keys, the old secret gets no grace period: whoever knows it may already have stored a
+    malicious pickle.
+    """
     file = out / HMAC_KEY
     if not is_full:
         if file.exists():
@@ -318,7 +329,11 @@ def _rotate_hmac_key(out: Path, *, is_full: bool) -> None:
 
 
 def _export(out: Path, target: Path) -> None:
-    """A node accepts the public keys of a rotation, but presents only its current secrets."""
+    """Write a directory for each node, with all public keys and only the secrets that it needs.
+
+    During a rotation, a node accepts the next and the old public keys, but authenticates only with
+    its current secrets.
+    """
     folders = [folder / generation for folder in key_folders(out) for generation in GENERATIONS]
     public = [file for folder in folders for file in key_files(out, folder)]
     target.mkdir(parents=True, mode=0o700)
@@ -335,7 +350,10 @@ def _export(out: Path, target: Path) -> None:
 
 
 def _hand_server_keys(out: Path, application: Path) -> None:
-    """All that a node may present: an application may be added in the middle of a rotation."""
+    """Copy the cluster's current, next and old public keys to an application's directory.
+
+    An application may be added in the middle of a rotation, when nodes may present any of them.
+    """
     for generation in GENERATIONS:
         if (server := _public(out / generation / SERVER)).exists():
             (application / generation).mkdir(mode=0o700, exist_ok=True)
@@ -349,8 +367,10 @@ def _refuse_revoked(stem: Path) -> None:
 
 
 def _make(stem: Path) -> bool:
-    """Create a key pair and return True; False if its public key exists. A secret without one
-    admits nobody, and is replaced."""
+    """Create a key pair unless its public key exists, and return whether it was created.
+
+    A secret key without a public key grants no access, and is replaced.
+    """
     public = _public(stem)
     secret = public.with_suffix(SECRET)
     if public.exists():
@@ -367,7 +387,7 @@ def _make(stem: Path) -> bool:
 
 
 def _stems(out: Path, nodes: Iterable[str], clients: Iterable[str]) -> list[Path]:
-    """Key files, without suffix, of these nodes and clients; of all if none are named."""
+    """Return the key paths, without suffix, of the named nodes and clients, or else of all."""
     named = [out / NODES / node for node in nodes]
     named += [out / CLIENTS / name / CLIENT for name in clients]
     if named:
@@ -377,8 +397,11 @@ def _stems(out: Path, nodes: Iterable[str], clients: Iterable[str]) -> list[Path
 
 
 def _start_rotation(out: Path, wanted: Iterable[Path]) -> list[Path]:
-    """Make the next key pairs and return the stems of the new ones. OutOfOrder if a key is
-    missing, if there are no keys, or if the last rotation is not finished."""
+    """Create the next key pairs, and return the paths, without suffix, of the keys to replace.
+
+    Raises:
+        OutOfOrder: A key is missing, there are no keys, or the last rotation is not finished.
+    """
     wanted = list(wanted)
     _refuse_unfinished(out)
     if not wanted:
@@ -434,8 +457,10 @@ def _finish_rotation(out: Path) -> list[Path]:
 
 
 def _forget_revoked(out: Path) -> None:
-    """Delete the next and old keys of whoever was revoked during a rotation. They admit nobody,
-    but a switch would make them current."""
+    """Delete the next and old keys of credentials that were revoked during a rotation.
+
+    Those keys grant no access, but the step "switch" would make them valid again.
+    """
     for folder in key_folders(out):
         for file in (*key_files(out, folder / NEXT), *key_files(out, folder / OLD)):
             if not is_in_rotation(file):

@@ -4,7 +4,8 @@
     node k    ID.k    the ports + k    DATA/shards/k    non-voter
 
 The Redis address is shared, so node k has a port of its own at + 1 + k. A `Record` in the data
-directory keeps each node on its disk, and names those that a lower number leaves over.
+directory keeps each node on its disk, and lists the left-over nodes: those that are no longer
+wanted because --shards was lowered, but must still hand over their keys.
 """
 
 from __future__ import annotations
@@ -23,15 +24,20 @@ from tiercluster.tiermap import MAX_NODE_ID_CHARS, MIN_WEIGHT
 
 AUTO = "auto"
 MAX_SHARDS = 100  # with more, the client ports would reach the Raft port
-BELOW_DATA = ""  # in place of a disk
-NODE_HTTP = "127.0.0.1:0"  # for the machine's HTTP port to ask
+BELOW_DATA = ""  # as a disk: the cold tier is inside the data directory
+NODE_HTTP = "127.0.0.1:0"  # each node's own HTTP port, which the supervisor queries
 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """``disks``: of each node that may be a member, by its number. ``kept``: the nodes below this
-    number have not been left over since the last change was complete. ``seeds``: the addresses of
-    the voters, as last seen."""
+    """What a machine remembers about its shards from one run to the next.
+
+    Attributes:
+        disks: The cold directory of each shard that may be a member, by shard number.
+        kept: The lowest --shards since the last completed change. No shard below this number has
+            been retired since then.
+        seeds: The addresses of the voters, as last seen.
+    """
 
     disks: Mapping[int, str] = field(default_factory=dict)
     kept: int = 1
@@ -40,8 +46,16 @@ class Record:
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """``nodes``: the settings of each by its number; those from ``count`` on are left over.
-    ``before``: the record of the last run; ``record``: that of this one."""
+    """How a machine's settings are divided among its shards.
+
+    Attributes:
+        settings: The settings of the whole machine.
+        count: The wanted number of shards.
+        nodes: Each shard's settings, by number. Shards from ``count`` on are left over from an
+            earlier run, and will be retired.
+        before: The record of the previous run.
+        record: The record to save for this run.
+    """
 
     settings: NodeSettings
     count: int
@@ -67,7 +81,7 @@ class Layout:
 
 
 def count_of(settings: NodeSettings) -> int:
-    """The number of members. ``auto`` gives each disk the same number."""
+    """Return the wanted number of shards. ``auto`` gives each disk equally many."""
     disks = max(1, len(settings.cold_dirs))
     if settings.shards == AUTO:
         return max(1, min(usable_cores(), MAX_SHARDS) // disks) * disks
@@ -75,7 +89,7 @@ def count_of(settings: NodeSettings) -> int:
 
 
 def problems(settings: NodeSettings) -> Iterator[str]:
-    """The reasons why these settings cannot be divided."""
+    """Yield the reasons why a machine's settings cannot be divided among its shards."""
     disks = settings.cold_dirs
     count = count_of(settings)
     if any(a.is_relative_to(b) or b.is_relative_to(a) for a, b in combinations(disks, 2)):
@@ -92,7 +106,11 @@ def problems(settings: NodeSettings) -> Iterator[str]:
 
 
 def lay_out(settings: NodeSettings, before: Record) -> Layout:
-    """ValueError says why a node cannot have its id, its directory, its ports or its sizes."""
+    """Divide a machine's settings among its shards, given the record of the previous run.
+
+    Raises:
+        ValueError: A shard cannot get a valid ID, directory, port or size.
+    """
     count = count_of(settings)
     given = [str(disk) for disk in settings.cold_dirs] or [BELOW_DATA]
     disks = _dealt(given, count, before)
@@ -113,8 +131,11 @@ def lay_out(settings: NodeSettings, before: Record) -> Layout:
 
 
 def _dealt(given: list[str], count: int, before: Record) -> dict[int, str]:
-    """A node keeps its disk while that is given, or while it is left over. Any other gets the disk
-    with the fewest nodes."""
+    """Assign a disk to each shard number.
+
+    A shard keeps its disk if that disk is still configured, or if the shard is being retired. Any
+    other shard gets the disk with the fewest shards.
+    """
     disks = {n: disk for n, disk in before.disks.items() if disk in given or n >= count}
     for number in range(count):
         used = Counter(disk for n, disk in disks.items() if n < count)
@@ -127,7 +148,10 @@ def _id_of(settings: NodeSettings, number: int) -> str:
 
 
 def _check_data(settings: NodeSettings, disks: Mapping[int, str]) -> None:
-    """A cold tier deletes files in its directory, and a node that is removed deletes all of it."""
+    """Raise ValueError if the data directory is inside the directory of a cold tier.
+
+    A cold tier deletes files in its directory, and a removed shard deletes the whole directory.
+    """
     data = Path(os.path.abspath(settings.data))
     for cold in (Path(disk, _id_of(settings, n)) for n, disk in disks.items() if disk):
         if data.is_relative_to(cold):
@@ -162,8 +186,17 @@ def _placed(settings: NodeSettings, number: int, disk: str) -> NodeSettings:
 
 
 def _sized(node: NodeSettings, on_its_disk: int, used: int, named: int) -> NodeSettings:
-    """Each disk in use gets an equal share of the machine's keys and memory, and its nodes divide
-    that. The cold size is that of all ``named`` disks: no disk can hold an idle one's share."""
+    """Give a shard its share of the machine's weight and tier sizes.
+
+    Each disk in use gets an equal share of the keys and the memory, which its shards divide.
+
+    Args:
+        node: The shard's settings, still with the sizes of the whole machine.
+        on_its_disk: The number of shards on this shard's disk.
+        used: The number of disks that have shards.
+        named: The number of configured disks. The cold size is divided among all of them, because
+            no disk has room for the share of an idle disk.
+    """
     shares = on_its_disk * used
     hot, warm = (_share(node, tier, shares) for tier in ("hot", "warm"))
     cold = _share(node, "cold", on_its_disk * named)
@@ -182,7 +215,7 @@ def _share(settings: NodeSettings, name: str, shares: int) -> TierSettings:
 
 
 def _left_over(node: NodeSettings, shares: int) -> NodeSettings:
-    """With the least weight it gives up its keys, like any member whose weight has changed."""
+    """Return the settings for a shard to retire, whose minimal weight moves its keys away."""
     hot, warm, cold = (
         replace(tier, capacity_bytes=max(MiB, tier.capacity_bytes // shares))
         for tier in (node.hot, node.warm, node.cold)
@@ -191,7 +224,7 @@ def _left_over(node: NodeSettings, shares: int) -> NodeSettings:
 
 
 def local_address(settings: NodeSettings) -> str:
-    """Where a process of the same machine reaches this node."""
+    """Return the address at which a process on the same machine reaches this node."""
     host, port = addresses.split(settings.listen)
     if addresses.is_wildcard(host):
         host = "::1" if ":" in host else "127.0.0.1"
@@ -211,14 +244,14 @@ def _check_ports(settings: NodeSettings, count: int) -> None:
     wanted = (
         ("listen", settings.listen, count),
         ("direct", settings.direct, count),
-        ("raft", settings.raft * settings.has_vote, 1),
+        ("raft", settings.raft if settings.has_vote else "", 1),
         ("http", settings.http, 1),
         ("redis", settings.redis, count + 1),
     )
     spans = [(name, *addresses.split(where), size) for name, where, size in wanted if where]
     spans.sort(key=lambda span: span[2])
-    for (name, host, first, size), (other, its_host, port, _) in combinations(spans, 2):
-        is_same = host == its_host or any(map(addresses.is_wildcard, (host, its_host)))
+    for (name, host, first, size), (other, other_host, port, _) in combinations(spans, 2):
+        is_same = host == other_host or any(map(addresses.is_wildcard, (host, other_host)))
         if is_same and port < first + size:
             raise ValueError(
                 f"with {count} shards, {name} uses ports {first} to {first + size - 1}, but "

@@ -54,15 +54,22 @@ from .supervision import Action, AskingFailed, CheckDue, Deleted, MapSeen, Super
 RECORD = "shards/record.json"
 MAX_RECORD_BYTES = 2**20
 CHECK_S = 5.0  # between two health checks of the nodes
-LOOK_S, CALM_LOOK_S = 0.25, 30.0  # between two looks at the map: during a change, and otherwise
+LOOK_S = 0.25  # between two polls of the tier map, while the shards are changing
+CALM_LOOK_S = 30.0  # between two polls at other times
 SYSTEMD = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID")  # meant for the supervisor only
 
 log = structlog.get_logger("tiercluster.machine")
 
 
 def read_layout(settings: NodeSettings) -> Layout | None:
-    """Deal the nodes to their disks, without changing anything. None if the machine has never had
-    --shards or --cold-dir. Stop if that is not possible."""
+    """Work out the shards of this machine and their disks, without writing anything.
+
+    Returns:
+        The layout, or None if the machine has never had --shards or --cold-dir.
+
+    Raises:
+        Stop: The data directory is unusable, or the settings cannot be divided among the shards.
+    """
     try:
         if not (settings.shards or settings.cold_dirs or os.path.exists(settings.data / RECORD)):
             return None
@@ -75,8 +82,14 @@ def read_layout(settings: NodeSettings) -> Layout | None:
 
 
 def open_machine(settings: NodeSettings) -> Layout | None:
-    """Deal the nodes to their disks, and record that. None if a single process will do: there is no
-    --shards, and no node is left over."""
+    """Lock the machine's record of shards, and return the layout to supervise.
+
+    Returns:
+        None if a single process will do: there is no --shards, and no shard is left to retire.
+
+    Raises:
+        Stop: The data directory is unusable, or another node is using it.
+    """
     if read_layout(settings) is None:
         return None
     try:
@@ -121,8 +134,15 @@ def _write_record(data: Path, record: Record) -> None:
 
 
 def supervise(layout: Layout, announce: Callable[[bool], None]) -> int:
-    """Run the nodes until all have ended. Once all serve, ``announce`` is told whether the first
-    is a voter. Stop if any has failed to start or to stop, or if all were removed."""
+    """Run a process for each shard until all have ended, and return the exit code.
+
+    Args:
+        layout: The shards to run.
+        announce: Called once all shards serve, with whether the first shard is a voter.
+
+    Raises:
+        Stop: A shard has failed to start or to stop, or all shards were removed from the cluster.
+    """
     settings = layout.settings
     try:
         _write_record(settings.data, layout.record)
@@ -138,7 +158,10 @@ def supervise(layout: Layout, announce: Callable[[bool], None]) -> int:
 
 
 class Machine:
-    """The shell around `Supervision`. Its other threads only read what the main one publishes."""
+    """Feeds events to `Supervision`, and carries out its actions on real processes and files.
+
+    Only the main thread changes the attributes. The other threads read them, and send events.
+    """
 
     def __init__(self, layout: Layout, core: Supervision, announce: Callable[[bool], None]) -> None:
         self._layout = layout
@@ -175,8 +198,10 @@ class Machine:
             self._close_input(event.node)
         for action in self._core.handle(event, now):
             self._carry_out(action)
-        was_changing, self._is_changing = self._is_changing, self._core.is_changing
-        self._view, self._seeds = self._core.view(), self._core.seeds
+        was_changing = self._is_changing
+        self._is_changing = self._core.is_changing
+        self._view = self._core.view()
+        self._seeds = self._core.seeds
         running = f"{len(self._children.running)} of {len(self._view.ports)} shards running"
         self._life = Life(now, f"stopping: {running}" if self._core.is_stopping else running)
         if self._is_changing and not was_changing:
@@ -202,7 +227,7 @@ class Machine:
             case decided.Save(record):
                 try:
                     _write_record(self._settings.data, record)
-                except OSError as error:  # the older one leads to the same end
+                except OSError as error:  # a restart from the older record has the same result
                     log.error("shards_not_recorded", error=str(error))
             case decided.Announce(is_voter):
                 self._announce(is_voter)
@@ -242,7 +267,7 @@ class Machine:
             process.stdin.close()
 
     def _handle_signals(self) -> None:
-        """As a node without a supervisor: the first stops cleanly, the second at once."""
+        """Install handlers, so that a first signal stops the shards cleanly and a second kills."""
 
         def pass_on(number: int, frame: object = None) -> None:
             for process in list(self._children.running.values()):
@@ -271,10 +296,15 @@ class Machine:
         self._commands.tell(make(id=uuid.uuid4().hex, by=by, time=time.time()))
 
     def _watch_map(self) -> None:
-        """A command that fails is asked for again, for as long as the map does not show it."""
+        """Propose queued commands and poll the tier map, forever, in a thread of its own.
+
+        A failed command is dropped. `Supervision` requests it again until the map shows its effect.
+        """
         while True:
             first = self._commands.receive(LOOK_S if self._is_changing else CALM_LOOK_S)
-            commands = [one for one in (first, *self._commands.drain()) if one is not None]
+            commands = [
+                command for command in (first, *self._commands.drain()) if command is not None
+            ]
             if not self._seeds:
                 continue
             try:
@@ -291,10 +321,10 @@ class Machine:
             if not self._is_changing:
                 return
             time.sleep(LOOK_S)
-            commands = [one for one in self._commands.drain() if one is not None]
+            commands = [command for command in self._commands.drain() if command is not None]
 
     def _admin(self) -> Admin:
-        """With the keys as they are now."""
+        """Connect to the shards, after rereading the credentials, which may have been rotated."""
         directory = self._settings.credentials
         keys = load_node_keys(directory, self._settings.id).for_links if directory else None
         return Admin(self._seeds, credentials=keys)

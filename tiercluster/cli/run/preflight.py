@@ -21,8 +21,14 @@ _OR_INSECURE = "(or --insecure, if the network is trusted)"
 
 
 class Problem(NamedTuple):
-    """``check``: its subject. ``code``: the exit code of `start`. ``advice`` is empty if the text
-    includes it."""
+    """A reason why a node cannot start.
+
+    Attributes:
+        check: What was checked, such as "credentials".
+        code: The exit code of `start`.
+        text: What is wrong.
+        advice: What to do; empty if the text already says so.
+    """
 
     check: str
     code: Code
@@ -34,7 +40,13 @@ class Problem(NamedTuple):
 
 
 class Port(NamedTuple):
-    """``name``: that of its setting. ``node``: the supervised node that binds it, if any."""
+    """An address that a node needs to listen on.
+
+    Attributes:
+        name: The name of the setting, such as "raft".
+        address: ``HOST:PORT``.
+        node: The ID of the shard that binds the port; empty if no supervised shard does.
+    """
 
     name: str
     address: str
@@ -42,7 +54,7 @@ class Port(NamedTuple):
 
 
 def problems(settings: NodeSettings) -> Iterator[Problem]:
-    """Why a node with these settings cannot start, apart from its `ports`."""
+    """Yield the reasons why a node with these settings cannot start, apart from busy ports."""
     yield from _unprotected(settings)
     try:
         layout = read_layout(settings)
@@ -76,7 +88,7 @@ def _unprotected(settings: NodeSettings) -> Iterator[Problem]:
 
 
 def nodes_of(settings: NodeSettings) -> list[NodeSettings]:
-    """The settings of the supervised nodes; none if there is no supervisor."""
+    """Return the settings of each shard; none if the node runs as a single plain process."""
     with suppress(Stop):  # `problems` reports it
         if (layout := read_layout(settings)) and layout.is_supervised:
             return list(layout.nodes.values())
@@ -84,11 +96,16 @@ def nodes_of(settings: NodeSettings) -> list[NodeSettings]:
 
 
 def ports(settings: NodeSettings) -> list[Port]:
-    """The ports that must be free: those of the nodes, then the machine's."""
+    """Return the ports that must be free: first those of the shards, then the machine's own."""
     found: dict[str, Port] = {}
-    for one in (*nodes_of(settings), settings):
-        wanted = {"listen": one.listen, "http": one.http, "redis": one.redis, "direct": one.direct}
-        for name, where in (wanted | {"raft": one.raft if one.has_vote else ""}).items():
+    for node in (*nodes_of(settings), settings):
+        wanted = {
+            "listen": node.listen,
+            "http": node.http,
+            "redis": node.redis,
+            "direct": node.direct,
+        }
+        for name, where in (wanted | {"raft": node.raft if node.has_vote else ""}).items():
             if where and not where.endswith(":0"):  # any free port
-                found.setdefault(where, Port(name, where, one.id if one.shard_of else ""))
+                found.setdefault(where, Port(name, where, node.id if node.shard_of else ""))
     return list(found.values())

@@ -28,9 +28,11 @@ _SETTING_OF = {"hot": "hot.size", "warm": "warm.size", "cold": "cold.size"}
 
 
 def _flags(params: dict[str, Any]) -> dict[str, Any]:
-    """The flags that were given, by setting name. An empty value, as from an unset variable, is
-    rejected: an empty --join would start a cluster of one. Only --http "" and --redis "" are
-    valid; they mean off."""
+    """Return the flags that the user has passed, by setting name.
+
+    An empty value, as from an unset variable, is rejected: an empty --join would start a separate
+    cluster. Only --http "" and --redis "" are valid, and turn those ports off.
+    """
     given = {name: value for name, value in params.items() if value not in (None, ())}
     for name, value in given.items():
         if value == "" and name not in ("http", "redis"):
@@ -215,8 +217,11 @@ def _print_ready(effective: Effective, suffix: str, is_voter: bool) -> None:
 
 
 def ready_line(settings: NodeSettings, is_voter: bool) -> str:
-    """The line that `start` prints once the node serves; `-` stands for an address it lacks.
-    ``is_voter`` comes from the map, as the voters may have changed since the flags were written."""
+    """Format the line that `start` prints once the node serves, with `-` for unused addresses.
+
+    ``is_voter`` comes from the tier map, because the voters may have changed since the flags were
+    written.
+    """
     raft = settings.raft if is_voter else "-"
     return (
         f"ready id={settings.id} listen={settings.listen} advertise={settings.address} raft={raft} "

@@ -1,16 +1,18 @@
-"""What the supervisor of a machine does about its nodes, one for each shard. Pure.
+"""Decides when a machine's supervisor starts, stops and removes its shards. It does no I/O.
 
     WAITING --its time has come--> STARTING --ready--> SERVING --asked to stop--> STOPPING --> GONE
        ^------it died, or hung: again after a back-off----+--------+ it was removed -----------^
 
-A change of the number is level-triggered, so it goes on wherever the last run was interrupted:
+When --shards changes, each step follows from the current tier map, so an interrupted change resumes
+in the next run. A higher number adds new shards, and a lower number leaves some shards over:
 
     new         starts when the others are ready and, if it was once removed, it is restored
     left over   starts with the least weight --the keys have moved--> stops --it has handed over-->
                 is removed --LEFT--> its directories are deleted
 
 Until all keys are where they belong, each node may use the disk size of the whole machine.
-Without a change that ends for each by itself, so that one which stays down holds up no other.
+This is called a loan. If the shards have not changed, each loan ends separately, so that a shard
+which stays down does not hold up the others.
 """
 
 from __future__ import annotations
@@ -31,17 +33,20 @@ from tiercluster.tiermap import MAX_VOTERS, MIN_WEIGHT, AdminState, Member, Node
 from .children import Ended, Ready, Said, StopRequested, how_it_ended
 from .layout import Layout, Record, local_address
 
-FIRST_PAUSE_S, MAX_PAUSE_S = 0.5, 30.0  # before a restart; it doubles with each
+FIRST_PAUSE_S = 0.5  # before a restart; the pause doubles with each further restart
+MAX_PAUSE_S = 30.0
 STEADY_S = 60.0  # a process that has lived so long is restarted as if for the first time
 REMIND_S = 30.0  # between two log lines about a change that waits, or about a lack of answers
 HUNG_CHECKS = 6  # unanswered health checks in a row, after which a process is killed
-LOADING_CHECKS = 18  # that a new process is spared, unless it says earlier that it is alive
+LOADING_CHECKS = 18  # health checks that a new process may skip, until its first sign of life
 
 # --- events, beside those of `children` -----------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class MapSeen:
+    """The supervisor has fetched the current tier map."""
+
     tier_map: TierMap
 
 
@@ -69,50 +74,66 @@ class Deleted:
 
 @dataclass(frozen=True, slots=True)
 class Spawn:
+    """Start a shard's process. Its cold tier may hold ``lent_bytes`` until `EndLoan`."""
+
     settings: NodeSettings
     lent_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
 class Signal:
+    """Send a Unix signal to a shard's process."""
+
     node: str
     number: int
 
 
 @dataclass(frozen=True, slots=True)
 class AskIfAlive:
+    """Send a health check to a shard's process."""
+
     node: str
 
 
 @dataclass(frozen=True, slots=True)
 class EndLoan:
+    """Limit a shard's cold tier to its own size again, now that the keys have moved."""
+
     node: str
 
 
 @dataclass(frozen=True, slots=True)
 class Remove:
+    """Propose to remove a retired shard from the tier map."""
+
     node: str
     force: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class TakeBack:
+    """Propose to restore a shard that was removed earlier, so that it can rejoin."""
+
     node: str
 
 
 @dataclass(frozen=True, slots=True)
 class Delete:
+    """Delete the directories of the removed shard with this number."""
+
     number: int
 
 
 @dataclass(frozen=True, slots=True)
 class Save:
+    """Write the record of the shards to disk, for the next run."""
+
     record: Record
 
 
 @dataclass(frozen=True, slots=True)
 class Announce:
-    """All nodes serve. ``is_voter``: whether the first is one."""
+    """Report that all shards are serving, and whether the first shard is a voter."""
 
     is_voter: bool
 
@@ -133,20 +154,36 @@ _RUNNING = _State.STARTING, _State.SERVING, _State.STOPPING
 
 @dataclass(slots=True)
 class _Process:
-    """The process of one node, through all its restarts."""
+    """The process of one shard, through all its restarts.
+
+    Attributes:
+        is_left_over: Whether the shard is to be retired, because --shards was lowered.
+        due: When to start the process next; infinite until `_admit` lets a new shard start.
+        starts: How often the process has been started.
+        pause_s: The back-off before the latest restart.
+        unanswered: Health checks in a row without an answer. Negative while Python is loading, and
+            None while the process is not checked.
+        http: The address of the running process's HTTP port, once known.
+        error: The last error that the process has printed since its start.
+        is_kept: Whether the shard has joined the cluster, so that a removal must be an operator's
+            wish, and is not undone.
+        has_loan: Whether the shard may still use the disk size of the whole machine.
+        has_served: Whether the shard has been ready at least once.
+        has_left: Whether the tier map shows this left-over shard as removed.
+    """
 
     number: int
     settings: NodeSettings
     is_left_over: bool
-    due: float  # of its next start; infinite while it waits for `_admit`
+    due: float
     state: _State = _State.WAITING
     starts: int = 0
     started_at: float = 0.0
     pause_s: float = 0.0
-    unanswered: int | None = None  # checks; negative while its process is being loaded
+    unanswered: int | None = None
     http: str = ""
     error: str = ""
-    is_kept: bool = False  # it has joined, so its removal is an operator's wish
+    is_kept: bool = False
     has_loan: bool = False
     has_served: bool = False
     has_left: bool = False
@@ -158,7 +195,15 @@ class _Process:
 
 
 class Supervision:
-    """``now`` is in monotonic seconds. ``code`` and ``error`` say how the command ends."""
+    """The state machine that supervises a machine's shards: events go in, and actions come out.
+
+    All times are in monotonic seconds.
+
+    Attributes:
+        is_stopping: Whether the shutdown has begun. No process is started after that.
+        code: The exit code of `start`.
+        error: The message of the first fatal error; empty if there was none.
+    """
 
     def __init__(self, layout: Layout, now: float) -> None:
         self._layout = layout
@@ -170,7 +215,9 @@ class Supervision:
         }
         for process in self._processes.values():
             process.is_kept = process.number < layout.record.kept
-        self._is_ready = self._is_stable = self.is_stopping = False
+        self._is_ready = False  # whether `Announce` has been sent
+        self._is_stable = False  # whether all keys have moved, and no shard is left over
+        self.is_stopping = False
         self._remind_at = now + REMIND_S
         self._warn_at = now
         before = layout.before
@@ -184,7 +231,7 @@ class Supervision:
 
     @property
     def is_changing(self) -> bool:
-        """Whether it needs to see the map often."""
+        """Whether shards are still joining or leaving, so the tier map must be polled often."""
         processes = self._processes.values()
         is_waiting = any(p.has_loan or (p.is_left_over and not p.has_left) for p in processes)
         return not self.is_stopping and (is_waiting or not self._is_stable)
@@ -197,7 +244,7 @@ class Supervision:
 
     @property
     def seeds(self) -> tuple[str, ...]:
-        """The nodes to ask for the map."""
+        """The addresses of the serving shards, from which the tier map can be fetched."""
         serving = [p for p in self._processes.values() if p.state is _State.SERVING]
         return tuple(local_address(process.settings) for process in serving)
 
@@ -208,7 +255,7 @@ class Supervision:
         return MachineView(ports, restarts, self._is_ready)
 
     def handle(self, event: object, now: float) -> list[Action]:
-        """``event`` may be None, when only time has passed."""
+        """Apply an event, or None if only time has passed, and return the actions to carry out."""
         actions: list[Action] = []
         match event:
             case Said(node, "http", address):
@@ -260,7 +307,10 @@ class Supervision:
         return Spawn(settings, self._layout.settings.cold.capacity_bytes)
 
     def _adopt_weight(self, process: _Process, weight: float) -> None:
-        """If a node has kept the machine's old weight, have the new nodes divide that, too."""
+        """Accept the weight that a shard reports, and scale the unstarted shards to match.
+
+        A shard may keep its share of the machine's earlier weight instead of the configured weight.
+        """
         if weight == process.settings.weight:
             return
         process.settings = replace(process.settings, weight=weight)
@@ -270,7 +320,11 @@ class Supervision:
                 new.settings = replace(new.settings, weight=share)
 
     def _join_of(self, process: _Process) -> str:
-        """The first node, as long as it runs and votes; else voters on other machines."""
+        """Return the comma-separated addresses through which a shard joins the cluster.
+
+        The machine's first shard is preferred while it runs and votes. Otherwise the voters on
+        other machines come first.
+        """
         machine = self._layout.settings
         first = self._processes[machine.id]
         own = process.settings.join
@@ -278,7 +332,8 @@ class Supervision:
             a for a in (*self._record.seeds, *machine.join.split(",")) if a != machine.address
         ]
         is_best = machine.has_vote and first.state in (_State.STARTING, _State.SERVING)
-        return ",".join(filter(None, dict.fromkeys([own * is_best, *others, own])))
+        in_order = [own, *others] if is_best else [*others, own]
+        return ",".join(filter(None, dict.fromkeys(in_order)))
 
     def _ended(self, process: _Process, code: int, now: float) -> list[Action]:
         was = process.state
@@ -334,13 +389,19 @@ class Supervision:
         return actions + self._forget_unstarted()
 
     def _forget_unstarted(self) -> list[Action]:
-        """Take new nodes that never ran out of the record, or they might join as left over."""
+        """Remove new shards that never started from the saved record.
+
+        Otherwise a later run with fewer shards would start them, only to retire them.
+        """
         unstarted = {p.number for p in self._processes.values() if p.due == math.inf}
         disks = {n: disk for n, disk in self._record.disks.items() if n not in unstarted}
         return self._save(replace(self._record, disks=disks))
 
     def _check(self) -> list[Action]:
-        """Checks are counted, and not seconds: the whole machine may have been paused."""
+        """Send a round of health checks, and kill the processes that have missed too many.
+
+        This counts checks rather than seconds, because the whole machine may have been paused.
+        """
         actions: list[Action] = []
         for node, process in self._processes.items():
             if process.unanswered is None:
@@ -369,7 +430,8 @@ class Supervision:
     def _map_seen(self, tier_map: TierMap, now: float) -> list[Action]:
         wanted = [(process, tier_map.member(process.node)) for process in self._wanted()]
         for process, member in wanted:
-            process.is_kept |= member is not None and member.state is NodeState.UP
+            if member is not None and member.state is NodeState.UP:
+                process.is_kept = True
         actions = self._admit(wanted, now)
         is_moving = bool(tier_map.old_ring) or tier_map.is_stopped
         is_placed = not is_moving and all(_is_placed(*pair) for pair in wanted)
@@ -402,6 +464,7 @@ class Supervision:
         return actions
 
     def _retire(self, process: _Process, member: Member | None, may_go: bool) -> list[Action]:
+        """Take the next step for a left-over shard: stop it, remove it, or delete its files."""
         if member is None or (member.votes and member.state is not NodeState.LEFT):
             return []
         if member.state is NodeState.LEFT:
@@ -421,9 +484,11 @@ class Supervision:
         return []
 
     def _stabilize(self) -> list[Action]:
-        self._is_stable, actions = True, _end_loans(self._wanted())
-        if self._record.kept < self._layout.count or len(self._processes) > self._layout.count:
-            actions += [log("info", "shards_stable", shards=self._layout.count)] * bool(actions)
+        self._is_stable = True
+        actions = _end_loans(self._wanted())
+        count = self._layout.count
+        if actions and (self._record.kept < count or len(self._processes) > count):
+            actions.append(log("info", "shards_stable", shards=count))
         return actions + self._save(replace(self._record, kept=self._layout.count))
 
     def _reminders(self, tier_map: TierMap, left_over: list[_Process]) -> list[Action]:
@@ -438,7 +503,10 @@ class Supervision:
 
 
 def _remove(member: Member) -> list[Action]:
-    """Remove a left-over shard, even with last copies: waiting would make no room for them."""
+    """Remove a retired shard, by force if it still has the only copy of some values.
+
+    The other members have no room for those values, and waiting would not change that.
+    """
     if not member.keeps_last_copies:
         return [Remove(member.id)]
     effect = "costly values that no other member had room for are lost"
@@ -454,7 +522,7 @@ def _end_loans(processes: Iterable[_Process]) -> list[Action]:
 
 
 def _is_placed(process: _Process, member: Member | None) -> bool:
-    """Whether the map shows this process, with its weight and all its entries."""
+    """Return whether a shard is UP with its intended weight, and has received all its entries."""
     if member is None or process.state is not _State.SERVING:
         return False
     is_up = member.state is NodeState.UP and not member.is_backfilling

@@ -60,7 +60,7 @@ def demo(ctx: click.Context, inject: bool, as_json: bool) -> None:
 
 @contextmanager
 def staged(narrator: Narrator, *, inject: bool = False) -> Iterator[Show]:
-    """The demo on a running cluster, which is stopped and removed at the end of the block."""
+    """Start a temporary cluster, and yield the demo to run on it. Clean up after the block."""
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tiercluster-")))
         narrator.say(f"all files are in {directory} and will be removed at the end")

@@ -84,7 +84,7 @@ class MemoryDisk:
 
 
 class Injected:
-    """For machines that allow no mounts: ``inject`` and ``clear`` call the node's fault hook."""
+    """A simulated disk failure, for machines that allow no mounts: the node injects I/O errors."""
 
     how = "I/O errors are injected into the tier's I/O path"
 
@@ -97,9 +97,18 @@ class Injected:
 
 
 def real_disk(where: Path, images: Path) -> Disk | None:
-    """Mount the most realistic disk that this machine allows at ``where``; None if it allows none.
-    Call it before starting threads: the kernel gives user namespaces only to single-threaded
-    processes."""
+    """Mount the most realistic breakable disk that this machine allows.
+
+    Call this before starting threads: the kernel gives user namespaces only to single-threaded
+    processes.
+
+    Args:
+        where: The mount point.
+        images: The directory for disk images.
+
+    Returns:
+        The disk, or None if the machine allows no mounts.
+    """
     if not HAS_MOUNT_NAMESPACES:
         return None
     where.mkdir(parents=True, exist_ok=True)

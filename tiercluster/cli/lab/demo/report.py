@@ -1,4 +1,4 @@
-"""The results of the demo: figures and verdict, as a document and for people."""
+"""Reports the demo's measurements and its verdict, as JSON or as tables."""
 
 from __future__ import annotations
 
@@ -23,8 +23,16 @@ _LABELS = {
 
 @dataclass(frozen=True, slots=True)
 class DemoTimes:
-    """The times of the events in monotonic seconds; None if one did not happen. ``routed`` has one
-    entry for each client that has routed around the tier."""
+    """When each step of the failover happened, in monotonic seconds; None if it did not.
+
+    Attributes:
+        broken: The demo broke the disk.
+        first_error: The first operation on the tier failed.
+        committed: The tier map showed the tier as out of service.
+        routed: A time for each client that has stopped using the tier.
+        healed: The demo repaired the disk.
+        enabled: The tier map showed the tier as UP again.
+    """
 
     broken: float
     first_error: float | None = None
@@ -34,7 +42,7 @@ class DemoTimes:
     enabled: float | None = None
 
     def figures(self, clients: int) -> dict[str, float | None]:
-        """The intervals to report, in seconds."""
+        """Return the seconds between the steps of the failover; None where a step is missing."""
         last = max(self.routed) if len(self.routed) == clients else None
         return {
             "break_to_first_error": _between(self.broken, self.first_error),
@@ -50,8 +58,14 @@ def _between(start: float | None, end: float | None) -> float | None:
 
 @dataclass(frozen=True, slots=True)
 class CostlyResults:
-    """How many were stored, and how many could be read while the disk was out, and at the end.
-    ``cheap_evicted``: the results that the full disks had given up in their place."""
+    """Counts that show whether the expensive results have survived the demo.
+
+    Attributes:
+        stored: The costly results that were stored.
+        kept_during: How many were readable while the disk was broken.
+        kept_after: How many were readable at the end.
+        cheap_evicted: The cheap results that the full disks evicted instead.
+    """
 
     stored: int
     kept_during: int = 0
@@ -82,7 +96,7 @@ class DemoReport:
 
     @property
     def is_good(self) -> bool:
-        """No read failed or was stale, nothing costly was lost, and the tier went and came back."""
+        """Whether all reads were right, no costly result was lost, and the tier recovered."""
         return not self.problems()
 
     def problems(self) -> list[str]:
@@ -101,7 +115,7 @@ class DemoReport:
         return [text for wrong, text in checks if wrong]
 
     def document(self) -> dict[str, Any]:
-        """For ``--json``."""
+        """Build the output of ``--json``."""
         seen = self.total
         return {
             "ok": self.is_good,
@@ -133,7 +147,7 @@ class DemoReport:
 
 
 def print_report(report: DemoReport) -> None:
-    """Print the results for people."""
+    """Print the demo's measurements as tables, followed by the verdict."""
     document = report.document()
     print_table(
         ("phase", "#seconds", "#reads", "#reads/s", "#hit ratio", "#p50", "#p99"),

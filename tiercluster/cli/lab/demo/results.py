@@ -14,7 +14,10 @@ CHEAP = 400  # with their replicas, 1.6 times what the three disks hold
 
 
 def fill(client: Client) -> None:
-    """The costly results come first, so a cache that went by age would evict them."""
+    """Store the costly results, and then so many cheap results that the disks overflow.
+
+    In this order, a cache that evicted by age would lose the costly results.
+    """
     for key in _keys("costly", COSTLY):
         client.set(key, _result(key), cost=COST_S)
     for key in _keys("cheap", CHEAP):
@@ -22,12 +25,12 @@ def fill(client: Client) -> None:
 
 
 def count_costly(client: Client) -> int:
-    """How many of the costly results can be read, and are right."""
+    """Count the costly results that can still be read with the right value."""
     return sum(client.get(key) == _result(key) for key in _keys("costly", COSTLY))
 
 
 def count_evicted(client: Client) -> int:
-    """How many of the cheap results have made room for others."""
+    """Count the cheap results that have been evicted."""
     return CHEAP - sum(1 for _ in client.scan("cheap"))
 
 

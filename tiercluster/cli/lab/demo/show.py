@@ -1,4 +1,4 @@
-"""The acts of the demo: fill the disks, break one, watch the failover, heal it, see it return."""
+"""The steps of the demo: fill the disks, break a disk, watch the failover, and repair the disk."""
 
 from __future__ import annotations
 
@@ -23,22 +23,36 @@ from .report import CostlyResults, DemoReport, DemoTimes
 from .traffic import PHASES, TIMEOUT_S, DemoClient, Stage, playing
 
 REF = TierRef.parse("n2/cold")
-FAILOVER_S, RETURN_S = 45.0, 90.0  # for a busy machine; usually a second or two each
-WARM_UP_S, STEADY_S, DURING_S = 12.0, 4.0, 4.0  # the warm-up ends with the trace, if sooner
+# These two timeouts allow for a busy machine. Each step usually takes a second or two.
+FAILOVER_S = 45.0
+RETURN_S = 90.0
+WARM_UP_S = 12.0  # the warm-up ends sooner if the trace does
+STEADY_S = 4.0  # of measuring, before the fault and after the repair
+DURING_S = 4.0  # of measuring, while the disk is broken
 PROGRESS_S = 3.0  # between progress lines
 REQUESTS = 10_000  # of the trace, then from its start again
 NOTICE_S = 10.0  # for the last client to route around the tier
 
 
 def trace() -> list[str]:
-    """The key trace in this package; its README names the source."""
+    """Load the bundled sequence of requested keys. traces/README.md names its source."""
     packed = resources.files(__package__).joinpath("traces/web07.keys.gz").read_bytes()
     return gzip.decompress(packed).decode("ascii").split()
 
 
 @dataclass(slots=True)
 class Show:
-    """The demo itself, act by act."""
+    """Runs the steps of the demo on a started cluster, and collects the measurements.
+
+    Attributes:
+        cluster: The running nodes.
+        disk: The disk to break; None to inject I/O errors instead.
+        narrator: Prints the progress.
+        stage: The state that the client threads read.
+        phase_seconds: The time spent in each finished phase.
+        entered: When the current phase began, in monotonic seconds.
+        costly: The counts of surviving results so far.
+    """
 
     cluster: Sequence[NodePlan]
     disk: Disk | None
@@ -62,14 +76,14 @@ class Show:
         for error in [w.last_error for w in workers if w.last_error]:
             self.narrator.say(f"client error: {error}")
         return DemoReport(
-            how,
-            str(REF),
-            len(requests),
-            len(workers),
-            phases,
-            self.phase_seconds,
-            moments,
-            self.costly,
+            fault=how,
+            ref=str(REF),
+            trace_requests=len(requests),
+            clients=len(workers),
+            phases=phases,
+            phase_seconds=self.phase_seconds,
+            moments=moments,
+            costly=self.costly,
         )
 
     # --- the acts -------------------------------------------------------------------------------
@@ -111,7 +125,7 @@ class Show:
         return kept
 
     def _warm_up(self, workers: Sequence[DemoClient]) -> None:
-        """Wait until each player has replayed its share once, to make hit ratios comparable."""
+        """Wait until each client has replayed its keys once, to make hit ratios comparable."""
         deadline = self.entered + WARM_UP_S
         last = monotonic()
         while (now := monotonic()) < deadline and not all(w.is_through for w in workers):
@@ -131,7 +145,8 @@ class Show:
         self, admin: Admin, addresses: str, workers: Sequence[DemoClient], disk: Disk
     ) -> DemoTimes:
         seen = admin.hello()
-        self.stage.ref, self.stage.watched = str(REF), key_of(addresses, REF)
+        self.stage.ref = str(REF)
+        self.stage.watched = key_of(addresses, REF)
         broken = monotonic()
         disk.break_()
         self.narrator.say(f"BROKEN: {REF}: {disk.how}")
@@ -171,7 +186,7 @@ class Show:
 
 
 def key_of(addresses: str, ref: TierRef) -> str:
-    """A key that this tier serves now."""
+    """Find a key that is currently routed to this tier."""
     with Client(addresses) as client:
         for number in range(10_000):
             if client.explain(f"watched{number}").tiers.get(str(ref.tier)) == str(ref):
@@ -195,9 +210,11 @@ def _wait_for_record(
 
 
 def first_error(admin: Admin, since: int, broken: float) -> float:
-    """When the tier's first operation failed, in monotonic seconds; never before ``broken``. The
-    committed event has the time of the proposal and for how long the node had counted errors by
-    then."""
+    """Estimate when the first operation on the broken tier failed, in monotonic seconds.
+
+    The failover's event has the time of its proposal, and says for how long the node had seen
+    errors by then. The result is never earlier than ``broken``.
+    """
     to_monotonic = monotonic() - time.time()
     for event in admin.events(since):
         if event.ref == str(REF) and event.to_state == TierState.DOWN:

@@ -22,7 +22,8 @@ from tiercluster.cli.invocation import Invocation
 from tiercluster.cli.lab.load import LoadClient, Tally, running
 from tiercluster.common.clock import monotonic
 
-SMALLEST, SPREAD = 1000, 3000  # characters of a value
+SMALLEST = 1000  # characters in the shortest value
+SPREAD = 3000  # by how many characters a value may be longer
 PHASES = ("warm-up", "before", "during", "after")
 PLAYERS = 3
 UPDATE_EACH = 40  # requests
@@ -33,16 +34,18 @@ TIMEOUT_S = 10.0  # per call with its retries: a busy machine is not a cluster f
 
 
 class Database:
-    """The database behind the cache. It has the current version of each row, and the newest version
-    whose write to the cache was acknowledged. Each row has one writer thread; all threads may
-    read."""
+    """A simulated database behind the cache, against which the demo detects stale reads.
+
+    For each row it has the current version, and the newest version whose write to the cache was
+    acknowledged. Each row has one writer thread; all threads may read.
+    """
 
     def __init__(self) -> None:
         self._versions: dict[str, int] = {}
         self._acknowledged: dict[str, int] = {}
 
     def load(self, key: str) -> list[Any]:
-        """The value to cache: the row's version, and a text that depends only on the key."""
+        """Return the value to cache: the row's version, and a text derived from the key."""
         return [self._versions.get(key, 1), text_of(key)]
 
     def update(self, key: str) -> list[Any]:
@@ -54,22 +57,25 @@ class Database:
         self._acknowledged[key] = max(version, self._acknowledged.get(key, 0))
 
     def min_version(self, key: str) -> int:
-        """The oldest version that a read starting now may return."""
+        """Return the oldest version of the row that a read starting now may get."""
         return self._acknowledged.get(key, 0)
 
     def is_stale(self, key: str, min_version: int, value: Any) -> bool:
-        """True if a hit is below ``min_version``, taken before the read, or of another row."""
+        """Return whether a value from the cache is outdated, or belongs to another row.
+
+        ``min_version`` must have been taken before the read began.
+        """
         return not min_version <= value[0] <= self._versions.get(key, 1) or value[1] != text_of(key)
 
 
 def text_of(key: str) -> str:
-    """Text that depends only on the key, as does its length; like real text, it shrinks by half."""
+    """Derive a text and its length from a key. Like real text, it compresses to about half."""
     length = SMALLEST + zlib.crc32(key.encode()) % SPREAD
     return hashlib.shake_128(key.encode()).hexdigest(length // 2)
 
 
 def player_of(key: str, players: int) -> int:
-    """The player that requests this key: always the same one, so that each row has one writer."""
+    """Return the number of the client thread that replays this key, and is its only writer."""
     return zlib.crc32(b"player" + key.encode()) % players
 
 
@@ -83,8 +89,13 @@ def shares(trace: Iterable[str], players: int) -> list[list[str]]:
 
 @dataclass(slots=True)
 class Stage:
-    """State that the demo's main thread shares with its clients; only that thread writes it.
-    ``watched`` is a key that the tier ``ref`` serves until it fails."""
+    """State that the demo's main thread writes, and its client threads read.
+
+    Attributes:
+        phase: The current phase, under which the clients count their calls.
+        watched: A key that is routed to the broken tier until the failover; empty before the fault.
+        ref: The broken tier, such as "n2/cold".
+    """
 
     phase: str = PHASES[0]
     watched: str = ""
@@ -93,8 +104,14 @@ class Stage:
 
 @dataclass
 class DemoClient(LoadClient):
-    """A player, which replays ``keys`` over and over, or the auditor, which reads them at random.
-    ``routed_at`` is when it first routed around the broken tier, in monotonic seconds."""
+    """A client thread of the demo, which checks every read for staleness.
+
+    Attributes:
+        keys: The keys to replay over and over.
+        is_auditor: Whether the thread only reads those keys, at random, and never writes.
+        tallies: The counts and latencies for each phase.
+        routed_at: When the client first avoided the broken tier, in monotonic seconds.
+    """
 
     database: Database
     stage: Stage
@@ -103,7 +120,7 @@ class DemoClient(LoadClient):
     pace_s: float = field(default=REQUEST_S, kw_only=True)
     tallies: dict[str, Tally] = field(default_factory=lambda: {name: Tally() for name in PHASES})
     routed_at: float | None = None
-    is_through: bool = False  # has nothing more to add to the warm-up
+    is_through: bool = False  # whether this client has finished its warm-up
 
     def steps(self) -> Iterator[None]:
         draw = random.Random(7)
@@ -126,8 +143,9 @@ class DemoClient(LoadClient):
     def _checked_read(self, key: str) -> bool:
         """Read a key, and count a stale value. True for a hit."""
         min_version = self.database.min_version(key)
-        if found := self.read([key]).result:
-            self.tally.wrong += self.database.is_stale(key, min_version, found[key])
+        found = self.read([key]).result
+        if found and self.database.is_stale(key, min_version, found[key]):
+            self.tally.wrong += 1
         return bool(found)
 
     def _store(self, key: str, value: Any) -> None:
@@ -152,7 +170,7 @@ class DemoClient(LoadClient):
 
 @contextmanager
 def playing(addresses: str, stage: Stage, requests: Sequence[str]) -> Iterator[list[DemoClient]]:
-    """Run the players, which share the requests, and the auditor until the end of the block."""
+    """Run the demo's client threads on these requests until the end of the block."""
     database = Database()
     workers = [DemoClient(database, stage, share) for share in shares(requests, PLAYERS)]
     workers.append(DemoClient(database, stage, requests, is_auditor=True))
