@@ -65,7 +65,7 @@ class TierclusterCache(BaseCache):
         return [_read(found.get(key), encoding) for key in keys]
 
     async def _gets(self, key: str, encoding: str | None = "utf-8", _conn: Any = None) -> Any:
-        """The version, as the token of an optimistic lock."""
+        """Return the key's version, as the token of an optimistic lock; None if it is absent."""
         item = await self._client.gets(key)
         return None if item is None else item.version
 
@@ -120,7 +120,7 @@ class TierclusterCache(BaseCache):
         _conn: Any = None,
         **kwargs: Any,
     ) -> Any:
-        """Any method of `AsyncClient`, with keys as they are in the cluster."""
+        """Call a method of `AsyncClient` by name. Keys do not get aiocache's namespace."""
         return await getattr(self._client, command)(*args, **kwargs)
 
     async def _redlock_release(self, key: str, value: str) -> bool:
@@ -135,7 +135,7 @@ class TierclusterCache(BaseCache):
 
 
 def _written(value: Any) -> Any:
-    """The serializer's output as bytes, or as an int if it is a decimal string."""
+    """Convert a serializer's output to bytes, or a decimal string to an int for `incr`."""
     if isinstance(value, str):
         return int(value) if _DECIMAL.fullmatch(value) else value.encode()
     return value

@@ -74,7 +74,7 @@ class TierclusterCache(BaseCache):
         if type(value) is int and MIN_INT <= value <= MAX_INT:  # a counter
             return value
         data = self.serializer.dumps(value)
-        if data is None:  # it has logged why
+        if data is None:  # the serializer has logged why
             raise CannotWrite(f"cachelib's serializer cannot serialize {type(value).__name__}")
         return data
 
@@ -98,7 +98,7 @@ class TierclusterCache(BaseCache):
     def set_many(
         self, mapping: Mapping[str, Any], timeout: int | timedelta | None = None
     ) -> list[str]:
-        """Return the keys that were stored."""
+        """Store several values, and return the keys that were stored."""
         values = {self._key(key): self._dumps(value) for key, value in mapping.items()}
         failed = set(self._client.set_many(values, self._ttl(timeout)))
         return [key for key in mapping if self._key(key) not in failed]
@@ -110,7 +110,7 @@ class TierclusterCache(BaseCache):
         return self._client.delete(self._key(key))
 
     def delete_many(self, *keys: str) -> list[str]:
-        """Return all the keys, whether or not they existed."""
+        """Delete the keys, and return all of them, whether or not they existed."""
         self._client.delete_many(map(self._key, keys))
         return list(keys)
 

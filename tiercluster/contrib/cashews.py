@@ -86,7 +86,10 @@ class TierclusterBackend(Backend):
         disconnect(self._client)
 
     async def _try(self, call: Awaitable[T], fallback: T) -> T:
-        """For the calls that raise whatever the client's ``on_error`` is."""
+        """Await a call, and return ``fallback`` if the cluster fails and ``suppress`` is on.
+
+        This is for calls such as `add` and `incr`, which raise even with ``on_error="miss"``.
+        """
         try:
             return await _translated(call)
         except CacheBackendInteractionError as error:
@@ -115,13 +118,16 @@ class TierclusterBackend(Backend):
     async def set(
         self, key: str, value: Any, expire: float | None = None, exist: bool | None = None
     ) -> bool:
-        """``exist``: store only if the key exists, or only if it does not."""
+        """Store a value, and return whether it was stored.
+
+        With ``exist=True`` the key must already exist, and with ``exist=False`` it must not.
+        """
         client = self._client
         data = await self._encoded(key, value, expire)
         if exist is None:
             return await _translated(client.set(fit(key), data, expire or None))
         store = client.replace if exist else client.add
-        return await self._try(store(fit(key), data, expire or None), False)
+        return await self._try(store(fit(key), data, expire or None), fallback=False)
 
     async def set_many(self, pairs: Mapping[str, Any], expire: float | None = None) -> None:
         values = {fit(key): await self._encoded(key, v, expire) for key, v in pairs.items()}
@@ -228,7 +234,9 @@ class TierclusterBackend(Backend):
     # --- locks ----------------------------------------------------------------------------------
 
     async def set_lock(self, key: str, value: str, expire: float) -> bool:
-        return await self._try(self._client.add(fit(key), [value], expire, persist=False), False)
+        return await self._try(
+            self._client.add(fit(key), [value], expire, persist=False), fallback=False
+        )
 
     async def is_locked(self, key: str, wait: float | None = None, step: float = 0.1) -> bool:
         left = wait or 0.0
@@ -267,7 +275,10 @@ class TierclusterBackend(Backend):
     async def slice_incr(
         self, key: str, start: float, end: float, maxvalue: int, expire: float | None = None
     ) -> int:
-        """Add a hit at ``end`` unless there are ``maxvalue`` since ``start``; return the count."""
+        """Record a hit in a rate limit's sliding window, and return the hits in the window.
+
+        The hit gets the time ``end``. It is dropped if there are ``maxvalue`` hits since ``start``.
+        """
 
         def hit(draft: Draft) -> int:
             marks = [mark for mark in draft.value or () if start <= mark <= end]
@@ -279,7 +290,7 @@ class TierclusterBackend(Backend):
         return await self._try(self._update(key, hit), 0)
 
     async def set_add(self, key: str, *values: str, expire: float | None = None) -> None:
-        """Add members. The set lives as long as the one that lives longest."""
+        """Add members to a set. The set expires with its longest-lived member."""
         try:
             enter = self._update(key, lambda draft: _enter(draft, values, expire or inf))
             ended = await _translated(enter)
@@ -294,11 +305,12 @@ class TierclusterBackend(Backend):
                 await self.set_remove(key, *ended)
 
     async def set_remove(self, key: str, *values: str) -> None:
-        """Remove members; from a tag only those without a value.
+        """Remove members from a set. A tag's set keeps the keys that still have a value.
 
         cashews calls this after it has deleted them. Meanwhile another task may have stored one
         again, with the tag. If it has done so before we look, we find its value. If it does so
-        later, its `set_add` changes the member's number or comes after our change."""
+        later, its `set_add` changes the member's number or comes after our change.
+        """
 
         async def remove() -> None:
             seen = await run_async(self._client, _removable, key, values)
@@ -351,7 +363,7 @@ def _removable(api: Api, key: str, values: Sequence[str]) -> Procedure[Members]:
 
 
 def _enter(draft: Draft, values: Sequence[str], expire_s: float) -> list[str]:
-    """Add members, and return the members to prune."""
+    """Add members to a set, and return the expired members that are due for removal."""
     members = _members(draft.value)
     now = time.time()
     is_first = not draft.is_changed
@@ -360,7 +372,7 @@ def _enter(draft: Draft, values: Sequence[str], expire_s: float) -> list[str]:
         known_end = members[value][0] if value in members else 0.0
         members[value] = [max(known_end, now + expire_s), chance.getrandbits(32)]
     draft.put(members, max(left_s, expire_s))
-    return _ended(members, now) if is_first else []  # once a round
+    return _ended(members, now) if is_first else []  # once per batch of `Updates`
 
 
 def _ended(members: Members, now: float) -> list[str]:
@@ -370,8 +382,8 @@ def _ended(members: Members, now: float) -> list[str]:
 
 def _remove(draft: Draft, seen: Members) -> None:
     members = _members(draft.value)
-    for name, one in seen.items():
-        if members.get(name) == one:
+    for name, stamp in seen.items():
+        if members.get(name) == stamp:
             del members[name]
             draft.put(members, draft.ttl_s)
 

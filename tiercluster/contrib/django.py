@@ -36,7 +36,10 @@ NO_EFFECT = ("MAX_ENTRIES", "CULL_FREQUENCY")  # a cluster is limited in bytes
 def _clients(
     options: tuple[tuple[str, Any], ...], secrets: tuple[str | bytes, ...]
 ) -> tuple[Client, AsyncClient]:
-    """Neither owns the connections, so closing `.client` does not close them for all threads."""
+    """Return the blocking and the async client that all backends with these settings share.
+
+    Neither client owns the connections, so closing `.client` does not affect other threads.
+    """
     keys = [salted_hmac("tiercluster", "", key, algorithm="sha256").digest() for key in secrets]
     owner = connect(Client, client_arguments(dict(options), "django", framework_keys=keys))
     client = owner.namespaced(owner.namespace)
@@ -59,7 +62,10 @@ def _hashable(options: Mapping[str, Any]) -> tuple[tuple[str, Any], ...]:
 
 
 def _nodes(location: Any) -> Any:
-    """Django's own backends take a list, or a text with commas or semicolons."""
+    """Convert Django's ``LOCATION`` to a client's ``nodes``.
+
+    Like Django's own backends, this accepts a list, or a string with commas or semicolons.
+    """
     if is_directory(location):
         return location
     text = location if isinstance(location, str) else ",".join(location)
@@ -100,7 +106,7 @@ class TierclusterCache(BaseCache):
         return {self._key(key, version): key for key in keys}
 
     def _ttl(self, timeout: Any) -> float | None:
-        """The TTL in seconds. In Django as in the client, None never expires and 0 does at once."""
+        """Convert Django's timeout to a TTL in seconds. None never expires, and 0 does at once."""
         ttl: float | None = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
         return ttl
 
@@ -188,7 +194,8 @@ class TierclusterCache(BaseCache):
         """Atomically add to a counter. Raises ValueError if the counter does not exist.
 
         With ``ignore_key_check``, a missing counter starts from 0 and never expires, as in
-        django-redis."""
+        django-redis.
+        """
         initial = 0 if ignore_key_check else None
         try:
             return self.client.incr(self._key(key, version), delta, initial=initial, ttl=None)
@@ -198,7 +205,8 @@ class TierclusterCache(BaseCache):
     def incr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         """Move a value to another version, keeping its TTL and tags.
 
-        Raises ValueError if the key does not exist."""
+        Raises ValueError if the key does not exist.
+        """
         old = self.version if version is None else version
         if not run(self.client, move, self._key(key, old), self._key(key, old + delta)):
             raise _missing(key)
@@ -321,7 +329,7 @@ class TierclusterCache(BaseCache):
         return self.client.invalidate_tag(tag)
 
     async def ainvalidate_tag(self, tag: str) -> int:
-        """The asynchronous version of `invalidate_tag`."""
+        """Like `invalidate_tag`, as a coroutine."""
         return await self.aclient.invalidate_tag(tag)
 
     def ttl(self, key: Any, version: int | None = None) -> float | None:
@@ -380,7 +388,8 @@ class TierclusterCache(BaseCache):
     ) -> Iterator[str]:
         """Iterate over the keys that match a glob pattern such as ``"user:*"``, in any order.
 
-        ``itersize`` is ignored. It is accepted for compatibility with django-redis."""
+        ``itersize`` is ignored. It is accepted for compatibility with django-redis.
+        """
         start = self._start(version)
         glob = KeyGlob(pattern)
         for name in self.client.scan(start + glob.prefix):
@@ -400,15 +409,16 @@ class TierclusterCache(BaseCache):
     ) -> int:
         """Delete the keys that match a glob pattern, and return how many were deleted.
 
-        ``itersize`` is ignored. It is accepted for compatibility with django-redis."""
+        ``itersize`` is ignored. It is accepted for compatibility with django-redis.
+        """
         return run(self.client, KeyGlob(pattern).delete, self._start(version))
 
     async def adelete_pattern(self, pattern: str, version: int | None = None) -> int:
-        """The asynchronous version of `delete_pattern`."""
+        """Like `delete_pattern`, as a coroutine."""
         return await run_async(self.aclient, KeyGlob(pattern).delete, self._start(version))
 
     def _start(self, version: int | None) -> str:
-        """The prefix that the key function adds to each key."""
+        """Return the prefix that Django's key function adds to each key."""
         start = str(self.make_key("", version=version))
         if self.make_key("key", version=version) != f"{start}key":
             raise ValueError("patterns need a KEY_FUNCTION that puts the key last")

@@ -66,7 +66,7 @@ class TierclusterBackend(BytesBackend):
 
 
 def _serialized(stored: Any) -> Any:
-    """dogpile stores only bytes, so an integer is a stranger's."""
+    """Return stored bytes, or NO_VALUE for a miss or a value that dogpile has not written."""
     return stored if isinstance(stored, bytes) else NO_VALUE
 
 
@@ -74,7 +74,8 @@ class Mutex:
     """A lock of the cluster, held by one thread of one process.
 
     dogpile shares one mutex between threads, and may release it from a different thread. So a
-    thread must hold ``_turn`` before it uses ``_lock``."""
+    thread must hold ``_turn`` before it uses ``_lock``.
+    """
 
     def __init__(self, client: Client, key: str, lock_s: float) -> None:
         self._turn = threading.Lock()

@@ -40,7 +40,8 @@ class TierclusterCache:
     async def lifespan(self, app: object) -> AsyncIterator[None]:
         """Close the event loop's connections at shutdown: ``FastAPI(lifespan=cache.lifespan)``.
 
-        The cache remains usable, and reconnects on its next call."""
+        The cache remains usable, and reconnects on its next call.
+        """
         try:
             yield
         finally:
@@ -50,7 +51,8 @@ class TierclusterCache:
         """Return a decorator that caches an endpoint's result. See `Client.cached`.
 
         It accepts both ``async def`` and ``def`` functions; FastAPI still runs the latter in a
-        thread. Place it below the route decorator."""
+        thread. Place it below the route decorator.
+        """
         if args and callable(args[0]):  # `@cache.cached`, without parentheses
             cached: Callable[..., Any] = self.cached(**options)(*args)
             return cached

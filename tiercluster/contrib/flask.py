@@ -14,7 +14,8 @@ from . import cachelib
 class TierclusterCache(cachelib.TierclusterCache, BaseCache):
     """A Flask-Caching backend. Set ``CACHE_TYPE`` to the import path of this class.
 
-    ``CACHE_OPTIONS`` takes the arguments of `tiercluster.contrib.cachelib.TierclusterCache`."""
+    ``CACHE_OPTIONS`` takes the arguments of `tiercluster.contrib.cachelib.TierclusterCache`.
+    """
 
     NAMESPACE = "flask"
 

@@ -43,7 +43,12 @@ _VERSION = _HASHES | _TIMES | {"size", "created"}
 
 
 class Version(NamedTuple):
-    """Of a file. ``name``: a hash of the target, the path and what tells versions apart."""
+    """Identifies one version of a remote file.
+
+    Attributes:
+        name: A hash of the file system, the path, and metadata such as the ETag.
+        size: The file's size in bytes.
+    """
 
     name: str
     size: int
@@ -77,7 +82,8 @@ class TierclusterFileSystem(ChainedFileSystem):
     """
 
     protocol = "tiercluster"
-    cachable = False  # fsspec would keep one for each thread, and take a closed client for a new
+    # fsspec would keep an instance for each thread, and could reuse one whose client is closed.
+    cachable = False
 
     def __init__(
         self,
@@ -108,7 +114,7 @@ class TierclusterFileSystem(ChainedFileSystem):
 
     def _stripped(self, path: Any) -> Any:
         if isinstance(path, list):
-            return [self._stripped(one) for one in path]
+            return [self._stripped(item) for item in path]
         if isinstance(path, str):
             path = path.removeprefix("tiercluster::").removeprefix("tiercluster://")
         return self.fs._strip_protocol(path)
@@ -142,8 +148,12 @@ class TierclusterFileSystem(ChainedFileSystem):
         return self.read_range(path, version, start, end)
 
     def version(self, path: str) -> Version | None:
-        """Ask the target. None: it would not show a change of this file, which is not cached."""
-        if isinstance(self.fs, AbstractArchiveFileSystem):  # a member's time is any that was packed
+        """Ask the target file system for the current version of a file.
+
+        Returns:
+            None if a change might not show in the file's metadata. Such a file is not cached.
+        """
+        if isinstance(self.fs, AbstractArchiveFileSystem):  # times in an archive are arbitrary
             return None
         self.fs.invalidate_cache(path)
         self.fs.invalidate_cache(self._parent(path))  # FTP answers from the folder's listing
@@ -153,14 +163,14 @@ class TierclusterFileSystem(ChainedFileSystem):
         times = [at for name in _TIMES & known.keys() if (at := _seconds(known[name])) is not None]
         if any(at > time.time() - RECENT_S for at in times):  # nginx makes its ETag of that time
             return None
-        is_told = _HASHES & known.keys() or times
-        if not is_told or info.get("type") != "file" or "size" not in known:
+        shows_changes = _HASHES & known.keys() or times
+        if not shows_changes or info.get("type") != "file" or "size" not in known:
             return None
         text = json.dumps([self._target, path, known, BLOCK_BYTES], sort_keys=True, default=repr)
         return Version(sha256(text.encode()).hexdigest(), known["size"])
 
     def read_range(self, path: str, version: Version, start: int, end: int) -> bytes:
-        """The bytes from ``start`` up to ``end``, or to the end of the file."""
+        """Read the bytes from ``start`` up to ``end`` or the file's end, through the cache."""
         if start >= (end := min(end, version.size)):
             return b""
         numbers = range(start // BLOCK_BYTES, (end - 1) // BLOCK_BYTES + 1)
@@ -229,7 +239,7 @@ class CachedFile(AbstractBufferedFile):
 
 
 def _seconds(moment: object) -> float | None:
-    """Since 1970; None if it is not a time that we can read."""
+    """Convert a file's timestamp to Unix seconds; None if its format is unknown."""
     if isinstance(moment, int | float):
         return moment if moment < MAX_EPOCH_S else moment / 1000
     if isinstance(moment, str):
@@ -241,7 +251,7 @@ def _seconds(moment: object) -> float | None:
 
 
 def _of_ftp(text: str) -> datetime:
-    """RFC 3659, 2.3."""
+    """Parse an FTP timestamp (RFC 3659, section 2.3)."""
     return datetime.strptime(text.partition(".")[0], "%Y%m%d%H%M%S").replace(tzinfo=UTC)
 
 
@@ -251,7 +261,7 @@ def _frozen(value: Any) -> Any:
 
 @lru_cache(MAX_CLIENTS)
 def _client(nodes: Any, options: tuple[tuple[str, Any], ...]) -> Client:
-    """fsspec makes a file system for each URL that is opened."""
+    """Return a shared client for these options, since fsspec makes a file system for each URL."""
     return client_for_bytes(nodes, dict(options), "fsspec")
 
 

@@ -85,7 +85,7 @@ class TierclusterMemory(joblib.Memory):
         """Do nothing: the cluster evicts entries automatically."""
 
     def __deepcopy__(self, memo: object) -> Self:
-        """scikit-learn copies it with each clone of a pipeline, and each copy would connect."""
+        """Return this same object, so that scikit-learn's clones share one connection."""
         return self
 
 
@@ -97,7 +97,7 @@ class _KeyedByCode(memory.MemorizedFunc):
         # 1. A worker imports the function, and a deployment then replaces the file.
         # 2. The worker runs the old code, and stores the result under the new source.
         # 3. All new workers take that for the result of the new code.
-        codes = [getattr(one, "__code__", None) for one in (self.func, inspect.unwrap(self.func))]
+        codes = [getattr(func, "__code__", None) for func in (self.func, inspect.unwrap(self.func))]
         arguments = super()._get_args_id(*args, **kwargs)
         return joblib.hash((self.func_code_info[0], fingerprint(codes), arguments))
 
@@ -114,10 +114,15 @@ class _KeyedByCode(memory.MemorizedFunc):
 
 
 class AsyncMemorizedFunc(_KeyedByCode, memory.AsyncMemorizedFunc):
-    """It takes no lock: to wait for one would block the event loop, and perhaps the holder."""
+    """A cached ``async def`` function, whose concurrent callers may each compute the result.
+
+    Waiting for a lock would block the event loop, and perhaps the task that holds the lock.
+    """
 
 
 class MemorizedFunc(_KeyedByCode):
+    """A cached function for which one caller computes a missing result while the others wait."""
+
     def call(self, /, *args: Any, **kwargs: Any) -> Any:
         """Run the function even if its result is cached; return its output and metadata."""
         return super()._call((self.func_id, self._get_args_id(*args, **kwargs)), args, kwargs)
@@ -143,7 +148,10 @@ class MemorizedFunc(_KeyedByCode):
 
 @StoreBackendBase.register
 class ResultStore:
-    """What joblib's functions ask of a store backend. It has no files, so it is no subclass."""
+    """A joblib store backend that keeps results in the cache.
+
+    It does not inherit from joblib's base class, which assumes files.
+    """
 
     def __init__(self, client: Client, lock: bool | float | None, compress: object) -> None:
         self._client = client
@@ -154,13 +162,19 @@ class ResultStore:
         self.location = f"tiercluster:{client.namespace}"
 
     def _why_unusable(self) -> str:
-        """Empty unless this process lacks the secret. It must then change nothing, because the
-        results that it cannot read are valid for all others."""
+        """Return why this process lacks the signing secret; empty if nothing is missing.
+
+        Without the secret, the process must change nothing: the results that it cannot read are
+        still valid for all other processes.
+        """
         codec = api_of(self._client).values
         return codec.why_unusable() if isinstance(codec, SignedCodec) else ""
 
     def once(self, call_id: CallId, load: Callable[[], object]) -> None:
-        """Call ``load``, which stores a result and returns its metadata, or wait for another."""
+        """Compute a result, unless another caller is computing it; then wait for that caller.
+
+        ``load`` must compute and store the result, and return its metadata.
+        """
         if self._why_unusable():
             load()
             return
@@ -170,8 +184,10 @@ class ResultStore:
         )
 
     def find(self, call_id: CallId) -> dict[str, Any]:
-        """The metadata of a result that is there, else {}. Metadata that has outlived its output is
-        deleted, or `once` would take it for a result."""
+        """Return the metadata of a cached result, or {} if the result is absent.
+
+        Metadata whose output is gone is deleted, or `once` would mistake it for a cached result.
+        """
         item = None
         with suppress(SerializationError):  # not signed with our secret; `once` replaces it
             item = self._client.gets(_key(call_id, METADATA))
@@ -236,7 +252,7 @@ def _key(call_id: CallId, *more: str) -> str:
 
 
 def _parsed(stored: object) -> dict[str, Any]:
-    """{} for anything but metadata as joblib writes it."""
+    """Parse a result's JSON metadata; return {} for anything that joblib has not written."""
     try:
         metadata = json.loads(stored) if isinstance(stored, bytes) else None
     except (ValueError, RecursionError):

@@ -1,4 +1,4 @@
-"""Keys as frameworks make them: of any length, and looked up by glob patterns."""
+"""Shortens the keys of frameworks to the cluster's limit, and matches keys with glob patterns."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ _KEPT = MAX_KEY_BYTES - 2 * sha256().digest_size - 1
 def fit(key: str | bytes) -> str:
     """Return the key, or, if it is empty or too long for the cluster, its beginning and its hash.
 
-    Frameworks make keys from URLs and arguments, whose length visitors choose."""
+    Frameworks make keys from URLs and arguments, whose length visitors choose.
+    """
     if isinstance(key, bytes):
         key = decode_text(key)
     if 0 < 4 * len(key) <= MAX_KEY_BYTES:  # at most 4 bytes a character
@@ -31,8 +32,12 @@ def fit(key: str | bytes) -> str:
 
 
 class KeyGlob:
-    """A glob pattern: ``*``, ``?``, ``[abc]``, ``[!abc]``. Every match starts with ``prefix``; if
-    ``is_prefix``, every key that starts with it matches."""
+    """A glob pattern for keys, with ``*``, ``?``, ``[abc]`` and ``[!abc]``.
+
+    Attributes:
+        prefix: The literal text with which every matching key starts.
+        is_prefix: Whether every key with that prefix matches.
+    """
 
     def __init__(self, pattern: str) -> None:
         wild = _WILD.search(pattern)
@@ -45,7 +50,10 @@ class KeyGlob:
         return self._matches(key) is not None
 
     def delete(self, api: Api, start: str = "") -> Procedure[int]:
-        """Delete the keys that match after ``start``, and their near copies; return how many."""
+        """Delete the keys that consist of ``start`` and a match, and return their number.
+
+        Copies in the near caches of clients are invalidated too.
+        """
         if self.is_prefix:
             return api.or_miss(delete_prefix(api, start + self.prefix), 0)
         whole = re.compile(re.escape(start) + self._expression)

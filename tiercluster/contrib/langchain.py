@@ -62,8 +62,8 @@ class TierclusterCache(BaseCache):
         self._ttl = api_of(self._client).ttl_of(ttl)
         self._prefix = f"langchain:{_digest(name)[:16]}:"
         self._schemas = {
-            _digest(one.__module__, one.__qualname__, one.model_json_schema()): one
-            for one in schemas
+            _digest(schema.__module__, schema.__qualname__, schema.model_json_schema()): schema
+            for schema in schemas
         }
         self._has_warned = False
 
@@ -90,7 +90,7 @@ class TierclusterCache(BaseCache):
             level = logging.DEBUG if self._has_warned else logging.WARNING
             self._has_warned = True
             _log.log(level, "A response of a language model was not cached: %s", error)
-            runner_of(self._client)(api.best_effort(api.delete(key, None), False))
+            runner_of(self._client)(api.best_effort(api.delete(key, None), fallback=False))
         except TierclusterError as error:
             api.swallowed.note(error, "the response was returned but not cached")
 
@@ -111,7 +111,7 @@ class TierclusterCache(BaseCache):
             fields = dict(value)
             if isinstance(value, ChatGeneration):  # it derives its text from its message
                 del fields["text"]
-            return {kind.__name__: {name: self._encode(one) for name, one in fields.items()}}
+            return {kind.__name__: {name: self._encode(item) for name, item in fields.items()}}
         for name, schema in self._schemas.items():
             if kind is schema:
                 options = {"by_alias": True, "exclude_unset": True, "round_trip": True}
@@ -126,12 +126,12 @@ class TierclusterCache(BaseCache):
         ((kind, content),) = stored.items()
         if kind in self._schemas:
             return self._schemas[kind].model_validate_json(content)
-        fields = {name: self._decode(one) for name, one in content.items()}
+        fields = {name: self._decode(item) for name, item in content.items()}
         return fields if kind == "dict" else _CLASSES[kind](**fields)
 
     def _generations(self, stored: Any) -> list[Generation]:
         found = exactly(list, self._decode(stored))
-        if not all(type(one) in _GENERATIONS for one in found):
+        if not all(type(item) in _GENERATIONS for item in found):
             raise TypeError("it is not a list of generations")
         return found
 

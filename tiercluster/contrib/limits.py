@@ -168,7 +168,7 @@ def _get(api: Api, key: str) -> Procedure[int]:
 
 
 def _get_expiry(api: Api, key: str) -> Procedure[float]:
-    """The wall-clock time at which the counter expires; now, if it is absent."""
+    """Return the Unix time at which a counter expires, or the current time if it is absent."""
     left = yield from api.or_miss(api.ttl(fit(key)), None)
     return time.time() + (left or 0.0)
 
@@ -204,10 +204,11 @@ def _get_moving(api: Api, key: str, expiry: int) -> Procedure[tuple[float, int]]
 
 
 def _within(hits: Hits | None, ttl_s: float | None, expiry: int, now: float) -> Hits:
-    """The hits of the last ``expiry`` seconds, dated by our wall clock.
+    """Return the hits of the last ``expiry`` seconds, with times corrected for clock skew.
 
-    The newest hit has set the entry's TTL, so ``ttl_s`` tells its true age, and thereby how far
-    our clock is from its writer's."""
+    The newest hit has set the entry's TTL. So the remaining ``ttl_s`` gives that hit's true age,
+    and thereby the difference between our clock and its writer's.
+    """
     if not hits:
         return []
     skew_s = 0.0 if ttl_s is None else now - (hits[0][0] + expiry - ttl_s)

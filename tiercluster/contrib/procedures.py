@@ -1,4 +1,7 @@
-"""Calls that frameworks need and the clients lack, as procedures for threads and asyncio."""
+"""Cache operations that frameworks need, but that the clients do not offer.
+
+Each is a procedure: a generator of requests, which a blocking or an async client can run.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,10 @@ def run(
     *args: P.args,
     **kw: P.kwargs,
 ) -> T:
-    """Run a procedure in this thread. Only its `Api.or_miss` steps follow ``on_error``."""
+    """Run a procedure, a generator of requests, on a blocking client, and return its result.
+
+    ``on_error="miss"`` applies only to the steps that the procedure wraps in `Api.or_miss`.
+    """
     result: T = runner_of(client)(procedure(api_of(client), *args, **kw))
     return result
 
@@ -39,16 +45,19 @@ async def run_async(
     *args: P.args,
     **kw: P.kwargs,
 ) -> T:
-    """As `run`, in this task."""
+    """Run a procedure on an async client, and return its result. See `run`."""
     result: T = await runner_of(client)(procedure(api_of(client), *args, **kw))
     return result
 
 
 def has(api: Api, key: str) -> Procedure[bool]:
-    """`Client.exists`, but False for a value that is not signed as it must be. Otherwise a
-    framework would take the miss of its `get` for a cached None."""
+    """Return whether a key exists, and has a valid signature if the client requires one.
+
+    `get` misses on a wrong signature. If the key still counted as existing, a framework would
+    mistake that miss for a cached None.
+    """
     if not api.values.signs:
-        return (yield from api.or_miss(api.exists(key), False))
+        return (yield from api.or_miss(api.exists(key), fallback=False))
     return (yield from api.or_miss(api.lookup(api.space.encode_key(key)), None)) is not None
 
 
@@ -57,7 +66,13 @@ def has(api: Api, key: str) -> Procedure[bool]:
 
 @dataclass(slots=True)
 class Draft:
-    """A value that is being changed; None if it is absent. ``ttl_s``: None never expires."""
+    """A working copy of a value during an atomic `update`.
+
+    Attributes:
+        value: The value; None if the key is absent.
+        ttl_s: The remaining time to live; None never expires.
+        is_changed: Whether `put` was called, so that the value must be written back.
+    """
 
     value: Any
     ttl_s: float | None
@@ -72,7 +87,8 @@ class Draft:
 def update(api: Api, key: str, change: Callable[[Draft], T]) -> Procedure[T]:
     """Change a value atomically, by compare-and-set, and return the result of ``change``.
 
-    Unavailable after `MAX_TRIES` conflicts."""
+    Unavailable after `MAX_TRIES` conflicts.
+    """
     for attempt in range(MAX_TRIES):
         draft, version = yield from draft_and_version(api, key)
         result = change(draft)
@@ -86,8 +102,11 @@ def update(api: Api, key: str, change: Callable[[Draft], T]) -> Procedure[T]:
 
 
 def draft_and_version(api: Api, key: str) -> Procedure[tuple[Draft, int]]:
-    """The version of an absent key is 0. A value that misses for its signature has a version, but
-    an empty draft."""
+    """Read a key's value as a `Draft`, together with its version for a compare-and-set.
+
+    An absent key has version 0. A value with an invalid signature has its real version, but an
+    empty draft.
+    """
     read = GetOp((api.space.encode_key(key),), meta=True)
     yield from api.fetch(read)
     if (found := read.found(0)) is None:
@@ -105,9 +124,9 @@ def move(api: Api, old: str, new: str) -> Procedure[bool]:
     whole = yield from api.or_miss(_whole(api, old), None)
     if whole is None:
         return False
-    yield from api.or_miss(api.put(new, *whole), False)
+    yield from api.or_miss(api.put(new, *whole), fallback=False)
     if new != old:
-        yield from api.or_miss(api.delete(old, None), False)
+        yield from api.or_miss(api.delete(old, None), fallback=False)
     return True
 
 
@@ -124,8 +143,10 @@ def _whole(api: Api, key: str) -> Procedure[tuple[Any, TTL, Metadata] | None]:
 
 
 def add(api: Api, key: str, value: Any, ttl: TTL, tags: Iterable[Key] = ()) -> Procedure[bool]:
-    """`Client.add`, which also takes the place of a value that this client cannot decode.
-    Otherwise each read would miss, and each `add` fail, until that value expires."""
+    """Store a value if the key is absent or undecodable, and return whether it was stored.
+
+    If an undecodable value stayed, every read would miss and every `add` fail until it expired.
+    """
     encoded_key = api.space.encode_key(key)
     data, flags = yield from api.encode_with_tags(encoded_key, value, tags)
     return (yield from _add(api, encoded_key, data, flags, ttl))
@@ -144,7 +165,7 @@ def _add(
 
 
 def _undecodable_version(api: Api, encoded_key: bytes) -> Procedure[int]:
-    """The version of an entry that cannot be decoded; 0 for any other."""
+    """Return the entry's version if its value cannot be decoded, and otherwise 0."""
     read = GetOp((encoded_key,), meta=True)
     yield from api.fetch(read)
     try:
@@ -155,7 +176,11 @@ def _undecodable_version(api: Api, encoded_key: bytes) -> Procedure[int]:
 
 
 def get_or_add(api: Api, key: str, compute: Any, ttl: TTL, tags: Iterable[Key]) -> Procedure[Any]:
-    """As `get_or_set`, but a value that was stored while ours was made stays, and is returned."""
+    """Return a key's value, and compute and store the value if it is missing.
+
+    Unlike in `get_or_set`, a value that another client stores during the computation is kept, and
+    is returned instead.
+    """
     encoded_key = api.space.encode_key(key)
     tags = checked_tags(tags)
     if (found := (yield from api.cached(encoded_key))) is not None:

@@ -48,7 +48,7 @@ class TierclusterCache(BaseCache):
         ours, theirs = split(options)
         super().__init__(cache_name=cache_name, **theirs)
         given = {"nodes": nodes, **ours, **(client or {})}
-        # It makes no calls, but keeps the unconfirmed invalidations from one `close` to the next.
+        # This client makes no calls. It keeps the unconfirmed invalidations across a `close`.
         self._lasting = connect(Client, client_arguments(given, str(cache_name), "cbor"))
         responses, redirects = self._clients()
         offset = ttl_offset if ttl else None
@@ -58,7 +58,10 @@ class TierclusterCache(BaseCache):
         self.redirects = TierclusterDict(redirects, serializer=None, ttl_offset=offset)
 
     def _clients(self) -> tuple[Client, Client]:
-        """Two clients on the same connections, which close once nothing refers to either."""
+        """Create the clients for responses and for redirects.
+
+        They share their connections, which close once both clients are garbage-collected.
+        """
         owner = twin_of(self._lasting, Client)
         responses = owner.namespaced(owner.namespace)
         redirects = owner.namespaced(f"{owner.namespace}-redirects")
@@ -70,7 +73,8 @@ class TierclusterCache(BaseCache):
         """Close the connections; later calls open new ones.
 
         Each session closes its backend, which sessions in other threads may be using. So the
-        connections end with the last call that uses them."""
+        connections end with the last call that uses them.
+        """
         self.responses._client, self.redirects._client = self._clients()
         disconnect_near_cache(self._lasting)
 

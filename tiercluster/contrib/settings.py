@@ -1,4 +1,4 @@
-"""The one set-up of all adapters: the arguments of a client, from the settings of a framework."""
+"""Converts the settings of a framework to the arguments of a client, for all adapters."""
 
 from __future__ import annotations
 
@@ -30,8 +30,11 @@ BULK_TIMEOUT_S = 10.0  # the default of adapters that move megabytes in one call
 
 
 def is_directory(location: object) -> bool:
-    """Return whether this names a local cache: a path object, or a text that begins with a dot or
-    a tilde, or has a path separator. A colon before the separator is that of a scheme or a port."""
+    """Return whether a location names a local cache's directory, rather than nodes or a URL.
+
+    A directory is a path object, or a string that begins with a dot or a tilde, or has a path
+    separator. A colon before the separator indicates a scheme or a port instead.
+    """
     if isinstance(location, str):
         first, separator, _ = location.partition(os.sep)
         return location.startswith((".", "~")) or (bool(separator) and ":" not in first)
@@ -55,19 +58,29 @@ def client_arguments(
     unpickles: bool = True,
     framework_keys: Sequence[bytes] = (),
 ) -> dict[str, Any]:
-    """Read the arguments of `Client`, and ``url`` (their text form). With a secret, all is signed.
+    """Convert an adapter's options to arguments for `Client` or `tiercluster.local`.
 
-    An option counts before the URL, and the URL before the adapter's ``namespace`` and
-    ``serializer``. ``nodes`` may be a URL too. Empty ``nodes``, ``url``, ``namespace`` and
-    ``credentials`` count as not given. TypeError for an unknown option, ValueError
-    for an invalid URL or secret.
+    Options override the URL, which overrides the adapter's defaults. If there is a secret, all
+    values are signed.
 
-    If ``nodes`` or ``url`` is a directory, these are the arguments of `tiercluster.local`. A
-    restored directory may hold anybody's pickles. So if the framework ``unpickles``, or the
-    serializer may, the secret defaults to ``framework_keys``, and then to the user's own.
+    A local cache that was restored from elsewhere may hold anybody's pickles. So if the framework
+    or the serializer may unpickle, a directory always gets a secret: by default ``framework_keys``,
+    or else the user's own secret.
 
-    ``is_plain_client``: no framework decodes the values. With a safe serializer, such a client
-    signs only its pickles, as every `Client` does, unless ``hmac_key`` is among the options."""
+    Args:
+        options: Arguments of `Client`, and ``url``. Both ``nodes`` and ``url`` may be a URL or a
+            directory. Empty ``nodes``, ``url``, ``namespace`` and ``credentials`` are ignored.
+        namespace: The adapter's default namespace.
+        serializer: The adapter's default serializer.
+        is_plain_client: Whether no framework decodes the values. With a safe serializer, such a
+            client signs only its pickles, as every `Client` does, unless ``hmac_key`` is given.
+        unpickles: Whether the framework unpickles the values that it reads.
+        framework_keys: Secrets derived from the framework's own, such as Django's SECRET_KEY.
+
+    Raises:
+        TypeError: An option is unknown.
+        ValueError: The URL or the secret is invalid.
+    """
     if unknown := sorted(options.keys() - OURS):
         raise TypeError(f"unknown option {unknown[0]!r}; valid options: {', '.join(sorted(OURS))}")
     given = _without_blanks(options)
@@ -116,10 +129,20 @@ def client_for_bytes(
     *,
     unpickles: bool = False,
 ) -> Client:
-    """The client that was given in place of ``nodes``, or a new one: see `client_arguments`.
+    """Return a client for an adapter that serializes its values itself.
 
-    Either signs all values if it has a secret. The user's local secret counts only if the framework
-    ``unpickles``, and is not read before it is needed."""
+    If the client has a secret, it signs all values.
+
+    Args:
+        nodes: An existing client, or the location for a new client.
+        options: The options for a new client; see `client_arguments`.
+        namespace: The default namespace of a new client.
+        unpickles: Whether the framework unpickles values. The user's local secret is used only if
+            something may be unpickled, and is not read before it is needed.
+
+    Raises:
+        TypeError: Options were given together with an existing client.
+    """
     if not isinstance(nodes, Client):
         settings = {"nodes": nodes, **options}
         arguments = client_arguments(settings, namespace, "bytes", unpickles=False)
@@ -137,8 +160,10 @@ def client_for_bytes(
 
 
 def split(options: Mapping[str, Any], *own: str) -> tuple[dict[str, Any], dict[str, Any]]:
-    """The options for `client_arguments`, and those for the framework. ``own``: names to which the
-    framework gives a meaning of its own."""
+    """Separate the options for `client_arguments` from the options for the framework.
+
+    The names in ``own`` go to the framework, even though `Client` has arguments of those names.
+    """
     ours = {name: options[name] for name in OURS.difference(own).intersection(options)}
     return ours, without(options, *ours)
 

@@ -39,15 +39,18 @@ ALGORITHM = "sha256"
 
 
 class SignedCodec(ValueCodec):
-    """Reads only integers, and values that one of its secrets signed for the key they are under.
+    """Signs each value together with its key, and refuses to decode a wrongly signed value.
+
+    Integers are not signed, because nodes must be able to increment them.
 
     The first secret signs and all are accepted. To rotate, put the new one first and remove the old
-    one once its values have expired."""
+    one once its values have expired.
+    """
 
     signs = True
 
     def __init__(self, secrets: Any, serializer: str | Serializer) -> None:
-        """ValueError unless ``secrets`` is a `Secret` or a valid ``hmac_key``."""
+        """Wrap a serializer. Raise ValueError unless given a `Secret` or a valid ``hmac_key``."""
         if not isinstance(secrets, Secret):
             secrets = _OptionSecret(checked_secrets(secrets))
         self._secret: Secret = secrets
@@ -60,7 +63,7 @@ class SignedCodec(ValueCodec):
         return SignedCodec(self._secret, self._serializer)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle where a copy finds the secret: on its machine, or in its environment."""
+        """Pickle the codec without its secret, which the copy gets from its file or variable."""
         if isinstance(self._secret, LocalSecret):
             return SignedCodec, (self._secret, self._serializer)
         if not isinstance(self._secret, _OptionSecret) or self._secret.keys() == _inherited_keys():
@@ -71,7 +74,7 @@ class SignedCodec(ValueCodec):
         )
 
     def why_unusable(self) -> str:
-        """Why the secret cannot be had in this process; empty if it can."""
+        """Return why the secret is unavailable in this process; empty if it is available."""
         try:
             self._secret.keys()
         except SerializationError as error:
@@ -119,11 +122,18 @@ class SignedCodec(ValueCodec):
 
 
 class _OptionSecret(Secret):
-    """An adapter's own ``hmac_key``. No copy may go on with another secret, or with none."""
+    """A secret that was passed as an adapter's ``hmac_key``.
+
+    A codec with this secret can be pickled only if the environment has the same secret. Otherwise
+    the unpickled copy would continue with another secret, or with none.
+    """
 
 
 class _InheritedSecret(Secret):
-    """The secret of a copy. If its environment has none, the copy neither reads nor writes."""
+    """The secret of an unpickled codec, which is read from the environment at its first use.
+
+    If the environment has no secret, the codec can neither read nor write.
+    """
 
     def keys(self) -> tuple[bytes, ...]:
         self._keys = self._keys or _inherited_keys()

@@ -1,7 +1,8 @@
-"""Changes of one value by many tasks, stored together.
+"""Batches the concurrent updates of one key by many asyncio tasks into a single write.
 
-If a thousand tasks each compare-and-set one key, one wins a round and most never do. Here they wait
-for the round that is under way and then share the next, so that an event loop is one contender.
+If a thousand tasks each compare-and-set the same key, one wins each round and most never do. Here
+the tasks wait for the current round, and then share the next. So a whole event loop competes as a
+single writer.
 """
 
 from __future__ import annotations
@@ -19,20 +20,26 @@ T = TypeVar("T")
 
 
 class Updates:
-    """Remembers the last round of each key for as long as it runs, or a task waits for it."""
+    """Groups concurrent changes of each key into rounds, with one compare-and-set per round.
+
+    A key's latest round is remembered for as long as it runs, or a task waits for it.
+    """
 
     def __init__(self) -> None:
         self._last: WeakValueDictionary[object, _Round] = WeakValueDictionary()
 
     async def apply(self, client: AsyncClient, key: str, change: Callable[[Draft], T]) -> T:
-        """As `update`. The change is made even if this task is cancelled."""
-        line = (asyncio.get_running_loop(), key)
-        last = self._last.get(line)
+        """Change a value atomically, and return the result of ``change``.
+
+        The change is made even if the calling task is cancelled.
+        """
+        loop_and_key = (asyncio.get_running_loop(), key)
+        last = self._last.get(loop_and_key)
         if last is None or last.has_begun or last.task.done():
-            last = self._last[line] = _Round(client, key, last.task if last else None)
-        place = len(last.changes)
+            last = self._last[loop_and_key] = _Round(client, key, last.task if last else None)
+        index = len(last.changes)
         last.changes.append(change)
-        return (await asyncio.shield(last.task))[place]
+        return (await asyncio.shield(last.task))[index]
 
 
 class _Round:
