@@ -182,9 +182,9 @@ class Cluster(Nodes):
             ClusterError: If the cluster does not react in time.
         """
         self._check_open()
-        for one in list(map(self._known, (node, *more))):
-            self.processes[one].kill()
-            self._failed -= {f"{one}/{tier}" for tier in TIERS}  # a fault ends with its process
+        for victim in list(map(self._known, (node, *more))):
+            self.processes[victim].kill()
+            self._failed -= {f"{victim}/{tier}" for tier in TIERS}  # a fault ends with its process
         self._wait_until_stable()
 
     def restart_node(self, *nodes: str) -> None:

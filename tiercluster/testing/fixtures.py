@@ -19,18 +19,20 @@ if TYPE_CHECKING:
 
 @pytest.fixture(scope="session")
 def tiercluster_node() -> Iterator[Cluster]:
-    """A `Cluster` of one node that all tests share. It starts when the first test needs it.
+    """Provide a `Cluster` of one node that all tests share, started when first needed.
 
-    Do not break it: use `tiercluster_cluster` for that."""
+    Do not break it: use `tiercluster_cluster` for that.
+    """
     with testing.Cluster(1) as node:
         yield node
 
 
 @pytest.fixture
 def tiercluster_url(tiercluster_node: Cluster) -> Iterator[str]:
-    """The ``tier://`` URL of an empty namespace on the shared node, for this test only.
+    """Provide the ``tier://`` URL of an empty namespace on the shared node, for this test only.
 
-    `Client.from_url` and all framework integrations accept it."""
+    `Client.from_url` and all framework integrations accept it.
+    """
     from .cluster import TIMEOUT_S  # noqa: PLC0415 - see the top
 
     namespace = f"test-{os.urandom(6).hex()}"
@@ -40,16 +42,17 @@ def tiercluster_url(tiercluster_node: Cluster) -> Iterator[str]:
 
 @pytest.fixture
 def tiercluster_client(tiercluster_url: str) -> Iterator[Client]:
-    """A `Client` for the empty namespace of `tiercluster_url`."""
+    """Provide a `Client` for the empty namespace of `tiercluster_url`."""
     with tiercluster.Client.from_url(tiercluster_url) as client:
         yield client
 
 
 @pytest.fixture
 def tiercluster_async_client(tiercluster_url: str) -> Iterator[AsyncClient]:
-    """An `AsyncClient` for the empty namespace of `tiercluster_url`.
+    """Provide an `AsyncClient` for the empty namespace of `tiercluster_url`.
 
-    It works in any event loop, so it needs no particular pytest plugin."""
+    It works in any event loop, so it needs no particular pytest plugin.
+    """
     import asyncio  # noqa: PLC0415 - see the top
 
     client = tiercluster.AsyncClient.from_url(tiercluster_url)
@@ -61,7 +64,7 @@ def tiercluster_async_client(tiercluster_url: str) -> Iterator[AsyncClient]:
 
 @pytest.fixture
 def tiercluster_redis_url(tiercluster_node: Cluster) -> Iterator[str]:
-    """The ``redis://`` URL of the shared node. Its database 0 is emptied around the test."""
+    """Provide the ``redis://`` URL of the shared node. Database 0 is emptied around the test."""
     _clear(tiercluster_node, "")
     yield tiercluster_node.redis_url()
     _clear(tiercluster_node, "")
@@ -69,7 +72,7 @@ def tiercluster_redis_url(tiercluster_node: Cluster) -> Iterator[str]:
 
 @pytest.fixture
 def tiercluster_cluster() -> Iterator[Cluster]:
-    """A healthy `Cluster` of three nodes for this test only, which may break it."""
+    """Provide a healthy `Cluster` of three nodes for this test only, which may break it."""
     with testing.Cluster(3) as cluster:
         yield cluster
 

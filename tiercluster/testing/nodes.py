@@ -22,7 +22,7 @@ SMALL = {"TIERCLUSTER_COLD": "256MiB"}  # unless a flag says otherwise, whatever
 
 @dataclass(frozen=True, slots=True)
 class NodePorts:
-    """``redis``: 0 for a node that serves no Redis clients."""
+    """The ports of a test node. ``redis`` is 0 if the node serves no Redis clients."""
 
     client: int
     raft: int
@@ -31,8 +31,11 @@ class NodePorts:
 
 
 class Nodes:
-    """Nodes n1 to nN, all voters, each a `tiercluster start` with ``flags``. Not public: the
-    methods are what our own tests override to run nodes on other hosts, disks and clocks."""
+    """The processes of the voters n1 to nN, each a `tiercluster start` with ``flags``.
+
+    This class is not public. Our own tests override its methods to run nodes on other hosts, disks
+    and clocks.
+    """
 
     def __init__(
         self, directory: Path, count: int, flags: Sequence[str], program: Sequence[str] = PROGRAM
@@ -48,13 +51,16 @@ class Nodes:
         self.ports = self._choose_ports(self.ids)
 
     def _choose_ports(self, nodes: Sequence[str]) -> dict[str, NodePorts]:
-        """Every Redis port is equally far from its client port, as Redis Cluster clients need."""
+        """Reserve free ports for each node.
+
+        Every Redis port has the same offset from its client port, as Redis Cluster clients need.
+        """
         first = self._reserved.enter_context(reserved_ports(range(PORTS_EACH * len(nodes))))
         starts = {node: first + PORTS_EACH * i for i, node in enumerate(nodes)}
         return {node: NodePorts(*range(at, at + PORTS_EACH)) for node, at in starts.items()}
 
     def host(self, node: str) -> str:
-        """The address that the node listens on."""
+        """Return the IP address that the node listens on."""
         return HOST
 
     def data(self, node: str) -> Path:
@@ -78,7 +84,7 @@ class Nodes:
         ]
 
     def _joining(self, node: str, voters: Sequence[str]) -> list[str]:
-        """The flags by which the node finds the others."""
+        """Return the flags with which the node finds the other voters."""
         return [f"--peer={n}={self.host(n)}:{self.ports[n].raft}" for n in voters if n != node]
 
     def launch(self, *nodes: str) -> None:

@@ -36,7 +36,8 @@ _lifelines: weakref.WeakSet[IO[bytes]] = weakref.WeakSet()
 class ClusterError(RuntimeError):
     """A test cluster did not start, or did not reach the expected state within two minutes.
 
-    The message says what was missing and ends with the last lines of the nodes' logs."""
+    The message says what was missing and ends with the last lines of the nodes' logs.
+    """
 
 
 class Child(Protocol):
@@ -50,8 +51,12 @@ class Child(Protocol):
 
 
 class Process:
-    """One run of a program. It appends its stdout to LOG.out and its stderr to LOG.err, the two
-    paths that ``start`` is called with."""
+    """One run of a program, whose stdout and stderr are appended to files.
+
+    Args:
+        log: The path of those files, which get the suffixes ``.out`` and ``.err``.
+        start: Starts the program, given the paths of the two files.
+    """
 
     def __init__(self, log: Path, start: Callable[[Path, Path], Child]) -> None:
         self.out = log.with_suffix(".out")
@@ -74,7 +79,7 @@ class Process:
         return self.code is None
 
     def said(self) -> str:
-        """The stdout of this run."""
+        """Return what this run has printed to stdout so far."""
         with self.out.open("rb") as file:
             file.seek(self._offset)
             return file.read().decode(errors="replace")
@@ -97,27 +102,36 @@ class Process:
 
 
 def wait_ready(processes: Sequence[Process], timeout_s: float = WAIT_TIMEOUT_S) -> None:
-    """Wait until each has printed a line that starts with `ready`; ClusterError if one exits first.
-    All are watched at once: a node may be waiting for the very one that has exited."""
+    """Wait until each process has printed a line that starts with `ready`.
+
+    All processes are watched at once, because a node may be waiting for another that has exited.
+
+    Raises:
+        ClusterError: A process has exited first, or the time has run out.
+    """
     deadline = monotonic() + timeout_s
-    while late := [one for one in processes if not READY.search(one.said())]:
-        for one in late:
-            if not one.is_alive and not READY.search(one.said()):
-                raise failure(f"{one.out.stem} exited with code {one.code} during startup", [one])
+    while late := [process for process in processes if not READY.search(process.said())]:
+        for process in late:
+            if not process.is_alive and not READY.search(process.said()):
+                raise failure(
+                    f"{process.out.stem} exited with code {process.code} during startup", [process]
+                )
         if monotonic() > deadline:
             raise failure(f"not ready after {timeout_s:g} s", late)
         time.sleep(POLL_S)
 
 
 def failure(problem: str, processes: Sequence[Process]) -> ClusterError:
-    logs = (f"--- end of the log of {one.out.stem} ---\n{one.tail()}" for one in processes)
+    logs = (
+        f"--- end of the log of {process.out.stem} ---\n{process.tail()}" for process in processes
+    )
     return ClusterError("\n".join([problem, *logs]))
 
 
 def spawn(
     command: Sequence[str], env: Mapping[str, str], out: Path, err: Path, **options: Any
 ) -> subprocess.Popen[bytes]:
-    """``options``: of `Popen`."""
+    """Start a command that appends its output to two files. ``options`` go to `Popen`."""
     with out.open("ab") as stdout, err.open("ab") as stderr:
         return subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr, env=env, **options
@@ -125,9 +139,11 @@ def spawn(
 
 
 def environment(**extra: str) -> dict[str, str]:
-    """This process's environment, without the user's own tiercluster settings and without the
-    socket through which a node would report to the systemd service that runs the tests. If
-    cached functions are strict, they stay so."""
+    """Return the environment for a test's subprocess, with ``extra`` added.
+
+    The user's tiercluster settings are left out, except for ``TIERCLUSTER_CACHED=strict``. So is
+    the socket through which a node would report to a systemd service that runs the tests.
+    """
     foreign = ("TIERCLUSTER_", "NOTIFY_SOCKET")
     if os.environ.get("TIERCLUSTER_CACHED") == "strict":
         extra.setdefault("TIERCLUSTER_CACHED", "strict")
@@ -136,14 +152,17 @@ def environment(**extra: str) -> dict[str, str]:
 
 @contextmanager
 def doomed_group(directory: Path | None) -> Iterator[int]:
-    """Yield the id of a new process group. When the block ends or this process dies, all members of
-    the group are killed and ``directory`` is removed.
+    """Yield the ID of a new process group that cannot outlive this process.
+
+    When the block ends or this process dies, all members of the group are killed, and
+    ``directory`` is removed.
 
         this process --pipe--> the group's leader --pipe--> the sweeper
 
     Nothing is ever written. The kernel closes our pipe however we die, the leader then exits, and
     that wakes the sweeper. It has its own session, so it survives both its own signal and one that
-    is sent to our process group."""
+    is sent to our process group.
+    """
     pipe = subprocess.PIPE
     nowhere = subprocess.DEVNULL
     lead = ["/bin/sh", "-c", "read _"]
@@ -161,7 +180,10 @@ def doomed_group(directory: Path | None) -> Iterator[int]:
 
 
 def _close_lifelines() -> None:
-    """A forked worker that outlives the tests must not keep their nodes alive."""
+    """Close the pipes of `doomed_group` in the child of a fork.
+
+    Otherwise a forked worker that outlived the tests would keep their nodes alive.
+    """
     for lifeline in list(_lifelines):
         lifeline.close()
 

@@ -31,7 +31,12 @@ OF_REPLICAS = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class Faults:
-    """``dead``: the nodes that do not run. ``failed``: the failed tiers of those that do."""
+    """The faults that a test has caused on purpose.
+
+    Attributes:
+        dead: The IDs of the nodes that are not running.
+        failed: The tiers of running nodes that were made to fail.
+    """
 
     dead: frozenset[str] = frozenset()
     failed: frozenset[TierRef] = frozenset()
@@ -41,6 +46,7 @@ class Faults:
         return cls(frozenset(dead), frozenset(map(TierRef.parse, failed)))
 
     def explain(self, finding: Finding) -> bool:
+        """Return whether a reported problem is an expected consequence of these faults."""
         if finding.kind in TIER_OUT:
             return finding.subject in map(str, self.failed)
         if finding.kind in OF_REPLICAS:
@@ -51,12 +57,22 @@ class Faults:
 
 
 def pending_at(admin: Admin, running: Mapping[str, str], faults: Faults) -> list[str]:
-    """Ask the ``running`` nodes, given with their addresses, what is `pending`. Failed tiers are
-    probed meanwhile: without traffic, a node would notice only at its next routine probe."""
+    """Query the cluster, and describe the reactions to the faults that are still outstanding.
+
+    Failed tiers are probed too. Without traffic, a node would notice a failure only at its next
+    routine probe.
+
+    Args:
+        admin: The connection to the cluster.
+        running: The address of each running node, by ID.
+        faults: The faults that the test has caused.
+    """
     try:
         tier_map = admin.hello()
         statuses = {node: admin.status_of(address) for node, address in running.items()}
-        view = View(tier_map, {node: one for node, one in statuses.items() if one is not None})
+        view = View(
+            tier_map, {node: status for node, status in statuses.items() if status is not None}
+        )
         for ref in _untripped(view, faults):
             admin.probe(ref.node, str(ref.tier))
     except (Unavailable, DeadlineExceeded, UnknownRef) as error:
@@ -65,7 +81,10 @@ def pending_at(admin: Admin, running: Mapping[str, str], faults: Faults) -> list
 
 
 def pending(view: View, nodes: int, faults: Faults) -> list[str]:
-    """What has yet to happen, in sentences. Without faults it is what `status --wait` waits for."""
+    """Describe what must still happen before a cluster with these faults is stable.
+
+    Without faults, this is what `status --wait` waits for.
+    """
     if 2 * len(faults.dead) >= nodes:  # nothing can be decided, so only the nodes themselves react
         noticed = ["the loss of the quorum has not been noticed"] if view.has_quorum else []
         return noticed + [f"{ref} is still in use" for ref in _untripped(view, faults)]
@@ -80,12 +99,15 @@ def pending(view: View, nodes: int, faults: Faults) -> list[str]:
 
 
 def _untripped(view: View, faults: Faults) -> list[TierRef]:
-    """The failed tiers that their nodes still trust."""
+    """Return the failed tiers whose circuit breakers have not opened yet."""
     return [ref for ref in faults.failed if not view.tier(ref.node, ref.tier).is_tripped]
 
 
 def _is_out(view: View, ref: TierRef) -> bool:
-    """A tier stays merely suspect if the guard refuses to mark one more as DOWN."""
+    """Return whether the tier map shows a tier as DOWN or as suspect.
+
+    A failed tier is only marked as suspect if too many other tiers are already out of service.
+    """
     member = view.map.member(ref.node)
     record = member.tier(ref.tier) if member else None
     return record is not None and (record.state is TierState.DOWN or bool(record.suspect))
