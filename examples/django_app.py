@@ -50,7 +50,7 @@ def report(request: HttpRequest, year: int) -> HttpResponse:
 
 
 def visits(request: HttpRequest) -> HttpResponse:
-    """Counts for this visitor in the session, and for all in the cache."""
+    """Count this visitor's visits in the session, and everybody's visits in the cache."""
     request.session["visits"] = request.session.get("visits", 0) + 1
     try:
         cache.add("visits", 0, timeout=None)

@@ -19,7 +19,8 @@ import numpy
 from tiercluster.testing import Cluster
 
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"
-OLD, NEW = 400, 40  # documents
+OLD = 400  # documents in the first run
+NEW = 40  # further documents in the second run
 PER_TASK = 40
 DURABLE_S = 2.0  # a persistent value survives a crash once it is this old
 
@@ -63,7 +64,9 @@ def run(
 
 
 def main() -> None:
-    paragraphs = (one for text in topics.values() for one in text.split("\n\n") if len(one) > 200)
+    paragraphs = (
+        part for text in topics.values() for part in text.split("\n\n") if len(part) > 200
+    )
     documents = list(dict.fromkeys(paragraphs))[: OLD + NEW]
     with (
         distributed.Client(n_workers=2, threads_per_worker=1, dashboard_address=None) as dask,

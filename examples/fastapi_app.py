@@ -32,7 +32,7 @@ async def report(year: int) -> dict[str, int | float]:
 
 @app.post("/report/{year}")
 async def change(year: int) -> dict[str, bool]:
-    """The next reader gets a new one."""
+    """Invalidate a year's report, so that the next request computes it again."""
     return {"invalidated": await report.invalidate(year)}
 
 

@@ -43,7 +43,7 @@ def trips(month: int) -> pandas.DataFrame:
 
 @cache.cached(ttl=3600, lock=True)
 def revenue(frame: pandas.DataFrame) -> pandas.Series:
-    """A frame is an argument like any other: it counts by its content."""
+    """Sum the fares by zone. The frame's content is part of the cache key."""
     announce(f"revenue({len(frame):,} trips)")
     return frame[frame.km > 0.5].groupby("zone").fare.sum()
 
@@ -69,7 +69,9 @@ def cluster() -> Iterator[list[int]]:
     ) as dev:
         try:
             while not (line := dev.stdout.readline()).startswith("ready"):
-                said += line or sys.exit(f"the cluster did not start:\n{said}")
+                if not line:
+                    sys.exit(f"the cluster did not start:\n{said}")
+                said += line
             wait = [*tiercluster, "status", "--wait", "--cluster", NODES]
             subprocess.run(wait, check=True, stdout=subprocess.DEVNULL)
             yield [int(pid) for pid in re.findall(r"pid=(\d+)", said)]

@@ -30,13 +30,15 @@ class TierclusterError(Exception):
     """The base class of all tiercluster exceptions.
 
     Calls also raise built-in exceptions: ValueError and TypeError for invalid arguments, and
-    KeyError when `Client.incr`, `Client.decr` or `Client.open` finds no value."""
+    KeyError when `Client.incr`, `Client.decr` or `Client.open` finds no value.
+    """
 
 
 class Unavailable(TierclusterError, ConnectionError):
     """No node could serve the call: nodes are unreachable, overloaded, or have no usable tier.
 
-    A write that was already sent may or may not have been applied."""
+    A write that was already sent may or may not have been applied.
+    """
 
 
 class NotRemembered(Unavailable):
@@ -44,24 +46,29 @@ class NotRemembered(Unavailable):
 
     The queue is full, or the client is closed. This is raised even with ``on_error="miss"``,
     because the old value could otherwise reappear unnoticed. For the release of a lock it is only
-    counted, in `Stats`."""
+    counted, in `Stats`.
+    """
 
 
 class DeadlineExceeded(TierclusterError, TimeoutError):
     """The call's ``timeout``, or the ``wait`` for a lock, ran out.
 
-    A write may or may not have been applied."""
+    A write may or may not have been applied.
+    """
 
 
 class NoQuorum(Unavailable):
     """Too few voters can reach each other, so the cluster cannot serve the keys or change its map.
 
-    Nodes that reach no majority refuse requests, because their values may be outdated."""
+    Nodes that reach no majority refuse requests, because their values may be outdated.
+    """
 
 
 class NeedsCluster(TierclusterError):
-    """A client of `local` was asked about nodes: by `Client.tiers`, `Client.explain` or
-    `Client.on_event`."""
+    """A client of a local cache was asked about nodes, which only a cluster has.
+
+    `Client.tiers`, `Client.explain` and `Client.on_event` raise this.
+    """
 
 
 class Refused(TierclusterError):
@@ -69,20 +76,25 @@ class Refused(TierclusterError):
 
 
 class UnknownRef(TierclusterError):
-    """An administrative command named a node or tier that is not in the tier map, or an export a
-    function or key that is not in the cache."""
+    """A named node, tier, function or key does not exist.
+
+    Administrative commands raise this for a node or tier that is not in the tier map, and an export
+    raises it for a function or key that is not in the cache.
+    """
 
 
 class InvalidKey(TierclusterError, ValueError):
     """The key is not a ``str`` or ``bytes`` of 1 to 1,024 bytes.
 
-    This is raised even with ``on_error="miss"``."""
+    This is raised even with ``on_error="miss"``.
+    """
 
 
 class ValueTooLarge(TierclusterError, ValueError):
     """The value is larger than the cluster's disks can hold.
 
-    This is raised even with ``on_error="miss"``."""
+    This is raised even with ``on_error="miss"``.
+    """
 
 
 class SerializationError(TierclusterError, TypeError):
@@ -93,7 +105,8 @@ class CannotWrite(SerializationError, PicklingError):
     """The serializer cannot store the value, or cannot store it without changing its type.
 
     This is raised even with ``on_error="miss"``. It is also a ``pickle.PicklingError``, which is
-    what code written for Django's cache expects."""
+    what code written for Django's cache expects.
+    """
 
 
 class Unauthorized(TierclusterError):
@@ -104,7 +117,8 @@ class AccessDenied(TierclusterError):
     """The client's credential lacks the right to read or write a namespace. The message names both.
 
     This is raised even with ``on_error="miss"``. A cached function that may read but not write
-    does not raise it: it computes a missing result without storing it."""
+    does not raise it: it computes a missing result without storing it.
+    """
 
 
 class LockLost(TierclusterError):
@@ -115,7 +129,8 @@ class DiskCacheError(TierclusterError):
     """The ``disk_cache`` directory has failed, is full, or had a damaged file.
 
     No call raises this: the value is read from the cluster. It is logged, and counted in
-    `Stats`."""
+    `Stats`.
+    """
 
 
 class ArchiveError(TierclusterError):
@@ -126,10 +141,10 @@ class ProtocolError(TierclusterError):
     """A node sent a message that this version of tiercluster does not understand."""
 
 
-# Mistakes of the caller, and what would be lost in silence.
+# Raised even with on_error="miss": mistakes of the caller, and invalidations that would be lost.
 NEVER_A_MISS = (ValueError, CannotWrite, NotRemembered, AccessDenied)
 
 
 def public_name(error: TierclusterError) -> str:
-    """The name of its nearest class in this module: subclasses elsewhere are internal."""
+    """Return the name of an error's nearest public class; subclasses elsewhere are internal."""
     return next(kind.__name__ for kind in type(error).__mro__ if kind.__module__ == __name__)

@@ -5,7 +5,8 @@ application has configured.
 
 Each request to the cluster creates a span and is recorded in the ``db.client.operation.duration``
 histogram. Near cache hits are not recorded. Names follow OpenTelemetry's semantic conventions for
-databases. Spans never contain keys or values."""
+databases. Spans never contain keys or values.
+"""
 
 from __future__ import annotations
 
@@ -87,8 +88,11 @@ def _reported(operation: Operation, namespace: str) -> Iterator[None]:
 
 
 def _answer_of(operation: Operation) -> dict[str, str | bool]:
-    """Span attributes of the answer: the node (if only one was asked), the tier of a hit, and
-    whether a substitute stood in for a node or tier that is out of service."""
+    """Return the span attributes that describe who answered a request.
+
+    They are the node (if only one was asked), the tier of a hit, and whether a substitute answered
+    for a node or tier that is out of service.
+    """
     attributes: dict[str, str | bool] = {}
     router = operation.router
     if not operation.answered_by or router is None:
