@@ -129,9 +129,10 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        for home in (".commands", ".command_encoding", ".machine") if name in __all__ else ():
-            if hasattr(module := import_module(home, __name__), name):
-                return getattr(module, name)
+        if name in __all__:
+            for home in (".commands", ".command_encoding", ".machine"):
+                if hasattr(module := import_module(home, __name__), name):
+                    return getattr(module, name)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

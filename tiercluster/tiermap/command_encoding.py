@@ -1,4 +1,7 @@
-"""Commands as frames of the tier map (`encoding.py`). A client of the cache needs none."""
+"""Encodes the tier map's commands, in the frame format of `encoding.py`.
+
+This is a separate module so that cache clients, which only read maps, need not import commands.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +21,20 @@ _COMMANDS: dict[str, type[Command]] = {kind: cls for cls, kind in _KIND_OF.items
 
 
 def encode_command(command: Command) -> bytes:
-    """Encode a command for the log; ValueError if a field is outside its limits."""
+    """Encode a command for the consensus log.
+
+    Raises:
+        ValueError: A field is outside its limits, or the frame exceeds MAX_COMMAND_BYTES.
+    """
     return build_frame(_KIND_OF[type(command)], command, MAX_COMMAND_BYTES)
 
 
 def decode_command(frame: bytes) -> Command:
-    """Decode a command of any kind; ValueError for an unknown kind or an invalid field."""
+    """Decode a command of any kind.
+
+    Raises:
+        ValueError: The frame is malformed, or has an unknown kind or an invalid field.
+    """
     kind, fields = parse_frame(frame, MAX_COMMAND_BYTES)
     if kind not in _COMMANDS:
         raise ValueError(f"unknown command {kind[:40]!r}")

@@ -69,7 +69,7 @@ class NodeJoined(CommandHeader):
     Attributes:
         expected: The node's incarnation in the map, or "" for none. The command is stale otherwise.
         disk_of: The incarnation that closed the node's disk cleanly, or whose ledger it has.
-        has_crashed: The latter: the disk has only the persistent entries.
+        has_crashed: The disk was not closed cleanly, so only its persistent entries are valid.
         complete_in: As in `NodeSaved`, for a process that has run on through a cluster stop.
         voters: The configured voters, if this node is one. The map adopts the first such list. From
             then on the map decides who votes, and ``raft`` only gives a voter's address.
@@ -111,18 +111,28 @@ class StopCluster(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AwaitDisks(CommandHeader):
-    """Records a cluster stop after the fact: a starting node has found that the last serving
-    members exited without a quorum. Stale if the ring has changed since version ``known``."""
+    """Records a cluster stop after the fact.
+
+    A starting node proposes this when it finds that the last serving members exited without a
+    quorum. The command is stale if the ring has changed since version ``known``.
+    """
 
     known: Count
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeSaved(CommandHeader):
-    """The node has closed its disk during a cluster stop. ``entries`` counts the saved entries, and
-    ``lost`` the unsaved ones. The stopping members go DOWN together once all have saved.
-    ``complete_in``: the version whose slots the disk has without a missing entry; otherwise 0.
-    ``is_replicated``: the replicas have confirmed every change in the slots that the node owned."""
+    """Reports that the node has closed its disk during a cluster stop.
+
+    The stopping members go DOWN together once all of them have saved.
+
+    Attributes:
+        entries: The number of entries that were saved.
+        lost: The number of entries that could not be saved.
+        complete_in: The map version under which the disk has every entry of the node's slots; 0 if
+            entries are missing.
+        is_replicated: The replicas have confirmed every change in the slots that the node owned.
+    """
 
     node: NodeId
     incarnation: Id
@@ -134,8 +144,13 @@ class NodeSaved(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ResumeCluster(CommandHeader):
-    """Ends the cluster stop that began in version ``since``, and gives up the disks of the ``late``
-    members. Stale if any other awaited member is not back."""
+    """Ends a cluster stop, so that the members serve again.
+
+    Attributes:
+        since: The version in which the stop began.
+        late: The members that have not returned, and whose disks are given up. The command is stale
+            if any other awaited member is not back.
+    """
 
     since: Count
     late: NodeIds = ()
@@ -151,8 +166,10 @@ class NodeStopped(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReportUnreachable(CommandHeader):
-    """The grantor ``by`` has not heard from ``node`` within the failure detector's timeout. Reports
-    by half of the grantors make a member DOWN.
+    """Reports that ``node`` has not been heard from within the failure detector's timeout.
+
+    The reporter ``by`` is a grantor: one of the members that grant serving leases. Reports by half
+    of the grantors make a member DOWN.
 
     Attributes:
         by_incarnation: The reporter's incarnation, so that a report from before the reporter's
@@ -189,8 +206,14 @@ class ReportReachable(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RemoveNode(CommandHeader):
-    """An operator removes a node for good (LEFT). It may join again only after a Restore of all its
-    tiers. Refused while it is UP unless ``force``. ``along``: as for Drain."""
+    """An operator removes a node permanently, which marks the node LEFT.
+
+    The node may join again only after a Restore of all its tiers.
+
+    Attributes:
+        force: Remove the node even if it is UP.
+        along: Further members to remove. The command takes effect for all members or for none.
+    """
 
     node: NodeId
     force: bool = False
@@ -202,7 +225,8 @@ class ChangeVoters(CommandHeader):
     """An operator gives a node a vote at the address ``raft``, or removes its vote (``raft=""``).
 
     The request replaces any pending change, and takes effect through VoterReady. Voters change one
-    at a time, so that every old majority overlaps every new majority."""
+    at a time, so that every old majority overlaps every new majority.
+    """
 
     node: NodeId
     raft: Address = ""
@@ -210,8 +234,11 @@ class ChangeVoters(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VoterReady(CommandHeader):
-    """A future voter reports whether it can vote after the change requested in version ``since``.
-    The change takes effect once a majority of the future voters can, including any new voter."""
+    """A future voter reports whether it will be able to vote after a pending change of voters.
+
+    The change, which was requested in version ``since``, takes effect once a majority of the future
+    voters is ready, including any new voter.
+    """
 
     node: NodeId
     incarnation: Id
@@ -221,8 +248,10 @@ class VoterReady(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OfferVote(CommandHeader):
-    """A stable member offers to vote at the address ``raft``, so that there are three voters. It
-    begins a change like ChangeVoters, if the member is next in line (`growth.py`)."""
+    """A stable member offers to vote at the address ``raft``, so that there are three voters.
+
+    If the member is next in line (`growth.py`), this begins a change as ChangeVoters does.
+    """
 
     node: NodeId
     incarnation: Id
@@ -231,7 +260,7 @@ class OfferVote(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AbandonStep(CommandHeader):
-    """A voter gives up the autopilot's step that began in version ``since``."""
+    """A voter cancels the automatic change of voters that began in version ``since``."""
 
     since: Count
 
@@ -242,7 +271,8 @@ class RecoverVoters(CommandHeader):
 
     No quorum can commit this command. ``node`` applies it to its own map of version ``known``, and
     becomes the only voter, at ``raft``. The ``survivors`` keep their entries; all other members go
-    DOWN."""
+    DOWN.
+    """
 
     node: NodeId
     raft: Address
@@ -269,11 +299,14 @@ class ResolveSplitBrain(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TierFailed(CommandHeader):
-    """The tier's own node has stopped using it. Conditional on ``generation``; guarded.
+    """Reports that a node has stopped using one of its tiers, so that the tier is marked DOWN.
+
+    The command is stale under another ``generation``, and the guard may refuse it.
 
     If the reason begins with SLOW, the tier works, but much more slowly than its peers. Its node
     keeps using it until this command takes effect, and if the guard refuses, the tier is not marked
-    as suspect."""
+    as suspect.
+    """
 
     ref: TierRef
     generation: Count
@@ -287,7 +320,7 @@ class TierFailed(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TierRecovering(CommandHeader):
-    """The first probe after the hold-down succeeded."""
+    """Reports that a failed tier has passed its first probe after the hold-down period."""
 
     ref: TierRef
     generation: Count
@@ -296,8 +329,11 @@ class TierRecovering(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TierRecovered(CommandHeader):
-    """Enough probes have succeeded over a stable time. The generation goes up in the same step,
-    unless the node can prove that the tier lost nothing (``keep``)."""
+    """Reports that a failed tier has passed enough probes, for long enough, to be used again.
+
+    The tier gets a new generation in the same step, which hides its old entries, unless the node
+    can prove that the tier lost nothing (``keep``).
+    """
 
     ref: TierRef
     generation: Count
@@ -307,8 +343,10 @@ class TierRecovered(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DiskReadOnly(CommandHeader):
-    """The node's disk refuses writes, or takes them again. The guard cannot refuse that, but counts
-    such a disk as out."""
+    """Reports that the node's disk has become read-only, or accepts writes again.
+
+    The guard cannot refuse this command, but counts a read-only disk as out of service.
+    """
 
     node: NodeId
     incarnation: Id
@@ -317,7 +355,10 @@ class DiskReadOnly(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DiskUnplaced(CommandHeader):
-    """The node's disk has stayed out, so the next members take its copies. Guarded."""
+    """Reports that the node's disk has stayed out of service, and no longer counts as a replica.
+
+    The next members on each preference list then store its copies. The guard may refuse this.
+    """
 
     node: NodeId
     incarnation: Id
@@ -326,8 +367,11 @@ class DiskUnplaced(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DiskPlaced(CommandHeader):
-    """The node's disk works, and has all entries that version ``known`` of the map assigns to it,
-    so its stand-ins may give theirs up. Stale under any other version."""
+    """Reports that the node's disk works and is complete again, and so counts as a replica.
+
+    The disk has all entries that map version ``known`` assigns to it, so the members that stood in
+    for the disk may drop their copies. The command is stale under any other version.
+    """
 
     node: NodeId
     known: Count
@@ -335,8 +379,13 @@ class DiskPlaced(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Drain(CommandHeader):
-    """An operator takes tiers of one node out of service. Guarded unless ``force``. ``along``:
-    further members, such as the others of its machine. It takes effect for all or none."""
+    """An operator takes tiers of a node out of service, after their data has been moved.
+
+    Attributes:
+        force: Bypass the guard.
+        along: Further members to drain, such as the other shards of the machine. The command takes
+            effect for all members or for none.
+    """
 
     node: NodeId
     tiers: Tiers
@@ -346,9 +395,10 @@ class Drain(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DrainStalled(CommandHeader):
-    """The node's forced drains make no progress, and so give up what no other node has taken.
+    """Ends the node's stalled forced drains, abandoning the data that no other node has copied.
 
-    ``known`` is the version of the proposer's map. A drain that was forced later goes on."""
+    ``known`` is the version of the proposer's map. A drain that was forced later goes on.
+    """
 
     node: NodeId
     incarnation: Id
@@ -367,9 +417,14 @@ class Drained(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Restore(CommandHeader):
-    """An operator puts tiers back into service. This ends a drain; a drained tier also gets a new
-    generation, as its medium may have been replaced. Drained, latched and DOWN tiers become
-    RECOVERING and are probed again. ``along``: as for Drain."""
+    """An operator puts tiers back into service, which ends a drain.
+
+    A drained tier gets a new generation, because its medium may have been replaced. Drained,
+    latched and DOWN tiers become RECOVERING and are probed again.
+
+    Attributes:
+        along: Further members to restore. The command takes effect for all members or for none.
+    """
 
     node: NodeId
     tiers: Tiers
@@ -378,9 +433,11 @@ class Restore(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeBackfilled(CommandHeader):
-    """Ends a node's backfill or catching up: the node has received all its entries, or has timed
-    out. Stale under another incarnation, or if the node fell out of sync or the ring changed after
-    version ``known``."""
+    """Reports that a joining or lagging node has received all its entries, or has timed out.
+
+    This ends the node's backfill or catching up. The command is stale under another incarnation, or
+    if the node fell out of sync or the ring changed after version ``known``.
+    """
 
     node: NodeId
     incarnation: Id
@@ -390,8 +447,11 @@ class NodeBackfilled(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rebalanced(CommandHeader):
-    """Ends a rebalance, so that the new ring places the keys. As of version ``known``, all serving
-    members have the entries that the new ring assigns to them, or the wait has timed out."""
+    """Ends a rebalance, so that the new ring places the keys.
+
+    As of version ``known``, all serving members have the entries that the new ring assigns to them,
+    or the wait has timed out.
+    """
 
     known: Count
     evidence: Evidence = ()
@@ -399,7 +459,9 @@ class Rebalanced(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HandedOver(CommandHeader):
-    """Ends a handover: from now on the node owns and replicates nothing. Stale under another
+    """Reports that other members have the entries of a node that is stopping or being drained.
+
+    From now on the node owns and replicates nothing. The command is stale under another
     incarnation.
 
     Attributes:
@@ -420,8 +482,11 @@ class HandedOver(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaOutOfSync(CommandHeader):
-    """``node`` does not confirm the writes of ``by``, so it no longer replicates the keys of
-    ``by``. Conditional on both incarnations."""
+    """Reports that the replica ``node`` does not confirm the writes of the owner ``by``.
+
+    The replica then no longer replicates that owner's keys. The command is stale if either member
+    has a new incarnation.
+    """
 
     node: NodeId
     incarnation: Id
@@ -440,8 +505,11 @@ class ReplicaInSync(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Visit(CommandHeader):
-    """The node is a guest in exactly these slots: one more replica, until their holders have the
-    persistent values that it has brought back from an absence."""
+    """Sets the slots for which a returning node is a temporary extra replica (a "guest").
+
+    The node stays a guest until the slots' holders have the persistent values that it has brought
+    back from its absence.
+    """
 
     node: NodeId
     incarnation: Id
@@ -450,14 +518,20 @@ class Visit(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UseLedgers(CommandHeader):
-    """A member has a persistent entry. From now on every member keeps a ledger, and a crash of all
-    counts as a cluster stop."""
+    """Reports that a member has stored the cluster's first persistent entry.
+
+    From now on every member keeps a ledger (its on-disk table of persistent entries), and a crash
+    of all members counts as a cluster stop.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VoidLedger(CommandHeader):
-    """The node is about to answer changes that its ledger lacks. No header that names version
-    ``known`` of the map, or an earlier one, may be trusted any more."""
+    """Marks a node's ledger (its on-disk table of persistent entries) as out of date.
+
+    The node is about to acknowledge changes that the ledger lacks. A ledger whose header names map
+    version ``known``, or an earlier one, must no longer be trusted.
+    """
 
     node: NodeId
     known: Count
@@ -465,7 +539,7 @@ class VoidLedger(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ValuesLost(CommandHeader):
-    """The proposer knows that so many more costly values have no copy. This only makes an event."""
+    """Reports that ``count`` more costly values have lost their last copy; only logs an event."""
 
     cause: Loss
     count: Count

@@ -32,7 +32,8 @@ class MapDelta:
 
     ``base_version`` and ``base_digest`` identify the earlier map, so that a delayed delta is never
     applied to another map. ``changed`` and ``gone`` list the members that differ. All other fields
-    are copied from the later map."""
+    are copied from the later map.
+    """
 
     base_version: Count
     base_digest: Name
@@ -77,7 +78,11 @@ def diff(old: TierMap, new: TierMap) -> MapDelta:
 
 
 def patch(old: TierMap, delta: MapDelta) -> TierMap:
-    """Apply a delta to its base map; ValueError if ``old`` is not that map."""
+    """Apply a delta to its base map, and return the later map.
+
+    Raises:
+        ValueError: The delta was computed from a map other than ``old``.
+    """
     if (old.version, old.digest) != (delta.base_version, delta.base_digest):
         raise ValueError(
             f"delta from version {delta.base_version} ({delta.base_digest[:8]}) "

@@ -25,7 +25,11 @@ T = TypeVar("T")
 
 
 def encode_state(state: MapState) -> bytes:
-    """Encode a snapshot of the state machine; ValueError if it exceeds MAX_STATE_BYTES."""
+    """Encode a snapshot of the state machine.
+
+    Raises:
+        ValueError: A field is outside its limits, or the frame exceeds MAX_STATE_BYTES.
+    """
     return build_frame("state", state, MAX_STATE_BYTES)
 
 
@@ -59,7 +63,7 @@ def decode_event(frame: bytes) -> Event:
 
 
 def event_to_json(event: Event) -> dict[str, object]:
-    """One event as `tiercluster events --json` prints it."""
+    """Convert an event to the object that `tiercluster events --json` prints."""
     return {
         "version": event.version,
         "time": event.time,

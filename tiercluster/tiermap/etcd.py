@@ -42,12 +42,13 @@ OTHER_HISTORY = (
 )
 
 TIMEOUT_S = 1.5  # without a success; an election of etcd takes about a second
-PAUSE_S, MAX_PAUSE_S = 0.05, 0.8  # between tries that fail; doubles
+PAUSE_S = 0.05  # the backoff after a failed request; doubles with each further failure
+MAX_PAUSE_S = 0.8
 BARRIER_S = 2.0
 REPORT_EACH_S = 10.0  # minimum time between reports of different etcd errors
 # The term tells the coordinator that a status does not come from a feed.
-WITH_ETCD = LeaderStatus("etcd", False, True, 1)
-WITHOUT_ETCD = LeaderStatus(None, False, False, 1)
+WITH_ETCD = LeaderStatus("etcd", is_leader=False, quorum=True, term=1)
+WITHOUT_ETCD = LeaderStatus(None, is_leader=False, quorum=False, term=1)
 
 Call = Callable[[str, dict[str, Any]], dict[str, Any]]  # a path and a request; the response
 
@@ -58,6 +59,8 @@ class EtcdError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class EtcdEntry:
+    """One key of the log in etcd, with the encoded commands that a node proposed together."""
+
     key: str
     revision: int
     frames: tuple[bytes, ...]
@@ -65,8 +68,14 @@ class EtcdEntry:
 
 @dataclass(frozen=True, slots=True)
 class Content:
-    """The result of a read. ``snapshot_at``: the revision of the snapshot, 0 without one;
-    ``snapshot`` is empty if only the log was requested."""
+    """The snapshot and the log entries that one read of etcd has returned.
+
+    Attributes:
+        revision: The revision of etcd at the time of the read.
+        snapshot_at: The revision that wrote the snapshot; 0 if there is no snapshot.
+        snapshot: The compressed state; empty if only the log was requested.
+        entries: The log entries, ordered by revision.
+    """
 
     revision: int
     snapshot_at: int
@@ -89,13 +98,23 @@ class MapLog:
         self._entries: list[EtcdEntry] = []  # since the snapshot
 
     def append(self, entry_id: str, frames: Iterable[bytes]) -> None:
-        """Add commands to the log. After an EtcdError they may be in it, or not."""
+        """Add encoded commands to the log.
+
+        Raises:
+            EtcdError: The request failed. The commands may or may not have been added.
+        """
         value = b"\n".join(map(b64encode, frames))
         self._call("/v3/kv/put", _pair(self._own + entry_id, value))
 
     def read(self) -> list[MapState]:
-        """Apply new entries, including all that were appended before this call. Returns the states
-        since the last call, one per version."""
+        """Fetch and apply new log entries, including all that were appended before this call.
+
+        Returns:
+            The states since the last call, one for each version, oldest first.
+
+        Raises:
+            EtcdError: The request failed, or etcd holds a different history than this node.
+        """
         found = self._fetch(since=self._revision + 1)
         if (
             found.snapshot_at != self._snapshot_at
@@ -107,8 +126,10 @@ class MapLog:
         return self._apply(found.entries)
 
     def compact(self) -> None:
-        """Compact the older half of a long log into the snapshot. Only the author of the newest
-        entry does this, so that nodes do not race."""
+        """Fold the older half of a long log into the snapshot.
+
+        Only the author of the newest entry does this, so that nodes do not race.
+        """
         if len(self._entries) < MAX_ENTRIES or not self._entries[-1].key.startswith(self._own):
             return
         old = self._entries[: MAX_ENTRIES // 2]
@@ -137,7 +158,8 @@ class MapLog:
         self._revision = found.revision
         self._snapshot_at = found.snapshot_at
         self._base = base
-        self._entries, self.state = list(found.entries), states[-1]
+        self._entries = list(found.entries)
+        self.state = states[-1]
         return _last_of_each_version(newer or states[-1:])
 
     def _apply(self, entries: tuple[EtcdEntry, ...]) -> list[MapState]:
@@ -165,8 +187,11 @@ class MapLog:
     # --- the snapshot ---------------------------------------------------------------------------
 
     def _write_snapshot(self, state: MapState, old: list[EtcdEntry]) -> int:
-        """Replace the snapshot and delete the entries it covers. Returns its revision, or 0 if
-        another node replaced it first."""
+        """Replace the snapshot, and delete the log entries that the new snapshot covers.
+
+        Returns:
+            The new snapshot's revision, or 0 if another node replaced the snapshot first.
+        """
         unchanged = {
             "key": b64(self._state_key),
             "target": "MOD",
@@ -182,11 +207,12 @@ class MapLog:
 
 
 class EtcdDriver:
-    """Between a node and the log: its barriers, and what the node is told.
+    """Turns a node's reads and writes of the etcd log into consensus events for that node.
 
         well --no exchange has succeeded for TIMEOUT_S--> sick --one succeeds--> well
 
-    A sick node keeps the last map, and follows another member if one still reaches etcd."""
+    A sick node keeps the last map, and follows another member if one still reaches etcd.
+    """
 
     def __init__(self, log: MapLog, now: float) -> None:
         self._log = log
@@ -198,11 +224,21 @@ class EtcdDriver:
         self.pause_s = 0.0  # until the next try; 0 unless the last one has failed
 
     def barrier(self, token: str, requested_at: float) -> None:
-        """The next read that succeeds completes it, as reads are linearizable."""
+        """Request a `BarrierDone` event for when all earlier commits have been applied here.
+
+        The next successful read completes the barrier, because reads are linearizable.
+        """
         self._barriers.append((token, requested_at + BARRIER_S))
 
     def exchange(self, entry_id: str, frames: list[bytes]) -> list[ConsensusEvent[MapState]]:
-        """Write these commands and read the news. After an EtcdError they may be lost."""
+        """Append the encoded commands to the log, and then read the new entries.
+
+        Returns:
+            An event for each new state, followed by an event for each completed barrier.
+
+        Raises:
+            EtcdError: A request failed. The commands may have been lost.
+        """
         # An etcd whose disk is full still answers reads. If reading were proof enough, the node
         # would call itself well again after each failed write, and never follow another member. So
         # after a failure it writes, if only an empty entry.
@@ -243,12 +279,12 @@ def b64(text: str) -> str:
 
 
 def range_end(prefix: str) -> str:
-    """The end of the range of all keys that begin with ``prefix``, which ends in a slash."""
+    """Return etcd's exclusive upper bound for the keys under a prefix that ends in a slash."""
     return prefix[:-1] + "0"  # the character after the slash
 
 
 def _states(state: MapState, entries: Iterable[EtcdEntry]) -> list[MapState]:
-    """The state after each command. Every node skips commands that do not decode."""
+    """Return the state after each command. Every node skips commands that do not decode."""
     states = []
     for frame in (frame for entry in entries for frame in entry.frames):
         try:
@@ -275,7 +311,7 @@ def _unpacked(snapshot: bytes) -> MapState:
 
 
 def _content(answer: dict[str, Any]) -> Content:
-    state, log = (one["response_range"].get("kvs", []) for one in answer["responses"])
+    state, log = (response["response_range"].get("kvs", []) for response in answer["responses"])
     entries = sorted(map(_entry, log), key=lambda entry: entry.revision)
     return Content(
         revision=int(answer["header"]["revision"]),

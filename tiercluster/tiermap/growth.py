@@ -12,8 +12,11 @@ _STAYING = (MemberState.SERVING, MemberState.BACKFILLING)
 
 
 def candidates(tier_map: TierMap) -> list[Member]:
-    """The members that may get a vote, each on a machine without one. There are none unless they
-    suffice for ENOUGH_VOTERS, all voters are UP, and the voters are left to the autopilot."""
+    """Return the members that could become voters, each on a machine that has no voter yet.
+
+    The list is empty unless the candidates suffice to reach ENOUGH_VOTERS, all voters are UP, and
+    the autopilot is on.
+    """
     missing = ENOUGH_VOTERS - len(tier_map.raft_voters)
     if missing <= 0 or tier_map.autopilot.is_off or not _are_all_voters_up(tier_map):
         return []
@@ -25,13 +28,13 @@ def candidates(tier_map: TierMap) -> list[Member]:
 
 
 def standby(tier_map: TierMap) -> Member | None:
-    """The candidate that has shown that it could vote, and waits to become the third voter."""
+    """Return the candidate that has proved able to vote, and waits to become the third voter."""
     proven = tier_map.autopilot.standby
     return next((m for m in candidates(tier_map) if m.incarnation == proven), None)
 
 
 def next_in_line(tier_map: TierMap) -> list[Member]:
-    """The candidates that may take the next step. Those in a zone without a vote go first."""
+    """Return the candidates that may offer their vote now, preferring zones without a voter."""
     if tier_map.voter_change.since or tier_map.is_stopped:
         return []
     third = standby(tier_map)
@@ -45,15 +48,17 @@ def next_in_line(tier_map: TierMap) -> list[Member]:
 
 
 def unfinished_since(tier_map: TierMap) -> int:
-    """The version in which the autopilot began the step that it still waits for; 0 if there is
-    none. A second voter that it has made waits for the third."""
+    """Return the version in which the autopilot began its unfinished change of voters, or 0.
+
+    Adding a second voter counts as unfinished until the third voter has been added.
+    """
     if tier_map.voter_change.since:
         return tier_map.voter_change.since if tier_map.voter_change.is_automatic else 0
     return tier_map.voters_since if tier_map.autopilot.second else 0
 
 
 def is_stranded(tier_map: TierMap) -> bool:
-    """Whether the autopilot has made a second voter, and the third is gone."""
+    """Return whether the autopilot has added a second voter, but lost the intended third."""
     is_leaving = tier_map.voter_change.node == tier_map.autopilot.second
     return bool(tier_map.autopilot.second) and not is_leaving and standby(tier_map) is None
 

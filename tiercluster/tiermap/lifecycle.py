@@ -61,8 +61,11 @@ UP = HOLDING | {HANDED_OVER, NO_TIER}
 
 
 class Transition(NamedTuple):
-    """One row of the table: any of ``commands`` may move a member from any of ``sources`` to any
-    of ``targets``. None stands for a node that is not in the map."""
+    """One row of the table of legal transitions.
+
+    Any of ``commands`` may move a member from any of ``sources`` to any of ``targets``. None stands
+    for a node that is not in the map.
+    """
 
     sources: Set[MemberState | None]
     commands: type | UnionType
@@ -127,15 +130,18 @@ def violations(before: TierMap, command: Command, after: TierMap) -> Iterator[st
 def _targets(
     source: MemberState | None, command: Command, is_stopped: bool
 ) -> set[MemberState | None]:
-    """The states to which the command may move a member that is in state ``source``."""
+    """Return the states to which the command may move a member that is in state ``source``."""
     rows = (t for t in TRANSITIONS if source in t.sources and isinstance(command, t.commands))
     return {state for t in rows if is_stopped or not t.only_while_stopped for state in t.targets}
 
 
 def _may_skip_backfill(before: TierMap, after: TierMap) -> bool:
-    """Whether a member may own keys without a backfill: a stopped cluster takes no writes that the
-    member could miss, and if no owner remains, there is no source to copy from."""
-    old, new = ({(m.id, m.incarnation) for m in one.serving} for one in (before, after))
+    """Return whether a member may own keys without first copying their entries.
+
+    There are two cases: a stopped cluster takes no writes that the member could miss, and if no
+    owner remains, there is no source to copy from.
+    """
+    old, new = ({(m.id, m.incarnation) for m in tier_map.serving} for tier_map in (before, after))
     return before.is_stopped or old.isdisjoint(new)
 
 

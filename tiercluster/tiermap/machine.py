@@ -154,7 +154,8 @@ def apply(state: MapState, command: Command) -> MapState:
 
     A command whose id is already among the outcomes is a duplicate, and changes nothing. Any other
     command adds an outcome. If it takes effect, it also makes the next version of the map, and adds
-    the events of that change."""
+    the events of that change.
+    """
     if any(outcome.command_id == command.id for outcome in state.outcomes):
         return state
     verdict = _judge(state.map, command)
@@ -171,7 +172,11 @@ def apply(state: MapState, command: Command) -> MapState:
 
 
 def outcome_of(state: MapState, command_id: str) -> Outcome | None:
-    """The result of a command; None if it was not applied, or more than MAX_OUTCOMES ago."""
+    """Look up the result of a command.
+
+    Returns:
+        None if the command has not been applied, or more than MAX_OUTCOMES commands ago.
+    """
     return next((o for o in reversed(state.outcomes) if o.command_id == command_id), None)
 
 
@@ -259,8 +264,11 @@ def _judge(tier_map: TierMap, command: Command) -> Verdict:
 
 
 def _committed(before: TierMap, verdict: Verdict, command: Command) -> TierMap:
-    """Normalize the verdict's map, and stamp it as the next version. Returns ``before`` if the
-    verdict changes nothing."""
+    """Derive the consequences of a verdict, and stamp the result as the next map version.
+
+    Returns:
+        The new map, or ``before`` if the verdict changes nothing.
+    """
     is_news = isinstance(command, ValuesLost)  # events are found by their versions
     if verdict.after is None or (verdict.after == before and not is_news):
         return before
@@ -290,19 +298,27 @@ def _committed(before: TierMap, verdict: Verdict, command: Command) -> TierMap:
 
 
 def _may_move(before: TierMap, after: TierMap) -> bool:
-    """Whether this step may change the holders of a slot. A stop does so only when it ends."""
+    """Return whether this step may change which members hold a slot.
+
+    During a cluster stop, only the step that ends the stop does.
+    """
     if before.is_stopped or after.is_stopped:
         return not after.is_stopped
     return before.holders_signature != after.holders_signature or before.recovery != after.recovery
 
 
 def _moves_of_slots(before: TierMap, after: TierMap) -> tuple[bool, bool]:
-    """Whether this step may take a slot from an owner that keeps serving, and whether it may give
-    one to such a member. A stopped cluster changes owners only where a disk is missing."""
+    """Determine how this step may move slots to or from members that keep serving.
+
+    A stopped cluster changes owners only where a disk is missing.
+
+    Returns:
+        Whether such a member may lose a slot that it owns, and whether it may gain a slot.
+    """
     if before.is_stopped:
-        had, have = ({m.id for m in one.members if m.disk_of} for one in (before, after))
+        had, have = ({m.id for m in tier_map.members if m.disk_of} for tier_map in (before, after))
         return False, bool(had - have)
-    were, are = ({m.id for m in one.serving} for one in (before, after))
+    were, are = ({m.id for m in tier_map.serving} for tier_map in (before, after))
     stay = {m.id for m in after.serving if m.disk_of} if after.is_stopped else are
     is_new_ring = before.ring != after.ring
     return is_new_ring or bool(are - were), is_new_ring or bool(were - stay)
@@ -315,16 +331,17 @@ def _may_displace(before: TierMap, after: TierMap) -> bool:
     other members only go DOWN or begin to backfill, a serving member can only move up in each
     preference list, and loses nothing. That argument fails for slots held because of a failure
     domain or a rebalance, so those cases always count as displacing. A member that is marked out of
-    sync is displaced too, which `Member.out_of_sync_version` records for that member alone."""
+    sync is displaced too, which `Member.out_of_sync_version` records for that member alone.
+    """
     if before.recovered_in != after.recovered_in:
         return True
     if before.is_stopped or after.is_stopped:
         return not after.is_stopped
     if before.roles == after.roles:
         return False
-    was, now = ({m.id: m.is_leaving for m in one.serving} for one in (before, after))
+    was, now = ({m.id: m.is_leaving for m in tier_map.serving} for tier_map in (before, after))
     return (
-        any(node not in was or was[node] > is_leaving for node, is_leaving in now.items())
+        any(node not in was or (was[node] and not is_leaving) for node, is_leaving in now.items())
         or bool(before.old_ring)
         or bool(before.unplaced - after.unplaced)
         or (before.ring, before.copies) != (after.new_ring, after.copies)
@@ -335,7 +352,7 @@ def _may_displace(before: TierMap, after: TierMap) -> bool:
 
 
 def _ends_visit(before: TierMap, after: TierMap) -> bool:
-    """Whether a guest leaves a slot in this step, although it could have stayed."""
+    """Return whether a guest (a temporary extra replica) leaves a slot voluntarily in this step."""
     guests = ((after.member(node), slots) for node, slots in before.guests)
     return any(m and m.may_visit and set(slots).difference(m.visits) for m, slots in guests)
 
@@ -345,7 +362,7 @@ def _may_release_temporary_replicas(before: TierMap, after: TierMap) -> bool:
     # The usual steps of a failover must not count:
     # 1. A freezes. B and C mark it out of sync, and it is voted out. B skips one of these maps.
     # 2. B would distrust its replicas of A's slots, which are the only copies left.
-    was, now = ({m.id: m for m in one.members if m.has_tier} for one in (before, after))
+    was, now = ({m.id: m for m in tier_map.members if m.has_tier} for tier_map in (before, after))
     staying = [(was.get(node, member), member) for node, member in now.items()]
     if any(m.catching_up for pair in staying for m in pair):
         return True
@@ -357,10 +374,13 @@ def _may_release_temporary_replicas(before: TierMap, after: TierMap) -> bool:
 
 
 def _stamped(before: Member | None, after: Member, version: int, by: str) -> Member:
-    """Record when the member changed: stamp a new incarnation or `NodeState` with the version, and
-    each changed tier with the version and the proposer.
+    """Return the member, stamped with the version in which it changed.
 
-    Other rules compare these versions to reject stale commands, and drains take turns by them."""
+    A new incarnation or `NodeState` gets the version. Each changed tier gets the version and the
+    proposer.
+
+    Other rules compare these versions to reject stale commands, and drains take turns by them.
+    """
     if before == after:
         return after
     olds = before.tiers if before else (None,) * len(after.tiers)
@@ -390,7 +410,7 @@ def _has_new_state_or_incarnation(before: Member | None, after: Member) -> bool:
 
 
 def _serving(members: tuple[Member, ...]) -> list[tuple[str, str]]:
-    """The id and incarnation of each serving member. Any change raises the ring version."""
+    """List the id and incarnation of each serving member. Any change raises the ring version."""
     return [(m.id, m.incarnation) for m in members if m.serves]
 
 
@@ -401,8 +421,11 @@ def _digest(previous: str, command: Command, version: int) -> str:
 
 
 def _events(before: TierMap, after: TierMap, command: Command) -> Iterator[Event]:
-    """Describe a step for `tiercluster events`: a stop or resumption of the cluster, and each
-    change of a member's incarnation, state or vote, or of a tier's state or suspicion."""
+    """Yield the events that describe a step for `tiercluster events`.
+
+    They cover a stop or resumption of the cluster, lost values, quotas, and each change of a
+    member's incarnation, state or vote, or of a tier's state or suspicion.
+    """
     if before.version == after.version:
         return
     earlier = {member.id: member for member in before.members}
@@ -419,7 +442,9 @@ def _events(before: TierMap, after: TierMap, command: Command) -> Iterator[Event
             was = old.state if old else NodeState.LEFT
             saved = after.stop.report_of(member)
             facts = (("saved", saved.entries), ("lost", saved.lost)) if saved else evidence
-            yield _event(after, command, member.id, was, member.state, member.reason, facts)
+            yield _event(
+                after, command, member.id, was, member.state, member.reason, evidence=facts
+            )
         if after.voters_since == after.version and old and bool(old.raft) != bool(member.raft):
             yield _vote_event(after, command, old, member)
         for record, new in zip(old.tiers if old else (), member.tiers, strict=False):
@@ -428,22 +453,24 @@ def _events(before: TierMap, after: TierMap, command: Command) -> Iterator[Event
 
 
 def _stop_event(before: TierMap, after: TierMap, command: Command) -> Event:
-    """The event for a cluster that has just stopped or resumed."""
+    """Build the event for a cluster that has just stopped or resumed."""
     if after.is_stopped:
         why = "asked to stop" if after.stop.ordered else "all members have stopped, or are stopping"
-        return _event(after, command, CLUSTER, "RUNNING", "STOPPED", why, ())
+        return _event(after, command, CLUSTER, "RUNNING", "STOPPED", why)
     lacking = ", ".join(m.id for m in after.present if not m.disk_of)
     why = brief(f"without the disks of {lacking}") if lacking else "with all disks"
-    return _event(after, command, CLUSTER, "STOPPED", "RUNNING", why, ())
+    return _event(after, command, CLUSTER, "STOPPED", "RUNNING", why)
 
 
 def _quota_event(before: TierMap, after: TierMap, command: LimitNamespace) -> Event:
-    """Every client may read the events, so this one does not name its namespace."""
+    """Build the event for a changed quota, without the namespace: any client may read events."""
     old = dict(before.quotas).get(command.namespace, 0)
     new = command.limit_bytes
     was, is_now = ("LIMITED" if limit else "UNLIMITED" for limit in (old, new))
     facts = ("old_bytes", old), ("new_bytes", new)
-    return _event(after, command, CLUSTER, was, is_now, "the quota of a namespace changed", facts)
+    return _event(
+        after, command, CLUSTER, was, is_now, "the quota of a namespace changed", evidence=facts
+    )
 
 
 def _loss_event(after: TierMap, command: ValuesLost) -> Event:
@@ -451,18 +478,21 @@ def _loss_event(after: TierMap, command: ValuesLost) -> Event:
     verb = "were" if is_counted else "may have been"
     reason = f"costly or much-read values {verb} lost: {_LOSSES[command.cause]}"
     facts = ("cause", str(command.cause)), ("values" if is_counted else "slots", command.count)
-    return _event(after, command, command.by, "", LOST, reason, facts)
+    return _event(after, command, command.by, "", LOST, reason, evidence=facts)
 
 
 def _vote_event(after: TierMap, command: Command, old: Member, new: Member) -> Event:
-    """The event for a member that has gained or lost its vote."""
+    """Build the event for a member that has gained or lost its vote."""
     was, is_now = ("VOTER" if member.raft else "NON_VOTER" for member in (old, new))
-    return _event(after, command, new.id, was, is_now, _voters_text(after), ())
+    return _event(after, command, new.id, was, is_now, _voters_text(after))
 
 
 def _placement_events(state: MapState, after: TierMap, command: Command) -> Iterator[Event]:
-    """The event for a failed disk that has left the placement, or has returned to it. The tier's
-    state stays the same. Of a drained disk, both go without saying."""
+    """Yield an event if a failed disk has stopped counting as a replica, or counts again.
+
+    The tier's state stays the same. A drained disk gets no such events, because the drain and the
+    restore imply them.
+    """
     if not isinstance(command, DiskUnplaced | DiskPlaced) or after is state.map:
         return
     was = state.map.member(command.node)
@@ -470,9 +500,9 @@ def _placement_events(state: MapState, after: TierMap, command: Command) -> Iter
     ref = str(TierRef(was.id, Tier.COLD))
     shown = was.tier(Tier.COLD).state
     if isinstance(command, DiskUnplaced):
-        yield _event(after, command, ref, shown, shown, _UNPLACED, command.evidence)
+        yield _event(after, command, ref, shown, shown, _UNPLACED, evidence=command.evidence)
     elif any((e.version, e.reason) == (was.unplaced_in, _UNPLACED) for e in state.events):
-        yield _event(after, command, ref, shown, shown, _PLACED, ())
+        yield _event(after, command, ref, shown, shown, _PLACED)
 
 
 def _tier_event(
@@ -481,8 +511,8 @@ def _tier_event(
     ref = str(TierRef(node, new.tier))
     if isinstance(command, DiskReadOnly):
         why = new.why if new.is_read_only else "its disk takes writes again"
-        return _event(after, command, ref, old.state, new.state, why, ())
-    return _event(after, command, ref, old.state, new.state, new.reason, new.evidence)
+        return _event(after, command, ref, old.state, new.state, why)
+    return _event(after, command, ref, old.state, new.state, new.reason, evidence=new.evidence)
 
 
 def _event(
@@ -492,7 +522,8 @@ def _event(
     old: str,
     new: str,
     reason: str,
-    evidence: Evidence,
+    *,
+    evidence: Evidence = (),
 ) -> Event:
     return Event(
         version=after.version,
@@ -541,8 +572,12 @@ def stale(reason: str) -> Verdict:
 
 
 def refused(reason: str, after: TierMap | None = None) -> Verdict:
-    """Reject a command that a rule forbids. ``after``: a map to commit nevertheless, such as one
-    that marks the failed tier as suspect."""
+    """Reject a command that a rule forbids.
+
+    Args:
+        reason: The explanation for the proposer.
+        after: A map to commit nevertheless, such as one that marks the failed tier as suspect.
+    """
     return Verdict(OutcomeCode.REFUSED, reason, after)
 
 
@@ -553,8 +588,10 @@ def unknown(node: str) -> Verdict:
 def for_all(
     tier_map: TierMap, command: _ForSeveral, judge: Callable[[TierMap, _ForSeveral], Verdict]
 ) -> Verdict:
-    """Judge a command for its node and each node in ``along``, atomically: if one node's verdict is
-    a failure, no node changes."""
+    """Apply a rule atomically to the command's node and to each node in ``along``.
+
+    If the rule rejects the command for any node, no node changes.
+    """
     after = tier_map
     for node in (*command.along, command.node):
         verdict = judge(after, replace(command, node=node, along=()))
@@ -565,7 +602,7 @@ def for_all(
 
 
 def current_member(tier_map: TierMap, node: str, incarnation: str) -> Member | Verdict:
-    """The member, or the verdict on a command about an unknown node or another incarnation."""
+    """Return the member, or a rejection if the node is unknown or has another incarnation."""
     member = tier_map.member(node)
     if member is None:
         return unknown(node)
@@ -575,7 +612,7 @@ def current_member(tier_map: TierMap, node: str, incarnation: str) -> Member | V
 
 
 def present_member(tier_map: TierMap, node: str) -> Member | Verdict:
-    """The member, or the verdict on a command about a node that is unknown or has LEFT."""
+    """Return the member, or a rejection if the node is unknown or has LEFT."""
     member = tier_map.member(node)
     if member is None:
         return unknown(node)
@@ -589,19 +626,19 @@ def _has_left(node: str) -> Verdict:
 
 
 def with_member(tier_map: TierMap, member: Member) -> TierMap:
-    """The map with this member added or replaced, in the order of ids."""
+    """Return the map with this member added or replaced, keeping the members sorted by id."""
     members = {m.id: m for m in tier_map.members} | {member.id: member}
     return replace(tier_map, members=tuple(members[node] for node in sorted(members)))
 
 
 def with_records(member: Member, *records: TierRecord) -> Member:
-    """The member with these tiers replaced."""
+    """Return the member with these tiers replaced."""
     changed = {record.tier: record for record in records}
     return replace(member, tiers=tuple(changed.get(t, member.tier(t)) for t in TIERS))
 
 
 def with_record(tier_map: TierMap, ref: TierRef, record: TierRecord) -> TierMap:
-    """The map with one tier's record replaced; unchanged if the node is unknown."""
+    """Return the map with one tier's record replaced; unchanged if the node is unknown."""
     member = tier_map.member(ref.node)
     return with_member(tier_map, with_records(member, record)) if member else tier_map
 
@@ -654,8 +691,11 @@ def _join_first(tier_map: TierMap, command: NodeJoined) -> Verdict:
 
 
 def _raft_address_of(tier_map: TierMap, command: NodeJoined) -> str:
-    """The Raft address to record for a joining node. A voter may change its address, but once the
-    map has voters, a node's own settings can neither give it a vote nor take its vote away."""
+    """Choose the Raft address to record for a joining node; empty for a non-voter.
+
+    A voter may change its address. But once the map has voters, a node's own settings can neither
+    give it a vote nor take its vote away.
+    """
     voters = dict(tier_map.raft_voters)
     if not voters:
         return command.raft
@@ -663,8 +703,11 @@ def _raft_address_of(tier_map: TierMap, command: NodeJoined) -> str:
 
 
 def _join(tier_map: TierMap, member: Member, command: NodeJoined) -> Verdict:
-    """Put the joining member into the map. The first member founds the cluster, and fixes the
-    shared settings; a later member with different settings is told that they are ignored."""
+    """Put the joining member into the map.
+
+    The first member founds the cluster, and fixes the shared settings. A later member with
+    different settings is told that they are ignored.
+    """
     if not command.expected and _joins_drained_machine(tier_map, member):
         why = f"{member.first_member} is drained"
         out = tuple(replace(r, admin=AdminState.OUT, reason=why) for r in member.tiers)
@@ -692,7 +735,8 @@ def _joins_drained_machine(tier_map: TierMap, member: Member) -> bool:
     """Whether a new member must start drained, because its machine's other members are.
 
     An operator who drained a machine expects it to hold nothing, even after shards are added.
-    Readmitted members that have not joined yet are ignored."""
+    Readmitted members that have not joined yet are ignored.
+    """
     node_of = with_member(tier_map, member).started_as()
     node = node_of[member.id]
     others = [m for m in tier_map.present if node_of[m.id] == node and m.incarnation]
@@ -701,14 +745,14 @@ def _joins_drained_machine(tier_map: TierMap, member: Member) -> bool:
 
 
 def _with_joined(tier_map: TierMap, member: Member, command: NodeJoined) -> TierMap:
-    """The map with the member's new incarnation. The first join also names the cluster."""
+    """Return the map with the member's new incarnation. The first join also names the cluster."""
     # Reports by an earlier incarnation of this node do not count for the new one.
     after = _without_reports_of({member.id}, with_member(tier_map, member))
     return replace(after, cluster=tier_map.cluster or command.cluster)
 
 
 def _ignored_replicas_notice(tier_map: TierMap, command: NodeJoined) -> list[str]:
-    """The notice for a node whose ``replicas`` differs from the cluster's."""
+    """Return a notice if the node's ``replicas`` differs from the cluster's."""
     agreed = tier_map.replicas
     if agreed == command.replicas:
         return []
@@ -716,7 +760,7 @@ def _ignored_replicas_notice(tier_map: TierMap, command: NodeJoined) -> list[str
 
 
 def _ignored_limit_notice(tier_map: TierMap, command: NodeJoined) -> list[str]:
-    """The notice for a node whose ``max_unavailable`` differs from the cluster's."""
+    """Return a notice if the node's ``max_unavailable`` differs from the cluster's."""
     # Compare as printed: a third may be written with more or fewer digits.
     agreed = f"{tier_map.max_unavailable:g}"
     offered = f"{command.max_unavailable:g}"
@@ -727,7 +771,9 @@ def _ignored_limit_notice(tier_map: TierMap, command: NodeJoined) -> list[str]:
 
 def _make_room(tier_map: TierMap) -> TierMap:
     """Free a place for a new member in a full map, by forgetting the non-voter that left first.
-    LEFT members otherwise stay listed, which keeps them from rejoining."""
+
+    LEFT members otherwise stay listed, which keeps them from rejoining.
+    """
     left = [m for m in tier_map.members if m.state is NodeState.LEFT and not m.votes]
     if len(tier_map.members) < MAX_MEMBERS or not left:
         return tier_map
@@ -751,13 +797,16 @@ def _newcomer(command: NodeJoined) -> Member:
 
 
 def _rejoined(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:
-    """The record of a known member's new incarnation. Each tier whose contents can no longer be
-    trusted gets a new generation."""
-    keeps_cold = command.disk_of == _valid_disk(tier_map, member) != ""
-    keeps_cold &= tier_map.is_stopped or not command.has_crashed
+    """Build the record of a known member that joins with a new incarnation.
+
+    Each tier whose contents can no longer be trusted gets a new generation.
+    """
+    keeps_cold = bool(command.disk_of) and command.disk_of == _valid_disk(tier_map, member)
+    if command.has_crashed and not tier_map.is_stopped:
+        keeps_cold = False
     keeps_all = keeps_cold and process_of(command.disk_of) == process_of(command.incarnation)
     if keeps_cold and command.has_crashed and len(tier_map.present) == 1:
-        # It has just synced its ledger, and has no replica to serve while probes confirm that.
+        # The node has just synced its ledger, and has no replica to serve while probes run.
         member = replace(member, tiers=tuple(map(_healthy, member.tiers)))
     return replace(
         member,
@@ -783,7 +832,7 @@ def _rejoined(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:
 
 
 def _valid_disk(tier_map: TierMap, member: Member) -> str:
-    """The incarnation whose disk the member may use again; "" for none."""
+    """Return the incarnation whose disk contents the member may reuse; empty if there is none."""
     # A disk that was closed cleanly may still be out of date:
     #   1. A stops, with a key on its disk. B owns the key from then on, and overwrites it.
     #   2. A comes back, and gets the key back. If it kept its disk, the old value would be there.
@@ -794,9 +843,12 @@ def _valid_disk(tier_map: TierMap, member: Member) -> str:
 
 
 def _after_restart(record: TierRecord, keeps_cold: bool) -> TierRecord:
-    """A tier's record after its node has restarted. Hot and warm come back empty and healthy. Cold
-    keeps its health, and starts a new generation, which hides the outdated entries, unless the disk
-    is still current (``keeps_cold``). An operator's drain stays in force."""
+    """Return a tier's record as it is after the node has restarted.
+
+    Hot and warm come back empty and healthy. Cold keeps its health, and starts a new generation,
+    which hides the outdated entries, unless the disk is still current (``keeps_cold``). An
+    operator's drain stays in force.
+    """
     if record.tier is not Tier.COLD:
         return _emptied(record)
     generation = record.generation + (0 if keeps_cold else 1)
@@ -808,13 +860,16 @@ def _healthy(record: TierRecord) -> TierRecord:
 
 
 def _emptied(record: TierRecord) -> TierRecord:
-    """The tier as healthy and empty: the new generation hides all earlier entries."""
+    """Mark the tier healthy and empty: the new generation hides all earlier entries."""
     return replace(_healthy(record), generation=record.generation + 1, suspect=False)
 
 
 def node_stopped(tier_map: TierMap, command: NodeStopped) -> Verdict:
-    """Mark a member DOWN after its clean stop. If no running member would remain, stop the cluster
-    first, so that this member's disk is awaited."""
+    """Mark a member DOWN after its clean stop.
+
+    If no running member would remain, the cluster is stopped first, so that the next start waits
+    for this member's disk.
+    """
     member = current_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
         return member
@@ -842,15 +897,16 @@ def remove_node(tier_map: TierMap, command: RemoveNode) -> Verdict:
 
 
 def _is_voter_change_blocked(tier_map: TierMap) -> bool:
-    """Whether the pending change of the voters can never complete, because it needs a VoterReady
-    from members that have LEFT."""
+    """Return whether the pending change of voters needs a VoterReady from removed members."""
     left = [m.id for m in tier_map.next_voters if m.state is NodeState.LEFT]
     return tier_map.voter_change.learner in left or 2 * len(left) >= len(tier_map.next_voters)
 
 
 def _readmit(tier_map: TierMap, member: Member, command: Restore) -> Verdict:
-    """Let a member that LEFT join again, as if it were new: its old entries are invalid, and there
-    is no incarnation for a join to expect."""
+    """Let a removed (LEFT) member join again, as if it were new.
+
+    The member's old entries are invalid, and there is no incarnation for a join to expect.
+    """
     reason = brief(f"readmitted by {command.by}" if command.by else "readmitted")
     tiers = tuple(_emptied(replace(record, admin=AdminState.IN)) for record in member.tiers)
     back = replace(
@@ -873,7 +929,7 @@ def report_unreachable(tier_map: TierMap, command: ReportUnreachable) -> Verdict
     #   1. A dies. B and C propose their reports, which are delayed.
     #   2. A starts again, joins, and serves.
     #   3. The reports are committed. Unchecked, they would vote out a healthy member.
-    named = (current_member(tier_map, *one) for one in command.about)
+    named = (current_member(tier_map, *subject) for subject in command.about)
     verdict = _combined_verdict(tier_map, [_reported(member, refusal, command) for member in named])
     if verdict.after and _must_stop_first(normalize_reports(verdict.after)):
         return report_unreachable(_stopped(tier_map), command)
@@ -883,8 +939,7 @@ def report_unreachable(tier_map: TierMap, command: ReportUnreachable) -> Verdict
 def _refusal_of_reporter(
     tier_map: TierMap, reporter: Member | None, command: ReportUnreachable
 ) -> Verdict | None:
-    """Why the reporter's reports do not count; None for the current incarnation of an UP
-    grantor."""
+    """Return a rejection, or None if the reporter is the current incarnation of an UP grantor."""
     if reporter is None or reporter.state is not NodeState.UP:
         return stale(f"{command.by or 'nobody'} is not another member that is UP")
     if command.by_incarnation not in ("", reporter.incarnation):
@@ -895,7 +950,7 @@ def _refusal_of_reporter(
 def _reported(
     member: Member | Verdict, refusal: Verdict | None, command: ReportUnreachable
 ) -> Member | Verdict:
-    """The member with the report added, or the verdict that explains why nothing changes."""
+    """Return the member with the report added, or a verdict that explains why nothing changes."""
     if isinstance(member, Verdict):
         return member
     if member.state is not NodeState.UP:
@@ -911,12 +966,12 @@ def _reported(
 
 def report_reachable(tier_map: TierMap, command: ReportReachable) -> Verdict:
     """Withdraw a grantor's reports, so that they no longer count toward marking members DOWN."""
-    named = (current_member(tier_map, *one) for one in command.about)
+    named = (current_member(tier_map, *subject) for subject in command.about)
     return _combined_verdict(tier_map, [_withdrawn(member, command.by) for member in named])
 
 
 def _withdrawn(member: Member | Verdict, by: str) -> Member | Verdict:
-    """The member without the report of grantor ``by``, or a verdict if there is no such report."""
+    """Return the member without the report of grantor ``by``, or a verdict if there is none."""
     if isinstance(member, Verdict):
         return member
     if by not in member.unreachable_by:
@@ -925,18 +980,23 @@ def _withdrawn(member: Member | Verdict, by: str) -> Member | Verdict:
 
 
 def _combined_verdict(tier_map: TierMap, results: list[Member | Verdict]) -> Verdict:
-    """Combine the results of a command about several members: the map with all changed members, or
-    the first verdict if no member has changed."""
-    changed = {one.id: one for one in results if isinstance(one, Member)}
+    """Combine the results of a command about several members into one verdict.
+
+    Returns:
+        Success with all changed members in the map, or the first verdict if no member has changed.
+    """
+    changed = {result.id: result for result in results if isinstance(result, Member)}
     if not changed and isinstance(results[0], Verdict):
         return results[0]
     return done(replace(tier_map, members=tuple(changed.get(m.id, m) for m in tier_map.members)))
 
 
 def normalize_grantors(before: TierMap, after: TierMap) -> TierMap:
-    """On etcd, choose the grantors again when a member is added, removed, or changes its host or
-    zone. With Raft the voters are the grantors, and there is nothing to choose."""
-    were, are = ([(m.id, m.host, m.zone) for m in one.present] for one in (before, after))
+    """Choose the lease grantors anew on etcd, if the members or their hosts or zones changed.
+
+    With Raft the voters are the grantors, and there is nothing to choose.
+    """
+    were, are = ([(m.id, m.host, m.zone) for m in tier_map.present] for tier_map in (before, after))
     if were == are or not after.is_on_etcd:
         return after
     chosen = _chosen_grantors(after.present)
@@ -949,7 +1009,8 @@ def _chosen_grantors(members: Sequence[Member]) -> set[str]:
     """Choose up to MAX_GRANTORS members, so that leases survive the loss of one failure domain.
 
     Seats are spread over zones, or over hosts if there are too few zones. Current grantors are
-    preferred. With at least MIN_DOMAINS domains, no domain gets half of the seats."""
+    preferred. With at least MIN_DOMAINS domains, no domain gets half of the seats.
+    """
     has_zones = len({m.domain for m in members}) >= MIN_DOMAINS
     domain: Callable[[Member], str] = attrgetter("domain" if has_zones else "machine")
     rest = sorted(members, key=lambda m: (not m.grants_leases, m.state is not NodeState.UP))
@@ -970,7 +1031,8 @@ def normalize_reports(tier_map: TierMap) -> TierMap:
     """Mark DOWN each member that half of the grantors report unreachable.
 
     Only reports by UP grantors count. Members therefore go DOWN one at a time, in the order of
-    their ids, and each loses its own reports before the next is judged."""
+    their ids, and each loses its own reports before the next is judged.
+    """
     grantors = tier_map.grantors
     while True:
         others = {
@@ -986,8 +1048,11 @@ def normalize_reports(tier_map: TierMap) -> TierMap:
 
 
 def _is_voted_out(member: Member, grantors: int, tier_map: TierMap) -> bool:
-    """Whether the reports suffice to mark the member DOWN. Once the guard's limit is reached, only
-    ``lost`` reports (see `ReportUnreachable`) count: a busy host must not empty the cluster."""
+    """Return whether enough grantors report the member unreachable to mark it DOWN.
+
+    Once the guard's limit is reached, only ``lost`` reports (see `ReportUnreachable`) count: a busy
+    host must not empty the cluster.
+    """
     needed = half_of(grantors)
     if member.state is not NodeState.UP or len(member.unreachable_by) < needed:
         return False
@@ -997,23 +1062,26 @@ def _is_voted_out(member: Member, grantors: int, tier_map: TierMap) -> bool:
 
 
 def _is_room_for(member: Member, tier_map: TierMap) -> bool:
-    """Whether the guard allows this member to go DOWN. Drained and backfilling members count as
-    already out, because this member may have the only copy of entries that they lack."""
+    """Return whether the guard's limit on unavailable members allows this member to go DOWN.
+
+    Drained and backfilling members count as already out, because this member may have the only copy
+    of entries that they lack.
+    """
     present = tier_map.present
     out = [m for m in present if m is member or not m.serves]
     return len(out) <= Guard.of(tier_map).allowed_out(len(present)) or is_one_fault(tier_map, out)
 
 
 def _voted_out(member: Member, grantors: tuple[str, ...]) -> Member:
-    """The member marked DOWN, with a reason that names the grantors that reported it."""
+    """Mark the member DOWN, with a reason that names the grantors that reported it."""
     by = member.unreachable_by
-    others = len(grantors) - (member.id in grantors)
+    others = len(grantors) - 1 if member.id in grantors else len(grantors)
     reason = f"unreachable from {len(by)} of its {others} grantors ({', '.join(by)})"
     return _taken_out(member, NodeState.DOWN, brief(reason))
 
 
 def _without_reports_of(nodes: set[str], tier_map: TierMap) -> TierMap:
-    """The map without the reports that ``nodes`` have made."""
+    """Remove from the map all unreachability reports that ``nodes`` have made."""
     if not any(nodes.intersection(m.unreachable_by) for m in tier_map.members):
         return tier_map
     kept = tuple(_without_reports_by(nodes, m) for m in tier_map.members)
@@ -1029,8 +1097,10 @@ def _without_reports_by(nodes: set[str], member: Member) -> Member:
 
 
 def _taken_out(member: Member, state: NodeState, reason: str) -> Member:
-    """The member once it is DOWN or LEFT. Its draining tiers count as drained: nothing can be moved
-    off them any more."""
+    """Mark the member DOWN or LEFT.
+
+    Its draining tiers count as drained, because nothing can be moved off them any more.
+    """
     records = (
         replace(r, admin=AdminState.OUT, reason=f"drained when its node went {state}", evidence=())
         for r in member.tiers
@@ -1074,8 +1144,12 @@ def _failed(record: TierRecord, command: TierFailed) -> TierRecord:
 def _suspected(
     tier_map: TierMap, record: TierRecord, command: TierFailed, reason: str
 ) -> TierMap | None:
-    """The map with the tier marked as suspect: failing, but kept UP by the guard. None if the tier
-    is already marked, so that repeated failures make no new versions."""
+    """Mark the tier as suspect: failing, but kept UP by the guard.
+
+    Returns:
+        The new map; None if the tier is already marked, so that repeated failures make no new
+        versions.
+    """
     if record.suspect:
         return None
     marked = replace(record, suspect=True, reason=reason, evidence=command.evidence)
@@ -1121,8 +1195,10 @@ def tier_recovered(tier_map: TierMap, command: TierRecovered) -> Verdict:
 def _current_record(
     tier_map: TierMap, command: TierFailed | TierRecovering | TierRecovered
 ) -> TierRecord | Verdict:
-    """The tier's record, or a verdict if the command is not about the current generation. A delayed
-    command about earlier contents must neither fail nor recover the tier."""
+    """Return the tier's record, or a rejection if the command is about another generation.
+
+    A delayed command about earlier contents must neither fail nor recover the tier.
+    """
     member = present_member(tier_map, command.ref.node)
     if isinstance(member, Verdict):
         return member
@@ -1152,7 +1228,10 @@ def drain(tier_map: TierMap, command: Drain) -> Verdict:
 
 
 def _draining(tier_map: TierMap, member: Member, command: Drain) -> Member:
-    """The member with the drain begun. A forced one gives up at once if nobody can take over."""
+    """Return the member with its drain begun.
+
+    A forced drain stops waiting at once if no other member can take the data.
+    """
     changed = _with_each_tier(member, command.tiers, lambda record: _drain(record, member, command))
     others = [m for m in tier_map.up if m.id not in (command.node, *command.along)]
     if command.tiers == (Tier.COLD,):
@@ -1174,7 +1253,10 @@ def drain_stalled(tier_map: TierMap, command: DrainStalled) -> Verdict:
 
 
 def _given_up(member: Member, tiers: tuple[Tier, ...]) -> Member:
-    """The member once the forced drains of these tiers wait no longer, nor does its handover."""
+    """Return the member with the forced drains of these tiers no longer waiting for copies.
+
+    If the member has no usable tier left, its handover ends too.
+    """
     forced = [record for record in member.tiers if record.tier in tiers and record.is_forced]
     changed = with_records(member, *(replace(record, reason=GIVEN_UP) for record in forced))
     if forced and changed.is_going:
@@ -1183,8 +1265,10 @@ def _given_up(member: Member, tiers: tuple[Tier, ...]) -> Member:
 
 
 def _refusal_of_drain(before: TierMap, after: TierMap, changed: list[Member]) -> str:
-    """Why the drain is unsafe: the guard objects, or the only member would lose all entries. Empty
-    if the drain is allowed."""
+    """Explain why a drain is unsafe; return an empty string if it is allowed.
+
+    A drain is unsafe if the guard objects, or if the only member would lose all its entries.
+    """
     reasons = [Guard.of(before).refusal(before, after, is_planned=True)]
     member = next((member for member in changed if member.is_going), None)
     if member is not None and len(before.present) == 1:
@@ -1195,7 +1279,7 @@ def _refusal_of_drain(before: TierMap, after: TierMap, changed: list[Member]) ->
 
 
 def _drain(record: TierRecord, member: Member, command: Drain) -> TierRecord:
-    """One tier after a Drain: DRAINING, or OUT at once if its node is not UP."""
+    """Mark one tier DRAINING, or OUT at once if its node is not UP."""
     if record.admin is AdminState.DRAINING and command.force and record.reason != GIVEN_UP:
         return replace(record, reason=FORCED)
     if record.admin is not AdminState.IN:
@@ -1227,7 +1311,7 @@ def drained(tier_map: TierMap, command: Drained) -> Verdict:
 
 
 def _drained(record: TierRecord, command: Drained) -> TierRecord:
-    """One tier after a Drained: OUT if it was still DRAINING, and otherwise unchanged."""
+    """Mark one tier OUT if it is still DRAINING."""
     if record.admin is not AdminState.DRAINING:
         return record
     return replace(record, admin=AdminState.OUT, reason="drained", evidence=command.evidence)
@@ -1248,8 +1332,11 @@ def restore(tier_map: TierMap, command: Restore) -> Verdict:
 
 
 def _restore(record: TierRecord, member: Member) -> TierRecord:
-    """One tier after a Restore. A tier that may have been closed starts a new generation, and any
-    tier that is not known to work must pass its probes first."""
+    """Apply a Restore to one tier's record.
+
+    A tier that may have been closed starts a new generation, and any tier that is not known to work
+    must pass its probes first.
+    """
     match record.admin, record.health:
         case AdminState.OUT, _:
             return _put_back(record, Health.RECOVERING, record.generation + 1)
@@ -1265,7 +1352,7 @@ def _restore(record: TierRecord, member: Member) -> TierRecord:
 
 
 def _put_back(record: TierRecord, health: Health, generation: int) -> TierRecord:
-    """The record of a tier that an operator has restored."""
+    """Build the record of a tier that an operator has restored."""
     return replace(
         record,
         health=health,
@@ -1280,12 +1367,12 @@ def _put_back(record: TierRecord, health: Health, generation: int) -> TierRecord
 def _with_each_tier(
     member: Member, tiers: tuple[Tier, ...], step: Callable[[TierRecord], TierRecord]
 ) -> Member:
-    """The member with ``step`` applied to the record of each of these tiers."""
+    """Return the member with ``step`` applied to the record of each of these tiers."""
     return with_records(member, *(step(member.tier(tier)) for tier in set(tiers)))
 
 
 def _subject(node: str, tiers: tuple[Tier, ...]) -> str:
-    """The start of a sentence about these tiers, such as ``n1/hot, n1/warm are``."""
+    """Begin a sentence about these tiers, such as ``n1/hot, n1/warm are``."""
     names = ", ".join(f"{node}/{tier}" for tier in tiers) or f"no tier of {node}"
     return f"{names} {'are' if len(tiers) > 1 else 'is'}"
 
@@ -1337,8 +1424,10 @@ def disk_placed(tier_map: TierMap, command: DiskPlaced) -> Verdict:
 
 
 def _with_drained_disks_unplaced(tier_map: TierMap, version: int) -> TierMap:
-    """Take each drained or draining disk out of the placement, as far as the guard allows. A member
-    that is drained as a whole needs no stand-ins, because it hands its slots over."""
+    """Stop counting drained and draining disks as replicas, as far as the guard allows.
+
+    A member that is drained as a whole needs no stand-ins, because it hands its slots over.
+    """
     for member in tier_map.present:
         is_drained = member.tier(Tier.COLD).admin is not AdminState.IN and member.has_usable
         if is_drained and member.is_placed and not refusal_of_unplacing(tier_map, member.id):
@@ -1393,8 +1482,11 @@ def node_backfilled(tier_map: TierMap, command: NodeBackfilled) -> Verdict:
 
 
 def rebalanced(tier_map: TierMap, command: Rebalanced) -> Verdict:
-    """End a rebalance: switch to the new ring, and let the new members serve. Stale if a member or
-    the ring has changed since the proposer saw that all copies were complete."""
+    """End a rebalance: switch to the new ring, and let the new members serve.
+
+    The command is stale if a member or the ring has changed since the proposer saw that all copies
+    were complete.
+    """
     if not tier_map.old_ring:
         return noop("all keys are already placed by the current ring")
     late = next((m.id for m in tier_map.members if m.changed_in > command.known), None)
@@ -1412,7 +1504,8 @@ def rebalanced(tier_map: TierMap, command: Rebalanced) -> Verdict:
 
 def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
     """Release leaving members from their slots, if the remaining members have all their entries."""
-    after, serving = tier_map, set[str]()  # the named members that still serve
+    after = tier_map
+    serving = set[str]()  # the named members that still serve
     for node, incarnation in ((command.node, command.incarnation), *command.along):
         member = _member_to_hand_over(tier_map, node, incarnation, command.stops)
         if isinstance(member, Verdict):
@@ -1421,7 +1514,8 @@ def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
         keeps = node in command.keeping
         released = replace(member, handed_over=True, stopping=stopping, keeps_last_copies=keeps)
         after = with_member(after, released)
-        serving |= {member.id} if member.serves else set()
+        if member.serves:
+            serving.add(member.id)
     who = command.node + (f" and {len(command.along)} more" if command.along else "")
     if not serving:  # members that own no keys have nothing to hand over
         return done(after, f"{who} is leaving")
@@ -1438,16 +1532,18 @@ def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
     #   1. A is drained. B has copied its entries, and A proposes this.
     #   2. A is restored, so B gives them up. A is drained again, and B begins anew.
     #   3. The proposal is committed. Unchecked, B would own the keys without their entries.
-    for member in tier_map.serving if tier_map.copies == 1 else ():
-        if member.id in serving and (member.changed_in > command.known or not member.is_leaving):
-            return stale(f"the next owners may lack entries of {member.id}")
+    if tier_map.copies == 1:
+        for member in tier_map.serving:
+            is_interrupted = member.changed_in > command.known or not member.is_leaving
+            if member.id in serving and is_interrupted:
+                return stale(f"the next owners may lack entries of {member.id}")
     return done(after, f"others have the keys of {who}")
 
 
 def _member_to_hand_over(
     tier_map: TierMap, node: str, incarnation: str, stops: bool
 ) -> Member | Verdict:
-    """The member, or a verdict if this incarnation has no handover to complete."""
+    """Return the member, or a verdict if this incarnation has no handover to complete."""
     member = tier_map.member(node)
     if member is None:
         return unknown(node)
@@ -1461,8 +1557,7 @@ def _member_to_hand_over(
 
 
 def replica_out_of_sync(tier_map: TierMap, command: ReplicaOutOfSync) -> Verdict:
-    """Record that an owner cannot reach a replica, so that writes no longer wait for the
-    replica."""
+    """Record that an owner cannot reach a replica, so that writes stop waiting for that replica."""
     member = _replica_of_proposer(tier_map, command)
     if isinstance(member, Verdict):
         return member
@@ -1495,7 +1590,10 @@ def replica_in_sync(tier_map: TierMap, command: ReplicaInSync) -> Verdict:
 
 
 def visit(tier_map: TierMap, command: Visit) -> Verdict:
-    """Record in which slots a member is a guest. The member corrects a command that comes late."""
+    """Record the slots for which a member is a guest (a temporary extra replica).
+
+    If an outdated command arrives late, the member corrects the map with another command.
+    """
     member = _up_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
         return member
@@ -1510,8 +1608,10 @@ def visit(tier_map: TierMap, command: Visit) -> Verdict:
 def _replica_of_proposer(
     tier_map: TierMap, command: ReplicaOutOfSync | ReplicaInSync
 ) -> Member | Verdict:
-    """The replica that the command names, or a verdict unless owner and replica are two different
-    UP members with the named incarnations."""
+    """Return the replica that the command names, or a rejection.
+
+    Owner and replica must be two different UP members with the named incarnations.
+    """
     replica = _up_member(tier_map, command.node, command.incarnation)
     if isinstance(replica, Verdict):
         return replica
@@ -1522,7 +1622,7 @@ def _replica_of_proposer(
 
 
 def _up_member(tier_map: TierMap, node: str, incarnation: str) -> Member | Verdict:
-    """The member, or a verdict unless the member is UP with this incarnation."""
+    """Return the member if it is UP with this incarnation, and otherwise a rejection."""
     member = tier_map.member(node)
     if member is None or member.state is not NodeState.UP:
         return stale(f"{node or 'nobody'} is not a member that is UP")
@@ -1530,11 +1630,13 @@ def _up_member(tier_map: TierMap, node: str, incarnation: str) -> Member | Verdi
 
 
 def normalize_replicas(before: TierMap, after: TierMap, version: int) -> TierMap:
-    """Derive what a change means for replication: which members must backfill or catch up, which
-    disks leave the placement, and whether a rebalance begins. ``version`` is the version that
-    ``after`` will get.
+    """Derive what a change of the map means for replication.
 
-    If no member serves, there is no source to copy from, so backfilling members serve at once."""
+    This decides which members must backfill or catch up, which disks leave the placement, and
+    whether a rebalance begins. ``version`` is the version that ``after`` will get.
+
+    If no member serves, there is no source to copy from, so backfilling members serve at once.
+    """
     earlier = {m.id: m for m in before.members}
     joined = {m.id for m in after.members if _starts_afresh(earlier.get(m.id), m)}
     back = tuple(_end_hand_over(earlier.get(m.id), m, joined) for m in after.members)
@@ -1554,8 +1656,10 @@ def normalize_replicas(before: TierMap, after: TierMap, version: int) -> TierMap
 
 
 def _old_ring(before: TierMap, after: TierMap, members: tuple[Member, ...]) -> Places:
-    """The ring in force until all members have the entries that the new ring assigns to them. Empty
-    if the rings are equal, or if no member of the old ring serves."""
+    """Return the ring that stays in force until all members have their entries of the new ring.
+
+    The result is empty if the rings are equal, or if no member of the old ring serves.
+    """
     ring = after.old_ring or before.new_ring
     placed = {node for node, *_ in ring}
     is_served = any(m.serves and m.id in placed for m in members)
@@ -1563,9 +1667,13 @@ def _old_ring(before: TierMap, after: TierMap, members: tuple[Member, ...]) -> P
 
 
 def _end_hand_over(was: Member | None, member: Member, joined: set[str]) -> Member:
-    """Let a member that has handed over hold slots again: after a restart, or once one of its tiers
-    is usable again. ``was``: the member in the previous map. ``joined``: the members that start
-    afresh (`_starts_afresh`)."""
+    """Clear ``handed_over`` if the member has restarted, or one of its tiers is usable again.
+
+    Args:
+        was: The member in the previous map.
+        member: The member in the new map.
+        joined: The ids of the members whose replication state is reset (`_starts_afresh`).
+    """
     is_back = member.has_usable and not (was is not None and was.has_usable) and not member.stopping
     if member.handed_over and (member.id in joined or is_back):
         return replace(member, handed_over=False)
@@ -1573,8 +1681,7 @@ def _end_hand_over(was: Member | None, member: Member, joined: set[str]) -> Memb
 
 
 def _starts_afresh(was: Member | None, member: Member) -> bool:
-    """Whether the member's replication state starts afresh: it has a new incarnation, or is
-    LEFT."""
+    """Return whether to reset a member's replication state: on a new incarnation, or when LEFT."""
     is_same = was is not None and was.incarnation == member.incarnation
     return not is_same or member.state is NodeState.LEFT
 
@@ -1604,7 +1711,8 @@ def _with_replication_state(
 
     A member starts to backfill when it joins, or regains a readable tier. When an owner dies or
     restarts, its out-of-sync replicas move to ``catching_up``: they still lack its entries.
-    ``is_still_up`` says for each member whether it is UP with an unchanged incarnation."""
+    ``is_still_up`` says for each member whether it is UP with an unchanged incarnation.
+    """
     begins = _begins_backfill(was, member)
     owners = (
         () if is_fresh else sorted(is_still_up.keys() & {*member.out_of_sync, *member.catching_up})
@@ -1662,9 +1770,11 @@ def await_disks(tier_map: TierMap, command: AwaitDisks) -> Verdict:
 
 
 def _stopped(tier_map: TierMap) -> TierMap:
-    """The map with a cluster stop that begins in the next version, unless one is in force. Each
-    member that holds entries records its incarnation in ``disk_of``, so that its disk is
-    awaited."""
+    """Return the map with a cluster stop that begins in the next version, unless one is in force.
+
+    Each member that holds entries records its incarnation in ``disk_of``, so that the next start
+    waits for its disk.
+    """
     if tier_map.is_stopped:
         return tier_map
     members = (replace(m, disk_of=m.incarnation if m.has_tier else "") for m in tier_map.members)
@@ -1672,8 +1782,10 @@ def _stopped(tier_map: TierMap) -> TierMap:
 
 
 def _must_stop_first(after: TierMap) -> bool:
-    """Whether the cluster must stop before members go DOWN, because the resulting map ``after``
-    would have no UP member that is not stopping."""
+    """Return whether a cluster stop must be recorded before members are marked DOWN.
+
+    That is so if all members that are still UP in the resulting map ``after`` are stopping.
+    """
     # No member can take over, so the disks must be awaited. If the members went DOWN first:
     #   1. A and B are stopping. C is held up for a moment, and they vote it out.
     #   2. The cluster stops without C, which gives up its entries. They may be the only copies.
@@ -1688,7 +1800,7 @@ def node_saved(tier_map: TierMap, command: NodeSaved) -> Verdict:
     if not tier_map.is_stopped:
         return stale("the cluster is running")
     known = {m.id for m in tier_map.members}
-    reports = {one.node: one for one in tier_map.stop.saved if one.node in known}
+    reports = {report.node: report for report in tier_map.stop.saved if report.node in known}
     reports[member.id] = Saved(member.id, member.incarnation, command.entries, command.lost)
     stop = replace(tier_map.stop, saved=tuple(reports[node] for node in sorted(reports)))
     if member.id in stop.served and command.is_replicated:
@@ -1698,8 +1810,10 @@ def node_saved(tier_map: TierMap, command: NodeSaved) -> Verdict:
 
 
 def _with_complete(tier_map: TierMap, node: str, complete_in: int) -> TierMap:
-    """Record that a member had all its entries under that version, if it was the last before the
-    cluster stopped."""
+    """Record that a member had all its entries when the cluster stopped.
+
+    The claim counts only if ``complete_in`` is the last map version before the stop.
+    """
     stop = tier_map.stop
     if node not in stop.served or complete_in + 1 != stop.since:
         return tier_map
@@ -1734,8 +1848,12 @@ def _at_resumption(member: Member) -> Member:
 
 
 def _without_needless_ledgers(tier_map: TierMap, members: tuple[Member, ...]) -> tuple[Member, ...]:
-    """If only one host or zone has crashed, the others have saved copies of all its entries, not
-    only of the persistent ones. Its members then backfill, like any that crash alone."""
+    """Discard the disks of crashed members, if other members have saved better copies.
+
+    A crashed member's disk has only the persistent entries (its ledger). If only one host or zone
+    has crashed, the other members have saved copies of all its entries. The crashed members then
+    backfill, like any member that crashes alone.
+    """
     placed = {node for node, *_ in tier_map.ring}  # a new member has had nothing to lose
     present = [m for m in members if m.state is not NodeState.LEFT and m.id in placed]
     lacking = [m for m in present if m.has_crashed or m.backfilling or not m.disk_of]
@@ -1749,8 +1867,11 @@ def _without_needless_ledgers(tier_map: TierMap, members: tuple[Member, ...]) ->
 
 
 def _with_whole_members(tier_map: TierMap, members: tuple[Member, ...]) -> tuple[Member, ...]:
-    """Mark the members whose replicas are better copies than the ledgers of owners that crashed:
-    they have the entries that are not persistent, too (`maintenance/restart.py`)."""
+    """Mark the members that kept all their entries through a stop in which other members crashed.
+
+    Their replicas are better copies than the ledgers of the crashed owners, because they include
+    the entries that are not persistent (`maintenance/restart.py`).
+    """
     has_crashed = any(m.disk_of and m.has_crashed for m in members)
     complete = tier_map.stop.complete if has_crashed else ()
     whole = {m.id for m in members if m.id in complete and _has_its_replicas(m)}
@@ -1759,17 +1880,22 @@ def _with_whole_members(tier_map: TierMap, members: tuple[Member, ...]) -> tuple
 
 
 def _have_others_saved(tier_map: TierMap, present: list[Member], lacking: list[Member]) -> bool:
-    """Whether the other members have reported saving their disks. Votes do not matter then. They do
-    without such reports, because a disk that was closed without a quorum may not count for its
-    replicas."""
+    """Return whether every member outside ``lacking`` has reported saving its disk.
+
+    If so, it does not matter how many votes the lacking members have. Without such reports it does,
+    because the replicas on a disk that was closed without a quorum may be invalid.
+    """
     saved = {(report.node, report.incarnation) for report in tier_map.stop.saved}
     unreported = {m.id for m in present if (m.id, m.disk_of) not in saved}
     return unreported <= {m.id for m in lacking}
 
 
 def _are_others_complete(tier_map: TierMap, members: tuple[Member, ...]) -> bool:
-    """Whether all that served until the stop, but for one member, host or zone, are back with
-    complete disks. Members that were out by then do not matter: others had taken their places."""
+    """Return whether exactly one member, host or zone lacks a complete disk after the stop.
+
+    Only the members that served until the stop are considered, and some of them must be complete.
+    Members that were out by then do not matter: others had taken their places.
+    """
     stop = tier_map.stop
     served = [m for m in members if m.id in stop.served]
     lacking = [m for m in served if m.id not in stop.complete or not _has_its_replicas(m)]
@@ -1785,7 +1911,7 @@ def _has_its_replicas(member: Member) -> bool:
 def _is_one_of_several(some: list[Member], members: list[Member]) -> bool:
     """Whether ``some`` are within one member, host or zone, and ``members`` are not."""
     return any(
-        len(set(map(level, some))) == 1 < len(set(map(level, members)))
+        len(set(map(level, some))) == 1 and len(set(map(level, members))) > 1
         for level in map(attrgetter, ("id", "machine", "domain"))
     )
 
@@ -1798,7 +1924,8 @@ def normalize_stop(before: TierMap, after: TierMap, version: int) -> TierMap:
     """Derive the consequences of a change, for a running or a stopped cluster.
 
     A running cluster updates its replication state, and stops once all UP members are stopping. A
-    stopped cluster keeps its ring; its stopping members go DOWN together once all have saved."""
+    stopped cluster keeps its ring; its stopping members go DOWN together once all have saved.
+    """
     if not after.is_stopped:
         after = normalize_replicas(before, after, version)
         if not after.up or not all(m.stopping for m in after.up):
@@ -1821,10 +1948,12 @@ def normalize_stop(before: TierMap, after: TierMap, version: int) -> TierMap:
 
 
 def _while_stopped(was: Member | None, member: Member, has_ledgers: bool) -> Member:
-    """Adjust a member's change during a cluster stop. Going DOWN with a valid disk does not
-    complete a drain, which continues after the resumption. A disk stops being valid when the cold
-    tier becomes unreadable or changes its generation, or the member is removed. A failed disk may
-    still have a valid ledger."""
+    """Correct a member's record for the rules that apply during a cluster stop.
+
+    Going DOWN with a valid disk does not complete a drain, which continues after the resumption. A
+    disk stops being valid when the cold tier becomes unreadable or changes its generation, or the
+    member is removed. A failed disk may still have a valid ledger.
+    """
     if was is None:
         return member
     if (was.state, member.state) == (NodeState.UP, NodeState.DOWN) and member.disk_of:
@@ -1847,7 +1976,10 @@ def use_ledgers(tier_map: TierMap) -> Verdict:
 
 
 def void_ledger(tier_map: TierMap, command: VoidLedger) -> Verdict:
-    """Void the headers up to a version. A late duplicate does no harm to a newer header."""
+    """Mark a member's ledger as untrusted if it was last written under ``known`` or earlier.
+
+    A late duplicate of the command does not affect a ledger whose header names a newer map version.
+    """
     member = tier_map.member(command.node)
     if member is None:
         return unknown(command.node)
@@ -1885,8 +2017,11 @@ def limit_namespace(tier_map: TierMap, command: LimitNamespace) -> Verdict:
 
 
 def change_voters(tier_map: TierMap, command: ChangeVoters) -> Verdict:
-    """An operator's change of the voters. It replaces any step of the autopilot, and turns the
-    autopilot off if that could undo it."""
+    """Apply an operator's request to add or remove a voter.
+
+    The request replaces any pending step of the autopilot. The autopilot is turned off if it could
+    undo the operator's choice.
+    """
     pending = tier_map.voter_change
     autopilot = tier_map.autopilot
     manual = replace(tier_map, voter_change=NO_CHANGE) if pending.is_automatic else tier_map
@@ -1976,7 +2111,8 @@ def voter_ready(tier_map: TierMap, command: VoterReady) -> Verdict:
     if not change.since or change.since != command.since or member not in voters:
         return stale("that change of the voters is no longer pending")
     others = [m for m in voters if m is not member and tier_map.is_ready_to_vote(m)]
-    ready = tuple(sorted(m.incarnation for m in others + [member] * command.is_ready))
+    ready_members = [*others, member] if command.is_ready else others
+    ready = tuple(sorted(m.incarnation for m in ready_members))
     if ready == change.ready:
         return noop(f"{member.id} has said so already")
     waiting = replace(tier_map, voter_change=replace(change, ready=ready))
@@ -1987,8 +2123,11 @@ def voter_ready(tier_map: TierMap, command: VoterReady) -> Verdict:
 
 
 def _complete_change(tier_map: TierMap, changing: Member) -> Verdict:
-    """Change the voters. The autopilot makes a second voter only while a third stands by;
-    otherwise the member that has just shown that it could vote becomes that standby."""
+    """Carry out the pending change of voters.
+
+    The autopilot adds a second voter only while a third stands by. Otherwise the member that has
+    just proved able to vote becomes that standby.
+    """
     change = tier_map.voter_change
     autopilot = tier_map.autopilot
     if change.is_automatic and change.learner and len(tier_map.voters) == 1:
@@ -2049,7 +2188,9 @@ def _force_reconfiguration(
     tier_map: TierMap, past: int, recovery: str, survivors: tuple[str, ...], why: str
 ) -> Verdict:
     """Begin a new log, far above version ``past``, so that all nodes and clients prefer its maps.
-    All members but the ``survivors`` go DOWN, and lose their entries."""
+
+    All members but the ``survivors`` go DOWN, and lose their entries.
+    """
     version = past + FORCED_RECONFIGURATION_GAP
     members = tuple(m if m.id in survivors else _abandoned(m, why) for m in tier_map.members)
     after = replace(tier_map, members=members, recovered_in=version, recovery=recovery)
@@ -2057,15 +2198,13 @@ def _force_reconfiguration(
 
 
 def _abandoned(member: Member, why: str) -> Member:
-    """A member that a forced reconfiguration leaves behind: no longer UP, and without a valid
-    disk."""
+    """Mark a member that a forced reconfiguration leaves behind: not UP, and its disk invalid."""
     member = replace(member, disk_of="")
     return _taken_out(member, NodeState.DOWN, why) if member.state is NodeState.UP else member
 
 
 def _with_new_voters(tier_map: TierMap, since: int) -> TierMap:
-    """Record that the map's voters start a new Raft log at version ``since``, which ends any
-    pending change of voters."""
+    """Record that the voters start a new Raft log at ``since``, which ends any pending change."""
     return replace(tier_map, voters_since=since, first_voters=(), voter_change=NO_CHANGE)
 
 
@@ -2078,9 +2217,10 @@ def _voters_text(tier_map: TierMap) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Guard:
-    """Refuses a change that would take too many tiers of one class (hot, warm, cold) out of
-    service. ``max_unavailable`` is the share that may be out, 0 to 1. It comes from the map and not
-    from local settings: members with different limits would disagree about the map.
+    """Refuses changes that take too many tiers of one class (hot, warm, cold) out of service.
+
+    ``max_unavailable`` is the share that may be out, 0 to 1. It comes from the map and not from
+    local settings: members with different limits would disagree about the map.
 
     The rules apply to each class in which the change makes another tier unavailable. A tier is
     unavailable when it is read-only, or it or its node is not usable; LEFT members do not count.
@@ -2097,7 +2237,8 @@ class Guard:
     `_written_off`.
 
     A slow tier has a stricter rule: `refusal_of_slow`. Whether other members may stand in for a
-    disk is decided by `refusal_of_unplacing`."""
+    disk is decided by `refusal_of_unplacing`.
+    """
 
     max_unavailable: float = DEFAULT_MAX_UNAVAILABLE
 
@@ -2107,7 +2248,7 @@ class Guard:
 
     @classmethod
     def of(cls, tier_map: TierMap) -> Guard:
-        """The guard that the cluster of this map has agreed on."""
+        """Return the guard with the limit that the map's cluster has agreed on."""
         return cls(tier_map.max_unavailable)
 
     def allowed_out(self, members: int) -> int:
@@ -2115,7 +2256,16 @@ class Guard:
         return max(1, math.floor(members * self.max_unavailable + _ROUNDING))
 
     def refusal(self, before: TierMap, after: TierMap, *, is_planned: bool = False) -> str:
-        """The reason to refuse the step from ``before`` to ``after``; empty if it is allowed."""
+        """Check the step from one map to the next against the guard's rules.
+
+        Args:
+            before: The current map.
+            after: The map that the command would produce.
+            is_planned: The step is maintenance, such as a drain, and not a failure.
+
+        Returns:
+            The reason to refuse the step; empty if the step is allowed.
+        """
         reasons = (self._refusal_in(tier, before, after, is_planned) for tier in TIERS)
         found = next((reason for reason in reasons if reason), "")
         return found or (_refusal_of_last_tier(before, after) if is_planned else "")
@@ -2144,8 +2294,10 @@ class Guard:
 
 
 def _written_off(tier_map: TierMap) -> set[str]:
-    """The members whose failed disks hold up no planned work: they have left the placement, and
-    enough working disks remain for all copies."""
+    """Return the members whose failed disks do not count against planned maintenance.
+
+    Other members stand in for these disks, and enough working disks remain for all copies.
+    """
     working = [m for m in tier_map.present if m.is_placed and has_working_disk(m)]
     if len(working) < tier_map.copies:
         return set()
@@ -2153,10 +2305,14 @@ def _written_off(tier_map: TierMap) -> set[str]:
 
 
 def refusal_of_unplacing(tier_map: TierMap, node: str) -> str:
-    """The reason to keep a member's disk in the placement; empty if it may leave.
+    """Check whether other members may take over the copies of a member's disk.
 
     At least half of all disks must be left to take its copies, unless the missing ones are a single
-    fault. Otherwise the copies would overload the few disks that work, or have nowhere to go."""
+    fault. Otherwise the copies would overload the few disks that work, or have nowhere to go.
+
+    Returns:
+        The reason to keep the disk in the placement; empty if the disk may leave it.
+    """
     present = tier_map.present
     missing = [m for m in present if m.id == node or not (m.is_placed and has_working_disk(m))]
     if 2 * len(missing) <= len(present) or is_one_fault(tier_map, missing):
@@ -2169,8 +2325,11 @@ def _is_healthy(record: TierRecord) -> bool:
 
 
 def is_one_fault(tier_map: TierMap, members: Sequence[Member]) -> bool:
-    """Whether the loss of these members counts as a single fault, however many they are: they share
-    a host or zone that has fewer than half of the grantors, so the cluster can do without it."""
+    """Return whether losing all these members counts as a single fault, however many they are.
+
+    That is so if they share a host or zone that has fewer than half of the lease grantors, so that
+    the cluster can do without that host or zone.
+    """
     ids = tier_map.grantors
     grantors = [m for m in tier_map.members if m.id in ids]
     for level in attrgetter("machine"), attrgetter("domain"):
@@ -2181,12 +2340,16 @@ def is_one_fault(tier_map: TierMap, members: Sequence[Member]) -> bool:
 
 
 def refusal_of_slow(tier_map: TierMap, ref: TierRef) -> str:
-    """The reason to keep a slow tier in service; empty if the tier may be taken out.
+    """Check whether a slow tier may be taken out of service.
 
     A slow tier is better than none. It is taken out only if all other tiers of its class are in
     service, and at least two remain. A backfilling member counts as out, because the slow tier may
     have the only copies of entries that the member lacks. Members on the slow tier's host may share
-    its disk, and are ignored if the cluster can do without that host."""
+    its disk, and are ignored if the cluster can do without that host.
+
+    Returns:
+        The reason to keep the tier in service; empty if the tier may be taken out.
+    """
     slow = tier_map.member(ref.node)
     same_host = [m for m in tier_map.present if slow is not None and m.machine == slow.machine]
     ignored = {m.id for m in same_host} if is_one_fault(tier_map, same_host) else {ref.node}
@@ -2218,13 +2381,12 @@ def is_available(member: Member, tier: Tier) -> bool:
 
 
 def unavailable(tier_map: TierMap, tier: Tier) -> tuple[str, ...]:
-    """The members, except LEFT ones, whose tier of this class is out of service."""
+    """Return the ids of the members, except LEFT ones, whose tier of this class is unavailable."""
     return tuple(m.id for m in tier_map.present if not is_available(m, tier))
 
 
 def _weight_share(members: Sequence[Member], out: tuple[str, ...]) -> float:
-    """The fraction of all members' weight that the members in ``out`` have, for the guard's rule
-    2."""
+    """Return the fraction of the total weight that the members in ``out`` have (rule 2)."""
     return sum(m.weight for m in members if m.id in out) / sum(m.weight for m in members)
 
 

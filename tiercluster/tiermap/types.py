@@ -45,7 +45,7 @@ MIN_WEIGHT = 1e-7  # negligible beside the default weight of the smallest disk
 MAX_WEIGHT = 1e6
 MAX_REPLICAS = 3
 MAX_QUOTAS = 100
-MAX_SLOTS = 1024  # all that there are
+MAX_SLOTS = 1024  # the total number of slots
 
 DEFAULT_MAX_UNAVAILABLE = 1 / 3
 DEFAULT_REPLICAS = 2
@@ -72,7 +72,7 @@ _DOMAIN = re.compile(rf"[A-Za-z0-9._-]{{0,{MAX_ID_BYTES}}}", re.ASCII)
 
 
 def check_node_id(text: str) -> None:
-    """ValueError unless a node may have this id."""
+    """Raise ValueError unless the text is a valid node id."""
     if not _NODE_ID.fullmatch(text):
         raise ValueError(
             f"{text[:80]!r} is not a node id: 1 to {MAX_NODE_ID_CHARS} letters, digits, . _ -"
@@ -80,7 +80,7 @@ def check_node_id(text: str) -> None:
 
 
 def check_domain_name(text: str) -> None:
-    """ValueError unless a host or a zone may have this name. It may be empty."""
+    """Raise ValueError unless the text is empty, or a valid name for a host or zone."""
     if not _DOMAIN.fullmatch(text):
         raise ValueError(
             f"{text[:80]!r} is not a name: up to {MAX_ID_BYTES} letters, digits, . _ -"
@@ -127,7 +127,7 @@ Evidence = Annotated[tuple[Fact, ...], Size(MAX_EVIDENCE_ITEMS), _check_evidence
 
 
 def brief(text: str, limit: int = MAX_REASON_BYTES) -> str:
-    """``text`` truncated to ``limit`` bytes of UTF-8; ends in an ellipsis if it was too long."""
+    """Truncate the text to ``limit`` bytes of UTF-8, ending in an ellipsis if it was too long."""
     raw = text.encode("utf-8", "replace")
     if len(raw) <= limit:
         return raw.decode()
@@ -142,8 +142,11 @@ def listed(names: Iterable[str], most: int = 3, between: str = ", ") -> str:
 
 
 def evidence(**facts: str | int | float) -> Evidence:
-    """Facts as evidence within its limits: long strings are truncated, infinite or oversized
-    numbers become strings, and facts beyond the limits are dropped."""
+    """Convert keyword arguments to the name-value pairs that a command carries as evidence.
+
+    To stay within the limits, long strings are truncated, infinite or oversized numbers become
+    strings, and surplus facts are dropped.
+    """
     kept: list[Fact] = []
     room = MAX_EVIDENCE_BYTES
     for key, value in list(facts.items())[:MAX_EVIDENCE_ITEMS]:
@@ -156,12 +159,12 @@ def evidence(**facts: str | int | float) -> Evidence:
 
 
 def _fact_bytes(key: str, value: str | int | float) -> int:
-    """The bytes that one fact counts against MAX_EVIDENCE_BYTES."""
+    """Return the bytes that one fact counts against MAX_EVIDENCE_BYTES."""
     return len(key.encode()) + (len(value.encode()) if isinstance(value, str) else 9)
 
 
 def _within_limits(value: str | int | float) -> str | int | float:
-    """The value, truncated or turned into a string if it exceeds the limits of evidence."""
+    """Truncate the value, or turn it into a string, if it exceeds the limits of evidence."""
     if isinstance(value, str):
         return brief(value, 256)
     return value if math.isfinite(value) and abs(value) <= MAX_COUNT else brief(str(value), 32)
@@ -206,8 +209,10 @@ class NodeState(StrEnum):
 
 
 class MemberState(StrEnum):
-    """Where a member is in its lifecycle. The first five states divide `NodeState.UP`.
-    `lifecycle.py` has the diagram and the table of transitions.
+    """Where a member is in its lifecycle.
+
+    The first five states divide `NodeState.UP`. `lifecycle.py` has the diagram and the table of
+    transitions.
 
     Attributes:
         BACKFILLING: Receives copies of the slots that it will hold, and owns no slot yet.
@@ -263,14 +268,16 @@ class TierRef:
 
 @dataclass(frozen=True, slots=True)
 class TierRecord:
-    """One tier as the cluster sees it; a new ``generation`` hides its entries from before an
-    outage."""
+    """The agreed state of one tier of one node.
+
+    Raising ``generation`` hides all entries that the tier stored earlier, as after an outage.
+    """
 
     tier: Tier
     health: Health = Health.UP
     admin: AdminState = AdminState.IN
     generation: Count = 1
-    suspect: bool = False  # its DOWN was refused by the guard
+    suspect: bool = False  # the tier is failing, but the guard refused to mark it DOWN
     reason: Reason = ""
     by: Name = ""  # proposer of the last change
     since_version: Count = 0
@@ -316,13 +323,15 @@ class TierRecord:
 
 
 def process_of(incarnation: str) -> str:
-    """The process part of an incarnation, the same for all incarnations of one process."""
+    """Return the part of an incarnation that identifies the process: ``abc`` for ``abc#2``."""
     return incarnation.partition("#")[0]
 
 
 def first_member_of(node: str) -> str:
-    """The id of a machine's first member: ``n1`` for ``n1.3``, as `start --shards` names them. Any
-    other id is returned unchanged."""
+    """Return the id of a machine's first shard: ``n1`` for ``n1.3``.
+
+    That is how `start --shards` names its members. Any other id is returned unchanged.
+    """
     first, _, number = node.rpartition(".")
     return first if first and number.isdigit() else node
 
@@ -337,19 +346,22 @@ TierRecords = Annotated[tuple[TierRecord, ...], Size(len(TIERS)), _check_tiers]
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One node as the map records it: its addresses, its state, and its three tiers in the order of
-    TIERS. `lifecycle` combines the stored flags into one named state."""
+    """One node as the map records it: its addresses, its state, and its three tiers.
+
+    The tiers are in the order of TIERS. `lifecycle` combines the stored flags into one named state,
+    and `lifecycle.LEGAL_FLAGS` says in which states each flag may be set.
+    """
 
     id: NodeId
     address: Address  # host:port that clients and members connect to
     raft: Address = ""  # host:port of its consensus port, or ON_ETCD; empty for a non-voter
-    weight: Weight = 1.0
+    weight: Weight = 1.0  # its share of the slots, relative to the other members
     state: NodeState = NodeState.UP
     incarnation: Name = ""  # unique for each start and each rejoin
     unreachable_by: NodeIds = ()  # grantors that report the member unreachable, sorted
     lost_by: NodeIds = ()  # the subset that reports it ``lost``
-    reason: Reason = ""
-    since_version: Count = 0
+    reason: Reason = ""  # why the state or the incarnation last changed
+    since_version: Count = 0  # the version of that change
     tiers: TierRecords = tuple(TierRecord(t) for t in TIERS)
     backfilling: bool = False  # receives copies of its future keys, and owns nothing yet
     out_of_sync: NodeIds = ()  # owners whose writes do not reach it, sorted
@@ -366,8 +378,8 @@ class Member:
     has_crashed: bool = False  # the disk of ``disk_of`` has only its ledger
     ledger_void_until: Count = 0  # the last version under which its ledger may have missed changes
     unplaced_in: Count = 0  # the version in which its disk left the placement; 0: it is placed
-    whole_in: Count = 0  # the last resumption, if it had all its entries while others had crashed
-    declines_vote: bool = False  # the autopilot gives it none (`start --no-vote`)
+    whole_in: Count = 0  # the resumption at which it had all entries while others had crashed
+    declines_vote: bool = False  # the autopilot must not make it a voter (`start --no-vote`)
     visits: Slots = ()  # the slots that it replicates as a guest (`Visit`)
     keeps_last_copies: bool = False  # its stop left costly values that others had no room for
 
@@ -381,8 +393,7 @@ class Member:
 
     @property
     def machine(self) -> str:
-        """A label shared by the members of one machine: ``host h1``, or ``node n1`` if the host is
-        unknown."""
+        """The label of the member's machine: ``host h1``, or ``node n1`` if the host is unknown."""
         return f"host {self.host}" if self.host else f"node {self.id}"
 
     @property
@@ -392,8 +403,10 @@ class Member:
 
     @property
     def first_member(self) -> str:
-        """The first member of this one's machine, guessed from the id. `TierMap.started_as`
-        verifies the guess."""
+        """The id of the first shard on this member's machine, guessed from the member's id.
+
+        `TierMap.started_as` verifies the guess.
+        """
         return first_member_of(self.id) if self.host else self.id
 
     @property
@@ -403,15 +416,21 @@ class Member:
 
     @property
     def changed_in(self) -> int:
-        """The last version that changed the member's incarnation, `NodeState` or tiers, or marked
-        the member out of sync or unplaced."""
+        """The last map version that changed this member in a way that affects its entries.
+
+        That is a change of its incarnation, `NodeState` or tiers, or marking it out of sync or
+        unplaced.
+        """
         marked_in = max(self.out_of_sync_version, self.unplaced_in)
         return max(self.since_version, marked_in, *(t.since_version for t in self.tiers))
 
     @property
     def is_placed(self) -> bool:
-        """Whether the member counts as one of the copies of the slots that it holds. If not, it
-        keeps its slots, and the next members on their lists stand in for its disk."""
+        """Whether the member counts toward the number of copies of the slots that it holds.
+
+        If not, the member keeps its slots, and the next members on their preference lists stand in
+        for its disk.
+        """
         return not self.unplaced_in
 
     @property
@@ -435,8 +454,10 @@ class Member:
 
     @property
     def is_going(self) -> bool:
-        """Whether the member holds entries only in draining tiers. Unlike `is_leaving`, this
-        ignores a request to stop, and may be true during a backfill."""
+        """Whether the member holds entries only in draining tiers.
+
+        Unlike `is_leaving`, this ignores a request to stop, and may be true during a backfill.
+        """
         return self.has_tier and not self.has_usable
 
     @property
@@ -456,13 +477,16 @@ class Member:
 
     @property
     def may_visit(self) -> bool:
-        """Whether the member may be a guest: it serves, and the writes of all owners reach it."""
+        """Whether the member may be an extra replica: it serves, and is in sync with all owners."""
         return self.serves and not self.out_of_sync
 
     @property
     def is_backfilling(self) -> bool:
-        """Whether the member is BACKFILLING. The stored flag alone does not tell, because a cluster
-        stop preserves the flag of a member that is DOWN."""
+        """Whether the member's lifecycle state is BACKFILLING.
+
+        The stored flag alone does not tell, because a cluster stop preserves the flag of a member
+        that is DOWN.
+        """
         return self.backfilling and self.lifecycle is MemberState.BACKFILLING
 
 
@@ -474,14 +498,16 @@ def has_working_disk(member: Member) -> bool:
 
 
 def relied_on(members: Sequence[Member]) -> Sequence[Member]:
-    """Those of ``members`` that must be fully synced before planned work may count on their
-    copies. An unplaced member may never be, and its stand-ins have its entries. So it is waited for
-    only if no placed member is left."""
+    """Select the members that must be fully synced before maintenance may rely on their copies.
+
+    An unplaced member (one whose disk is out) may never become fully synced, and its stand-ins have
+    its entries. So unplaced members are returned only if no placed member is left.
+    """
     return [m for m in members if m.is_placed] or members
 
 
 def _check_order(members: tuple[Member, ...]) -> None:
-    """ValueError unless the ids are unique and sorted, as routing and deltas require."""
+    """Raise ValueError unless the ids are unique and sorted, as routing and deltas require."""
     ids = [member.id for member in members]
     if ids != sorted(set(ids)):
         raise ValueError("members are not in the order of their ids")
@@ -495,7 +521,8 @@ def places_of(members: Sequence[Member]) -> Places:
 
     Zones and hosts are numbered because placement depends only on which members share one; renaming
     a machine therefore moves no key. A host without a zone counts as its own zone. All numbers are
-    0 if the domains make no difference to placement."""
+    0 if the domains make no difference to placement.
+    """
     known = {m.host: m.domain for m in members if m.host and m.zone}
     zones = [m.domain if m.zone else known.get(m.host, m.domain) for m in members]
     hosts = [f"{zone}/{m.machine}" for zone, m in zip(zones, members, strict=True)]
@@ -519,13 +546,15 @@ def _numbers(names: list[str]) -> list[int]:
 
 
 def are_strangers(founded: str, other: str) -> bool:
-    """Whether two values of `TierMap.founded` belong to different clusters. An empty value, from a
-    map that no node has joined, matches every cluster."""
+    """Return whether two values of `TierMap.founded` belong to different clusters.
+
+    An empty value, from a map that no node has joined, matches every cluster.
+    """
     return bool(founded and other) and founded != other
 
 
 def half_of(grantors: int) -> int:
-    """The smallest number of grantors that overlaps every majority."""
+    """Return the smallest number of grantors that overlaps every majority."""
     return (grantors + 1) // 2
 
 
@@ -587,7 +616,8 @@ class Saved:
 
 @dataclass(frozen=True, slots=True)
 class ClusterStop:
-    """A stop of the entire cluster, during which no member serves and no slot changes its holders.
+    """A stop of the entire cluster, during which no member serves and no slot changes holders.
+
     All fields are empty while the cluster runs.
 
     Attributes:
@@ -607,7 +637,9 @@ class ClusterStop:
     replicated: NodeIds = ()
 
     def report_of(self, member: Member) -> Saved | None:
-        return next((one for one in self.saved if one.incarnation == member.incarnation), None)
+        return next(
+            (report for report in self.saved if report.incarnation == member.incarnation), None
+        )
 
 
 NO_STOP = ClusterStop()
@@ -618,31 +650,40 @@ class History:
     """Identifies the line of maps to which a map belongs, to detect and resolve a split brain.
 
     A forced reconfiguration cannot stop the lost voters from continuing their log, so one cluster
-    may have several histories with overlapping versions. The fields are those of `TierMap`."""
+    may have several histories with overlapping versions. The fields are those of `TierMap`.
+    """
 
     recovered_in: int
     recovery: str
     version: int
 
     def gives_way_to(self, other: History) -> bool:
-        """Whether a forced reconfiguration took ``other`` past all versions of this history, so
+        """Return whether the ``other`` history supersedes this one.
+
+        That is so if a forced reconfiguration took ``other`` past all versions of this history, so
         that nodes and clients accept its maps as newer. The maps that led up to that
-        reconfiguration always give way."""
+        reconfiguration always give way.
+        """
         return (
             other.recovered_in > self.version
             and other.recovered_in >= self.recovered_in + FORCED_RECONFIGURATION_GAP
         )
 
     def must_resolve_split_brain(self, other: History) -> bool:
-        """Whether the two histories form a split brain that this side must resolve. The side with
-        the later forced reconfiguration does so, by proposing ResolveSplitBrain."""
+        """Return whether the two histories form a split brain that this side must resolve.
+
+        The side with the later forced reconfiguration does so, by proposing ResolveSplitBrain.
+        """
         is_later = (self.recovered_in, self.recovery) > (other.recovered_in, other.recovery)
         return is_later and not other.gives_way_to(self)
 
 
 class _CachedProperty(Generic[T]):
-    """A property that each map computes once. Before Python 3.12, `functools.cached_property` takes
-    a lock, which a client's forked child may inherit in the locked state."""
+    """A property that each map computes once, without a lock.
+
+    Before Python 3.12, `functools.cached_property` takes a lock, which a client's forked child may
+    inherit in the locked state.
+    """
 
     def __init__(self, compute: Callable[[TierMap], T]) -> None:
         self._compute = compute
@@ -657,8 +698,9 @@ class _CachedProperty(Generic[T]):
 
 @dataclass(frozen=True)  # no slots, for `_CachedProperty`
 class TierMap:
-    """The state that the cluster has agreed on, at one version. docs/protocol.md compares the
-    version stamps.
+    """The state that the cluster has agreed on, at one version.
+
+    docs/protocol.md compares the version stamps.
 
     Attributes:
         cluster: The configured name.
@@ -747,8 +789,11 @@ class TierMap:
 
     @_CachedProperty
     def copies(self) -> int:
-        """How many nodes hold each entry, including its owner. It is one in a cluster of fewer than
-        three: one node of two cannot know whether it is the only one left."""
+        """Return how many nodes hold each entry, including its owner.
+
+        A cluster of fewer than three members keeps one copy: one node of two cannot know whether it
+        is the only one left.
+        """
         is_enough = len(self.present) >= MIN_MEMBERS_FOR_COPIES
         return self.replicas if self.replicas and is_enough else 1
 
@@ -759,8 +804,11 @@ class TierMap:
 
     @_CachedProperty
     def is_replicating(self) -> bool:
-        """Whether any slot may have replicas now. Even with one copy of each entry, a slot that is
-        about to move is replicated to its next owners, and an unplaced member has stand-ins."""
+        """Return whether any slot may have replicas now.
+
+        Even with one copy of each entry, a slot that is about to move is replicated to its next
+        owners, and an unplaced member has stand-ins.
+        """
         is_moving = bool(self.old_ring) or any(
             m.lifecycle in (MemberState.BACKFILLING, MemberState.LEAVING) for m in self.members
         )
@@ -768,22 +816,22 @@ class TierMap:
 
     @_CachedProperty
     def guests(self) -> tuple[tuple[str, Slots], ...]:
-        """The members that visit slots, each with those slots."""
+        """Return (member id, slots) for each member that is a temporary extra replica (`Visit`)."""
         return tuple([(m.id, m.visits) for m in self.members if m.visits])
 
     @_CachedProperty
     def unplaced(self) -> frozenset[str]:
-        """The members whose disks have left the placement."""
+        """Return the ids of the members whose failed or drained disks do not count as replicas."""
         return frozenset([m.id for m in self.present if not m.is_placed])
 
     @_CachedProperty
     def present(self) -> tuple[Member, ...]:
-        """The members that have not LEFT, UP or not."""
+        """Return the members that have not been removed, whether UP or DOWN."""
         return tuple([m for m in self.members if m.state is not NodeState.LEFT])
 
     @_CachedProperty
     def voters(self) -> tuple[Member, ...]:
-        """The voting members, UP or not. Excludes configured voters that never joined."""
+        """Return the voting members, UP or not, without configured voters that never joined."""
         return tuple([m for m in self.members if m.votes])
 
     @property
@@ -799,8 +847,10 @@ class TierMap:
 
     @_CachedProperty
     def raft_voters(self) -> Voters:
-        """The ids and addresses of all voters, including those that never joined. Empty until a
-        voter has joined, and on etcd."""
+        """Return the ids and addresses of all voters, including those that never joined.
+
+        The result is empty until a voter has joined, and on etcd.
+        """
         if not self.voters_since and not self.first_voters:
             return ()
         return tuple(
@@ -809,21 +859,27 @@ class TierMap:
 
     @_CachedProperty
     def grantors(self) -> tuple[str, ...]:
-        """The nodes that grant leases and report silent members, UP or not: the voters, or on etcd
-        a few members in their place. All members, in a map that names neither."""
+        """Return the ids of the nodes, UP or not, that grant leases and report silent members.
+
+        These are the voters, or on etcd a few chosen members. If the map names neither, all members
+        are grantors.
+        """
         voters = [node for node, _ in self.raft_voters]
         named = voters or [m.id for m in self.members if m.votes or m.grants_leases]
         return tuple(named or [m.id for m in self.present])
 
     @_CachedProperty
     def serving(self) -> tuple[Member, ...]:
-        """The members that may own keys."""
+        """Return the members that may own keys."""
         return tuple([m for m in self.members if m.serves])
 
     @_CachedProperty
     def new_ring(self) -> Places:
-        """The members that have not LEFT, with their weights and, if there are copies to spread,
-        their domains. Keys are placed among them as soon as all have received their entries."""
+        """Return the ring that places keys once any rebalance has finished.
+
+        It has the members that have not LEFT, with their weights and, if there are copies to
+        spread, their failure domains.
+        """
         return (places_of if self.copies > 1 else _without_domains)(self.present)
 
     @property
@@ -833,7 +889,10 @@ class TierMap:
 
     @_CachedProperty
     def roles(self) -> object:
-        """Everything that the holders of the slots depend on. Most maps change none of it."""
+        """Return a comparable value of all inputs that decide which members hold each slot.
+
+        Most map versions leave this value unchanged.
+        """
         members = tuple(
             (m.id, m.serves, m.is_backfilling, m.is_leaving, m.out_of_sync, m.catching_up)
             for m in self.present
@@ -842,7 +901,7 @@ class TierMap:
 
     @property
     def holders_signature(self) -> object:
-        """The `roles`, and the incarnations that have them."""
+        """A comparable value that changes when `roles` does, or when a member restarts."""
         return self.roles, tuple(member.incarnation for member in self.present)
 
     @property
@@ -867,8 +926,10 @@ class TierMap:
         )
 
     def started_as(self) -> dict[str, str]:
-        """Map each member to the id that was given to `start`, which all its processes share. An
-        id such as 10.0.0.2 counts as one of several only if 10.0.0 is a member on the same host."""
+        """Map each member's id to the id that was given to `start`, which all shards share.
+
+        An id such as 10.0.0.2 is taken for a shard only if 10.0.0 is a member on the same host.
+        """
         hosts = {m.id: m.host for m in self.members}
         return {
             m.id: m.first_member if hosts.get(m.first_member) == m.host else m.id
@@ -876,8 +937,11 @@ class TierMap:
         }
 
     def leaves_slots_with(self, node: str, earlier: TierMap) -> bool:
-        """Whether ``node`` kept its slots in every map from ``earlier`` to this one, and so missed
-        no acknowledged write. The caller must also check `Member.emptied_in`."""
+        """Return whether ``node`` kept its slots in every map from ``earlier`` to this one.
+
+        If so, the node missed no acknowledged write. The caller must also check
+        `Member.emptied_in`.
+        """
         was = earlier.member(node)
         me = self.member(node)
         if was is None or me is None or not was.serves:
@@ -888,8 +952,12 @@ class TierMap:
         )
 
     def voids_ledger(self, node: str, earlier: TierMap) -> bool:
-        """Whether a ledger of ``node`` that was last written under the ``earlier`` map may lack an
-        acknowledged change, in a slot that the node owns in both maps."""
+        """Return whether a node's ledger of persistent entries may lack an acknowledged change.
+
+        Args:
+            node: The node's id. Only the slots that it owns in both maps are considered.
+            earlier: The map under which the ledger was last written.
+        """
         was = earlier.member(node)
         me = self.member(node)
         if was is None or me is None or self.releases_ledger(node, earlier):
@@ -901,12 +969,19 @@ class TierMap:
         return not (is_same_disk and self.returned_after <= earlier.version)
 
     def releases_ledger(self, node: str, earlier: TierMap) -> bool:
-        """Whether nobody will take such a ledger to have the changes that are made from now on, so
-        that their answers need not wait for it."""
+        """Return whether this map rules out that a node's ledger is trusted after a crash.
+
+        If so, writes can be acknowledged without waiting for that ledger.
+
+        Args:
+            node: The node's id.
+            earlier: The map under which the ledger was last written.
+        """
         me = self.member(node)
         if me is None or (earlier.founded, earlier.recovery) != (self.founded, self.recovery):
             return True
-        return not max(me.emptied_in, me.ledger_void_until + 1) <= earlier.version <= self.version
+        first_valid = max(me.emptied_in, me.ledger_void_until + 1)
+        return earlier.version < first_valid or earlier.version > self.version
 
     def member(self, node: str) -> Member | None:
         return self._by_id.get(node)
@@ -987,8 +1062,13 @@ class Outcome:
 
 @dataclass(frozen=True, slots=True)
 class MapState:
-    """The content of the state machine and of a snapshot: the map, the last events and the outcomes
-    of the last commands (both bounded, oldest first)."""
+    """The whole state of the state machine, which is also the content of a snapshot.
+
+    Attributes:
+        map: The current tier map.
+        events: The last MAX_EVENTS changes, oldest first.
+        outcomes: The results of the last MAX_OUTCOMES commands, oldest first.
+    """
 
     map: TierMap = TierMap()
     events: Annotated[tuple[Event, ...], Size(MAX_EVENTS)] = ()

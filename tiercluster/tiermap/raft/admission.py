@@ -37,6 +37,8 @@ FIRST_TERM = 1  # of a later group, until its first election
 
 
 class AdmissionPhase(Enum):
+    """How far a member has come toward voting; see the module's diagram."""
+
     COLLECTING = "collecting"
     CATCHING_UP = "catching up"
     VOTER = "voter"
@@ -44,8 +46,10 @@ class AdmissionPhase(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Adopt:
-    """Treat ``term`` as one in which this member has voted; vote only once ``target`` is
-    committed."""
+    """The instruction to treat ``term`` as a term in which this member has already voted.
+
+    The member may vote again only once the log index ``target`` is committed.
+    """
 
     term: int
     target: int
@@ -53,7 +57,7 @@ class Adopt:
 
 @dataclass(frozen=True, slots=True)
 class Admit:
-    """Write the marker: from now on this member votes."""
+    """The instruction to record on disk that this member may vote from now on."""
 
 
 Step = Adopt | Admit
@@ -61,14 +65,18 @@ Step = Adopt | Admit
 
 @dataclass(frozen=True, slots=True)
 class LogPosition:
+    """The current term and the last log index that a peer has reported."""
+
     term: int
     last_index: int
 
 
 class VoterAdmission:
-    """One member's admission to voting. Pure: answers and times come in, steps go out. ``least`` is
-    the log's initial index. In a later group (groups.py) it is above EMPTY_INDEX: some member must
-    have the group's initial state."""
+    """Decides when a member with an empty or wiped disk may vote. Does no I/O.
+
+    ``least`` is the log's initial index. After a change of voters (groups.py) it is above
+    EMPTY_INDEX: some member must then have the new group's initial state.
+    """
 
     def __init__(
         self,
@@ -101,26 +109,29 @@ class VoterAdmission:
         return self.phase is not AdmissionPhase.COLLECTING
 
     def on_answer(self, peer: str, term: int, last_index: int) -> None:
-        """A peer has answered our current session. Only the first answer counts: it is the earliest
-        one given after the peer stopped using the acknowledgements of our earlier sessions. (Unless
-        the peer had nothing then.)"""
+        """Record the term and log position with which a peer has answered our current session.
+
+        Only the peer's first answer counts, unless its log was still empty then. That is the
+        earliest answer given after the peer stopped using the acknowledgements of our earlier
+        sessions.
+        """
         if self.phase is AdmissionPhase.COLLECTING and peer in self._peers:
             known = self._answers.get(peer)
             if known is None or known.last_index < self._least:
                 self._answers[peer] = LogPosition(term, last_index)
 
     def on_successor(self, peer: str) -> None:
-        """This peer has moved on to a later group, so our group is not new."""
+        """Record that a peer has moved on to a later group of voters, so our group is not new."""
         self._has_successor = True
         self.on_answer(peer, FIRST_TERM, EMPTY_INDEX)
 
     def forget_answers(self) -> None:
-        """Our session has changed; ask again."""
+        """Discard the peers' answers, because they were given to a session that has ended."""
         if self.phase is AdmissionPhase.COLLECTING:
             self._answers.clear()
 
     def decide(self, commit_index: int, now: float) -> Step | None:
-        """The next step, which the caller must carry out; None if there is nothing to do yet."""
+        """Return the next step, which the caller must carry out; None if there is none yet."""
         if self.phase is AdmissionPhase.CATCHING_UP:
             return self._admit() if commit_index >= self._target else None
         if self.phase is AdmissionPhase.VOTER:
@@ -144,8 +155,11 @@ class VoterAdmission:
         return Admit()
 
     def _is_needed_for_first_election(self) -> bool:
-        """Whether the first election needs our vote. False if a majority has the state: with two of
-        five disks lost, the peers' first answers can hide an election."""
+        """Return whether a new group of voters cannot elect its first leader without our vote.
+
+        The result is False if a majority has the initial state: with two of five disks lost, the
+        peers' first answers can hide an election.
+        """
         answers = self._answers.values()
         is_new = all(a.term <= FIRST_TERM and a.last_index <= self._least for a in answers)
         with_state = sum(a.last_index == self._least for a in answers)

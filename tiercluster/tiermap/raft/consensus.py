@@ -65,12 +65,21 @@ class DigestError(JournalError):
 
 @dataclass(frozen=True, slots=True)
 class Application(Generic[S]):
-    """What the log is applied to, as pure functions of immutable states: the tier map, or a list
-    of strings in tests.
+    """The replicated state machine, as pure functions of immutable states.
 
-    ``apply`` is deterministic and does not raise; ``decode`` raises ValueError for bad bytes.
-    ``voters_since``: the version that set the current voters, 0 for the configured ones.
-    ``founded``: tells the cluster from others of its name; empty until it has begun."""
+    The state is the tier map, or a list of strings in tests.
+
+    Attributes:
+        initial: The state before the first command.
+        apply: Returns the state after a command. Is deterministic and does not raise.
+        encode: Serializes a state for a snapshot.
+        decode: Reverses ``encode``; raises ValueError for invalid bytes.
+        digest: Returns a hash by which members compare their states.
+        version: Returns the state's version, which never falls.
+        voters_since: Returns the version that set the current voters; 0 for the configured voters.
+        founded: Returns the id that distinguishes the cluster from others of the same name; empty
+            until the cluster has been founded.
+    """
 
     initial: S
     apply: Callable[[S, bytes], S]
@@ -82,8 +91,13 @@ class Application(Generic[S]):
     founded: Callable[[S], str] = lambda state: ""
 
     def until_succeeded(self, since: int) -> Application[S]:
-        """The application for the voters set in version ``since``. Once the voters change, further
-        entries of this log have no effect, so the next log starts from exactly that state."""
+        """Return a state machine that ignores all commands after the next change of voters.
+
+        The next log then starts from exactly the state of that change.
+
+        Args:
+            since: The version that set the voters of this log.
+        """
 
         def apply(state: S, frame: bytes) -> S:
             # The old voters may commit more entries before they learn that their log has ended:
@@ -97,7 +111,7 @@ class Application(Generic[S]):
 
 
 class Poller(Protocol):
-    """What the library waits in at the end of a tick."""
+    """The object on which pysyncobj blocks for incoming messages at the end of a tick."""
 
     def poll(self, timeout_s: float) -> None: ...
 
@@ -105,7 +119,8 @@ class Poller(Protocol):
 class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
     """One member of the consensus. Not thread-safe: its one thread ticks it and feeds its links.
 
-    Names that begin with ``_SyncObj__`` are the library's private ones."""
+    Names that begin with ``_SyncObj__`` are the library's private ones.
+    """
 
     _SyncObj__raftLog: Journal
     _SyncObj__raftState: int
@@ -220,8 +235,11 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         return bool(self._clock() - self._leader_heard_at < 3 * self.conf.appendEntriesPeriod)
 
     def has_quorum(self, now: float) -> bool:
-        """Whether leader and majority have heard from each other within the fallback time. Being
-        the leader proves nothing: one that is cut off believes it until it steps down (H14)."""
+        """Return whether the leader and a majority have been in contact within the fallback time.
+
+        Being the leader proves nothing: a partitioned leader keeps its role until it steps down
+        (H14).
+        """
         if self.leader_id is None:
             return False
         since = now - self.conf.leaderFallbackTimeout
@@ -231,9 +249,12 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         return bool(2 * (1 + heard) > len(self.otherNodes) + 1)
 
     def pause_s(self) -> float:
-        """How long to sleep if no message arrives: not at all while entries wait for their sync,
-        else until a leader's next heartbeat is due, or until a follower considers its leader
-        silent. Without a leader, it is the library's tick period."""
+        """Return how many seconds to sleep if no message arrives.
+
+        The result is 0 while entries wait for their sync. Otherwise a leader sleeps until its next
+        heartbeat, a follower until it considers the leader silent, and a member without a leader
+        for the library's tick period.
+        """
         if not self._journal.is_synced():
             return 0.0
         if self.is_leader:
@@ -247,7 +268,11 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
     # --- ticks, messages and links ----------------------------------------------------------------
 
     def doTick(self, timeToWait: float = 0.0) -> None:
-        """One round of the library; JournalError if this member's log can no longer be trusted."""
+        """Run one round of pysyncobj's event loop.
+
+        Raises:
+            JournalError: This member's log can no longer be trusted.
+        """
         self._advance_admission()
         # H10. A leader sends an entry before its own sync, so that two disks work at the same time.
         # But the library counts the leader's copy from the moment it is appended:
@@ -390,9 +415,11 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         )
 
     def _give_way(self) -> None:
-        """Postpone our own candidacy in favour of another member's. Two candidates at once split
-        the votes and lose an election timeout. The delay is random, so that two members that asked
-        each other do not collide again."""
+        """Postpone our own candidacy in favour of another member's.
+
+        Two simultaneous candidates split the votes and lose an election timeout. The delay is
+        random, so that two members that asked each other do not collide again.
+        """
         spread = self._SyncObj__generateRaftTimeout() - self.conf.raftMinTimeout
         deadline = self._clock() + (spread + self.conf.appendEntriesPeriod) / 4
         self._SyncObj__raftElectionDeadline = max(self._SyncObj__raftElectionDeadline, deadline)
@@ -406,7 +433,10 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
             self._prevote.granted(node.id, message["round"])
 
     def _record_vote(self, voter: Node, term: int) -> bool:
-        """Whether this vote is for our term, and new. The library counts messages, not voters."""
+        """Record a vote for us, and return whether it is for our term and not a duplicate.
+
+        The library counts messages, not voters, so duplicates must be filtered out here.
+        """
         if self._votes_for_us[0] != self.term:
             self._votes_for_us = (self.term, set())
         voters = self._votes_for_us[1]
@@ -416,7 +446,7 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         return True
 
     def _step_down(self, term: int) -> None:
-        """Follow in ``term``, with no leader yet."""
+        """Become a follower in ``term``, without a known leader."""
         self._SyncObj__setCurrentTerm(term, None)
         self._SyncObj__setState(FOLLOWER)
         self._SyncObj__raftLeader = None
@@ -429,8 +459,10 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
     # --- leading ----------------------------------------------------------------------------------
 
     def _on_next_node_idx(self, node: Node, message: Body) -> None:
-        """A follower's answer to append_entries: an acknowledgement, or a reset, which asks the
-        leader to go back in the log."""
+        """Handle a follower's answer to append_entries.
+
+        The answer is an acknowledgement, or a reset, which asks the leader to go back in the log.
+        """
         if message["term"] > self.term:
             if self._admission.may_vote:
                 self._step_down(message["term"])
@@ -541,8 +573,10 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         journal.sync()  # before they are acknowledged (H10)
 
     def _start_of_term(self, index: int) -> int:
-        """The first uncommitted entry with the term of this one. A leader that goes back there
-        skips a whole conflicting term at once (H5)."""
+        """Return the index of the first uncommitted entry in the same term as entry ``index``.
+
+        A leader that goes back there skips a whole conflicting term at once (H5).
+        """
         term = self._journal.term_at(index)
         while index - 1 > self.commit_index and self._journal.term_at(index - 1) == term:
             index -= 1
@@ -561,8 +595,11 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
             self._journal.setRaftCommitIndex(index)
 
     def _should_answer_heartbeat(self, acknowledged: tuple[str, int, int]) -> bool:
-        """An acknowledgement that the leader already has is repeated only now and then, to show
-        that this member is alive."""
+        """Decide whether to acknowledge a heartbeat, and if so, record the acknowledgement.
+
+        An acknowledgement that the leader already has is repeated only occasionally, to show that
+        this member is alive.
+        """
         now = self._clock()
         again_at = self._acknowledged_at + self.conf.leaderFallbackTimeout / 3
         if acknowledged == self._acknowledged and now < again_at:
@@ -589,8 +626,11 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
 
     @replicated  # type: ignore[untyped-decorator]
     def append(self, frame: bytes) -> None:
-        """The only replicated method: a kind, then the application's command or a barrier's key.
-        Calling it proposes the frame; this body runs on every member once that is committed."""
+        """Propose a frame to the log. This body runs on every member once the frame is committed.
+
+        This is the only replicated method. A frame is one byte for its kind, followed by the
+        application's command or a barrier's key.
+        """
         if frame[:1] == BARRIER:
             self.barriers.append(frame[1:])
         else:
@@ -658,8 +698,11 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         self._answer_leader(leader, snapshot.index + 1, success=True)
 
     def _load_snapshot(self) -> None:
-        """Load the snapshot at start; DamagedError if entries between it and the log are
-        missing."""
+        """Restore the state from the snapshot on disk at startup.
+
+        Raises:
+            DamagedError: The snapshot is unreadable, or entries between it and the log are missing.
+        """
         snapshot = self._snapshots.read()
         first = self._journal.first_index
         if first > (1 if snapshot is None else snapshot.previous[1]):
@@ -735,7 +778,8 @@ class Digests:
 
     A mismatch means that a member has applied different entries from the rest, which the protocol
     rules out. If it happens anyway, it is logged and counted, and a member that differs from a
-    majority discards its state."""
+    majority discards its state.
+    """
 
     def __init__(self, voters: int) -> None:
         self._voters = voters

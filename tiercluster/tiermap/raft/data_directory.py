@@ -29,7 +29,15 @@ MAX_BYTES = 65536
 
 @dataclass(frozen=True, slots=True)
 class Marker:
-    """``group`` and ``peers`` are those of RaftSettings."""
+    """The content of the file ``member``, which says whose Raft directory this is.
+
+    Attributes:
+        cluster: The cluster's name.
+        node: This member's id.
+        group: The group of voters that the log belongs to (groups.py).
+        peers: The id and address of every other voter.
+        admitted: Whether the member may vote (admission.py).
+    """
 
     cluster: str
     node: str
@@ -43,8 +51,12 @@ class Marker:
 
 
 class DataDirectory:
-    """A locked raft directory. JournalError if it cannot be locked or used; DamagedError if its
-    content belongs to another node, has other voters, or is incomplete."""
+    """A Raft directory that this process has locked and checked.
+
+    Raises:
+        JournalError: The directory cannot be locked or used.
+        DamagedError: The content belongs to another node, has other voters, or is incomplete.
+    """
 
     def __init__(self, path: Path, marker: Marker, fsync: bool = True) -> None:
         self.path = path
@@ -105,7 +117,11 @@ class DataDirectory:
 
 
 def read_marker(directory: Path) -> Marker | None:
-    """None if there is not a valid marker; DamagedError if it cannot be read."""
+    """Read the file that says whose Raft directory this is; return None if it is missing.
+
+    Raises:
+        JournalError: The file is unreadable, or corrupt (DamagedError).
+    """
     path = directory / "member"
     data = read_file(path, MAX_BYTES)
     return None if data is None else unseal_record(Marker, path, MAGIC, data, MAX_BYTES)

@@ -1,4 +1,4 @@
-"""Between a node and its Raft member: what waits to be proposed, and what the node is told.
+"""Queues a node's proposals for its Raft member, and turns the member's progress into events.
 
 A member ends when its disk fails, and another is opened in its place. The driver outlives them:
 
@@ -36,8 +36,15 @@ class _Barrier:
 
 
 class RaftDriver(Generic[S]):
-    """``session`` differs from that of every earlier driver of this node. ``no_vote_yet``: why the
-    node should follow others until this member has its vote; empty if it has one."""
+    """Holds a node's pending proposals and barriers, across restarts of its Raft member.
+
+    Args:
+        settings: The limits and timeouts.
+        application: The replicated state machine.
+        session: A number that differs from that of every earlier driver of this node.
+        no_vote_yet: Why the node must get its maps from other members until it may vote; empty if
+            it may vote already.
+    """
 
     def __init__(
         self,
@@ -59,13 +66,17 @@ class RaftDriver(Generic[S]):
         self._counters_due = 0.0
         # What the node was last told.
         self._state: S = application.initial
-        self._leader_status = LeaderStatus(None, False, False, 0)
+        self._leader_status = LeaderStatus(None, is_leader=False, quorum=False, term=0)
         self._counters: RaftCounters | None = None
 
     # --- into the log -----------------------------------------------------------------------------
 
     def propose(self, frame: bytes, now: float) -> bool:
-        """False if the command is refused: too large, too many wait, or the member is sick."""
+        """Queue an encoded command for the log.
+
+        Returns:
+            False if the command is too large, the queue is full, or the member cannot use its log.
+        """
         is_full = len(self._proposals) >= self._settings.inbox_limit
         if self.sick or is_full or len(frame) > MAX_FRAME_BYTES:
             return False
@@ -73,8 +84,11 @@ class RaftDriver(Generic[S]):
         return True
 
     def barrier(self, token: str, now: float) -> None:
-        """Have a no-op committed. It is proposed again and again; any attempt that is applied
-        completes the barrier, as all were made after it was requested."""
+        """Request a `BarrierDone` event for when all earlier commits have been applied here.
+
+        A no-op is proposed repeatedly. Any attempt that is applied completes the barrier, because
+        all attempts were made after the request.
+        """
         self._barrier_count += 1
         # The session keeps the key apart from those of earlier processes. Without it:
         #   1. A node passes its first barrier, and dies. The others go on deciding.
@@ -84,7 +98,10 @@ class RaftDriver(Generic[S]):
         self._barriers[key] = _Barrier(token, now + self._settings.barrier_timeout_s, now)
 
     def due_entries(self, can_propose: bool, now: float) -> list[bytes]:
-        """What the member should propose now. Without a leader, proposals wait until too old."""
+        """Take the log entries that the member should propose now.
+
+        Without a leader the result is empty, and proposals stay queued until they expire.
+        """
         if not can_propose:
             oldest = now - self._settings.proposal_ttl_s
             while self._proposals and self._proposals[0][0] < oldest:
@@ -106,8 +123,10 @@ class RaftDriver(Generic[S]):
     # --- to the node ------------------------------------------------------------------------------
 
     def after_tick(self, member: RaftMember[S], now: float) -> list[ConsensusEvent[S]]:
-        """The news, once the member has applied its committed entries. States come before the
-        barriers that vouch for them."""
+        """Return the events for the node, after the member has applied its committed entries.
+
+        New states come before the barriers that certify them as current.
+        """
         consensus = member.consensus
         events: list[ConsensusEvent[S]] = []
         self.has_vote = member.admission.may_vote
@@ -133,7 +152,7 @@ class RaftDriver(Generic[S]):
         return [BarrierDone(self._barriers.pop(key).token, ok=False) for key in late]
 
     def _new_states(self, member: RaftMember[S]) -> list[Applied[S]]:
-        """Every version, in order: a node's replication state depends on each of them."""
+        """Return an event for every new version, in order: replication must not skip any."""
         version = self._application.version
         founded = self._application.founded
         consensus = member.consensus
@@ -169,14 +188,17 @@ class RaftDriver(Generic[S]):
         return self._new_counters(self._closed_counters)
 
     def on_failure(self, reason: str) -> list[ConsensusEvent[S]]:
-        """`Sick` is sent each time, as the node forgets it when it learns of new voters."""
+        """Record that the member has failed, drop the proposals, and return the node's events.
+
+        `Sick` is sent each time, because the node forgets it when it learns of new voters.
+        """
         self.sick = reason
         self._proposals.clear()
-        no_leader = LeaderStatus(None, False, False, self._leader_status.term)
+        no_leader = LeaderStatus(None, is_leader=False, quorum=False, term=self._leader_status.term)
         return [Sick(reason), *self._new_leader_status(no_leader)]
 
     def next_pause_s(self, lasted_s: float) -> float:
-        """How long to wait before the next member is opened, if the last one lasted this long."""
+        """Return the backoff before reopening a member that failed after ``lasted_s`` seconds."""
         if lasted_s > self._settings.heal_max_s:
             self._heal_pause_s = self._settings.heal_first_s
         pause_s = self._heal_pause_s

@@ -17,8 +17,14 @@ class Applied(Generic[S]):
 
 @dataclass(frozen=True, slots=True)
 class LeaderStatus:
-    """The leader, as far as this member can tell. ``quorum``: the leader and a majority have heard
-    from each other within the fallback time. Act on leadership only if it is true."""
+    """Who leads the consensus, as far as this member can tell.
+
+    Attributes:
+        leader: The leader's id; None if it is unknown.
+        is_leader: Whether this member leads. Act on that only if ``quorum`` is true.
+        quorum: Whether the leader and a majority have been in contact within the fallback time.
+        term: The current Raft term.
+    """
 
     leader: str | None
     is_leader: bool
@@ -28,7 +34,7 @@ class LeaderStatus:
 
 @dataclass(frozen=True, slots=True)
 class RaftCounters:
-    """Counters since the start of the process, and whose votes count; sent when they change."""
+    """Raft's error counts since the process started, and its voters; sent when they change."""
 
     denied: int = 0  # connections with an unknown key
     refused: int = 0  # messages that were invalid, or not for this member
@@ -50,8 +56,14 @@ class RaftCounters:
 
 @dataclass(frozen=True, slots=True)
 class BarrierDone:
-    """``ok``: all entries committed before the barrier was requested have been applied here.
-    ``version``: that of the state in which the log had the barrier, if the source can tell."""
+    """The result of a barrier: a request to catch up with all earlier commits.
+
+    Attributes:
+        token: The requester's name for the barrier.
+        ok: True if all entries committed before the request have been applied here; False on a
+            timeout.
+        version: The state's version when the barrier was applied, if the source can tell.
+    """
 
     token: str
     ok: bool
@@ -67,7 +79,7 @@ class Sick:
 
 @dataclass(frozen=True, slots=True)
 class Healed:
-    """This member takes part again."""
+    """This member has recovered from being `Sick`, and takes part in the consensus again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,8 +98,13 @@ class Superseded:
 
 @dataclass(frozen=True, slots=True)
 class LearnerStatus:
-    """From the learner for the change asked for in version ``since``: the voters that it has a link
-    with, or the ``problem`` with its own disk or port."""
+    """The result of a prospective voter's check that it would be able to vote.
+
+    Attributes:
+        since: The map version in which the change of voters was requested.
+        voters: The voters to which it has a link.
+        problem: What is wrong with its own disk or port; empty if nothing is.
+    """
 
     since: int
     voters: tuple[str, ...] = ()

@@ -62,7 +62,11 @@ def seal(magic: bytes, body: bytes) -> bytes:
 
 
 def unseal(path: Path, magic: bytes, data: bytes) -> bytes:
-    """The body of a sealed file; DamagedError for another kind of file or a wrong checksum."""
+    """Verify a file's magic number and checksum, and return its body.
+
+    Raises:
+        DamagedError: The file is of another kind, or corrupt.
+    """
     if len(data) < _SEAL.size or _SEAL.unpack_from(data)[0] != magic:
         raise DamagedError(f"{path} is not a file of this kind; {REJOIN}")
     body = data[_SEAL.size :]
@@ -72,12 +76,12 @@ def unseal(path: Path, magic: bytes, data: bytes) -> bytes:
 
 
 def seal_record(magic: bytes, record: object) -> bytes:
-    """A dataclass as a sealed file."""
+    """Serialize a dataclass, preceded by a magic number and a checksum."""
     return seal(magic, dumps(to_plain(record)))
 
 
 def unseal_record(cls: type[T], path: Path, magic: bytes, data: bytes, most: int) -> T:
-    """The inverse of `seal_record`; DamagedError if the file holds anything else."""
+    """Decode the output of `seal_record`; raise DamagedError if the file holds anything else."""
     try:
         return from_plain(cls, loads(unseal(path, magic, data), most))
     except ValueError as error:
@@ -85,7 +89,11 @@ def unseal_record(cls: type[T], path: Path, magic: bytes, data: bytes, most: int
 
 
 def read_file(path: Path, most: int) -> bytes | None:
-    """The file's bytes, None if it does not exist; JournalError if it has more than ``most``."""
+    """Return the file's bytes, or None if the file does not exist.
+
+    Raises:
+        JournalError: The file is unreadable, or larger than ``most`` bytes.
+    """
     try:
         size = path.stat().st_size
         if size > most:
@@ -98,7 +106,11 @@ def read_file(path: Path, most: int) -> bytes | None:
 
 
 def with_reserve(directory: Path, write: Callable[[], None]) -> None:
-    """Call ``write`` until it finds room. It raises its OSError once the reserve is used up."""
+    """Call ``write``; while the disk is full, shrink the reserve file and retry.
+
+    Raises:
+        OSError: The write failed for another reason, or the reserve is used up.
+    """
     size_bytes = BLOCK_BYTES
     while True:
         try:
@@ -120,7 +132,7 @@ def _shrink(path: Path, size_bytes: int) -> bool:
 
 
 def refill_reserve(directory: Path) -> None:
-    """Take what the reserve lacks, as far as the disk has it."""
+    """Grow the reserve file back to RESERVE_BYTES, as far as the disk has room."""
     with suppress(OSError):
         fd = os.open(directory / RESERVE_FILE, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
@@ -136,8 +148,15 @@ def _allocate(fd: int, at: int, size_bytes: int) -> None:
 
 
 def lock_directory(path: Path) -> int:
-    """Create the directory and lock it until the descriptor is closed or the process ends.
-    BlockingIOError if another process holds it, another OSError if it cannot be used."""
+    """Create the directory, and lock it against other processes.
+
+    Returns:
+        A file descriptor. The lock lasts until it is closed or the process ends.
+
+    Raises:
+        BlockingIOError: Another process holds the lock.
+        OSError: The directory cannot be used.
+    """
     path.mkdir(parents=True, exist_ok=True)
     descriptor = os.open(path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:

@@ -49,8 +49,15 @@ NOBODY = "(the last voters)"  # placeholder for the candidate voted for in term 
 
 @dataclass(frozen=True, slots=True)
 class Participation:
-    """The part that ``node`` takes in one group. ``peers``: the group's other voters.
-    ``may_begin``: it enters the group with a vote."""
+    """A node's role in one group of voters.
+
+    Attributes:
+        node: The node's id.
+        group: The map version that named the group's voters; 0 for the configured voters.
+        peers: The group's other voters.
+        is_voter: Whether the node is one of the group's voters.
+        may_begin: Whether the node may vote at once, without going through admission.py.
+    """
 
     node: str
     group: int
@@ -70,7 +77,13 @@ class Participation:
         return voters == {self.node, *dict(self.peers)}
 
     def after(self, tier_map: TierMap, process: str, had_vote: bool) -> Participation:
-        """The role that the map gives the node. ``process``: the token of the node's process."""
+        """Return the role that the map gives the node.
+
+        Args:
+            tier_map: The new map.
+            process: The token of the node's running process, as in `Member.process`.
+            had_vote: Whether the node's disk still has the vote of an earlier group.
+        """
         group = tier_map.voters_since
         me = tier_map.member(self.node)
         peers = tuple(voter for voter in tier_map.raft_voters if voter[0] != self.node)
@@ -80,8 +93,11 @@ class Participation:
         return Participation(self.node, group, peers, is_voter, is_voter and begins)
 
     def is_given_up_by(self, tier_map: TierMap) -> bool:
-        """Whether the voters were recovered without this node's log. No entry has ended that log,
-        so it could elect a leader again at each start, and must be replaced by the map."""
+        """Return whether a forced reconfiguration has abandoned this node's Raft log.
+
+        No entry has ended that log, so it could elect a leader again at each start, and must be
+        replaced by the map.
+        """
         return self.is_voter and tier_map.recovered_in > self.group
 
 
@@ -103,28 +119,40 @@ def directory_of(data: Path, group: int) -> Path:
 
 
 def newest_group(data: Path) -> int:
-    """The newest group that has a directory on this disk."""
+    """Return the number of the newest group of voters that has a directory on this disk."""
     found = [_NAME.fullmatch(path.name) for path in data.glob("raft-*")]
     return max((int(match[1]) for match in found if match), default=0)
 
 
 def least_index(settings: RaftSettings) -> int:
-    """The index that some member's log must have reached, before this one is admitted. A member
-    that entered the first group with a known state must not help to begin it anew."""
+    """Return the log index that some peer must have reached before this member may vote.
+
+    A member that entered the first group with a known state must not help to begin that group anew.
+    """
     if settings.group:
         return FIRST[-1][1]
     return EMPTY_INDEX + (settings.directory / "known").exists()
 
 
 def peers_of(data: Path, group: int) -> tuple[tuple[str, str], ...] | None:
-    """The other voters of a group stored on this disk; JournalError if they cannot be read."""
+    """Read the ids and addresses of a group's other voters; None if the group is not on disk.
+
+    Raises:
+        JournalError: The group's marker file cannot be read.
+    """
     marker = read_marker(directory_of(data, group))
     return None if marker is None else marker.peers
 
 
 def founder_commands(directory: Path) -> list[bytes] | None:
-    """All commands in a log that its only voter began from nothing. None for any other directory,
-    and once the log has been trimmed. JournalError if it cannot be read."""
+    """Read all commands from a log that a sole voter began from an empty state.
+
+    Returns:
+        The encoded commands; None for any other directory, and once the log has been trimmed.
+
+    Raises:
+        JournalError: The log cannot be read.
+    """
     marker = read_marker(directory)
     names = {name for name in ("journal", "known", "snapshot") if (directory / name).exists()}
     if marker is None or marker.peers or names != {"journal"}:
@@ -136,16 +164,24 @@ def founder_commands(directory: Path) -> list[bytes] | None:
 
 
 def enter(settings: RaftSettings, state: bytes, has_vote: bool) -> None:
-    """Atomically create this member's directory for a group, unless it exists; JournalError on
-    failure. With ``has_vote`` its log starts from ``state``; otherwise ``state`` is saved for
-    `known_before`."""
+    """Create this member's directory for a group of voters atomically, unless it exists.
+
+    Args:
+        settings: The directory, the group and its voters.
+        state: The encoded state with which the member enters the group.
+        has_vote: If true, the log starts from ``state``, and the member may vote at once. Otherwise
+            ``state`` is only saved for `known_before`.
+
+    Raises:
+        JournalError: The directory cannot be written.
+    """
     path = settings.directory
-    beside = path.with_name(f"{path.name}.new")
+    staging = path.with_name(f"{path.name}.new")
     try:
         if not path.exists():
-            _prepare(beside)
-            _fill(beside, settings, state, has_vote)
-            beside.rename(path)
+            _prepare(staging)
+            _fill(staging, settings, state, has_vote)
+            staging.rename(path)
         elif not (path / "member").exists():  # emptied by hand, or a new mount point
             replace_durably(path / "known", seal(KNOWN, state), settings.fsync)
         if settings.fsync:
@@ -154,36 +190,47 @@ def enter(settings: RaftSettings, state: bytes, has_vote: bool) -> None:
         raise cannot_write(path, error) from error
 
 
-def _prepare(beside: Path) -> None:
-    """Make a directory that holds nothing but the largest reserve of the earlier logs. On a full
-    disk that is all the room there is, and another program would take it if it were freed."""
-    kept = sorted(beside.parent.glob(f"raft*/{RESERVE_FILE}"), key=lambda one: one.stat().st_size)
-    make = partial(beside.mkdir, parents=True, exist_ok=True)
-    with_reserve(kept[-1].parent if kept else beside, make)
-    if kept:
+def _prepare(staging: Path) -> None:
+    """Make an empty directory, and move the largest reserve file of the earlier logs into it.
+
+    On a full disk that reserve is all the room there is, and another program would take the room if
+    it were freed.
+    """
+    reserves = sorted(
+        staging.parent.glob(f"raft*/{RESERVE_FILE}"), key=lambda file: file.stat().st_size
+    )
+    make = partial(staging.mkdir, parents=True, exist_ok=True)
+    with_reserve(reserves[-1].parent if reserves else staging, make)
+    if reserves:
         with suppress(OSError):  # that log is on another disk, whose room is of no use here
-            kept[-1].replace(beside / RESERVE_FILE)
-    for left in beside.iterdir():
+            reserves[-1].replace(staging / RESERVE_FILE)
+    for left in staging.iterdir():
         if left.name != RESERVE_FILE:
             left.unlink()
 
 
-def _fill(beside: Path, settings: RaftSettings, state: bytes, has_vote: bool) -> None:
+def _fill(staging: Path, settings: RaftSettings, state: bytes, has_vote: bool) -> None:
     marker = Marker(settings.cluster, settings.node_id, settings.group, settings.peers)
-    directory = DataDirectory(beside, marker, settings.fsync)
+    directory = DataDirectory(staging, marker, settings.fsync)
     try:
         if has_vote:
-            _begin(beside, state, settings.fsync)
+            _begin(staging, state, settings.fsync)
             directory.admit()
         else:
-            replace_durably(beside / "known", seal(KNOWN, state), settings.fsync)
+            replace_durably(staging / "known", seal(KNOWN, state), settings.fsync)
     finally:
         directory.close()
 
 
 def known_before(directory: Path) -> bytes | None:
-    """The state this member had when it entered the group; None once it is admitted and has the
-    group's own state. JournalError if it cannot be read."""
+    """Read the encoded state that this member had when it entered its group of voters.
+
+    Returns:
+        None if no state was saved, or once the member is admitted and has the group's own state.
+
+    Raises:
+        JournalError: The files cannot be read.
+    """
     marker = read_marker(directory)
     path = directory / "known"
     if marker is None or (marker.admitted and (directory / "snapshot").exists()):
@@ -211,8 +258,13 @@ def forget_earlier(data: Path, group: int) -> None:
 
 
 def remove_log(directory: Path) -> None:
-    """Remove the files of a log, also behind a link; OSError on failure. Other files stay, since
-    a link or a mount point may lead to a disk that has other uses."""
+    """Remove the files of a Raft log, even if the directory is a symbolic link.
+
+    Other files stay, since a link or a mount point may lead to a disk that has other uses.
+
+    Raises:
+        OSError: A file cannot be removed.
+    """
     for name in _FILES:
         (directory / name).unlink(missing_ok=True)
         (directory / f"{name}.new").unlink(missing_ok=True)

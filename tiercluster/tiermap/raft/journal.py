@@ -63,15 +63,25 @@ MAX_VOTE_BYTES = 4096
 
 @dataclass(frozen=True, slots=True)
 class Vote:
+    """The content of the vote file: the current term, the vote in it, and a commit index hint."""
+
     term: int = 0
     voted_for: str | None = None
     commit: int = 1
 
 
 class Journal(JournalInterface):  # type: ignore[misc]
-    """One member's log, term, vote and commit hint. Opening them raises DamagedError or
-    JournalError if they cannot be trusted. ``rewrite`` first copies the log to a new, synced file,
-    which proves that the disk works again after an error."""
+    """One member's Raft log, term, vote and commit hint on disk.
+
+    Args:
+        directory: The member's Raft directory.
+        fsync: Whether to make writes durable.
+        rewrite: First copy the log to a new, synced file, which proves that the disk works again
+            after an error.
+
+    Raises:
+        JournalError: The files cannot be used, or cannot be trusted (DamagedError).
+    """
 
     def __init__(self, directory: Path, fsync: bool = True, rewrite: bool = False) -> None:
         self._path = directory / "journal"
@@ -199,7 +209,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
         return self._entries[-1][2]
 
     def term_at(self, index: int) -> int:
-        """The term of the entry with this index, which must be in the log."""
+        """Return the term of the entry with this index, which must be in the log."""
         return self._entries[index - self.first_index][2]
 
     def is_synced(self) -> bool:
@@ -323,7 +333,7 @@ def _record(entry: Entry, durable: int) -> bytes:
 
 
 def _record_at(data: bytes, at: int) -> tuple[int, Entry, int] | None:
-    """The record at ``at`` as (durable length, entry, end offset); None if it is invalid."""
+    """Parse the record at an offset into (durable length, entry, end offset); None if invalid."""
     body_at = at + _HEAD.size
     if body_at + _KEY.size > len(data):
         return None
@@ -339,7 +349,11 @@ def _record_at(data: bytes, at: int) -> tuple[int, Entry, int] | None:
 
 
 def _scan(path: Path, data: bytes) -> tuple[list[Entry], list[int], int]:
-    """The valid entries, where each starts, and where they end; DamagedError for mid-log damage."""
+    """Parse the log into its valid entries, their start offsets, and the offset of their end.
+
+    Raises:
+        DamagedError: The log is damaged before its tail.
+    """
     entries: list[Entry] = []
     starts: list[int] = []
     at = 0
@@ -360,7 +374,7 @@ def _scan(path: Path, data: bytes) -> tuple[list[Entry], list[int], int]:
 
 
 def _refuse_if_durable(path: Path, data: bytes, bad: int) -> None:
-    """DamagedError if a later record shows that the bad record's offset was durable."""
+    """Raise DamagedError if a later record shows that the bad record had been synced to disk."""
     at = data.find(MAGIC, bad + 1)
     while at != -1:
         record = _record_at(data, at)
@@ -372,11 +386,11 @@ def _refuse_if_durable(path: Path, data: bytes, bad: int) -> None:
 
 
 def read_vote(path: Path) -> Vote | None:
-    """None when there is no such file; DamagedError when it cannot be trusted."""
+    """Read the vote file; return None if it is missing, and raise DamagedError if it is corrupt."""
     data = read_file(path, MAX_VOTE_BYTES)
     return None if data is None else unseal_record(Vote, path, VOTE_MAGIC, data, MAX_VOTE_BYTES)
 
 
 def write_vote(path: Path, vote: Vote, fsync: bool) -> None:
-    """JournalError if it could not be made durable."""
+    """Replace the vote file durably; raise JournalError on failure."""
     replace_durably(path, seal_record(VOTE_MAGIC, vote), fsync)

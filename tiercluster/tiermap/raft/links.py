@@ -40,15 +40,15 @@ class Wire(Protocol):
     """Carries bytes to peers; never blocks, and may lose them."""
 
     def send(self, peer: str, data: bytes) -> bool:
-        """False if it is known that the bytes will not arrive."""
+        """Send bytes to a peer. Return False if they are known not to arrive."""
         ...
 
     def reconnect(self, peer: str) -> None:
-        """Messages for this peer reach another node: resolve its address again."""
+        """Resolve the peer's address again, because its messages seem to reach another node."""
         ...
 
     def on_advertised(self, peer: str, address: str) -> None:
-        """This peer says that it is reached at this address."""
+        """Record the address that a peer has announced for itself."""
         ...
 
 
@@ -74,7 +74,10 @@ class _Peer:
 
 
 class Links(Transport):  # type: ignore[misc]
-    """``status`` and ``on_hello`` are set by the consensus object before its first tick."""
+    """The transport for pysyncobj: one link with checked sessions to each other voter.
+
+    The consensus object sets the four callbacks below before its first tick.
+    """
 
     status: Callable[[], OwnStatus]
     on_hello: Callable[[str, PeerHello], None]
@@ -113,8 +116,10 @@ class Links(Transport):  # type: ignore[misc]
     # --- called by the wire's owner ---------------------------------------------------------------
 
     def receive(self, sender: str, data: bytes) -> None:
-        """Handle bytes from a sender that the wire has verified. No content makes this raise (a
-        JournalError comes from our own disk)."""
+        """Handle bytes from a sender that the wire has verified.
+
+        No content makes this raise. A JournalError comes from our own disk.
+        """
         peer = self._peers.get(sender)
         if peer is None and sender == self.learner and self._answer_learner(data):
             return
@@ -166,7 +171,7 @@ class Links(Transport):  # type: ignore[misc]
         return False
 
     def destroy(self) -> None:
-        """Does nothing: the wire belongs to its owner."""
+        """Do nothing: the wire is closed by the code that opened it."""
 
     # --- sessions ---------------------------------------------------------------------------------
 
@@ -228,7 +233,10 @@ class Links(Transport):  # type: ignore[misc]
             log.error("no link to %s: %s", peer.node.id, why)
 
     def _on_other_group(self, peer: _Peer, group: int) -> None:
-        """A peer in another group of voters gets no link. If it is behind, tell it our group."""
+        """Handle a hello from a peer in another group of voters, which gets no link.
+
+        A peer in an earlier group is told about our group.
+        """
         if group < self._group:
             self._send_hello(peer)
             return
@@ -263,8 +271,10 @@ class Links(Transport):  # type: ignore[misc]
             self._onNodeConnected(peer.node)
 
     def _on_unechoed_hello(self, peer: _Peer) -> None:
-        """We hear this peer, but our hellos do not reach it: another node may have its old
-        address."""
+        """Reconnect to a peer whose hellos keep showing that it does not receive ours.
+
+        Another node may have taken the peer's old address.
+        """
         now = self._clock()
         peer.unheard_since = min(peer.unheard_since, now)
         if now - peer.unheard_since > UNHEARD_S:
@@ -279,18 +289,18 @@ class Links(Transport):  # type: ignore[misc]
     def _send_hello(self, peer: _Peer) -> None:
         status = self.status()
         hello = PeerHello(
-            self._cluster,
-            self._id,
-            self._session,
-            peer.session,
-            status.term,
-            status.last_index,
-            status.applied,
-            status.digest,
-            self._group,
-            status.founded,
-            self._voters,
-            self._address,
+            cluster=self._cluster,
+            sender=self._id,
+            session=self._session,
+            echo=peer.session,
+            term=status.term,
+            last_index=status.last_index,
+            applied=status.applied,
+            digest=status.digest,
+            group=self._group,
+            founded=status.founded,
+            voters=self._voters,
+            address=self._address,
         )
         self._wire.send(peer.node.id, encode_hello(hello))
 

@@ -34,9 +34,14 @@ class PolledWire(Wire, Protocol):
 
 
 class RaftMember(Generic[S]):
-    """One member of the consensus. If it cannot take part, it closes everything and raises
-    JournalError (DamagedError if it needs an operator). With ``was_sick``, the journal is rewritten
-    before it is trusted."""
+    """One Raft member: opens its files and sockets, and runs the consensus on them.
+
+    With ``was_sick``, the journal is rewritten before it is trusted.
+
+    Raises:
+        JournalError: The member cannot take part, and has closed everything again. It is a
+            DamagedError if an operator must step in.
+    """
 
     def __init__(
         self,
@@ -75,16 +80,16 @@ class RaftMember(Generic[S]):
         self.wire = open_wire(settings)
         self._closers.append(self.wire.close)
         self.links = Links(
-            settings.node_id,
-            peers,
-            settings.cluster,
-            settings.group,
-            self.wire,
-            self._clock,
-            session,
-            settings.keep_warm_s,
-            settings.link_timeout_s,
-            settings.advertised,
+            node_id=settings.node_id,
+            peers=peers,
+            cluster=settings.cluster,
+            group=settings.group,
+            wire=self.wire,
+            clock=self._clock,
+            session=session,
+            keep_warm_s=settings.keep_warm_s,
+            link_timeout_s=settings.link_timeout_s,
+            address=settings.advertised,
         )
         self.admission = VoterAdmission(
             peers,
@@ -94,16 +99,16 @@ class RaftMember(Generic[S]):
             least=least_index(settings),
         )
         self.consensus = HardenedSyncObj(
-            settings.node_id,
-            peers,
-            _conf(settings),
-            self.links,
-            journal,
-            SnapshotStore(path / "snapshot", fsync),
-            self.admission,
-            directory.admit,
-            application,
-            self._clock,
+            node_id=settings.node_id,
+            peers=peers,
+            conf=_conf(settings),
+            links=self.links,
+            journal=journal,
+            snapshots=SnapshotStore(path / "snapshot", fsync),
+            admission=self.admission,
+            admit=directory.admit,
+            application=application,
+            clock=self._clock,
             first_request_id=session,
         )
         self.consensus.use_poller(self)
@@ -111,12 +116,18 @@ class RaftMember(Generic[S]):
         self.wire.deliver = self.links.receive
 
     def tick(self, wait_s: float) -> None:
-        """One round of the consensus. Waits for messages for at most ``wait_s``, and only until
-        something is due. After a JournalError, close the member."""
+        """Run one round of the consensus.
+
+        Args:
+            wait_s: The longest time to wait for messages. The wait ends earlier if work is due.
+
+        Raises:
+            JournalError: The log can no longer be trusted. The caller must close the member.
+        """
         self.consensus.doTick(wait_s)
 
     def poll(self, timeout_s: float) -> None:
-        """Called by the library at the end of a tick."""
+        """Wait for messages, or until work is due. pysyncobj calls this at the end of a tick."""
         self.wire.poll(min(timeout_s, self.consensus.pause_s()))
 
     @property

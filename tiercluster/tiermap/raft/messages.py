@@ -41,11 +41,22 @@ class OtherRaftProtocol(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class PeerHello:
-    """Sent to each peer after a change, and now and then. A session lasts as long as its process,
-    or less. ``echo`` is the receiver's session as the sender knows it, 0 if unknown.
-    ``applied`` and ``digest`` let members compare their states. ``group``: see groups.py;
-    ``founded``: see `Application`. ``voters``: a checksum of the ids that the sender counts;
-    ``address``: where it is reached, if it says."""
+    """The handshake and keep-alive, sent to each peer periodically and after a change.
+
+    Attributes:
+        cluster: The cluster's name.
+        sender: The sender's node id.
+        session: The sender's session, which lasts at most as long as its process.
+        echo: The receiver's session as the sender knows it; 0 if unknown.
+        term: The sender's current term.
+        last_index: The index of the sender's last log entry.
+        applied: The index of the last entry that the sender has applied.
+        digest: The hash of the state at ``applied``, by which members compare their states.
+        group: The sender's group of voters (groups.py).
+        founded: Distinguishes clusters of the same name; see `Application`.
+        voters: A checksum of the ids of the voters that the sender counts.
+        address: Where the sender can be reached; may be empty.
+    """
 
     cluster: Text
     sender: Text
@@ -81,28 +92,38 @@ def _check_consecutive(entries: tuple[LogEntry, ...]) -> None:
 
 
 class PreVote(TypedDict):
+    """Asks whether the receiver would vote for the sender, without changing any term."""
+
     round: Unsigned
     last_log_index: Unsigned
     last_log_term: Unsigned
 
 
 class PreVoteAnswer(TypedDict):
+    """Says whether the sender would vote for the member that asked in this round."""
+
     round: Unsigned
     term: Unsigned
     granted: bool
 
 
 class RequestVote(TypedDict):
+    """A candidate's request for the receiver's vote in a new term."""
+
     term: Unsigned
     last_log_index: Unsigned
     last_log_term: Unsigned
 
 
 class VoteGranted(TypedDict):
+    """A vote for the candidate. A refusal is not sent."""
+
     term: Unsigned
 
 
 class AppendEntries(TypedDict):
+    """Log entries from the leader; a heartbeat if there are none."""
+
     term: Unsigned
     commit_index: Unsigned
     entries: Annotated[tuple[LogEntry, ...], _check_consecutive]  # command, index, term
@@ -111,12 +132,16 @@ class AppendEntries(TypedDict):
 
 
 class InstallSnapshot(TypedDict):
+    """One chunk of the leader's snapshot, for a follower that lacks trimmed entries."""
+
     term: Unsigned
     commit_index: Unsigned
     serialized: tuple[bytes, bool, bool] | None  # a chunk, and whether it is the first and the last
 
 
 class NextIndex(TypedDict):
+    """A follower's acknowledgement of entries, or its request to resend from an earlier index."""
+
     next_node_idx: Unsigned
     reset: bool
     success: bool
@@ -124,20 +149,28 @@ class NextIndex(TypedDict):
 
 
 class Proposal(TypedDict):
+    """A command that a follower forwards to the leader, without expecting an answer."""
+
     command: bytes
 
 
 class NumberedProposal(Proposal):
+    """A forwarded command that the leader answers under ``request_id``."""
+
     request_id: Unsigned
 
 
 class ProposalAppended(TypedDict):
+    """The leader's answer with the log position of a forwarded command, which may yet be lost."""
+
     request_id: Unsigned
     log_idx: Unsigned
     log_term: Unsigned
 
 
 class ProposalRefused(TypedDict):
+    """The answer that a forwarded command was not appended, with pysyncobj's error code."""
+
     request_id: Unsigned
     error: Unsigned
 
@@ -168,14 +201,19 @@ def encode_hello(hello: PeerHello) -> bytes:
 
 
 def encode_raft(session: int, to_session: int, body: Body) -> bytes:
-    """KeyError for a message of the library that this protocol does not know."""
+    """Encode a message of pysyncobj; raise KeyError if this protocol does not know its kind."""
     kind = _KIND_OF[body["type"], frozenset(body)]
     fields = form_of(_KINDS[kind][1]).plain(body)
     return dumps([PROTOCOL, "raft", session, to_session, kind, *fields])
 
 
 def decode(data: bytes) -> PeerHello | Raft:
-    """ValueError for anything but a valid message; OtherRaftProtocol if it has another version."""
+    """Decode and validate a message from another member.
+
+    Raises:
+        OtherRaftProtocol: The message is of another protocol version.
+        ValueError: The bytes are not a valid message.
+    """
     match loads(data, MAX_MESSAGE_BYTES):
         case [int(version), str(_), *_] if version != PROTOCOL:
             raise OtherRaftProtocol(version)

@@ -47,7 +47,9 @@ CANDIDATE = 1
 LEADER = 2
 REGULAR = b"\x00"
 NO_OP = b"\x01"
-COMMAND, BARRIER = b"\x00", b"\x01"  # first byte of the argument of ``append``
+# The first byte of the argument of ``append``.
+COMMAND = b"\x00"
+BARRIER = b"\x01"
 MAX_COMMAND_BYTES = MAX_FRAME_BYTES + 64  # a frame as the library wraps it
 
 PROTOCOL = 4
@@ -91,12 +93,12 @@ class _PlainUnpickler(pickle.Unpickler):
 
 
 def load(file: IO[bytes]) -> Any:
-    """Plain values from a file; pickle.UnpicklingError otherwise."""
+    """Unpickle a file of plain values; raise pickle.UnpicklingError for any other content."""
     return loads(file.read())
 
 
 def loads(data: bytes | str) -> Any:
-    """Plain values from bytes; pickle.UnpicklingError otherwise."""
+    """Unpickle plain values; raise pickle.UnpicklingError for any other content."""
     plain = data if isinstance(data, bytes) else data.encode()
     check(plain)
     try:
@@ -106,7 +108,7 @@ def loads(data: bytes | str) -> Any:
 
 
 def check(data: bytes) -> None:
-    """pickle.UnpicklingError unless the data is complete and has only a few allowed opcodes."""
+    """Raise pickle.UnpicklingError unless the pickle is complete, short, and of allowed opcodes."""
     at = 0
     for _ in range(MAX_STEPS):
         step = data[at : at + 1]
@@ -119,7 +121,7 @@ def check(data: bytes) -> None:
 
 
 def _after(data: bytes, step: bytes, at: int) -> int:
-    """The offset of the next opcode."""
+    """Return the offset of the next opcode."""
     if step in _PLAIN:
         return at + _PLAIN[step]
     form = _COUNTED.get(step)
@@ -136,9 +138,12 @@ def dumps(value: object, protocol: int | None = None) -> bytes:
 
 
 def install() -> None:
-    """Make the library unpickle plain values only. Its modules call these functions through the
-    module object, so replacing them there is enough, except for journal.py, which has its own name
-    for ``loads``. Also give the library our clock: its own stops while the machine sleeps."""
+    """Patch pysyncobj to unpickle only plain values, and to use our clock.
+
+    The library's modules call the pickle functions through the module object, so replacing them
+    there is enough, except for journal.py, which has its own name for ``loads``. The library's own
+    clock stops while the machine sleeps.
+    """
     pysyncobj.syncobj.monotonicTime = monotonic
     pysyncobj.pickle.load = load
     pysyncobj.pickle.loads = loads
@@ -157,7 +162,7 @@ class NullNotifier:
 
 
 def library_conf(**options: Any) -> SyncObjConf:
-    """ValueError for an option that the library would silently ignore (H18)."""
+    """Build pysyncobj's configuration; raise ValueError for an option it would ignore (H18)."""
     unknown = set(options) - set(vars(SyncObjConf()))
     if unknown:
         raise ValueError(f"pysyncobj knows no option {', '.join(sorted(unknown))}")
@@ -188,7 +193,7 @@ def is_append(command: bytes) -> bool:
 
 
 def frame_of(command: bytes) -> bytes | None:
-    """The application's command in a log entry; None for a no-op or a barrier."""
+    """Extract the application's command from a log entry; None for a no-op or a barrier."""
     if not is_append(command):
         return None
     _, (frame,) = loads(command[1:])

@@ -18,8 +18,11 @@ MAX_MESSAGE_BYTES = 4 * 2**20  # a batch of entries, or one chunk of a snapshot,
 
 @dataclass(frozen=True, slots=True)
 class RaftKeys:
-    """CURVE keys in Z85. A key identifies the sender, whatever name it claims. During a key
-    rotation a peer has several, the current one first."""
+    """The CURVE keys of this member and its peers, in Z85 encoding.
+
+    A key identifies the sender, whatever name the sender claims. During a key rotation a peer has
+    several keys, the current one first.
+    """
 
     public: bytes
     secret: bytes
@@ -33,7 +36,11 @@ class RaftKeys:
 
 @dataclass(frozen=True, slots=True)
 class RaftSettings:
-    """ValueError names the value that is invalid."""
+    """The identity, peers, directory and timing of one Raft member.
+
+    Raises:
+        ValueError: A value is invalid; the message names it.
+    """
 
     node_id: str
     raft_address: str  # host:port

@@ -20,8 +20,13 @@ Chunk = tuple[bytes, bool, bool]  # bytes, is the first, is the last (and empty)
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """``state`` is the encoded state after ``last`` was applied; ``previous`` is the entry before
-    it in the log (the library keeps both as the start of a trimmed log)."""
+    """The state at one log index, with the two entries that begin the trimmed log.
+
+    Attributes:
+        state: The encoded state after ``last`` was applied.
+        last: The last entry that the snapshot covers.
+        previous: The entry before ``last``, which pysyncobj also keeps.
+    """
 
     state: bytes
     last: Entry
@@ -37,7 +42,7 @@ def encode(snapshot: Snapshot) -> bytes:
 
 
 def decode(path: Path, data: bytes) -> Snapshot:
-    """DamagedError for anything but the output of ``encode``."""
+    """Decode a snapshot; raise DamagedError for anything but the output of `encode`."""
     snapshot = unseal_record(Snapshot, path, MAGIC, data, MAX_SNAPSHOT_BYTES)
     if snapshot.index != snapshot.previous[1] + 1:
         raise DamagedError(f"{path} holds no snapshot")
@@ -55,7 +60,11 @@ class SnapshotStore:
     _arriving_from: object = None
 
     def read(self) -> Snapshot | None:
-        """None when there is none yet; DamagedError for a bad one."""
+        """Read the snapshot on disk; return None if there is none.
+
+        Raises:
+            DamagedError: The file is corrupt.
+        """
         data = read_file(self.path, MAX_SNAPSHOT_BYTES)
         return None if data is None else decode(self.path, data)
 
@@ -68,8 +77,12 @@ class SnapshotStore:
         self._sending.clear()
 
     def add_chunk(self, sender: object, chunk: Chunk) -> Snapshot | None:
-        """The snapshot, once its last chunk has arrived. None before that, and for an invalid one
-        (the leader sends it again)."""
+        """Add a received chunk to the snapshot that the leader is sending.
+
+        Returns:
+            The snapshot once it is complete. None before that, and for an invalid snapshot, which
+            the leader then sends again.
+        """
         data, is_first, is_last = chunk
         if is_first:
             self._arriving = bytearray()
