@@ -26,10 +26,10 @@ class Time(NamedTuple):
 
 
 TIMES = {
-    b"EX": Time(False, False),
-    b"PX": Time(True, False),
-    b"EXAT": Time(False, True),
-    b"PXAT": Time(True, True),
+    b"EX": Time(is_ms=False, is_at=False),
+    b"PX": Time(is_ms=True, is_at=False),
+    b"EXAT": Time(is_ms=False, is_at=True),
+    b"PXAT": Time(is_ms=True, is_at=True),
 }
 
 
@@ -41,8 +41,11 @@ def integer(text: bytes) -> int:
 
 
 def seconds(text: bytes, time: Time, command: str, wall: float) -> float:
-    """A time argument as the ``ttl`` of an operation: seconds from now, or a UnixTime. Redis takes
-    any whose Unix time in milliseconds has 64 bits; beyond MAX_TTL_S it is cut."""
+    """Convert a time argument to an operation's ``ttl``: seconds from now, or a UnixTime.
+
+    As in Redis, any time is accepted whose Unix time in milliseconds fits into 64 bits. The result
+    is capped at MAX_TTL_S.
+    """
     ms = integer(text) * (1 if time.is_ms else 1000)
     if not MIN_INT <= ms <= MAX_INT - (0 if time.is_at else int(1000 * wall)):
         raise CommandError(f"ERR invalid expire time in '{command}' command")
@@ -51,7 +54,7 @@ def seconds(text: bytes, time: Time, command: str, wall: float) -> float:
 
 
 def lifetime(text: bytes, time: Time, command: str, wall: float) -> float:
-    """`seconds`, for a time that must be above 0."""
+    """Convert a time argument like `seconds`, but raise CommandError unless it is positive."""
     ttl = seconds(text, time, command, wall)
     if ttl <= 0:
         raise CommandError(f"ERR invalid expire time in '{command}' command")
@@ -59,21 +62,32 @@ def lifetime(text: bytes, time: Time, command: str, wall: float) -> float:
 
 
 class SetOptions(NamedTuple):
-    """``expiry``: the word that says how long the key lives, b"" if there is none; ``time``: the
-    argument after it."""
+    """The parsed options of SET or GETEX.
+
+    Attributes:
+        expiry: The option that sets the expiry, such as EX or KEEPTTL; empty if there is none.
+        time: The argument of that option, if it takes one.
+        words: The other options, such as NX or GET, in upper case.
+    """
 
     expiry: bytes
     time: bytes
     words: Set[bytes]
 
     def ttl(self, command: str, wall: float) -> float | None:
-        """As from `lifetime`; None if no time was given."""
+        """Return the expiry as seconds from now or as a UnixTime; None if no time was given."""
         time = TIMES.get(self.expiry)
         return None if time is None else lifetime(self.time, time, command, wall)
 
 
 def options(given: Sequence[bytes], known: Sequence[bytes], lasting: bytes) -> SetOptions:
-    """Parse the options of SET and GETEX. ``lasting``: KEEPTTL or PERSIST. One may be repeated."""
+    """Parse the options of SET and GETEX. The same option may be repeated.
+
+    Args:
+        given: The arguments to parse.
+        known: The allowed flags, such as NX.
+        lasting: The allowed expiry option that takes no time: KEEPTTL or PERSIST.
+    """
     expiry = time = b""
     words: set[bytes] = set()
     rest = iter(given)
@@ -106,7 +120,7 @@ _RANGE = re.compile(rb"\\(.)|(.)-(.)|(.)", re.DOTALL)
 
 @lru_cache(100)
 def matcher(pattern: bytes) -> re.Pattern[bytes]:
-    """A pattern of at most MAX_PATTERN_BYTES as a regular expression, for `fullmatch`.
+    """Compile a glob pattern of at most MAX_PATTERN_BYTES to a regex for `fullmatch`.
 
     It takes linear time for each star. Between two stars a pattern has a fixed length, so it is
     enough to try the first place where such a run fits, and an atomic group never tries another.
@@ -125,12 +139,12 @@ def matcher(pattern: bytes) -> re.Pattern[bytes]:
 
 
 def prefix_of(pattern: bytes) -> bytes:
-    """The literal prefix of the pattern."""
+    """Return the part of a glob pattern before its first special character."""
     return re.split(rb"[*?\[\\]", pattern, maxsplit=1)[0]
 
 
 def _one(token: re.Match[bytes]) -> bytes:
-    """The expression for one byte."""
+    """Translate a glob token that matches a single byte into a regular expression."""
     if token["any"]:
         return b"."
     if token["set"] is not None:
@@ -144,7 +158,7 @@ def _set(inner: bytes) -> bytes:
         b"%b-%b" % (re.escape(min(low, high)), re.escape(max(low, high)))
         if low
         else re.escape(quoted or plain)
-        for quoted, low, high, plain in _RANGE.findall(inner[is_negated:])
+        for quoted, low, high, plain in _RANGE.findall(inner.removeprefix(b"^"))
     )
     if not members:
         return b"." if is_negated else b"(?!)"

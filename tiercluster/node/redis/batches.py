@@ -46,7 +46,8 @@ from .values import check_keys, integer_in, prefixed
 MAX_QUEUED = 250_000  # commands of a batch; one with many keys counts for each
 MAX_QUEUED_BYTES = 160 * 2**20
 FRAGMENT_BYTES = 300  # the memory that EXEC needs for each of those commands
-MAX_UNDER_WAY, MAX_UNDER_WAY_BYTES = 64, 32 * 2**20  # transactions of one batch
+MAX_UNDER_WAY = 64  # concurrent transactions of one batch
+MAX_UNDER_WAY_BYTES = 32 * 2**20  # their total size
 STEP = 64  # fragments that are handled before others may have their turn
 
 QUEUED = Simple(b"QUEUED")
@@ -137,9 +138,17 @@ def unwatch(client: ClientState, args: list[bytes]) -> Answer:
 
 @dataclass(slots=True)
 class _Fragment:
-    """A command, or its share for one key. Without ``keys`` it runs at this node. ``shares``: how
-    many fragments, from this one on, make up the command; 0 if it is not split. ``terms``: the
-    increments of which it is the sum."""
+    """A queued command, or the portion of a multi-key command that concerns one key.
+
+    Attributes:
+        command: The entry of the command table.
+        request: The command's name and arguments.
+        prefix: The key prefix of the selected database.
+        keys: The encoded keys. Without keys, the fragment runs at this node.
+        shares: How many consecutive fragments make up the command; 0 if it is not split.
+        answer: The encoded reply, once it is known.
+        terms: For an INCRBY that replaces several increments, the original fragments.
+    """
 
     command: Command
     request: Request
@@ -180,7 +189,11 @@ def exec_(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 
 class _Batch:
-    """One EXEC. ``answer_bytes`` and ``source_bytes`` count as held by the connection."""
+    """One running EXEC.
+
+    Its replies (``answer_bytes``) and script sources (``source_bytes``) count toward the
+    connection's memory.
+    """
 
     def __init__(self, client: ClientState, watched: dict[bytes, int]) -> None:
         self._client = client
@@ -199,11 +212,14 @@ class _Batch:
         self.answer_bytes = 0
 
     def run(self, queued: list[tuple[Command, Request]]) -> CommandSteps:
-        """Whatever refuses the batch as a whole does so before anything is applied."""
+        """Plan and run the queued commands, and return the reply to EXEC.
+
+        Any error that rejects the whole batch is raised before a command is applied.
+        """
         yield from self._plan(queued)
         slots = {slot for stage in self._stages for slot in stage.by_slot}
         slots.update(slots_of([*self._watched]))
-        if self._watched and (len(slots) > 1 or any(one.by_slot for one in self._stages[1:])):
+        if self._watched and (len(slots) > 1 or any(later.by_slot for later in self._stages[1:])):
             raise CommandError(_NOT_WATCHABLE)
         if self._watched:
             self._stages[0].by_slot.setdefault(min(slots), [])
@@ -255,7 +271,7 @@ class _Batch:
                     yield None
 
     def _keep_source(self, source: bytes) -> None:
-        """Count the script of an EVALSHA: the batch keeps it after the cache has dropped it."""
+        """Charge an EVALSHA's script to the connection: the batch may outlive the cached copy."""
         if id(source) not in self._sources:
             self._sources[id(source)] = source
             self.source_bytes += len(source)
@@ -278,7 +294,10 @@ class _Batch:
             self._stages.append(_Stage())
 
     def _groups(self, stage: _Stage, may_split: bool) -> Steps[list[_Group]]:
-        """With ``may_split``, a slot with too much for one transaction gets one for each key."""
+        """Build one transaction for each slot of the stage, paired with its fragments.
+
+        With ``may_split``, a slot that exceeds the limits of a transaction gets one for each key.
+        """
         groups = []
         yield None
         for fragments in stage.by_slot.values():
@@ -295,10 +314,10 @@ class _Batch:
                     raise CommandError(_TOO_LARGE)
                 by_key[fragment.keys[0]].append(fragment)
                 yield None
-            for its in by_key.values():
-                if (transaction := (yield from self._transaction_of(its))) is None:
+            for key_fragments in by_key.values():
+                if (transaction := (yield from self._transaction_of(key_fragments))) is None:
                     raise CommandError(_TOO_LARGE)
-                groups.append((transaction, its))
+                groups.append((transaction, key_fragments))
         return groups
 
     def _transaction_of(self, fragments: list[_Fragment]) -> Steps[Transaction | None]:
@@ -322,15 +341,17 @@ class _Batch:
     # --- running ----------------------------------------------------------------------------------
 
     def _begin(self, may_write: bool) -> bool:
-        """Whether a step is to be run. After the connection has closed, only the remaining writes
-        of a partly applied batch are."""
+        """Return whether to run the next step, and note if the batch thereby begins to write.
+
+        After the connection has closed, only the remaining writes of a partly applied batch run.
+        """
         if self._client.is_closed:
             return may_write and self.has_written
         self.has_written |= may_write
         return True
 
     def _transact(self, transaction: Transaction, fragments: list[_Fragment]) -> Steps[bool]:
-        """False if a watched key has changed."""
+        """Run one transaction and keep its replies. Return False if a watched key has changed."""
         if not self._begin(transaction.is_write):
             return True
         outcome = yield from transaction.run(self._client)
@@ -344,7 +365,7 @@ class _Batch:
         return not outcome.is_aborted
 
     def _transact_each(self, groups: Iterator[_Group]) -> CommandSteps:
-        """If a transaction fails, that is the answer of each of its commands."""
+        """Run transactions in turn. The error of a failed one is the reply to all its commands."""
         for transaction, fragments in groups:
             if isinstance(
                 failure := (yield from _tried(self._transact(transaction, fragments))), bytes
@@ -403,15 +424,18 @@ _NO_ROOM = encode(CommandError(TOO_LARGE))
 
 
 def _emptied(items: list[T], step: int) -> Steps[None]:
-    """Freed all at once, 100,000 commands would hold up the shard."""
+    """Empty a list gradually, because freeing 100,000 commands at once would stall the shard."""
     while items:
         del items[-step:]
         yield None
 
 
 def _tried(steps: Steps[T]) -> Steps[T | bytes]:
-    """The result, or the encoded error. Other commands have been applied, so it must not be one
-    after which a client sends the batch again."""
+    """Run a procedure, and return its result or its error encoded as RESP.
+
+    Other commands have been applied, so the error is never of a kind that makes a client resend the
+    batch.
+    """
     try:
         return (yield from steps)
     except CommandError as error:
@@ -427,8 +451,11 @@ _SIGNS = {"incr": 1, "incrby": 1, "decr": -1, "decrby": -1}
 
 
 def _added_up(fragments: list[_Fragment]) -> Steps[list[_Fragment]]:
-    """These fragments, with one INCRBY for increments of a key that have no other command on that
-    key between them. They have one sign: so if their sum does not overflow, none would."""
+    """Coalesce consecutive increments of each key into one INCRBY, to shrink a transaction.
+
+    Increments are merged only if no other command on that key lies between them, and if they have
+    the same sign. So if their sum does not overflow, none of them would.
+    """
     fewer: list[_Fragment] = []
     sums: dict[bytes, _Fragment] = {}  # those that may take another term, by key
     for fragment in fragments:
@@ -453,7 +480,7 @@ def _added_up(fragments: list[_Fragment]) -> Steps[list[_Fragment]]:
 
 
 def _delta_of(fragment: _Fragment) -> int | None:
-    """None unless it is a valid increment."""
+    """Return the signed amount of a valid INCR, DECR, INCRBY or DECRBY; otherwise None."""
     sign = _SIGNS.get(fragment.command.name, 0)
     amount = integer_in(fragment.request[2]) if sign and len(fragment.request) > 2 else 1
     return sign * amount if sign and amount is not None and sign * amount in INT64 else None
@@ -462,7 +489,10 @@ def _delta_of(fragment: _Fragment) -> int | None:
 def _answers_of_terms(
     added_up: _Fragment, terms: list[_Fragment], answer: bytes
 ) -> Iterator[bytes]:
-    """If the sum has failed, that is the answer of each."""
+    """Derive the reply to each original increment from the reply to the coalesced INCRBY.
+
+    If the INCRBY has failed, each increment gets its error.
+    """
     if not answer.startswith(b":"):
         return repeat(answer, len(terms))
     before = int(answer[1:]) - int(added_up.request[2])
@@ -474,7 +504,11 @@ def _answers_of_terms(
 
 
 def _fragments_of(command: Command, request: Request, prefix: bytes) -> Iterator[_Fragment]:
-    """A command whose keys no owner would take has none: run at this node, it says why."""
+    """Split a command into fragments: one for each key if it is like MGET, otherwise just one.
+
+    An invalid command becomes a fragment without keys. It then runs at this node, which produces
+    its error.
+    """
     keys = command.keys(request)
     step = command.step
     sizes = set(map(len, keys))
@@ -495,7 +529,7 @@ def _fragments_of(command: Command, request: Request, prefix: bytes) -> Iterator
 
 
 def _merged(fragments: list[_Fragment]) -> Steps[list[bytes]]:
-    """The answer of a command from those of its shares; the first error, if there is one."""
+    """Combine the per-key replies of a split command; return the first error if there is one."""
     answers: list[bytes] = []
     for at in range(0, len(fragments), SLICE_KEYS):
         answers += [fragment.answer for fragment in fragments[at : at + SLICE_KEYS]]

@@ -47,8 +47,13 @@ LIMITS = (
 def change(
     client: ClientState, request: Request, apply: Callable[[View, bytes], Answer]
 ) -> CommandSteps:
-    """The answer of ``apply``, which gets the view and the encoded key at the key's owner.
-    ``request``: the command that calls this; its first argument is the key."""
+    """Run a read-modify-write command atomically at the owner of its key, and return the reply.
+
+    Args:
+        client: The connection.
+        request: The calling command, which is sent to the owner. Its first argument is the key.
+        apply: Called at the owner with the view and the encoded key; returns the reply.
+    """
     key = checked_key(client.prefix, request[1])
     if client.view is not None:
         return apply(client.view, key)
@@ -58,8 +63,11 @@ def change(
 def at_owner(
     client: ClientState, request: Request, keys: list[bytes], is_write: bool = True
 ) -> CommandSteps:
-    """The answer of a command that runs at the owner of these keys; CommandError if they are in
-    several slots."""
+    """Run a command as a transaction at the owner of its keys, and return the reply.
+
+    Raises:
+        CommandError: The keys are invalid or in several slots, or the command is too large.
+    """
     check_keys(keys)
     transaction = Transaction()
     transaction.add(client.prefix, request, prefixed(client.prefix, keys), is_write)
@@ -71,8 +79,13 @@ def at_owner(
 
 
 class Outcome(NamedTuple):
-    """``answers``: one for each command, encoded; none if a watched key has changed. ``stamps``:
-    see `Transacted`."""
+    """The result of a transaction.
+
+    Attributes:
+        answers: The encoded reply to each command; empty if the transaction was aborted.
+        is_aborted: Whether a watched key has changed, so that no command ran.
+        stamps: For a WATCH, the numbers by which the owner later detects changes of the keys.
+    """
 
     answers: Sequence[bytes]
     is_aborted: bool
@@ -80,8 +93,12 @@ class Outcome(NamedTuple):
 
 
 class Transaction:
-    """Commands on ``keys``, which are of one slot. They run only if the ``watched`` keys still have
-    these stamps."""
+    """Collects commands on the keys of one slot, to run them atomically at the slot's owner.
+
+    Args:
+        watched: The stamp that WATCH got for each encoded key. The commands run only if these
+            stamps are unchanged.
+    """
 
     def __init__(self, watched: Mapping[bytes, int] | None = None) -> None:
         self.keys: dict[bytes, None] = dict.fromkeys(watched or ())
@@ -94,8 +111,8 @@ class Transaction:
 
     def add(self, prefix: bytes, request: Request, keys: Iterable[bytes], is_write: bool) -> None:
         """Add a command in the database with this prefix; ``keys``: its encoded keys."""
-        its = dict.fromkeys(keys)
-        self.keys |= its
+        command_keys = dict.fromkeys(keys)
+        self.keys |= command_keys
         self._words.append(prefix)
         self._words += request
         self._counts.append(1 + len(request))
@@ -103,11 +120,11 @@ class Transaction:
         self.is_write |= is_write
         # Keys are tracked before the transaction runs, when nobody knows which a script will read.
         if not is_write or request[0] == b"EVAL":
-            self._read_keys |= its
+            self._read_keys |= command_keys
 
     @property
     def is_too_large(self) -> bool:
-        """Whether it exceeds one of the LIMITS."""
+        """Whether the transaction exceeds one of the LIMITS."""
         return (
             len(self._counts) > MAX_TRANSACTION_COMMANDS
             or len(self.keys) > MAX_REQUEST_KEYS
@@ -116,7 +133,11 @@ class Transaction:
         )
 
     def run(self, client: ClientState) -> Steps[Outcome]:
-        """CommandError if the owner has given it up as a whole."""
+        """Send the transaction to the owner, and return its outcome.
+
+        Raises:
+            CommandError: The owner has failed the whole transaction.
+        """
         fields = Transact(tuple(self.keys), tuple(self._counts), client.protocol, self._stamps)
         kind = TransactOp if self.is_write else ReadingTransactOp
         operation = kind(fields, self._words, tuple(self._read_keys))
@@ -130,8 +151,13 @@ class Transaction:
 
 
 class TransactOp(ClusterOp):
-    """Its first key stands for all: they have one owner, and a retry never splits them.
-    ``read_keys``: those that a client may cache afterwards."""
+    """The operation that carries a transaction to the owner of its keys.
+
+    It is routed by the first key alone: all keys have one owner, and a retry never splits them.
+
+    Attributes:
+        read_keys: The keys whose values a client may cache afterwards.
+    """
 
     kind = Kind.TRANSACT
     result = Transacted()
@@ -165,7 +191,7 @@ class TransactOp(ClusterOp):
 
 
 class ReadingTransactOp(TransactOp):
-    """Changes nothing, so it may be repeated, and is served wherever a GET is."""
+    """A read-only transaction, which may be retried, and is served wherever a GET is."""
 
     kind = Kind.TRANSACT_READ
 
@@ -174,12 +200,12 @@ class ReadingTransactOp(TransactOp):
 
 
 def pack_words(words: Sequence[bytes]) -> bytes:
-    """Their number, their sizes, and their bytes."""
+    """Serialize byte strings as their count, then their sizes, then their contents."""
     return b"".join([pack(f"<{1 + len(words)}I", len(words), *map(len, words)), *words])
 
 
 def unpack_words(body: bytes) -> list[bytes]:
-    """The opposite of `pack_words`; WireError if these bytes are not from there."""
+    """Parse the output of `pack_words`; raise WireError if the body is malformed."""
     count = int.from_bytes(body[:SIZE_BYTES], "little")
     start = SIZE_BYTES * (1 + count)
     if count > MAX_WORDS or start > len(body):
@@ -191,7 +217,11 @@ def unpack_words(body: bytes) -> list[bytes]:
 
 
 def commands_in(fields: Transact, words: Sequence[bytes]) -> list[Request]:
-    """Each begins with the prefix of its database. WireError if the words do not fit."""
+    """Split a transaction's flat list of arguments into commands, each led by a database prefix.
+
+    Raises:
+        WireError: The arguments do not match the counts in ``fields``.
+    """
     if len(words) != sum(fields.counts) or min(fields.counts, default=2) < 2:
         raise WireError("a transaction's commands do not match its words")
     rest = iter(words)

@@ -45,9 +45,21 @@ MAX_STARTED = 128  # further commands wait until the output is taken
 
 
 class Run:
-    """A started command. ``answer`` is None until it is known. ``operation``: the last one that its
-    procedure has yielded; ``error``: how that failed. ``deferred``: one that is not executed yet.
-    ``parent``: the run that has yielded this one in a `Together`, and counts its ``children``."""
+    """A command that has started, and whose reply has not been output yet.
+
+    Attributes:
+        queue: The queue of the command's connection.
+        script: The generator that implements the command; None if the reply was known at once.
+        keys: The keys that later commands must not use meanwhile; empty if the command runs alone.
+        request_bytes: The memory of the request.
+        held_bytes: The memory that the queue currently counts for this command.
+        answer: The encoded reply in pieces; None until it is known.
+        operation: The last operation that the generator has yielded.
+        error: The failure of that operation, which is thrown into the generator.
+        deferred: A yielded operation that waits for a later turn to be executed.
+        parent: The run that has started this one through a `Together`.
+        children: How many runs started by this one are unfinished.
+    """
 
     parent: Run | None = None
     children = 0
@@ -68,18 +80,28 @@ class Executor(Protocol):
     """Carries out the operations of commands."""
 
     def execute(self, operation: Operation, run: Run) -> bool:
-        """True: it is done, and ``run.error`` is set if it failed. False: `continue_run`
-        follows."""
+        """Start an operation for a command.
+
+        Returns:
+            True if the operation has already finished; ``run.error`` is then set if it failed.
+            False if `CommandQueue.continue_run` will be called when it finishes.
+        """
 
     def has_time(self) -> bool:
         """Whether more work may begin in this turn."""
 
     def defer(self, run: Run) -> None:
-        """`continue_run` follows in a later turn."""
+        """Schedule `CommandQueue.continue_run` for a later turn of the event loop."""
 
 
 class CommandQueue:
-    """A `ConnectionProtocol`. ``on_lost`` gets the client's id when the connection has closed."""
+    """Parses, runs and answers the commands of one Redis connection (a `ConnectionProtocol`).
+
+    Args:
+        client: The connection's state.
+        executor: Carries out the commands' operations.
+        on_lost: Called with the client's id when the connection has closed.
+    """
 
     body = None
 
@@ -94,8 +116,8 @@ class CommandQueue:
         self._input_bytes = 0  # of the last input, until all of it is parsed
         self._unread: deque[bytes] = deque()  # the input after that
         self._unread_bytes = 0
-        self._blocked: Request | None = None
-        self._running: deque[Run] = deque()
+        self._blocked: Request | None = None  # parsed, but not allowed to start yet
+        self._running: deque[Run] = deque()  # in the order in which they must be answered
         self._running_bytes = 0  # their requests, and answers that wait for earlier ones
         self._started = 0  # since the output was taken
         self.output = Output()
@@ -111,7 +133,10 @@ class CommandQueue:
 
     @property
     def wants_input(self) -> bool:
-        """A long request waits for the running ones: both together might be too much to hold."""
+        """Whether more input can be parsed now.
+
+        A long request waits for the running commands, as together they might need too much memory.
+        """
         if self._blocked is not None or self._unread or self.client.is_closing:
             return False
         return not self._running or self.held_bytes <= MAX_RUNNING_BYTES
@@ -137,7 +162,8 @@ class CommandQueue:
         if client.has_failed_watch and client.last_command == "watch" and self._is_all_answered():
             client.has_failed_watch = False
         if self.wants_input:
-            self._unparsed, self._input_bytes = self._reader.feed(data), len(data)
+            self._unparsed = self._reader.feed(data)
+            self._input_bytes = len(data)
             self.resume()
         else:
             self._unread.append(data)
@@ -151,20 +177,24 @@ class CommandQueue:
         self.client.is_closing = True
 
     def connection_lost(self) -> None:
-        """Only running writes go on, and ``held_bytes`` keeps counting them."""
+        """Drop all input and output. Running writes continue, and `held_bytes` counts them."""
         client = self.client
         client.is_closing = client.is_closed = True
         client.end_batch()
-        self._blocked, self.output = None, Output()
-        self._reader, self._unparsed = RequestReader(), iter(())
+        self._blocked = None
+        self.output = Output()
+        self._reader = RequestReader()
+        self._unparsed = iter(())
         self._unread.clear()
         self._input_bytes = self._unread_bytes = 0
         self._stop_reads()
         self._on_lost(client.id)
 
     def _stop_reads(self) -> None:
-        """Free all replies, and end the commands that would only produce more. An EXEC runs
-        alone."""
+        """Free all replies, and cancel the commands that would only produce more replies.
+
+        A running EXEC is the only running command, and is canceled unless it has begun to write.
+        """
         batch = self.client.running_batch
         if batch is not None:
             batch.discard_answers()
@@ -181,7 +211,8 @@ class CommandQueue:
         if self._unread and not self._input_bytes and self._blocked is None:
             data = self._unread.popleft()
             self._unread_bytes -= size_of([data])
-            self._unparsed, self._input_bytes = self._reader.feed(data), len(data)
+            self._unparsed = self._reader.feed(data)
+            self._input_bytes = len(data)
         while not self.client.is_closing and (request := self._blocked or self._parse_next()):
             command = find(request)
             self._blocked = request
@@ -195,7 +226,10 @@ class CommandQueue:
         self.is_paused = bool(self._unread) and not self.client.is_closing
 
     def _parse_next(self) -> Request | None:
-        """Malformed input is answered after the requests before it, and ends the connection."""
+        """Return the next complete request, or None.
+
+        Malformed input is answered after the requests before it, and ends the connection.
+        """
         self._reader.is_authenticated = self.client.is_authenticated
         try:
             request = next(self._unparsed, None)
@@ -286,12 +320,13 @@ class CommandQueue:
         run.answer = () if self.client.is_closed else pieces_of(answer, self.client.protocol)
         run.operation = None
         if run.parent is not None:
-            run.answer, run.parent.children = (), run.parent.children - 1
+            run.answer = ()
+            run.parent.children -= 1
             if not run.parent.children:
                 executor.defer(run.parent)
 
     def _fork(self, run: Run, together: Together) -> bool:
-        """Like `Executor.execute`."""
+        """Schedule each procedure as a child run. Return True if there is none to wait for."""
         run.children = len(together.scripts)
         for script in together.scripts:
             child = Run(self, script)
@@ -300,8 +335,10 @@ class CommandQueue:
         return not run.children
 
     def _count_memory(self, run: Run) -> None:
-        """Count what a command holds while it waits, or while its answer does. The values of a
-        plain store are those of its request."""
+        """Update the memory count of a command that waits, or whose reply waits.
+
+        The values of a plain SET are already counted with its request.
+        """
         held = run.request_bytes + sum(map(len, run.answer or ()))
         if run.operation is not None and not run.operation.is_set:
             held += run.operation.total_size()
@@ -343,6 +380,9 @@ class CommandQueue:
 
 
 def _bare(error: CommandError) -> CommandError:
-    """Without tracebacks. They would make a cycle with the frame that keeps the error, and the
-    request's values would wait for the garbage collector."""
+    """Copy an error without its traceback.
+
+    The traceback would form a cycle with the frame that keeps the error, and the request's values
+    would wait for the garbage collector.
+    """
     return CommandError(str(error))

@@ -126,7 +126,7 @@ def _cpu(server: ServerState, status: NodeStatus) -> Figures:
 
 
 def _ask_for_usage(server: ServerState) -> Steps[None]:
-    """Renew ``server.usages``. Members take turns, and a silent one goes to the end of the line."""
+    """Refresh ``server.usages`` round-robin. A silent member also goes to the back."""
     serving = dict.fromkeys(member.id for member in server.router.tier_map.serving)
     known = {node: usage for node, usage in server.usages.items() if node in serving}
     server.usages = {node: NodeUsage() for node in serving if node not in known} | known
@@ -142,16 +142,19 @@ def _ask_for_usage(server: ServerState) -> Steps[None]:
             if server.clock() >= until:
                 return
         else:
-            held = tuple(one for one in usage.held if one.namespace in _NUMBERS)
+            held = tuple(figures for figures in usage.held if figures.namespace in _NUMBERS)
             server.usages.pop(node, None)
             server.usages[node] = NodeUsage(usage.ring_version, usage.age_s, held=held)
 
 
 def _counted(server: ServerState) -> list[NodeUsage]:
-    """Under another ring a member has counted slots that others have counted, too."""
+    """Return the usage reports that were counted under the current ring.
+
+    A report from another ring may cover slots that other members have counted too.
+    """
     ring = server.router.tier_map.ring_version
     usages = server.usages.values()
-    return [one for one in usages if one.ring_version == ring and one.age_s is not None]
+    return [usage for usage in usages if usage.ring_version == ring and usage.age_s is not None]
 
 
 def _cluster(server: ServerState, status: NodeStatus) -> Figures:
@@ -162,14 +165,17 @@ def _keyspace(server: ServerState, status: NodeStatus) -> Figures:
     keys = Counter[int]()
     expiring = Counter[int]()
     may_read = server.credential.rights.allows_reading
-    for one in (one for usage in _counted(server) for one in usage.only(may_read).held):
-        keys[_NUMBERS[one.namespace or b""]] += one.entries
-        expiring[_NUMBERS[one.namespace or b""]] += one.expiring
+    for figures in (figures for usage in _counted(server) for figures in usage.only(may_read).held):
+        keys[_NUMBERS[figures.namespace or b""]] += figures.entries
+        expiring[_NUMBERS[figures.namespace or b""]] += figures.expiring
     return {f"db{n}": f"keys={keys[n]},expires={expiring[n]}" for n in sorted(+keys)}
 
 
 def _census(server: ServerState, status: NodeStatus) -> Figures:
-    """Apart from Keyspace, in which parsers take every line for a database."""
+    """Report how many members are missing from the key counts.
+
+    This is a separate section, because parsers take every line of Keyspace for a database.
+    """
     uncounted = len(server.router.tier_map.serving) - len(_counted(server))
     return {"tiercluster_uncounted_members": uncounted}
 

@@ -31,7 +31,8 @@ from .state import ClientState, CommandSteps, ServerState, Steps
 from .values import check_keys, checked_key, prefixed, text_of, text_or_none
 from .view import View
 
-ABSENT, FOREVER = -2, -1  # in place of a time
+ABSENT = -2  # the reply of TTL for a missing key
+FOREVER = -1  # the reply of TTL for a key without an expiry
 SAME_S = 0.0005  # two expiries that differ by less are in the same millisecond
 
 
@@ -56,7 +57,7 @@ def exists(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 
 def rename(client: ClientState, args: list[bytes]) -> CommandSteps:
-    """For keys of one slot. Only a value that Redis clients can read is moved."""
+    """Run RENAME. Both keys must be in one slot, and the value readable by Redis clients."""
     view = client.view
     if view is None:
         return (yield from at_owner(client, [b"RENAME", *args], args))
@@ -72,7 +73,7 @@ def rename(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 
 def type_(client: ClientState, args: list[bytes]) -> CommandSteps:
-    """`string`, or `object` for values that Redis clients cannot read."""
+    """Run TYPE, which answers `string`, or `object` for a value that Redis clients cannot read."""
     operation = GetOp((checked_key(client.prefix, args[0]),))
     yield operation
     data = operation.datas[0]
@@ -100,7 +101,7 @@ def memory(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 
 def lifetime(*, is_ms: bool, is_at: bool) -> Callable[[ClientState, list[bytes]], CommandSteps]:
-    """The TTL family: the remaining time, or the absolute expiry time."""
+    """Build the handler of TTL, PTTL, EXPIRETIME or PEXPIRETIME."""
 
     def run(client: ClientState, args: list[bytes]) -> CommandSteps:
         operation = PeekOp((checked_key(client.prefix, args[0]),), is_at)
@@ -119,7 +120,7 @@ def lifetime(*, is_ms: bool, is_at: bool) -> Callable[[ClientState, list[bytes]]
 def expire(
     command: str, *, is_ms: bool, is_at: bool
 ) -> Callable[[ClientState, list[bytes]], CommandSteps]:
-    """The EXPIRE family."""
+    """Build the handler of EXPIRE, PEXPIRE, EXPIREAT or PEXPIREAT."""
 
     def run(client: ClientState, args: list[bytes]) -> CommandSteps:
         words = _conditions(args[2:])
@@ -190,7 +191,7 @@ def scan(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 
 def _scan_options(given: list[bytes]) -> tuple[int, bytes, bool]:
-    """COUNT, MATCH, and whether TYPE allows strings, the only type here."""
+    """Parse SCAN's options into the count, the pattern, and whether TYPE allows strings."""
     count = USUAL_COUNT
     pattern = b"*"
     has_type = True
@@ -229,14 +230,18 @@ def dbsize(client: ClientState, args: list[bytes]) -> CommandSteps:
 def _all_pages(
     client: ClientState, pattern: bytes, on_page: Callable[[list[bytes]], object]
 ) -> Steps[bool]:
-    """False if keys changed owner meanwhile, so that some may have been seen twice."""
+    """Scan the whole database, and pass each page of matching keys to ``on_page``.
+
+    Returns:
+        False if keys changed owner meanwhile, so that some may have been seen twice.
+    """
     server = client.server
     ring = server.router.tier_map.ring_version
     at = 0
     while True:
         page, after = yield from _page(client, pattern, at, MAX_SCAN_PAGE)
         on_page(page)
-        if server.router.tier_map.ring_version != ring or after == at > 0:
+        if server.router.tier_map.ring_version != ring or (at > 0 and after == at):
             return False
         if not after:
             return True
@@ -248,7 +253,7 @@ def flushdb(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 
 def flushall(client: ClientState, args: list[bytes]) -> CommandSteps:
-    """A database that may not be written comes first, so that a refusal deletes nothing."""
+    """Run FLUSHALL. Forbidden databases are tried first, so that a refusal deletes nothing."""
     server = client.server
     return flush(server, args, sorted(DATABASES, key=server.credential.rights.to_prefix))
 
@@ -287,7 +292,7 @@ def _flush_owners(server: ServerState, router: Router, prefixes: Sequence[bytes]
 def _page(
     client: ClientState, pattern: bytes, at: int, count: int
 ) -> Steps[tuple[list[bytes], int]]:
-    """The matching keys from a cursor on, and the next cursor; 0: the end."""
+    """Return one page of matching keys from cursor ``at``, and the next cursor (0 at the end)."""
     if len(pattern) > MAX_PATTERN_BYTES:
         raise CommandError(f"ERR a pattern has at most {MAX_PATTERN_BYTES} bytes")
     router = client.server.router
@@ -321,8 +326,11 @@ def _page(
 
 
 def _next_cursor(router: Router, node: str, reached: int) -> int | None:
-    """Where a scan goes on once this owner has listed its keys below ``reached`` (negative: all):
-    in one of its own slots, or in the first of the next owner. None: it was the last."""
+    """Return the cursor at which a scan continues; None if the last owner has finished.
+
+    The owner ``node`` has listed its keys below ``reached``, or all if that is negative. The scan
+    continues in that owner's remaining slots, or else in the first slot of the next owner.
+    """
     for slot in range(reached >> POSITION_BITS if reached >= 0 else SLOTS, SLOTS):
         if router.owner(slot) == node:
             return max(reached, slot << POSITION_BITS)
@@ -333,7 +341,10 @@ def _next_cursor(router: Router, node: str, reached: int) -> int | None:
 
 
 def _matching(pattern: bytes, keys: Sequence[bytes]) -> Steps[list[bytes]]:
-    """A match may take as many steps as the pattern's length times the key's."""
+    """Filter keys by a glob pattern, yielding in between so that other work can run.
+
+    One match may take as many steps as the pattern's length times the key's.
+    """
     found = list[bytes]()
     count = MAX_PATTERN_BYTES // max(len(pattern), 1)
     yield None
@@ -349,14 +360,21 @@ def too_busy() -> CommandError:
 
 
 def _serving(router: Router) -> list[str]:
-    """Unavailable if there is none, as in a node that has no map yet: others may have keys."""
+    """Return the ids of the serving members.
+
+    Raises:
+        Unavailable: None is known. This node may have no map yet, while other nodes have keys.
+    """
     if not router.tier_map.serving:
         raise Unavailable(NO_OWNER)
     return [member.id for member in router.tier_map.serving]
 
 
 def _newest(server: ServerState, operation: Operation) -> Router:
-    """The session that an operation went through may learn of a map before this node does."""
+    """Return the router with the newer map: this node's, or the one that the operation used.
+
+    The session that forwarded the operation may learn of a map before this node does.
+    """
     return max(server.router, operation.router or server.router, key=_version)
 
 

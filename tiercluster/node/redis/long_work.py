@@ -9,7 +9,9 @@ from itertools import accumulate, islice
 from .resp import MAX_REQUEST_BYTES, Answer, CommandError, Encoded, encode_each, pieces_of
 from .state import ClientState, Steps
 
-SLICE_KEYS, SLICE_BYTES = 256, 2**20  # what a command works on before others may have their turn
+# How much a command works on before other commands may run.
+SLICE_KEYS = 256
+SLICE_BYTES = 2**20
 CHECKED_AT_ONCE = 16 * SLICE_KEYS  # arguments; even, so that pairs stay together
 MAX_ANSWER_BYTES = MAX_REQUEST_BYTES
 TOO_LARGE = f"ERR the reply would exceed {MAX_ANSWER_BYTES} bytes: request less at a time"
@@ -17,7 +19,7 @@ PIECE_BYTES = 4096  # smaller pieces of an answer are joined: each costs memory,
 
 
 def slices(sizes: Iterable[int]) -> Iterator[slice]:
-    """Cut items of these sizes into runs within both limits; a larger item goes alone."""
+    """Yield slices of at most SLICE_KEYS items and SLICE_BYTES; a larger item goes alone."""
     later = iter(sizes)
     start = 0
     some = list(islice(later, SLICE_KEYS))
@@ -29,7 +31,7 @@ def slices(sizes: Iterable[int]) -> Iterator[slice]:
 
 
 def check_all(check: Callable[[list[bytes]], object], words: list[bytes]) -> Steps[None]:
-    """Check them in slices: a single pass over the most that a request may have fills a turn."""
+    """Validate arguments in chunks, yielding in between so that a huge request blocks nobody."""
     for at in range(0, len(words), CHECKED_AT_ONCE):
         if at:
             yield None
@@ -37,8 +39,11 @@ def check_all(check: Callable[[list[bytes]], object], words: list[bytes]) -> Ste
 
 
 class LongAnswer:
-    """An array that is encoded while it is found. Inside ``with``, its bytes count as held by the
-    connection. The methods raise CommandError if it gets too large, or nobody waits for it."""
+    """Builds a long array reply incrementally, encoding the items as they are added.
+
+    Inside ``with``, the bytes count toward the connection's memory. Adding items raises
+    CommandError if the reply gets too large, or if the connection has closed.
+    """
 
     def __init__(self, client: ClientState) -> None:
         self._client = client

@@ -1,4 +1,4 @@
-"""Compiles a script, and makes it pay before each instruction that can take long.
+"""Compiles a Lua script, and instruments it to charge a time budget before slow instructions.
 
 Counting instructions does not limit time. One `a < b` of two long strings takes 50 ms, and so does
 a loop of a few thousand lookups in a table whose keys collide. So such instructions are *metered*:
@@ -51,7 +51,14 @@ return chunk and string.dump(chunk), why
 
 @dataclass(frozen=True, slots=True)
 class Script:
-    """``sha``: 40 hexadecimal digits. ``may_write``: what its shebang says; None without one."""
+    """A compiled Lua script.
+
+    Attributes:
+        source: The text that the client has sent.
+        sha: The SHA-1 of the source, as 40 hexadecimal digits.
+        code: The bytecode, with metering instructions.
+        may_write: Whether the shebang line allows writes; None without such a line.
+    """
 
     source: bytes
     sha: bytes
@@ -80,7 +87,7 @@ class ScriptCache:
         return script if script and script.source == source else None  # SHA-1 has collisions
 
     def compile(self, source: bytes) -> Script:
-        """`compile_script`, and keep the result."""
+        """Compile a script and cache it, evicting the least recently used scripts if necessary."""
         script = compile_script(source)
         if self._by_sha.setdefault(script.sha, script) is script:
             self.size_bytes += script.size_bytes
@@ -98,13 +105,17 @@ def sha1_of(data: bytes) -> bytes:
 
 
 def compile_us(source: bytes) -> int:
-    """The most that `compile_script` takes, in estimated microseconds."""
+    """Estimate the longest time that `compile_script` can take, in microseconds."""
     return _START_US + int(_BYTE_US * min(len(source), MAX_SCRIPT_BYTES))
 
 
 @lru_cache(1)  # a node that is asked and owns the keys would compile it twice in one turn
 def compile_script(source: bytes) -> Script:
-    """CommandError if it is too long, or no Lua."""
+    """Compile a Lua script to bytecode that charges a time budget as it runs.
+
+    Raises:
+        CommandError: The script is too long, or not valid Lua.
+    """
     if len(source) > MAX_SCRIPT_BYTES:
         raise CommandError(
             f"ERR a script is at most {MAX_SCRIPT_BYTES} bytes long, this one is {len(source)}: "
@@ -122,7 +133,7 @@ def compile_script(source: bytes) -> Script:
 
 
 def bytecode(text: bytes, name: bytes) -> bytes:
-    """What Lua makes of a text, without metering; CommandError if it is no Lua."""
+    """Compile Lua source without metering; raise CommandError if it is not valid Lua."""
     code, why = lua().LuaRuntime(encoding=None).execute(_COMPILE, text, name)
     if code is None:
         raise _not_compiled(why.decode(errors="replace"))
@@ -161,13 +172,14 @@ def _bad_shebang(text: str, word: bytes) -> CommandError:
 # --- the dump of a function -----------------------------------------------------------------------
 
 _HEADER_BYTES = 12
-_INT, _SIZE = struct.Struct("I"), struct.Struct("N")  # an instruction is an int, too
+_INT = struct.Struct("I")  # an instruction is an int, too
+_SIZE = struct.Struct("N")
 _STRING = 4
 _CONSTANT_BYTES = {0: 0, 1: 1, 3: 8}  # of nil, a boolean and a number
 
 
 class _Dump:
-    """Reads from the beginning to the end."""
+    """A sequential reader for the binary chunk format of Lua 5.1."""
 
     def __init__(self, data: bytes) -> None:
         self.take = BytesIO(data).read
@@ -180,19 +192,22 @@ class _Dump:
         return array("I", self.take(_INT.size * self.number()))
 
     def string(self) -> bytes:
-        """With its length before it."""
+        """Read a string, and return it together with its length prefix."""
         size = self.take(_SIZE.size)
         return size + self.take(_SIZE.unpack(size)[0])
 
     def constant(self) -> bytes:
-        """With its type before it."""
+        """Read a constant, and return it together with its type byte."""
         kind = self.take(1)
         return kind + (self.string() if kind[0] == _STRING else self.take(_CONSTANT_BYTES[kind[0]]))
 
 
 def _function(dump: _Dump, out: bytearray) -> None:
-    """Append the next function of the dump and those within it, with metering. A script may have a
-    thousand functions or 40,000 instructions, and must be compiled within a turn."""
+    """Copy the dump's next function and its nested functions to ``out``, adding metering.
+
+    Speed matters: a script may have a thousand functions or 40,000 instructions, and must be
+    compiled within one turn of the event loop.
+    """
     out += dump.string() + dump.take(2 * _INT.size)  # its source, and its first and last line
     upvalues, parameters, has_dots, registers = dump.take(4)
     if has_dots and parameters > MAX_PARAMETERS_BEFORE_DOTS:
@@ -261,8 +276,15 @@ _MAY_BE_OPEN = _CALLS | {_RETURN, _SETLIST}  # if B is 0, it takes all that its 
 
 
 def _metering_code(code: Sequence[int], constants: Sequence[bytes], spare: int) -> list[bytes]:
-    """The instructions to put before each one. ``spare``: a register that is not in use."""
-    known, opens = dict.fromkeys(code, b""), set()  # a long function repeats its instructions
+    """Return the metering instructions to insert before each instruction of a function.
+
+    Args:
+        code: The function's instructions.
+        constants: The function's constants.
+        spare: A register that the function does not use.
+    """
+    known = dict.fromkeys(code, b"")  # a long function repeats its instructions
+    opens = set()  # the instructions that take a variable number of values from their predecessor
     for instruction in known:
         for meter, operand in _meters_of(instruction):
             pay = _SETGLOBAL | len(constants) + meter << 14
@@ -274,7 +296,9 @@ def _metering_code(code: Sequence[int], constants: Sequence[bytes], spare: int) 
         if instruction & 63 in _MAY_BE_OPEN and not instruction >> 23:
             opens.add(instruction)
     meters = [known[instruction] for instruction in code]
-    for at in reversed(range(len(code))) if opens else ():
+    if not opens:
+        return meters
+    for at in reversed(range(len(code))):
         if code[at] in opens:  # nothing may come between it and its predecessor
             meters[at - 1] = meters[at - 1] + meters[at]
             meters[at] = b""
@@ -282,7 +306,7 @@ def _metering_code(code: Sequence[int], constants: Sequence[bytes], spare: int) 
 
 
 def _meters_of(instruction: int) -> list[tuple[int, int]]:
-    """The charges for an instruction, each with its operand."""
+    """Return the charges for an instruction, as pairs of a kind of cost and an operand."""
     operation = instruction & 63
     a = instruction >> 6 & 255
     c = instruction >> 14 & 511
@@ -303,7 +327,12 @@ def _meters_of(instruction: int) -> list[tuple[int, int]]:
 
 
 def _move(code: array[int], starts: Sequence[int]) -> None:
-    """Fit the instructions to their new places. ``starts``: where each one's metering begins."""
+    """Adjust jump offsets for the inserted metering, and turn tail calls into ordinary calls.
+
+    Args:
+        code: The original instructions, which are changed in place.
+        starts: The new position at which each instruction's metering begins.
+    """
     zero = 2**17 - 1  # Bx of a jump to the next instruction
     for after, instruction in enumerate(code, 1):
         operation = instruction & 63

@@ -11,10 +11,11 @@ _Lupa: TypeAlias = Any  # the library has no types
 
 @cache
 def load_lua() -> _Lupa | None:
-    """The module ``lupa.lua51``, or None if it cannot be imported.
+    """Import and return ``lupa.lua51``; None if it is not installed.
 
     The first call reads from disk, so a node makes it before the shard's thread starts. A failure
-    is cached as well; otherwise each refused script would search the disk again."""
+    is cached as well; otherwise each refused script would search the disk again.
+    """
     try:
         return import_module("lupa.lua51")
     except ImportError:
@@ -22,7 +23,7 @@ def load_lua() -> _Lupa | None:
 
 
 def lua() -> _Lupa:
-    """`load_lua`, for code that runs only after a check that Lua is installed."""
+    """Return the Lua module. The caller must have checked that Lua is installed."""
     module = load_lua()
     assert module is not None
     return module

@@ -46,7 +46,7 @@ class Budget(Protocol):
     def work_left_us(self) -> int: ...
 
     def spend(self, work_us: int, /) -> None:
-        """Raises if that is more than is left."""
+        """Deduct work from the budget; raise an exception if the budget is exceeded."""
 
 
 def run_script(
@@ -57,8 +57,18 @@ def run_script(
     budget: Budget,
     protocol: int,
 ) -> Encoded:
-    """The script's result, in this version of RESP; CommandError if it fails. ``call`` runs a
-    command. The script can catch its CommandError, but nothing else that it or ``budget`` raises.
+    """Run a script in a fresh Lua state, and return its encoded result.
+
+    Args:
+        script: The compiled script.
+        keys: The script's KEYS.
+        arguments: The script's ARGV.
+        call: Runs a Redis command. The script can catch its CommandError, but no other exception.
+        budget: Is charged for the work. The script cannot catch its exceptions.
+        protocol: The RESP version of the result, 2 or 3.
+
+    Raises:
+        CommandError: The script has failed, or needs too much memory.
     """
     budget.spend(_START_US + len(script.code) // 100)
     return _Run(call, budget).result(script, keys, arguments, protocol)
@@ -115,7 +125,7 @@ class _Run:
         # No variable refers to the Lua state, as a traceback would keep it alive.
         held = self._held
         held += self._lua.globals()[b"run"], script.code, script.sha
-        held += self._to_lua(keys, False), self._to_lua(arguments, False)
+        held += self._to_lua(keys, null=False), self._to_lua(arguments, null=False)
         outcome, spent_ns, value = held[0](*held[1:], protocol, self._left_ns)
         return outcome, spent_ns, b"".join(value.values()) if outcome == b"result" else value
 
@@ -127,7 +137,11 @@ class _Run:
         return self._budget.work_left_us * 1000.0
 
     def _command(self, spent_ns: float, protocol: int, words: _LuaValue) -> _LuaValue:
-        """What is left of the budget, and the reply; None ends the script."""
+        """Run a Redis command on behalf of the script. Lua calls this.
+
+        Returns:
+            The remaining budget in nanoseconds and the reply, or None to abort the script.
+        """
         try:
             self._spend(spent_ns)
             request = [w if type(w) is bytes else b"%.17g" % w for w in words.values()]
@@ -166,7 +180,10 @@ class _Run:
                 return self._lua.table_from([null if item is None else item for item in answer])
 
     def _make_room(self, strings: Sequence[bytes]) -> None:
-        """Pay for strings that enter. Lua compares each with those that have the same hash."""
+        """Check the memory limit and charge the budget for strings that are passed to Lua.
+
+        Lua interns each string, comparing it with all strings that have the same hash.
+        """
         size = sum(map(len, strings)) + _WORD_BYTES * len(strings)
         used = self._lua.get_memory_used() - self._start_bytes
         if used + size > MAX_MEMORY_BYTES:

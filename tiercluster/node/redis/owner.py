@@ -46,7 +46,8 @@ from .state import ClientState, ServerState
 from .table import checked, find
 from .view import BYTES_PER_US, MAX_WORK_US, Abandoned, Find, View
 
-COMMAND_US, WORD_US = 10, 2  # the work of a command, besides that for its keys and bytes
+COMMAND_US = 10  # the work of a command, besides that for its keys and bytes
+WORD_US = 2  # for each of its arguments
 KEY_US = 8  # for each key of a transaction: to check it, to look it up, and to commit it
 FREE_COMPILE_US = 4000  # after more than this, a transaction runs when it is sent again
 UNPACKED_BYTES = 2**20  # of warm's blocks, in one run; `lookup` takes turns for more
@@ -77,7 +78,7 @@ _NOT_UNDONE = Status.UNKNOWN_OUTCOME, Refusal("its keys are too large to rule th
 
 
 class Transactions:
-    """Handles the requests TRANSACT and TRANSACT_READ, like a verb."""
+    """Runs the Redis transactions (TRANSACT, TRANSACT_READ) on the keys that this node owns."""
 
     def __init__(
         self,
@@ -95,10 +96,11 @@ class Transactions:
         self._server = ServerState(
             settings.id, lambda: self._ran_at + wall.offset_s, settings=settings
         )
-        self._ran_at, self._work_us = 0.0, 0  # the step of the last run, and the work in it
+        self._ran_at = 0.0  # the time of the shard's step in which a transaction last ran
+        self._work_us = 0  # the work of all transactions in that step
 
     def count_in(self, counters: Counter[str]) -> None:
-        """Count the unknown commands of scripts with those of the node's Redis port."""
+        """Use the Redis port's counters for the unsupported commands that scripts call."""
         self._server.counters = counters
 
     def handle(
@@ -123,7 +125,7 @@ class Transactions:
             if now == self._ran_at and self._work_us > MAX_WORK_US // 2:
                 return NOT_NOW
             if origin.kind is Kind.TRANSACT_READ and not args.stamps:  # as for a GET
-                outcomes = [None if one is FAILED else one for one in outcomes]
+                outcomes = [None if outcome is FAILED else outcome for outcome in outcomes]
             entries = dict(zip(args.keys, outcomes, strict=True))
             try:
                 return run(lambda key: _at_hand(entries[key]), now)
@@ -157,9 +159,15 @@ class Transactions:
         find: Find,
         now: float,
     ) -> effects.Answer | None:
-        """Abandoned if an entry is not at hand."""
+        """Check the watched keys, run the commands on a private view, and commit their changes.
+
+        Raises:
+            Abandoned: An entry must be fetched first. Nothing has been changed.
+        """
         server = self._server
-        self._ran_at, self._work_us = now, self._work_us if now == self._ran_at else 0
+        if now != self._ran_at:
+            self._ran_at = now
+            self._work_us = 0
         server.hits = server.misses = 0
         client = ClientState(0, server, protocol=args.protocol)
         keys = frozenset(args.keys)
@@ -181,21 +189,33 @@ class Transactions:
         if not self._undo_first_attempt(unchanged, slot, origin, find):
             return _NOT_UNDONE
         if body is None:
-            return OK, Transacted(True, () if commands else stamps), b""
+            return OK, Transacted(is_aborted=True, stamps=() if commands else stamps), b""
         result = Transacted(hits=server.hits, misses=server.misses)
         return self._commit(view, slot, (OK, result, body), origin, now)
 
     def _undo_first_attempt(
         self, keys: Sequence[bytes], slot: int, origin: Origin, find: Find
     ) -> bool:
-        """For a retry from another owner, send the replicas the keys that it leaves as they are.
-        False if their values are too large. Abandoned if an entry is not at hand."""
+        """Overwrite on the replicas whatever an attempt at a previous owner may have written.
+
+        If the request is such a retry, this node's entries for ``keys``, which the retry leaves
+        unchanged, are replicated again.
+
+        Returns:
+            False if those values are too large to send.
+
+        Raises:
+            Abandoned: An entry must be fetched first.
+        """
         # 1. The last owner applies an EXEC. Its changes reach another holder, but not this node.
         # 2. The retry comes here, where nothing is watched. It is aborted, and the client is told.
         # 3. This node dies before its backfill has ended, and that holder serves the changes.
         if origin.is_in_doubt:
             entries = {key: find(key) for key in keys}
-            if sum([len(one.value) for one in entries.values() if one]) > MAX_TRANSACTION_BYTES:
+            if (
+                sum([len(entry.value) for entry in entries.values() if entry])
+                > MAX_TRANSACTION_BYTES
+            ):
                 return False
             self._verbs.send_again(entries, slot)
         return True
@@ -208,7 +228,9 @@ class Transactions:
         self._verbs.note_reads(read, slot, now)
         if origin.kind is Kind.TRANSACT_READ:
             return answer
-        absent = [key for key, one in view.stored.items() if not one and key not in view.changes]
+        absent = [
+            key for key, entry in view.stored.items() if not entry and key not in view.changes
+        ]
         failures = _NOT_STORED, _LOST
         return self._verbs.commit(view.changes, absent, slot, answer, failures, origin, now)
 
@@ -225,7 +247,10 @@ def _checked_commands(
 
 
 def _may_need_values(command: list[bytes]) -> bool:
-    """Those of one hash tag may be more than a request can fetch."""
+    """Return whether a command may read stored values, rather than only their metadata.
+
+    Values are fetched only if needed: those of one hash tag may exceed what a request can fetch.
+    """
     has_get = any(len(word) == 3 and word.upper() == b"GET" for word in command[4:])
     return has_get or command[1][:16].upper() not in _NEED_NO_VALUES
 
@@ -237,7 +262,7 @@ def _at_hand(result: LookupResult) -> Found | None:
 
 
 def _answers(client: ClientState, view: View, commands: list[list[bytes]]) -> bytes:
-    """Run the commands, and return the body of the reply. One that fails stops no other."""
+    """Run the commands, and return the body of the reply. A failed command stops no other."""
     answers = []
     size_bytes = 0
     for client.prefix, *request in commands:
@@ -250,7 +275,7 @@ def _answers(client: ClientState, view: View, commands: list[list[bytes]]) -> by
         if size_bytes > MAX_TRANSACTION_BYTES:
             raise Abandoned(_TOO_LARGE)
     view.spend(size_bytes // BYTES_PER_US)
-    written = [len(one.value) for one in view.changes.values() if one and one.place == GONE]
+    written = [len(entry.value) for entry in view.changes.values() if entry and entry.place == GONE]
     if sum(written) > MAX_TRANSACTION_BYTES:
         raise Abandoned(_TOO_LARGE)
     return pack_words(answers)

@@ -1,4 +1,4 @@
-"""The Redis port without its sockets: its connections, and the way of their operations.
+"""The Redis port without its sockets: manages the connections, and routes their operations.
 
     execute --> own shard core --OK--> done
                     |  refused, not applied; or applied, and the key moved
@@ -73,8 +73,11 @@ class _Connection(NamedTuple):
 
 
 class RedisPort:
-    """The shell feeds each connection's input to its `CommandQueue`, and then calls `turn`. The
-    core's answers to IDENTITY go to ``reply_received``."""
+    """The connections and running commands of the Redis port, without any I/O.
+
+    The worker feeds each connection's input to its `CommandQueue`, and then calls `turn`. It passes
+    the shard core's answers for IDENTITY to ``reply_received``.
+    """
 
     def __init__(
         self,
@@ -103,14 +106,20 @@ class RedisPort:
         self.server.router = Router(tier_map)
 
     def connect(self, address: str, flush: Callable[[], None]) -> CommandQueue:
-        """A new connection. ``flush`` is called when `turn` may have added to its output."""
+        """Register a new connection, and return the queue that takes its input.
+
+        Args:
+            address: The client's address, for CLIENT LIST.
+            flush: Called when `turn` may have added to the connection's output.
+        """
         server = self.server
         server.connections += 1
         client = ClientState(
             server.connections, server, address, not server.password, connected_at=server.wall
         )
         queue = CommandQueue(client, self.executor, self._disconnected)
-        server.clients[client.id], self._connections[client.id] = client, _Connection(queue, flush)
+        server.clients[client.id] = client
+        self._connections[client.id] = _Connection(queue, flush)
         return queue
 
     def _disconnected(self, client_id: int) -> None:
@@ -122,8 +131,15 @@ class RedisPort:
         return 0.0 if self._pushed_to else min(self.executor.due, self._tracker.due)
 
     def turn(self, now: float, is_session_readable: bool) -> bool:
-        """Continue the commands that can, and do what is due. True if the session's sockets may
-        have been used."""
+        """Continue the commands that are ready, and handle the timers that are due.
+
+        Args:
+            now: The monotonic time in seconds.
+            is_session_readable: Whether input from other nodes waits on the session's sockets.
+
+        Returns:
+            Whether the session's sockets may have been used.
+        """
         if now >= self._count_at:
             self._count(now)
         is_busy = is_session_readable or not self.executor.is_idle
@@ -160,8 +176,12 @@ class RedisPort:
             connection.flush()
 
     def _count(self, now: float) -> None:
-        """The node's counter only rises, although CONFIG RESETSTAT resets the server's."""
-        self._count_at, commands = now + COUNT_S, self.server.commands
+        """Copy the port's statistics to the node's counters.
+
+        The node's count of commands only rises, although CONFIG RESETSTAT resets the port's.
+        """
+        self._count_at = now + COUNT_S
+        commands = self.server.commands
         self.server.counters["redis_commands"] += max(0, commands - self._counted_commands)
         self._counted_commands = commands
         self.server.counters["redis_caches_emptied"] = self._tracker.overflows
@@ -169,7 +189,10 @@ class RedisPort:
 
 @dataclass(slots=True)
 class _LocalCall:
-    """An operation at this node's core. ``is_late``: it was not answered at once."""
+    """An operation that was given to this node's own shard core.
+
+    ``is_late`` is true if the core did not answer at once.
+    """
 
     rid: int
     run: Run
@@ -207,7 +230,7 @@ class ClusterExecutor:
 
     @property
     def is_idle(self) -> bool:
-        """Nothing is under way."""
+        """Whether no operation is in progress, and no command waits to run."""
         return not (self._unanswered or self._forwarded or self._answered or self.runnable)
 
     @property
@@ -257,7 +280,10 @@ class ClusterExecutor:
         return not call.is_late and self._finish(call)
 
     def _is_denied(self, operation: Operation, run: Run) -> bool:
-        """The owner cannot check this: it sees only the credential of this node."""
+        """Return whether the Redis port's rights forbid the operation; if so, set ``run.error``.
+
+        The owner cannot check this, because it sees only the credential of this node.
+        """
         fields, _ = build_request(operation, tuple(range(len(operation.keys))))
         if refusal := self._server.access.refusal(
             self._server.credential, kind_of(operation), fields
@@ -278,13 +304,26 @@ class ClusterExecutor:
     ) -> None:
         version = self._server.router.version
         deadline_ms = int((now + timeout_s) * 1000)
+        is_retry = False  # passed by position, because keywords would slow down every command
         request = Request(
-            kind, rid, version, deadline_ms, self._session.client, False, fields, body, words=words
+            kind,
+            rid,
+            version,
+            deadline_ms,
+            self._session.client,
+            is_retry,
+            fields,
+            body,
+            words=words,
         )
         self._serve(IDENTITY, request, now)
 
     def reply_received(self, reply: Reply) -> bool:
-        """An answer of the core, or its message for CLIENT TRACKING; False if nobody wants it."""
+        """Handle an answer or a CLIENT TRACKING message from this node's shard core.
+
+        Returns:
+            False if nothing was waiting for the message.
+        """
         call = self._unanswered.pop(reply.rid, None)
         if call is None:
             return self._tracking_message(reply)
@@ -294,7 +333,11 @@ class ClusterExecutor:
         return True
 
     def _finish(self, call: _LocalCall) -> bool:
-        """Like `execute`, once the core has answered."""
+        """Process the local core's answer, and forward the operation if it must be retried.
+
+        Returns:
+            Whether the operation has finished, successfully or with ``run.error``.
+        """
         run = call.run
         operation = call.operation
         reply = call.reply
@@ -325,15 +368,25 @@ class ClusterExecutor:
     # --- at other nodes ---------------------------------------------------------------------------
 
     def _forward(self, operation: Operation, run: Run, prior: _LocalCall | None = None) -> bool:
-        """Like `execute`, through the session. ``prior``: the call that this node may have applied
-        without acknowledging it."""
+        """Send an operation to its owner through the client session, which handles retries.
+
+        Args:
+            operation: The operation to send.
+            run: The command that waits for the operation.
+            prior: An earlier call that this node may have applied without acknowledging it.
+
+        Returns:
+            Whether the operation has already finished.
+        """
         client = run.queue.client
         now = self._clock()
         if client.is_tracking:
             self._tracker.invalidate(client.id, keys_read(operation))
         if operation.node:  # it then ends as soon as a later map has taken that member's keys
             routers = self._server.router, self._session.feed.router
-            operation.ring_version = max(one.tier_map.ring_version for one in routers if one)
+            operation.ring_version = max(
+                router.tier_map.ring_version for router in routers if router
+            )
         deadline = (now if prior is None else prior.began) + CALL_S  # within the dedup window
         attempt = self._session.begin(operation, now, min(deadline, operation.until), pumps=False)
         # The new owner must learn the id under which the write was tried here:

@@ -63,8 +63,11 @@ OK = Simple(b"OK")
 
 
 def redis_error(error: TierclusterError, is_repeatable: bool) -> CommandError:
-    """An error of the cluster, as a Redis client gets it. Cluster clients send a command again by
-    themselves after CLUSTERDOWN, so that is said only if it ``is_repeatable``."""
+    """Translate an error of the cluster into a Redis error.
+
+    Cluster clients resend a command by themselves after CLUSTERDOWN, so that code is used only if
+    the command ``is_repeatable``.
+    """
     if isinstance(error, AccessDenied):
         return CommandError(f"NOPERM {error}")
     if is_repeatable and isinstance(error, Unavailable | DeadlineExceeded):
@@ -73,7 +76,7 @@ def redis_error(error: TierclusterError, is_repeatable: bool) -> CommandError:
 
 
 def encode(answer: Answer, protocol: int = 2) -> bytes:
-    """The bytes of an answer; ``protocol``: 2 or 3."""
+    """Encode an answer in RESP version ``protocol``, which is 2 or 3."""
     if type(answer) is bytes:
         return b"$%d\r\n%b\r\n" % (len(answer), answer)
     if answer is OK:
@@ -161,13 +164,18 @@ class MalformedRequest(ValueError):
 
 
 def size_of(request: Request) -> int:
-    """The memory that a request takes."""
+    """Estimate the memory that a parsed request takes, in bytes."""
     return sum(map(len, request)) + ARGUMENT_BYTES * len(request)
 
 
 class RequestReader:
-    """The requests of one connection. The limits are low until it ``is_authenticated``.
-    ``last_bytes``: the memory that the newest one takes, known without a pass over its words."""
+    """An incremental parser for the requests of one connection.
+
+    Attributes:
+        is_authenticated: While this is false, much lower size limits apply.
+        last_bytes: The memory that the newest request takes, which saves callers a pass over its
+            arguments.
+    """
 
     __slots__ = (
         "_kept",
@@ -194,8 +202,13 @@ class RequestReader:
         return self._size + ARGUMENT_BYTES * len(self._words) + len(self._kept)
 
     def feed(self, data: bytes) -> Iterator[Request]:
-        """The requests that ``data`` completes, or MalformedRequest. Each is parsed when
-        it is taken, and all must be taken before the next call."""
+        """Yield the requests that ``data`` completes.
+
+        Parsing is lazy, and the iterator must be exhausted before the next call.
+
+        Raises:
+            MalformedRequest: The input is invalid or too large.
+        """
         if self._kept:
             self._kept += data
             if len(self._kept) < self._needed:
@@ -215,8 +228,11 @@ class RequestReader:
                 yield request
 
     def _begin(self, data: bytes, at: int) -> int:
-        """Read the header of a request, or an inline command. Like the methods below, it returns
-        where to go on."""
+        """Read the header of a request, or an inline command.
+
+        Returns:
+            The offset at which parsing continues, as do the methods below.
+        """
         if (head := _COUNT(data, at)) and (count := int(head[1])):
             most = MAX_ARGUMENTS if self.is_authenticated else MAX_UNAUTHENTICATED_ARGUMENTS
             if count > most:
@@ -307,7 +323,7 @@ _CONTROLS = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
 
 
 def _words_in(line: bytes) -> Request:
-    """The words of a line, by the rules of `sdssplitargs` in Redis."""
+    """Split an inline command into arguments, by the rules of `sdssplitargs` in Redis."""
     if b"\0" in line:  # Redis never finds the end of such a line
         raise MalformedRequest('Protocol error: a zero byte in an inline request (write "\\x00")')
     words = []

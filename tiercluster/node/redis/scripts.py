@@ -92,7 +92,7 @@ def _key_count(args: list[bytes]) -> int:
 
 
 def _refusal(settings: NodeSettings) -> str | None:
-    """The error with which this node refuses all scripts; None if it runs them."""
+    """Return the error with which this node refuses all scripts; None if it runs scripts."""
     if not settings.scripts:
         return f"ERR scripts are turned off on node {settings.id} (--no-scripts)"
     if load_lua() is None:
@@ -109,7 +109,11 @@ def _check_allowed(client: ClientState) -> None:
 
 
 def _compile(client: ClientState, source: bytes) -> Steps[Script]:
-    """The script is known before the first yield: the next command of a pipeline may name it."""
+    """Return the compiled script, from the cache if possible.
+
+    A new script is cached before the first yield, because the next command of a pipeline may refer
+    to it.
+    """
     cache = client.server.scripts
     if (script := cache.with_source(source)) is None:
         if client.view is not None:
@@ -120,11 +124,18 @@ def _compile(client: ClientState, source: bytes) -> Steps[Script]:
 
 
 def compile_ahead(server: ServerState, requests: Iterable[Request]) -> int:
-    """At the owner: compile the new scripts of a transaction, or as many as fit into a step.
-    Return that work, in estimated microseconds."""
+    """Compile a transaction's uncached scripts at the owner, as many as fit into MAX_WORK_US.
+
+    Returns:
+        The work done, in estimated microseconds.
+    """
     if _refusal(server.settings):
         return 0
-    sources = (one[1] for one in requests if len(one) > 1 and one[0] in (b"EVAL", b"EVAL_RO"))
+    sources = (
+        request[1]
+        for request in requests
+        if len(request) > 1 and request[0] in (b"EVAL", b"EVAL_RO")
+    )
     work_us = 0
     for source in islice(sources, MAX_SCRIPTS):
         if server.scripts.with_source(source) is None:
@@ -170,7 +181,10 @@ def script_(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 
 def load_early(client: ClientState, request: Request) -> Steps[Request]:
-    """In a batch SCRIPT runs after the commands with keys, but these may need what it loads."""
+    """Compile the script of a SCRIPT LOAD while its MULTI batch is being planned.
+
+    In a batch, SCRIPT runs after the commands with keys, but those may already need the script.
+    """
     _check_allowed(client)
     if request[1].upper() == b"LOAD":
         yield from _compile(client, request[2])

@@ -166,7 +166,7 @@ def client_(client: ClientState, args: list[bytes]) -> Answer:
         case [b"CACHING", word]:
             _client_caching(client, word.upper())
         case [b"GETREDIR"]:
-            return client.is_tracking - 1
+            return 0 if client.is_tracking else -1
         case [b"NO-EVICT" | b"NO-TOUCH", switch]:  # accepted, but without effect here
             if switch.upper() not in (b"ON", b"OFF"):
                 raise CommandError(SYNTAX)
@@ -174,7 +174,7 @@ def client_(client: ClientState, args: list[bytes]) -> Answer:
 
 
 def _listed_clients(server: ServerState, given: list[bytes]) -> list[ClientState]:
-    """Those that the options of CLIENT LIST choose. All are of the type normal."""
+    """Select the connections that match the options of CLIENT LIST. All have the type "normal"."""
     match [given[0].upper(), *given[1:]] if given else []:
         case []:
             return list(server.clients.values())
@@ -186,7 +186,7 @@ def _listed_clients(server: ServerState, given: list[bytes]) -> list[ClientState
             ids = list(map(integer_in, words))
             if None in ids:
                 raise CommandError("ERR Invalid client ID")
-            return [server.clients[one] for one in ids if one in server.clients]
+            return [server.clients[client_id] for client_id in ids if client_id in server.clients]
         case _:
             raise CommandError(SYNTAX)
 
@@ -195,7 +195,7 @@ def _tracking_info(client: ClientState) -> Answer:
     flags = [b"on", *client.tracking_mode] if client.is_tracking else [b"off"]
     head = b"%b%d\r\n" % (b"~" if client.protocol == 3 else b"*", len(flags))  # RESP3: a set
     encoded = Encoded((head, encode_each(flags, client.protocol)))
-    return {b"flags": encoded, b"redirect": client.is_tracking - 1, b"prefixes": []}
+    return {b"flags": encoded, b"redirect": 0 if client.is_tracking else -1, b"prefixes": []}
 
 
 def _client_tracking(client: ClientState, switch: bytes, given: list[bytes]) -> None:
@@ -216,12 +216,15 @@ def _client_tracking(client: ClientState, switch: bytes, given: list[bytes]) -> 
         )
     if client.protocol != 3:
         raise CommandError("ERR CLIENT TRACKING needs RESP3: send HELLO 3 first")
-    client.is_tracking, client.tracking_mode = True, tuple(options)
+    client.is_tracking = True
+    client.tracking_mode = tuple(options)
 
 
 def _client_caching(client: ClientState, word: bytes) -> None:
-    """CLIENT CACHING: whether the client will cache its next read. It gets invalidations either
-    way, which is harmless."""
+    """Validate CLIENT CACHING, by which a client says whether it will cache its next read.
+
+    The command has no effect. The client gets invalidations either way, which is harmless.
+    """
     if not client.is_tracking:
         raise CommandError(
             "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN "
@@ -271,7 +274,7 @@ EVICTION_POLICY = b"allkeys-lru"  # the nearest of Redis's: any key may go, the 
 
 
 def _settings(server: ServerState) -> dict[bytes, bytes]:
-    """The settings of Redis that clients ask for, as they would describe this node."""
+    """Describe this node by the Redis settings that clients ask for with CONFIG GET."""
     return {
         b"appendonly": b"no",
         b"cluster-enabled": b"yes" if server.settings.redis_cluster_enabled else b"no",
@@ -329,7 +332,7 @@ def cluster(client: ClientState, args: list[bytes]) -> Answer:
         case [b"INFO"]:
             return _cluster_info(server)
         case [b"SLOTS"]:
-            answer: Answer = [_range(*one) for one in _ranges(server)]
+            answer: Answer = [_range(*slot_range) for slot_range in _ranges(server)]
         case [b"SHARDS"]:
             owned = _owned(server)
             answer = [_shard(m, owned[m.id]) for m in server.router.tier_map.serving]
@@ -342,21 +345,25 @@ def cluster(client: ClientState, args: list[bytes]) -> Answer:
 
 
 def readonly(client: ClientState, args: list[bytes]) -> Answer:
-    """READONLY and READWRITE. Any node answers reads as the owner would. Plain clients send them
-    too, so they say nothing about whether MOVED would be understood."""
+    """Accept READONLY and READWRITE without effect: any node answers reads as the owner would.
+
+    Plain clients send these commands too, so they do not show that MOVED would be understood.
+    """
     return OK
 
 
 def hash_slot(key: bytes) -> int:
-    """The slot of Redis Cluster: the CRC16 of the key, or of the text in its first braces."""
+    """Compute the Redis Cluster slot: the CRC16 of the key, or of the text in its first braces."""
     start = key.find(b"{")
     end = key.find(b"}", start + 1)
     return crc_hqx(key[start + 1 : end] if 0 <= start < end - 1 else key, 0) % HASH_SLOTS
 
 
 def check_owner(client: ClientState, command: Command, request: list[bytes]) -> None:
-    """Raise MOVED for a cluster client if another node owns the request's keys. Of very many, the
-    first decide: any node serves any key."""
+    """Raise MOVED for a cluster client if another node owns the request's keys.
+
+    Only the first SLICE_KEYS keys are checked. That is safe, because any node can serve any key.
+    """
     keys = command.keys(request)[:SLICE_KEYS]
     server = client.server
     encoded_keys = [checked_key(client.prefix, key) for key in keys]
@@ -369,8 +376,10 @@ def check_owner(client: ClientState, command: Command, request: list[bytes]) -> 
 
 
 def _ranges(server: ServerState) -> Iterator[tuple[int, int, Member]]:
-    """First and last hash slot of each range, and its owner. Replicas are omitted: each node is
-    both a replica and an owner, which clients do not expect."""
+    """Yield the first hash slot, the last hash slot and the owner of each range.
+
+    Replicas are omitted: each node is both a replica and an owner, which clients do not expect.
+    """
     tier_map = server.router.tier_map
     first = 0
     for owner, group in groupby(map(server.router.owner, range(SLOTS))):
@@ -391,12 +400,12 @@ def _address(member: Member) -> tuple[str, int]:
 
 
 def hex_id(name: str) -> bytes:
-    """Clients expect 40 hexadecimal digits."""
+    """Hash a name to the 40 hexadecimal digits that Redis clients expect of an id."""
     return hashlib.sha1(name.encode(), usedforsecurity=False).hexdigest().encode()
 
 
 def _owned(server: ServerState) -> defaultdict[str, list[tuple[int, int]]]:
-    """The hash slots of each owner, as ranges."""
+    """Return the ranges of hash slots of each owner, by the owner's id."""
     owned: defaultdict[str, list[tuple[int, int]]] = defaultdict(list)
     for first, last, owner in _ranges(server):
         owned[owner.id].append((first, last))

@@ -32,8 +32,7 @@ CommandSteps = Steps[Answer]
 
 
 class Together(Operation):
-    """Runs these procedures side by side, and is done when all have ended. Their answers are
-    ignored."""
+    """An operation that runs procedures concurrently until all end, and ignores their results."""
 
     is_repeatable = is_set = False
 
@@ -43,10 +42,18 @@ class Together(Operation):
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """One command, as COMMAND describes it. ``arity`` includes the name; if negative, it is a
-    minimum. ``first``, ``last``, ``step``: the key positions; ``last`` -1: to the end. ``run`` gets
-    the arguments without the name. ``for_owner``: what a batch sends to the owner in place of a
-    request."""
+    """One entry of the command table, in the terms of Redis's COMMAND.
+
+    Attributes:
+        name: The name in lower case.
+        arity: The number of arguments, including the name. A negative number is a minimum.
+        run: The handler, which gets the arguments without the name.
+        flags: Redis's flags, and ``at_once`` for a command that MULTI does not queue.
+        first: The position of the first key; 0 if there are no keys.
+        last: The position of the last key; -1 if keys continue to the end.
+        step: The distance between two keys.
+        for_owner: Rewrites the request before a batch sends it to the owner, as EVALSHA to EVAL.
+    """
 
     name: str
     arity: int
@@ -58,7 +65,7 @@ class Command:
     for_owner: Callable[[ClientState, list[bytes]], Steps[list[bytes]]] | None = None
 
     def keys(self, request: list[bytes]) -> list[bytes]:
-        """The keys in a request; none if the command has none."""
+        """Return the arguments of a request that are keys."""
         if not self.first:
             return []
         if "movablekeys" in self.flags:  # their number precedes them
@@ -73,10 +80,10 @@ class RunningBatch(Protocol):
 
     @property
     def has_written(self) -> bool:
-        """It may have applied something, so it must apply the rest."""
+        """Whether the batch may have applied a write, and so must apply its remaining writes."""
 
     def discard_answers(self) -> None:
-        """Free the replies that it has gathered."""
+        """Free the replies that the batch has gathered."""
 
 
 class Process(NamedTuple):
@@ -123,9 +130,16 @@ class ServerState:
 
 @dataclass(slots=True)
 class ClientState:
-    """One connection. ``queued``: the commands since MULTI, None outside a batch. ``watched``:
-    the stamp of each encoded key since WATCH. ``view`` is set only at the owner, for the substitute
-    client with which a transaction runs."""
+    """The state of one Redis connection.
+
+    Attributes:
+        queued: The commands since MULTI; None outside a batch.
+        queued_bytes: The memory of those commands.
+        queued_count: Their number, in which a multi-key command counts once for each key.
+        watched: For each watched encoded key, the stamp by which its owner detects a change.
+        view: The transaction's private copy of its keys. It is set only at the owner, in the
+            substitute client with which a transaction runs.
+    """
 
     id: int
     server: ServerState

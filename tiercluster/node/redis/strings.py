@@ -56,8 +56,14 @@ FLOAT_US = 6  # the work of an addition, beyond that of any command
 
 
 class BoundedRead(ClusterOp, GetOp):
-    """A read that ends with the first answer of each owner, or with an error once its values exceed
-    ``room_bytes``. ``left``: the keys that were left out."""
+    """A multi-key read that takes only the first reply of each owner, and limits the total size.
+
+    The read fails once its values exceed ``room_bytes``.
+
+    Attributes:
+        size_bytes: The size of the values received.
+        left: The indices of the keys that the owners left out of their replies.
+    """
 
     kind = Kind.GET
     size_bytes = 0
@@ -73,13 +79,14 @@ class BoundedRead(ClusterOp, GetOp):
     def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
         self.left += WIRE_FORMS[GetOp].read(self, subset, reply)
         self.size_bytes = sum(map(len, filter(None, self.datas)))
-        if self.size_bytes + bool(self.left) > self._room_bytes:
+        min_bytes = self.size_bytes + 1 if self.left else self.size_bytes
+        if min_bytes > self._room_bytes:
             raise ProtocolError(f"the values together exceed {MAX_BODY_BYTES} bytes")
         return ()
 
 
 def _read_all(client: ClientState, keys: Sequence[bytes]) -> Steps[BoundedRead]:
-    """Keys of one slot are read at one moment, if their values are within AT_ONE_MOMENT_BYTES."""
+    """Read all keys; atomically if they share a slot and the values fit AT_ONE_MOMENT_BYTES."""
     # 1. The owner answers with {t}x = 1, and leaves out {t}y, for which its disk is too slow.
     # 2. A transaction sets both to 2.
     # 3. The next round brings {t}y = 2, and the answer would have half of that transaction.
@@ -95,7 +102,10 @@ def _read_all(client: ClientState, keys: Sequence[bytes]) -> Steps[BoundedRead]:
 
 
 def _read_rest(client: ClientState, read: BoundedRead) -> Steps[None]:
-    """Read in rounds, so that the values count as held meanwhile, and each has its own deadline."""
+    """Fetch the values that the owners left out of ``read``, and add them to it.
+
+    Each round has its own deadline, and meanwhile the values count toward the connection's memory.
+    """
     keys = read.keys
     while left := read.left:
         rest = BoundedRead([keys[at] for at in left], MAX_BODY_BYTES - read.size_bytes)
@@ -199,7 +209,7 @@ def set_(client: ClientState, args: list[bytes]) -> Answer | CommandSteps:
 def _set_in_view(
     view: View, key: bytes, value: bytes, given: SetOptions, ttl: float | None
 ) -> Answer:
-    """Only the options look at the current entry, which may be on disk."""
+    """Run SET inside a transaction. The old entry, maybe on disk, is read only for an option."""
     words = given.words
     before = view.text(key) if b"GET" in words else None
     is_allowed = not words or (b"XX" if view.entry(key) is None else b"NX") not in words
@@ -348,7 +358,11 @@ def decrby(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 
 def _add(client: ClientState, key: bytes, delta: int) -> CommandSteps:
-    """The verb of our own client is faster, but does not take a number that is stored as text."""
+    """Increment a key by ``delta``, and return the new value.
+
+    The native increment is tried first, because it is faster. It does not accept a number that is
+    stored as text, which needs a transaction.
+    """
     if client.view is None:
         operation = IncrOp(Incr(checked_key(client.prefix, key), delta, 0, None))
         try:
@@ -385,7 +399,7 @@ def incrbyfloat(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 
 def _decimal(text: bytes) -> Decimal:
-    """As C's strtold reads it; infinity is a number."""
+    """Parse a float as C's strtold does. Infinity is accepted; NaN raises CommandError."""
     number = Decimal("nan")
     if len(text) <= MAX_FLOAT_BYTES and text == text.strip() and b"_" not in text:
         with suppress(InvalidOperation, ValueError, OverflowError):
@@ -400,6 +414,6 @@ def _decimal(text: bytes) -> Decimal:
 
 
 def _written(number: Decimal) -> bytes:
-    """The number as Redis formats it: no exponent, no trailing zeros."""
+    """Format a number as Redis does: no exponent, no trailing zeros."""
     text = f"{number:.17f}".rstrip("0").rstrip(".")
     return (text if text not in ("-0", "") else "0").encode()

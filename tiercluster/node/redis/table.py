@@ -35,11 +35,11 @@ def _keyless(name: str, arity: int, run: Handler, *flags: str) -> None:
 
 
 def _reads(name: str, arity: int, run: Handler, last: int = 1) -> None:
-    _COMMANDS.append(Command(name, arity, run, ("readonly",), 1, last, 1))
+    _COMMANDS.append(Command(name, arity, run, ("readonly",), first=1, last=last, step=1))
 
 
 def _writes(name: str, arity: int, run: Handler, last: int = 1, step: int = 1) -> None:
-    _COMMANDS.append(Command(name, arity, run, ("write",), 1, last, step))
+    _COMMANDS.append(Command(name, arity, run, ("write",), first=1, last=last, step=step))
 
 
 _reads("get", 2, strings.get)
@@ -69,7 +69,7 @@ _writes("rename", 3, keys.rename, 2)
 _reads("exists", -2, keys.exists, -1)
 _reads("touch", -2, keys.exists, -1)
 _reads("type", 2, keys.type_)
-_COMMANDS.append(Command("memory", -2, keys.memory, ("readonly",), 2, 2, 1))
+_COMMANDS.append(Command("memory", -2, keys.memory, ("readonly",), first=2, last=2, step=1))
 for _name, _is_ms, _is_at in (
     ("expire", False, False),
     ("pexpire", True, False),
@@ -92,13 +92,17 @@ _keyless("flushall", -1, keys.flushall, "write")
 _keyless("multi", 1, batches.multi, "at_once")
 _keyless("exec", 1, batches.exec_, "at_once")
 _keyless("discard", 1, batches.discard, "at_once")
-_COMMANDS.append(Command("watch", -2, batches.watch, ("noscript", "fast", "at_once"), 1, -1, 1))
+_COMMANDS.append(
+    Command("watch", -2, batches.watch, ("noscript", "fast", "at_once"), first=1, last=-1, step=1)
+)
 _keyless("unwatch", 1, batches.unwatch)
 
 for _name in ("eval", "evalsha", "eval_ro", "evalsha_ro"):
     _eval = scripts.Eval(is_by_sha="sha" in _name, is_read_only="_ro" in _name)
     _flags = ("readonly" if _eval.is_read_only else "write", "noscript", "movablekeys")
-    _COMMANDS.append(Command(_name, -3, _eval.run, _flags, 3, -1, 1, _eval.for_owner))
+    _COMMANDS.append(
+        Command(_name, -3, _eval.run, _flags, first=3, last=-1, step=1, for_owner=_eval.for_owner)
+    )
 _COMMANDS.append(
     Command("script", -2, scripts.script_, ("noscript",), for_owner=scripts.load_early)
 )
@@ -161,7 +165,7 @@ def _described(command: Command) -> Answer:
 
 
 def _spec(command: Command) -> Answer:
-    """The key specification of Redis 7 for keys that follow their number."""
+    """Build Redis 7's key specification for a command like EVAL, whose keys follow their count."""
     access = (b"RW", b"access", b"update") if "write" in command.flags else (b"RO", b"access")
     counted = {b"keynumidx": 0, b"firstkey": 1, b"keystep": 1}
     return {
@@ -203,8 +207,14 @@ def find(request: list[bytes]) -> Command | None:
 def start(
     client: ClientState, command: Command | None, request: list[bytes]
 ) -> Answer | CommandSteps:
-    """Start a command: its answer, or a procedure that will return it. CommandError if it is
-    refused."""
+    """Check a command, and then run it or queue it for EXEC.
+
+    Returns:
+        The reply, or a generator that will return the reply.
+
+    Raises:
+        CommandError: The command is refused.
+    """
     client.server.commands += 1
     if command is None and request[0][:6].upper() in HTTP_WORDS:
         client.is_closing = True
@@ -225,7 +235,7 @@ def start(
 
 
 def checked(client: ClientState, command: Command | None, request: list[bytes]) -> Command:
-    """CommandError unless the command exists, and takes so many arguments."""
+    """Return the command if it exists and accepts these arguments; otherwise raise CommandError."""
     if command is None:
         raise _unknown(client, request)
     count = len(request)
@@ -262,8 +272,10 @@ def _check_options(command: Command, options: list[bytes]) -> None:
 
 
 def _unknown(client: ClientState, request: list[bytes]) -> CommandError:
-    """Count the command, and refuse it in Redis's exact wording, by which some clients detect
-    features."""
+    """Count an unsupported command, and build its error.
+
+    The error has Redis's exact wording, by which some clients detect features.
+    """
     client.server.counters[counter_for(request[0])] += 1
     name = request[0][:MAX_SHOWN_BYTES]
     shown = ""

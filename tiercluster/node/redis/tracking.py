@@ -35,7 +35,7 @@ WATCH_S = 1.0  # for the shard's answer to a watch
 
 
 def keys_read(operation: Operation) -> Sequence[bytes]:
-    """The encoded keys of which a client may cache what this operation tells it."""
+    """Return the encoded keys whose values a client may cache after this operation."""
     if isinstance(operation, TransactOp):
         return operation.read_keys
     return () if operation.is_write or operation.node else operation.keys
@@ -48,14 +48,21 @@ class _Watch(NamedTuple):
 
 
 class Tracker:
-    """``push`` sends a message to a connection after the answers to its earlier commands, so an
-    invalidation never overtakes its value. ``subscription``: our subscription to the shard's
-    invalidations; 0: none."""
+    """Remembers which connections cache which keys, and sends them invalidations.
+
+    Args:
+        push: Sends a message to a connection after the answers to its earlier commands, so that an
+            invalidation never overtakes its value.
+
+    Attributes:
+        subscription: The id of the port's subscription to the shard's invalidations; 0 if none.
+        renew_at: When the lease of that subscription should be renewed.
+    """
 
     def __init__(self, push: Callable[[int, Push], None]) -> None:
         self._push = push
         self._clients_by_key: dict[bytes, set[int]] = {}
-        self._count = 0
+        self._count = 0  # the total size of those sets
         self._expiries: list[tuple[float, bytes]] = []  # a heap
         self._expiry_by_key: dict[bytes, float] = {}  # others in the heap are of earlier values
         self._unanswered: dict[int, _Watch] = {}  # by request id, oldest first
@@ -83,8 +90,9 @@ class Tracker:
             self.invalidate_everything()
         for key in keys:
             clients = self._clients_by_key.setdefault(key, set())
-            self._count += client_id not in clients
-            clients.add(client_id)
+            if client_id not in clients:
+                self._count += 1
+                clients.add(client_id)
         self._unanswered[rid] = _Watch(client_id, keys, now + WATCH_S)
 
     def watch_answered(self, reply: Reply, now: float) -> None:
@@ -93,7 +101,11 @@ class Tracker:
         fields = reply.fields
         if watch is None:
             return
-        if not (isinstance(fields, Watched) and fields.subscription == self.subscription != 0):
+        if (
+            not isinstance(fields, Watched)
+            or not self.subscription
+            or fields.subscription != self.subscription
+        ):
             self.invalidate(watch.client_id, watch.keys)
             return
         for key, size, flags, ttl in zip(
@@ -111,8 +123,11 @@ class Tracker:
             heappush(self._expiries, (at, key))
 
     def invalidate(self, client_id: int, keys: Iterable[bytes]) -> None:
-        """Send a connection an invalidation for each of these keys. One message for all would be
-        valid, but redis-py fails on it if a cached answer depends on two of them."""
+        """Send a connection a separate invalidation for each of these keys.
+
+        One message for all keys would be valid, but redis-py fails on it if a cached answer depends
+        on two of them.
+        """
         for key in keys:
             self._push(client_id, Push((b"invalidate", [bare_key(key)])))
 
@@ -133,7 +148,10 @@ class Tracker:
             self._invalidate_for_all(invalidated.keys)
 
     def expire(self, now: float) -> None:
-        """Invalidate what has expired or may not be watched; `due` says if there is more."""
+        """Invalidate expired keys, and keys whose watch the shard has not confirmed in time.
+
+        The work of one call is limited; `due` says when to call again.
+        """
         expiries = self._expiries
         unanswered = self._unanswered
         for _ in range(EXPIRED_PER_TURN):

@@ -59,32 +59,31 @@ _FLOATS = {
 
 
 def checked_key(prefix: bytes, key: bytes) -> bytes:
-    """The encoded key of a key in the database with this prefix; CommandError if it is too long or
-    empty."""
+    """Prepend a database's prefix to a key; raise CommandError if the key is empty or too long."""
     if 0 < len(key) <= MAX_KEY_BYTES:
         return prefix + key
     raise CommandError(f"ERR a key is 1 to {MAX_KEY_BYTES} bytes long, this one is {len(key)}")
 
 
 def check_keys(keys: list[bytes]) -> None:
-    """CommandError unless each of at least one key is valid."""
+    """Raise CommandError if any key is empty or too long. The list must not be empty."""
     by_size = sorted(keys, key=len)  # faster than min and max
     checked_key(b"", by_size[0])
     checked_key(b"", by_size[-1])
 
 
 def prefixed(prefix: bytes, keys: list[bytes]) -> tuple[bytes, ...]:
-    """The encoded keys of keys that have passed `check_keys`."""
+    """Prepend a database's prefix to each key. The keys must have passed `check_keys`."""
     return tuple(map(prefix.__add__, keys))
 
 
 def bare_key(encoded_key: bytes) -> bytes:
-    """An encoded key as Redis clients know it."""
+    """Strip the namespace prefix from an encoded key, leaving the key that Redis clients use."""
     return encoded_key[1 + encoded_key[0] :]
 
 
 def integer_in(data: bytes) -> int | None:
-    """The bytes as a 64-bit integer, if they are in Redis's canonical form; else None."""
+    """Parse a 64-bit integer in Redis's canonical decimal form; None for anything else."""
     if len(data) > _MAX_INTEGER_BYTES or not _INTEGER.fullmatch(data):
         return None
     number = int(data)
@@ -92,7 +91,7 @@ def integer_in(data: bytes) -> int | None:
 
 
 def flags_for(data: bytes) -> int:
-    """The flags to store a Redis client's value with; CommandError if it is too large."""
+    """Choose the encoding flag, INT or RAW, for a value; raise CommandError if it is too large."""
     if len(data) <= _MAX_INTEGER_BYTES:
         return RAW if integer_in(data) is None else INT
     if len(data) > MAX_VALUE_BYTES:
@@ -101,14 +100,14 @@ def flags_for(data: bytes) -> int:
 
 
 def flags_for_all(datas: Sequence[bytes]) -> bytes:
-    """`flags_for` for values that are known not to be too large."""
+    """Return one encoding flag for each value. The values' sizes must have been checked."""
     if min(map(len, datas)) > _MAX_INTEGER_BYTES:
         return RAW_FLAGS * len(datas)
     return bytes(map(flags_for, datas))
 
 
 def text_or_none(data: bytes, flags: int) -> bytes | None:
-    """A stored value as a Redis client reads it; None if its type is not supported."""
+    """Convert a stored value to the string that a Redis client reads; None for other types."""
     if flags in (RAW, INT):
         return data
     if flags == _CBOR:
@@ -142,8 +141,12 @@ def _text_in_cbor(data: bytes) -> bytes | None:
 
 
 def _head(data: bytes) -> tuple[int | None, int, int]:
-    """The major type of a CBOR item, its number or length, and the size of this head (RFC 8949,
-    section 3). The type is None if there is no such head."""
+    """Parse the head of a CBOR item (RFC 8949, section 3).
+
+    Returns:
+        The major type (None if the head is invalid), the item's number or length, and the size of
+        the head in bytes.
+    """
     if not data or data[0] & 31 > 27:
         return None, 0, 0
     major, short = divmod(data[0], 32)

@@ -50,22 +50,38 @@ Call = Callable[[list[bytes]], Answer]
 
 
 class Abandoned(Exception):
-    """The transaction cannot go on, and changes nothing. Its text is the error for the client; none
-    if an entry has to be fetched first."""
+    """Aborts a transaction without changing anything.
+
+    The message is the error for the client. Without a message, an entry has to be fetched first,
+    and the transaction then runs again.
+    """
 
 
 class Find(Protocol):
+    """A lookup in the owner's store that never waits."""
+
     def __call__(self, key: bytes, /) -> Found | None:
-        """The stored entry of a key; Abandoned if it is not at hand."""
+        """Return a key's entry, or None if there is none; raise Abandoned if it needs fetching."""
 
 
 class View:
-    """``keys``: the encoded keys that may be used. ``now`` is in monotonic seconds, ``wall`` the
-    same moment in Unix time. ``call`` runs a command for a script.
+    """A transaction's private copy of its keys, which buffers changes until the commit.
 
-    ``stored``: the entries that were looked at, as they are in the store. ``changes``: what is to
-    take their place; None: nothing; with the place GONE: a new value; else only a new expiry.
-    ``read_keys``: those whose values were asked for."""
+    Args:
+        keys: The encoded keys that the transaction may use.
+        find: Looks up a stored entry.
+        call: Runs a command for a script.
+        now: The monotonic time in seconds.
+        wall: The same moment in Unix time.
+
+    Attributes:
+        stored: The entries that were looked up, as they are in the store.
+        changes: The buffered changes. None is a delete, an entry with the place GONE is a new
+            value, and any other entry changes only the expiry.
+        read_keys: The keys whose values were read.
+        may_write: False while a read-only script runs.
+        work_left_us: The remaining budget in estimated microseconds; negative once abandoned.
+    """
 
     def __init__(
         self, keys: Container[bytes], find: Find, call: Call, now: float, wall: float
@@ -80,27 +96,32 @@ class View:
         self.read_keys: set[bytes] = set()
         self.may_write = True
         self.work_left_us = MAX_WORK_US
-        self._why: tuple[object, ...] | None = None  # it was abandoned
+        self._why: tuple[object, ...] | None = None  # the arguments of the first `Abandoned`
 
     # --- limits -----------------------------------------------------------------------------------
 
     def spend(self, work_us: int) -> None:
-        """Count work. Abandoned if that was too much, or if the view was abandoned before."""
+        """Charge work to the budget; raise Abandoned if it is exceeded, or after `abandon`."""
         self.work_left_us -= work_us
         if self.work_left_us < 0:
             self.abandon(Abandoned(TOO_MUCH))
 
     def abandon(self, why: Abandoned) -> NoReturn:
-        """Every later `spend` raises, too, so a script cannot get around this by catching it."""
-        # Not the exception is kept: by its traceback it would make a cycle with all the values.
+        """Abort the transaction by raising Abandoned.
+
+        Every later `spend` raises too, so a script cannot continue by catching the error.
+        """
+        # Keep only the arguments: the exception's traceback would form a cycle with all the values.
         self._why = why.args if self._why is None else self._why
         self.work_left_us = -1
         raise Abandoned(*self._why)
 
     @contextmanager
     def confined(self, keys: Iterable[bytes], may_write: bool) -> Iterator[Call]:
-        """For a script, which may use only these encoded keys. If it raises CommandError, its
-        changes are undone."""
+        """Restrict the view to a script's declared keys, and yield the function to run commands.
+
+        If the script raises CommandError, its changes are undone.
+        """
         all_keys = self._keys
         before = self.changes.copy()
         self._keys = {key for key in keys if key in all_keys}
@@ -118,7 +139,7 @@ class View:
     # --- entries ----------------------------------------------------------------------------------
 
     def entry(self, key: bytes) -> Found | None:
-        """The key's entry after the changes so far; CommandError if the key was not declared."""
+        """Return the key's entry with the changes so far; raise CommandError if undeclared."""
         self.check_declared(key)
         if key in self.changes:
             return self.changes[key]
@@ -130,7 +151,7 @@ class View:
         return self.stored[key]
 
     def read(self, key: bytes) -> Found | None:
-        """`entry`, for one who needs the value."""
+        """Return the entry like `entry`, record the read, and charge for the value's size."""
         found = self.entry(key)
         self.read_keys.add(key)
         if found is not None:
@@ -139,19 +160,19 @@ class View:
         return found
 
     def text(self, key: bytes) -> bytes | None:
-        """The value as Redis clients read it; CommandError if they cannot."""
+        """Return the value as a Redis string, or None; raise CommandError for another type."""
         found = self.read(key)
         return None if found is None else text_of(found.value, found.flags & ENCODING)
 
     def write(self, key: bytes, value: bytes, expires: float, persist: bool = False) -> None:
         """Store a value without a look at the old one; CommandError if it is too large."""
         self.check_declared(key)
-        new = Found(_NEW, flags_for(value) | PERSISTENT * persist, expires, value, GONE)
+        new = Found(_NEW, flags_for(value) | (PERSISTENT if persist else 0), expires, value, GONE)
         self.spend(len(value) // BYTES_PER_US)
         self.changes[key] = new if expires > self._now else None
 
     def rewrite(self, key: bytes, value: bytes) -> None:
-        """`write`, but the key keeps its expiry, and stays persistent if it is."""
+        """Replace a value, keeping the key's expiry and whether it is persistent."""
         found = self.entry(key)
         self.spend(len(value) // BUILT_BYTES_PER_US)
         if found is None:
@@ -176,11 +197,11 @@ class View:
         return self.retime(key, -inf)
 
     def expiry(self, ttl: float | None) -> float:
-        """The ``ttl`` of an operation as an expiry, in monotonic seconds."""
+        """Convert the ``ttl`` of an operation to an expiry time in monotonic seconds."""
         return expires_at(ttl - self.wall if type(ttl) is UnixTime else ttl, self._now)
 
     def check_declared(self, key: bytes) -> None:
-        """CommandError unless this encoded key may be used."""
+        """Raise CommandError unless the transaction or script has declared this encoded key."""
         if key not in self._keys:
             name = bare_key(key)[:100].decode(errors="replace")
             raise CommandError(
@@ -190,7 +211,7 @@ class View:
     # --- operations -------------------------------------------------------------------------------
 
     def carry_out(self, operation: Operation) -> None:
-        """Give an operation the results that the owner's verbs would."""
+        """Execute an operation on this view instead of the store, and fill in its results."""
         self.spend(len(operation.keys))
         match operation:
             case GetOp():
