@@ -32,8 +32,12 @@ class NodeView:
     def beside(
         self, others: Mapping[str, NodeStatus], unasked: frozenset[str] = frozenset()
     ) -> View:
-        """Combine this node's status with those of ``others`` into a view for the health checks.
-        ``unasked`` names the members whose status is missing only because it was not requested."""
+        """Combine this node's status with those of other members, for the health checks.
+
+        Args:
+            others: The statuses of the other members that answered, by id.
+            unasked: The members whose status is missing only because it was not requested.
+        """
         reason = "starting" if self.serving and not self.ready else self.serving_reason
         serves = self.serving and self.ready
         serving = ServingChanged(serves, reason, self.map.version, self.is_in_minority)
@@ -41,6 +45,6 @@ class NodeView:
         return View(self.map, {**others, self.node: own}, unasked)
 
     def findings(self) -> list[Finding]:
-        """The health problems that this node can detect without asking other members."""
+        """Return the health problems that this node can detect without asking other members."""
         others = frozenset(m.id for m in self.map.members if m.id != self.node)
         return findings(self.beside({}, others))

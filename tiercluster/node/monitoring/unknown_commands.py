@@ -1,4 +1,4 @@
-"""The Redis commands that do not exist here, by which a node counts what its clients have tried.
+"""The names of unsupported Redis commands, under which a node counts attempts to use them.
 
 Only these names are counted apart. Any other word may be a password that was typed in the wrong
 place, or one of endlessly many.
@@ -48,13 +48,13 @@ _MAX_NAME_BYTES = max(map(len, FEATURES))
 
 
 def counter_for(name: bytes) -> str:
-    """The counter of an unknown command with this name, which may be any bytes."""
+    """Return the name of the counter for an unsupported command, whose name may be any bytes."""
     text = name[: _MAX_NAME_BYTES + 1].upper().decode("latin-1")
     return COUNTER + (text if text in FEATURES else OTHER)
 
 
 def tried(counters: Iterable[Mapping[str, int]]) -> Counter[str]:
-    """The calls of each unknown command, summed over the counters of some nodes."""
+    """Count the calls of each unsupported command, summed over the counters of several nodes."""
     calls = Counter[str]()
     for counter, count in (pair for of_node in counters for pair in of_node.items()):
         if counter.startswith(COUNTER):
@@ -63,8 +63,11 @@ def tried(counters: Iterable[Mapping[str, int]]) -> Counter[str]:
 
 
 def by_feature(calls: Counter[str]) -> dict[str, str]:
-    """The calls in words, the most frequent first. Names that Redis lacks too count as TOOLS."""
+    """Format the call counts for each feature, such as ``{"hashes": "HGET 12, HSET 3"}``.
+
+    The most frequent command comes first. Names that Redis does not know either count as TOOLS.
+    """
     words: dict[str, list[str]] = {}
     for name, count in calls.most_common():
         words.setdefault(FEATURES.get(name, TOOLS), []).append(f"{name} {count:,}")
-    return {feature: ", ".join(its) for feature, its in words.items()}
+    return {feature: ", ".join(texts) for feature, texts in words.items()}

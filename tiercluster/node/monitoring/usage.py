@@ -19,10 +19,15 @@ _QUOTA = "limit_bytes", "charged_bytes", "evicted", "refused"
 class Summary:
     """The usage of the whole cluster.
 
-    ``usages``: the largest first, and that of all other namespaces last. ``age_s``: of the oldest
-    count. ``read_gaps``, ``count_gaps``: in words, the nodes that have told nothing, and those
-    whose entries are not all counted. ``hot`` and ``big``: encoded keys with their reads a second
-    and their bytes, the highest first.
+    Attributes:
+        usages: The usage of each namespace, the largest first. The last item sums up all namespaces
+            that are not named.
+        is_sampled: Whether any node's figures are estimated from a sample.
+        age_s: The age of the oldest count.
+        read_gaps: Sentences about the nodes that have sent no report.
+        count_gaps: Sentences about the nodes whose entries are not all counted.
+        hot: The most read encoded keys with their reads per second, the highest first.
+        big: The encoded keys of the largest values with their bytes, the highest first.
     """
 
     usages: tuple[Usage, ...]
@@ -41,13 +46,20 @@ class Summary:
 def summarize(
     tier_map: TierMap, reports: Mapping[str, NodeUsage], limit: int, unasked: Container[str] = ()
 ) -> Summary:
-    """``reports``: of the nodes that answered. ``limit``: the namespaces to name, and the keys.
-    ``unasked``: nodes whose turn is still to come. A namespace with a quota is always named."""
+    """Add up the nodes' usage reports.
+
+    Args:
+        tier_map: The current map.
+        reports: The reports of the nodes that answered, by id.
+        limit: How many namespaces, hot keys and large keys to name. A namespace with a quota is
+            always named.
+        unasked: The nodes that have not been queried yet.
+    """
     # Under another ring a node has counted slots that others have counted, too.
-    counts = [one for one in reports.values() if one.ring_version == tier_map.ring_version]
+    counts = [report for report in reports.values() if report.ring_version == tier_map.ring_version]
     by_name = {None: Usage(None)} | _sums(
-        *(one.held for one in counts),
-        *(one.read + one.denied + one.limited for one in reports.values()),
+        *(report.held for report in counts),
+        *(report.read + report.denied + report.limited for report in reports.values()),
     )
     other = by_name.pop(None)
     ranked = sorted(
@@ -56,18 +68,18 @@ def summarize(
     named = ranked[:limit] + [usage for usage in ranked[limit:] if usage.limit_bytes]
     other = sum([usage for usage in ranked[limit:] if not usage.limit_bytes], other)
     hot: dict[bytes, float] = {}
-    for key, rate in (pair for one in reports.values() for pair in one.hot):
+    for key, rate in (pair for report in reports.values() for pair in report.hot):
         hot[key] = hot.get(key, 0.0) + rate
     # Each node that has parts of a value names it; the one with the last part knows its size.
-    big = dict(sorted((pair for one in counts for pair in one.big), key=lambda pair: pair[1]))
+    big = dict(sorted((pair for report in counts for pair in report.big), key=lambda pair: pair[1]))
     return Summary(
         usages=(*named, other),
-        is_sampled=any(one.is_sampled for one in counts),
-        age_s=max((one.age_s or 0.0 for one in counts), default=0.0),
+        is_sampled=any(report.is_sampled for report in counts),
+        age_s=max((report.age_s or 0.0 for report in counts), default=0.0),
         read_gaps=_in_words(
             {m.id: _silence(m, unasked) for m in tier_map.present if m.id not in reports}
         ),
-        count_gaps=_in_words({n: _gap(one, tier_map) for n, one in sorted(reports.items())}),
+        count_gaps=_in_words({n: _gap(report, tier_map) for n, report in sorted(reports.items())}),
         hot=tuple(sorted(hot.items(), key=lambda pair: (-pair[1], pair[0]))[:limit]),
         big=tuple(sorted(big.items(), key=lambda pair: (-pair[1], pair[0]))[:limit]),
     )
@@ -96,7 +108,7 @@ def _gap(report: NodeUsage, tier_map: TierMap) -> str:
 
 
 def _in_words(gaps: Mapping[str, str]) -> tuple[str, ...]:
-    """One sentence for all nodes that have the same gap."""
+    """Group the nodes by the reason why figures are missing, with one sentence for each reason."""
     nodes: dict[str, list[str]] = {}
     for node, gap in gaps.items():
         nodes.setdefault(gap, []).append(node)
@@ -104,7 +116,7 @@ def _in_words(gaps: Mapping[str, str]) -> tuple[str, ...]:
 
 
 def namespaces_document(summary: Summary) -> dict[str, Any]:
-    """For `tiercluster namespaces --json` and the page. It has no keys."""
+    """Build the JSON for `tiercluster namespaces --json` and the dashboard, without cache keys."""
     *named, other = summary.usages
     return {
         "namespaces": [

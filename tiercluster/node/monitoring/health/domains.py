@@ -16,7 +16,13 @@ _LEVELS: tuple[Callable[[Member], str], ...] = (attrgetter("machine"), attrgette
 
 
 class SharedVotes(NamedTuple):
-    """``instead``: a member whose vote in place of one of the ``voters`` would help."""
+    """A host or zone with so many voters that its loss would end the quorum.
+
+    Attributes:
+        domain: The label of the host or zone.
+        voters: The voters in it.
+        instead: A member that would spread the votes better by replacing one of them, if any.
+    """
 
     domain: str
     voters: Sequence[Member]
@@ -24,8 +30,12 @@ class SharedVotes(NamedTuple):
 
 
 def slots_in_one_domain(tier_map: TierMap) -> list[tuple[str, int]]:
-    """The machines, or else zones, that have all copies of some slots, and of how many; most
-    first. A slot with one copy does not count."""
+    """Find the machines, or else zones, that hold all copies of some slots.
+
+    Returns:
+        Pairs of a domain's label and its number of such slots, the highest number first. Slots with
+        only one copy are not counted.
+    """
     members = {m.id: m for m in tier_map.members}
     found = Counter[str]()
     for kept_by, slots in Counter(holders(tier_map)).items():
@@ -33,12 +43,16 @@ def slots_in_one_domain(tier_map: TierMap) -> list[tuple[str, int]]:
         shared = ({level(members[node]) for node in nodes} for level in _LEVELS)
         if len(nodes) > 1 and (names := next((s for s in shared if len(s) == 1), None)):
             found[names.pop()] += slots
-    return sorted(found.items(), key=lambda one: (-one[1], one[0]))
+    return sorted(found.items(), key=lambda pair: (-pair[1], pair[0]))
 
 
 def overloaded(tier_map: TierMap) -> tuple[str, float] | None:
-    """The machine that the domains burden most when all members serve, and with what multiple of
-    its share; None if none has more than OVERLOAD."""
+    """Find the machine that gets most excess copies because failure domains are unequal.
+
+    Returns:
+        The machine's label, and its copies as a multiple of its share by weight, assuming that all
+        members serve. None if no machine exceeds OVERLOAD.
+    """
     present = tier_map.present
     copies = tier_map.copies
     if tier_map.old_ring or not any(host for *_, host in tier_map.ring):
@@ -60,8 +74,10 @@ def overloaded(tier_map: TierMap) -> tuple[str, float] | None:
 
 
 def shared_votes(tier_map: TierMap) -> SharedVotes | None:
-    """The machine, or else zone, that has several votes, and without which there is no majority.
-    On etcd the lease grantors count as voters."""
+    """Find a machine, or else zone, that has several votes and that every majority needs.
+
+    On etcd the lease grantors count as voters.
+    """
     voters = tuple(m for m in tier_map.members if m.votes or m.grants_leases)
     for level in _LEVELS:
         votes = Counter(map(level, voters))
@@ -75,15 +91,20 @@ def shared_votes(tier_map: TierMap) -> SharedVotes | None:
 
 
 def shared_host(tier_map: TierMap) -> str:
-    """A host name that several nodes report, as cloned machines do; empty if there is none. The
-    shards of a node count as one."""
+    """Return a host name that several nodes report, as cloned machines do; empty if none.
+
+    The shards of a node count as one node.
+    """
     node_of = tier_map.started_as()
     hosts = Counter(m.host for m in tier_map.present if m.host and node_of[m.id] == m.id)
     return next((host for host, nodes in hosts.items() if nodes > 1), "")
 
 
 def best_new_voter(tier_map: TierMap, instead_of: str) -> Member | None:
-    """A member that is UP on a machine without a vote, in a zone with the fewest votes."""
+    """Choose a member to replace a voter; None if no member is suitable.
+
+    The member is UP, on a machine without another voter, and in a zone with the fewest votes.
+    """
     others = [voter for voter in tier_map.voters if voter.id != instead_of]
     machines = {m.machine for m in others}
     votes = Counter(m.domain for m in others)
@@ -93,5 +114,5 @@ def best_new_voter(tier_map: TierMap, instead_of: str) -> Member | None:
 
 
 def where(domain: str) -> str:
-    """``on host h1`` or ``in zone a``."""
+    """Put a preposition before a domain's label: ``on host h1`` or ``in zone a``."""
     return f"{'in' if domain.startswith('zone ') else 'on'} {domain}"

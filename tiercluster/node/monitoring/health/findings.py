@@ -46,14 +46,16 @@ from .view import BackfillStatus, View
 
 
 class Level(IntEnum):
-    NOTE = 0  # as an operator wants it, or past
+    """The severity of a finding."""
+
+    NOTE = 0  # intended by an operator, or already over
     WARNING = 1  # it passes by itself, or it can wait
     FAILURE = 2  # something does not work
     CRITICAL = 3  # the cluster cannot look after itself
 
 
 class FindingKind(StrEnum):
-    """Alert rules and the page use these names."""
+    """The kinds of health problems. Alert rules and the dashboard depend on these names."""
 
     NO_QUORUM = auto()
     STOPPED = auto()
@@ -101,7 +103,7 @@ class FindingKind(StrEnum):
 
 
 class Runbook(StrEnum):
-    """Where docs/operations.md says more. These headings never change."""
+    """The anchors of the runbook sections in docs/operations.md, which must never change."""
 
     TIER_DOWN = "a-tier-is-down"
     DRAIN = "a-drain-does-not-finish"
@@ -123,8 +125,15 @@ class Runbook(StrEnum):
 
 
 class Rule(NamedTuple):
-    """``topic``: what was examined, with a place for the subject. ``is_awaited``: no other node may
-    be stopped meanwhile, so `status --wait` waits for it."""
+    """How one kind of finding is ranked and presented.
+
+    Attributes:
+        level: The severity.
+        topic: A label for what was examined, with ``{}`` in place of the subject.
+        see: The runbook section, if any.
+        is_awaited: No other node may be stopped while the finding lasts, so `status --wait` waits
+            for it to end.
+    """
 
     level: Level
     topic: str
@@ -134,7 +143,7 @@ class Rule(NamedTuple):
 
 RULES: Mapping[FindingKind, Rule] = {
     FindingKind.NO_QUORUM: Rule(Level.CRITICAL, "quorum", Runbook.NO_QUORUM),
-    # It is counted until the node restarts, so waiting would forbid the restart that ends it.
+    # This finding lasts until the node restarts, so waiting would forbid that very restart.
     FindingKind.DISAGREE: Rule(Level.CRITICAL, "agreement", Runbook.DIGESTS, is_awaited=False),
     FindingKind.OTHER_VOTERS: Rule(Level.CRITICAL, "voters of {}", Runbook.DIGESTS),
     FindingKind.STRANGER: Rule(Level.CRITICAL, "address of {}", Runbook.TWO_CLUSTERS),
@@ -199,11 +208,21 @@ _TIER_FAILED = TIER_OUT - {FindingKind.TIER_RECOVERING}
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """``subject``: a node or a tier's ref; empty for the whole cluster. ``text`` is a sentence that
-    names it. ``runbook``: in place of that of its kind.
+    """One health problem of the cluster, a node or a tier.
 
-    If several members of a machine have the same finding, it is one. Its subject has the machine's
-    name, ``of`` has theirs, and ``share`` says how many they are, unless they are all."""
+    Equal findings of several members of one machine are merged into one finding.
+
+    Attributes:
+        kind: The kind of problem.
+        subject: A node's id, a tier's ref, or empty for the whole cluster. A merged finding has the
+            machine's name in place of a node's id.
+        text: A sentence that describes the problem and names the subject.
+        advice: What the operator should do.
+        runbook: Overrides the runbook section of the kind.
+        of: The subjects of the findings that were merged.
+        share: How many of the machine's members are affected, such as ``2 of 4 shards``; empty if
+            all are.
+    """
 
     kind: FindingKind
     subject: str
@@ -215,7 +234,7 @@ class Finding:
 
     @property
     def subjects(self) -> tuple[str, ...]:
-        """The members or tiers that it is about."""
+        """The members or tiers that the finding is about."""
         return self.of or (self.subject,)
 
     @property
@@ -224,7 +243,7 @@ class Finding:
 
     @property
     def who(self) -> str:
-        """The subject, in a way that a part of a machine is not taken for all of it."""
+        """The subject for display, such as ``n1 (2 of 4 shards)`` if only some are affected."""
         return f"{self.subject} ({self.share})" if self.share else self.subject
 
     @property
@@ -237,7 +256,7 @@ class Finding:
 
 
 def findings(view: View) -> list[Finding]:
-    """All that keeps the cluster from being entirely well, the worst first."""
+    """Return all health problems of the cluster, the most severe first."""
     found = [*_of_cluster(view), *_of_votes(view), *_of_raft_members(view), *_of_digests(view)]
     found += _of_strangers(view)
     found += _of_domains(view.map)
@@ -248,30 +267,33 @@ def findings(view: View) -> list[Finding]:
     members = {member.id: member for member in view.map.members}
     for node, status in view.statuses.items():
         found += _of_status(view, members.get(node), node, status)
-    return sorted(_by_machine(view, found), key=lambda one: -one.level)
+    return sorted(_by_machine(view, found), key=lambda finding: -finding.level)
 
 
 def awaited(view: View) -> list[Finding]:
-    """The reasons why the next node cannot be stopped yet. A failed disk is none once it has left
-    the placement: its stand-ins are awaited instead."""
+    """Return the findings that must clear before another node can safely be stopped.
+
+    A failed disk is not among them once other members stand in for it. The findings of those
+    members are awaited instead.
+    """
     unplaced = {str(TierRef(node, Tier.COLD)) for node in view.map.unplaced}
     return [
-        one
-        for one in findings(view)
-        if RULES[one.kind].is_awaited
-        if not (one.kind in _TIER_FAILED and unplaced.issuperset(one.subjects))
+        finding
+        for finding in findings(view)
+        if RULES[finding.kind].is_awaited
+        if not (finding.kind in _TIER_FAILED and unplaced.issuperset(finding.subjects))
     ]
 
 
 def causes(found: list[Finding]) -> list[Finding]:
-    """For a summary: in a stopped cluster, it goes without saying that no node serves."""
+    """Omit the findings that merely follow from a stopped cluster, for a summary."""
     implied = (FindingKind.NO_QUORUM, FindingKind.NODE_DOWN, FindingKind.NOT_SERVING)
-    is_stopped = any(one.kind is FindingKind.STOPPED for one in found)
-    return [one for one in found if not (is_stopped and one.kind in implied)]
+    is_stopped = any(finding.kind is FindingKind.STOPPED for finding in found)
+    return [finding for finding in found if not (is_stopped and finding.kind in implied)]
 
 
 def new_voter_for(tier_map: TierMap, node: str) -> str:
-    """Advice for a voter that will not come back."""
+    """Return the advice on how to replace a voter that will not come back."""
     best = domains.best_new_voter(tier_map, node)
     first, new = ("", best.id) if best else ("add a node and ", "NODE")
     return (
@@ -284,38 +306,44 @@ def new_voter_for(tier_map: TierMap, node: str) -> str:
 
 
 def _by_machine(view: View, found: list[Finding]) -> Iterator[Finding]:
-    places = {m.id: (one, at) for one in machines(view.map) for at, m in enumerate(one.members)}
+    places = {
+        m.id: (machine, at)
+        for machine in machines(view.map)
+        for at, m in enumerate(machine.members)
+    }
     groups: dict[object, list[tuple[int, Finding]]] = {}
-    for number, one in enumerate(found):
-        node, _, tier = one.subject.partition("/")
+    for number, finding in enumerate(found):
+        node, _, tier = finding.subject.partition("/")
         machine, at = places.get(node, (None, 0))
-        key = (one.kind, machine.members[0].id, tier, one.see) if machine else number
-        groups.setdefault(key, []).append((at, one))
+        key = (finding.kind, machine.members[0].id, tier, finding.see) if machine else number
+        groups.setdefault(key, []).append((at, finding))
     for group in groups.values():
-        alike = [one for _, one in sorted(group, key=lambda placed: placed[0])]
+        alike = [finding for _, finding in sorted(group, key=lambda placed: placed[0])]
         node = alike[0].subject.partition("/")[0]
         machine, _ = places.get(node, (None, 0))
-        if machine and len({one.subject for one in alike}) > 1:
+        if machine and len({finding.subject for finding in alike}) > 1:
             yield _merged(machine, alike)
         elif machine and machine.name == node and machine.members[1:]:
             # "n1 is drained", said of its first member alone, would be taken for the machine.
-            yield from (_merged(machine, [one]) for one in alike)
+            yield from (_merged(machine, [finding]) for finding in alike)
         else:
             yield from alike
 
 
 def _merged(machine: Machine, alike: list[Finding]) -> Finding:
-    """The words are those of the first. Where the others have their own figures, it is named as an
-    example."""
+    """Merge findings of one kind about a machine's members into one finding about the machine.
+
+    The first finding supplies the text. If the texts differ, it is presented as an example.
+    """
     first = alike[0]
-    subjects = tuple(dict.fromkeys(one.subject for one in alike))
+    subjects = tuple(dict.fromkeys(finding.subject for finding in alike))
     _, slash, tier = first.subject.partition("/")
     subject = machine.name + slash + tier
     count = f"{len(machine.members)} {machine.member_noun}"
     share = "" if len(subjects) == len(machine.members) else f"{len(subjects)} of {count}"
-    which = listed(one.partition("/")[0] for one in subjects)
+    which = listed(name.partition("/")[0] for name in subjects)
     who = f"{subject} ({share}: {which})" if share else f"{subject} (all {count})"
-    claims = {one.text.replace(one.subject, "").partition(":")[0] for one in alike}
+    claims = {finding.text.replace(finding.subject, "").partition(":")[0] for finding in alike}
     is_same = len(claims) == 1
     text = (
         first.text.replace(first.subject, who, 1)
@@ -325,7 +353,7 @@ def _merged(machine: Machine, alike: list[Finding]) -> Finding:
     advice = first.advice
     if first.kind is FindingKind.NODE_DRAINED and not share:
         advice = advice.replace(f"restore {first.subject}", f"restore {subject}")
-    elif alike[1:] and all(one.subject in one.advice for one in alike):
+    elif alike[1:] and all(finding.subject in finding.advice for finding in alike):
         advice += "; likewise for the others"
     return replace(first, subject=subject, text=text, advice=advice, of=subjects, share=share)
 
@@ -371,7 +399,7 @@ def _of_cluster(view: View) -> Iterator[Finding]:
 def _is_none_serving(view: View) -> bool:
     """Whether every member that is UP says that it does not serve. A silent one may be serving."""
     statuses = [view.statuses.get(member.id) for member in view.map.up]
-    return bool(statuses) and all(one is not None and not one.serving for one in statuses)
+    return bool(statuses) and all(status is not None and not status.serving for status in statuses)
 
 
 def _way_to_a_quorum(view: View) -> str:
@@ -413,7 +441,8 @@ def _of_votes(view: View) -> Iterator[Finding]:
 
 def _of_domains(tier_map: TierMap) -> Iterator[Finding]:
     if crowded := domains.slots_in_one_domain(tier_map):
-        (domain, slots), more = crowded[0], sum(slots for _, slots in crowded[1:])
+        domain, slots = crowded[0]
+        more = sum(slots for _, slots in crowded[1:])
         text = f"all replicas of {slots:,} slots are {domains.where(domain)}"
         text += (
             f", and {more:,} more slots are each confined to another failure domain" if more else ""
@@ -431,7 +460,7 @@ def _of_domains(tier_map: TierMap) -> Iterator[Finding]:
 
 
 def of_voters_together(tier_map: TierMap) -> Iterator[Finding]:
-    """A finding if the quorum depends on one host or zone that has several votes."""
+    """Yield a finding if the quorum depends on one host or zone that has several votes."""
     shared = domains.shared_votes(tier_map)
     if shared and tier_map.is_on_etcd:
         share = f"{len(shared.voters)} of {len(tier_map.grantors)} lease grantors"
@@ -448,7 +477,7 @@ def of_voters_together(tier_map: TierMap) -> Iterator[Finding]:
 
 
 def _of_few_voters(view: View) -> Iterator[Finding]:
-    """A finding if there are fewer than three voters, so that the quorum needs each of them."""
+    """Yield a finding if there are fewer than three voters, so that the quorum needs each."""
     tier_map = view.map
     voters = [node for node, _ in view.map.raft_voters]
     if not 0 < len(voters) < growth.ENOUGH_VOTERS:
@@ -458,7 +487,7 @@ def _of_few_voters(view: View) -> Iterator[Finding]:
         text = f"{' and '.join(voters)} are the only voters, so each is a single point of failure"
     candidates = growth.candidates(tier_map)
     if candidates or growth.unfinished_since(tier_map):
-        # The one that is on trial has obstacles for a moment even if all is well.
+        # The candidate that is being tested reports obstacles briefly even if all is well.
         tried = (m.id for m in candidates if m.id != tier_map.voter_change.learner)
         notes = ((node, view.statuses.get(node, NodeStatus()).note) for node in tried)
         stuck = [f"{node} {note}" for node, note in notes if note.startswith(CANNOT_VOTE)]
@@ -497,7 +526,7 @@ def _of_unknown_commands(view: View) -> Iterator[Finding]:
 
 
 def _of_raft_members(view: View) -> Iterator[Finding]:
-    """The map and Raft must agree on who votes, and where."""
+    """Yield a finding for each node whose Raft voters or Raft address differ from the map's."""
     for node, status in view.statuses.items():
         if status.other_voters:
             text = (
@@ -578,7 +607,7 @@ def _advice_on_silence(view: View, member: Member) -> str:
 
 
 def _of_role(view: View, member: Member) -> Iterator[Finding]:
-    """Why the map gives this member no keys."""
+    """Yield a finding that explains why the map gives this member no keys, if that is so."""
     node = member.id
     if member.is_backfilling:
         text = f"{node} is syncing{_progress(view, node)} and is not serving keys yet"
@@ -598,7 +627,7 @@ def _is_drained_whole(member: Member) -> bool:
 
 
 def _of_drains(member: Member) -> Iterator[Finding]:
-    """A node that is drained as a whole is one finding, not three."""
+    """Yield findings for draining and drained tiers; at most one if the whole node is drained."""
     wait = "wait until the other nodes have all their replicas"
     if _is_drained_whole(member):
         if any(record.admin is AdminState.DRAINING for record in member.tiers):
@@ -646,7 +675,10 @@ def _of_copies(view: View, member: Member) -> Iterator[Finding]:
 
 
 def _at_risk(view: View, node: str, count: int) -> Finding:
-    """`status --wait` and `check` show no advice, so the text says what to do."""
+    """Build the finding for a node whose costly values have too few copies.
+
+    `status --wait` and `check` show no advice, so the text itself says what to do.
+    """
     out = [m for m in view.map.present if not (m.has_tier and _has_disk(view, m))]
     if (disks := len(view.map.present) - len(out)) < view.map.copies:
         why = f"only {disks} of the disks can take copies (repair or restore one, or add a node)"
@@ -660,7 +692,10 @@ def _at_risk(view: View, node: str, count: int) -> Finding:
 
 
 def _of_unplaced(view: View, member: Member) -> Iterator[Finding]:
-    """What the member lacks is no finding while its disk is out, because it counts as no copy."""
+    """Yield the finding for a member whose disk does not count as a replica.
+
+    Missing entries are reported only once the disk works again.
+    """
     node = member.id
     ref = str(TierRef(member.id, Tier.COLD))
     if _has_disk(view, member):
@@ -760,13 +795,17 @@ def _of_tier(ref: str, record: TierRecord, report: TierReport) -> Iterator[Findi
 
 
 def _is_read_only(record: TierRecord, report: TierReport) -> bool:
-    """By the map or by its node, unless something worse has happened to the tier since."""
+    """Return whether the map or the node calls the tier read-only, and it has no worse failure."""
     is_read = record.is_readable and not (record.suspect or report.is_tripped)
     return is_read and (record.is_read_only or report.note == "read-only")
 
 
 def _cause(record: TierRecord) -> _Cause:
-    """A breaker's evidence has the kind of failure; a failed probe and slowness begin with it."""
+    """Look up the explanation and the advice for a tier's failure.
+
+    The kind of failure is in a breaker's evidence, or is the prefix of the text that a failed probe
+    or a slow tier has left.
+    """
     evidence = dict(record.evidence)
     kind = str(evidence.get("kind") or evidence.get("probe") or record.reason).partition(":")[0]
     cause = _CAUSES.get(kind, _Cause(record.reason or "no reason given", "check its log"))
@@ -774,7 +813,7 @@ def _cause(record: TierRecord) -> _Cause:
     return cause._replace(text=f"{cause.text}, {detail}") if detail else cause
 
 
-# --- a node, by its own word --------------------------------------------------------------------
+# --- a node, by its own status ------------------------------------------------------------------
 
 
 def _of_status(

@@ -13,7 +13,12 @@ MANY_MACHINES = 16  # with more, each gets one line, even if it has one member
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """``name``: the id of its node, or its host if it runs several. Members are in their order."""
+    """The members that run on one machine.
+
+    Attributes:
+        name: The id of the machine's node, or the host name if it runs several nodes.
+        members: The members, ordered by node and shard number.
+    """
 
     name: str
     members: tuple[Member, ...]
@@ -28,13 +33,16 @@ class Machine:
 
     @property
     def member_noun(self) -> str:
-        """What its members are called."""
+        """The plural for this machine's members in messages: "shards" or "nodes"."""
         return "shards" if self.name == self.members[0].first_member else "nodes"
 
 
 def machines(tier_map: TierMap) -> list[Machine]:
-    """Those of the members that have not LEFT. If all share one host, as with `dev`, each node
-    counts as a machine: one line for all would say nothing."""
+    """Group the members that have not LEFT by machine.
+
+    If all members share one host, as with `dev`, each node counts as a machine, because a single
+    group would tell the reader nothing.
+    """
     present = tier_map.present
     node_of = tier_map.started_as()
     is_one_host = len({m.host for m in present}) == 1
@@ -46,14 +54,18 @@ def machines(tier_map: TierMap) -> list[Machine]:
 
 
 def is_grouped(found: Sequence[Machine]) -> bool:
-    """Whether the machines say more than a list of their members does."""
-    return len(found) > MANY_MACHINES or any(one.zone or one.members[1:] for one in found)
+    """Return whether to display members by machine: with zones, shards, or many machines."""
+    return len(found) > MANY_MACHINES or any(
+        machine.zone or machine.members[1:] for machine in found
+    )
 
 
 def members_named(tier_map: TierMap, name: str) -> list[Member]:
-    """What an operator means by a name: a node with all its shards, else all members of a host.
-    Members that have LEFT count only if all have, and then those that left last: a machine may have
-    had more shards once."""
+    """Resolve a name from an operator to a node with all its shards, or else to a host's members.
+
+    Removed (LEFT) members are returned only if all matches were removed, and then only those that
+    were removed last: a machine may once have had more shards.
+    """
     node_of = tier_map.started_as()
     named = [m for m in tier_map.members if name in (m.id, node_of[m.id])]
     named = named or [m for m in tier_map.members if name and m.host == name]

@@ -24,9 +24,14 @@ WAITS = {
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """The cluster at one moment. ``statuses``: by node, of those that answered. The map includes
-    the members that have LEFT. ``unasked``: members that were not asked just now. They are not
-    called silent, and a status of theirs is an earlier one."""
+    """A snapshot of the cluster, from which its health is judged.
+
+    Attributes:
+        map: The tier map, including the members that have LEFT.
+        statuses: The status of each node that has answered, by id.
+        unasked: The members that were not queried this time. They are not reported as silent, and
+            any status of theirs is from an earlier query.
+    """
 
     map: TierMap
     statuses: Mapping[str, NodeStatus] = field(default_factory=dict)
@@ -43,33 +48,40 @@ class View:
 
     @property
     def leader(self) -> str | None:
-        """None without a quorum, although a member that is cut off remembers the last leader."""
+        """The Raft leader's id; None without a quorum, even if a member remembers a leader."""
         knowing = [status for status in self._witnesses() if status.leader]
         return max(knowing, key=lambda status: status.version).leader if knowing else None
 
     def _witnesses(self) -> list[NodeStatus]:
-        """The nodes whose word counts that there is a quorum. A non-voter only knows what it was
-        told a moment ago, so it counts only in place of a member that did not answer."""
+        """Return the statuses that credibly report a quorum.
+
+        A non-voter only repeats what it was told a moment ago, so its report counts only if some
+        voter did not answer.
+        """
         is_any_unheard = any(m.raft and m.id not in self.statuses for m in self.map.present)
         statuses = self.statuses.values()
-        return [one for one in statuses if one.quorum or (one.hears_quorum and is_any_unheard)]
+        return [
+            status
+            for status in statuses
+            if status.quorum or (status.hears_quorum and is_any_unheard)
+        ]
 
     @property
     def absent(self) -> list[str]:
-        """The first voters that have never joined."""
+        """The ids of the configured voters that have never joined."""
         return [node for node, _ in self.map.raft_voters if self.map.member(node) is None]
 
     @property
     def unknown_commands(self) -> dict[str, str]:
-        """By feature, in words: what Redis clients have tried since the nodes started."""
+        """The unsupported Redis commands tried since the nodes started, as text by feature."""
         return by_feature(tried(status.counters for status in self.statuses.values()))
 
     def tier(self, node: str, tier: Tier) -> TierReport:
-        """What the node says about this tier; all zeros if it did not answer."""
+        """Return the node's report on one of its tiers; all zeros if the node did not answer."""
         return self.statuses.get(node, _SILENCE).tier(tier)
 
     def values_at_risk(self, node: str) -> int:
-        """The costly or much-read values on the node, small or large, that have too few copies."""
+        """Return how many costly or much-read values on the node have too few copies."""
         return self.statuses.get(node, _SILENCE).count("values_at_risk")
 
     def backfill(self, node: str) -> BackfillStatus:
@@ -77,7 +89,7 @@ class View:
 
     @property
     def repair(self) -> RepairStatus | None:
-        """About how much is left to copy (`store/slot_sizes.py`); None if nothing is."""
+        """An estimate of the data left to copy to replicas (`store/slot_sizes.py`), or None."""
         statuses = self.statuses.values()
         measured = [status for status in statuses if status.count("complete_slot_bytes")]
         slots = sum(s.count("slots_kept") - s.count("slots_to_backfill") for s in measured)
@@ -100,7 +112,7 @@ class RepairStatus(NamedTuple):
 
     @property
     def seconds_left(self) -> int | None:
-        """None while nothing is being copied."""
+        """The estimated time until the copying ends; None while nothing is being copied."""
         return self.bytes_left // self.bytes_per_s + 1 if self.bytes_per_s else None
 
     @property
@@ -116,8 +128,13 @@ class RepairStatus(NamedTuple):
 
 
 class BackfillStatus(NamedTuple):
-    """A node's incomplete slots. ``slots``: how many, owned or replicated. ``waits_for``: a key of
-    WAITS; empty while the node copies, or has nothing to copy."""
+    """A node's progress in copying the entries that it lacks.
+
+    Attributes:
+        slots: The number of incomplete slots, owned or replicated.
+        waits_for: Why the copying is paused, as a key of WAITS; empty while the node copies, or has
+            nothing to copy.
+    """
 
     slots: int
     waits_for: str
@@ -130,7 +147,7 @@ class BackfillStatus(NamedTuple):
 
     @property
     def text(self) -> str:
-        """The words after the node's name; empty if it is complete."""
+        """A description to print after the node's name; empty if no slot is incomplete."""
         if not self.slots:
             return ""
         slots = "1 slot" if self.slots == 1 else f"{self.slots} slots"
@@ -144,8 +161,11 @@ def node_status(
     serving: ServingChanged,
     stats: ShardStats | None,
 ) -> NodeStatus:
-    """A node's status from what its shard and its control worker know: all but the facts of the
-    process. ``stats`` is None until the shard has reported any."""
+    """Build a node's status from the reports of its shard and its control worker.
+
+    Facts about the process, such as its id and uptime, are left out. ``stats`` is None until the
+    shard's first report.
+    """
     return NodeStatus(
         id=settings.id,
         cluster=tier_map.cluster,

@@ -34,7 +34,7 @@ class Changes:
     encoded: tuple[str, ...] = ()
 
     def use(self, events: tuple[Event, ...]) -> Changes:
-        """These events; the same object if they are unchanged."""
+        """Return the `Changes` for these events, encoding only the events that are new."""
         if events is self.events:
             return self
         known = {id(event): text for event, text in zip(self.events, self.encoded, strict=True)}
@@ -42,25 +42,25 @@ class Changes:
         return Changes(events, tuple(encoded))
 
     def after(self, version: int) -> Sequence[str]:
-        """The changes of later versions, encoded."""
+        """Return the JSON of each event that is newer than this map version."""
         return self.encoded[bisect_right(self.events, version, key=lambda e: e.version) :]
 
 
 @dataclass(frozen=True, slots=True)
 class PageState:
-    """The document at one moment; `body` adds the events."""
+    """The dashboard's JSON document at one moment; `body` adds the events that a reader lacks."""
 
     head: str = "{}"
     changes: Changes = Changes()
 
     def body(self, since: int) -> bytes:
-        """The document with the events after version ``since``."""
+        """Return the JSON document, with the events after map version ``since``."""
         events = ",".join(self.changes.after(since))
         return f'{self.head[:-1]},"events":[{events}]}}'.encode()
 
 
 def since_version(query: str) -> int:
-    """The version in ``since=VERSION``; 0 for anything else."""
+    """Parse the query string ``since=VERSION``; return 0 for anything else."""
     version = query.removeprefix("since=")[:MAX_VERSION_CHARS]
     return int(version) if version.isascii() and version.isdigit() else 0
 
@@ -73,8 +73,16 @@ def snapshot(
     has_keys: bool,
     unasked: frozenset[str] = frozenset(),
 ) -> PageState:
-    """``others``: the STATUS of the other members that answered; ``wall``: seconds since 1970;
-    ``unasked``: as in `View`."""
+    """Build the dashboard's document from the current state of the cluster.
+
+    Args:
+        view: This node's state.
+        others: The statuses of the other members that answered, by id.
+        changes: The events of the previous snapshot, whose JSON is reused.
+        wall: The Unix time in seconds.
+        has_keys: Whether the node uses credentials.
+        unasked: The members that were not queried this time.
+    """
     head = _head(view, view.beside(others, unasked), wall, has_keys)
     return PageState(_json(head), changes.use(view.events))
 
@@ -85,7 +93,14 @@ def usage_document(
     unasked: frozenset[str] = frozenset(),
     hides_names: bool = False,
 ) -> bytes:
-    """The body of /usage.json. ``others``: the USAGE of the other members that answered."""
+    """Build the body of /usage.json: the cluster's usage by namespace.
+
+    Args:
+        view: This node's state.
+        others: The usage reports of the other members that answered, by id.
+        unasked: The members that were not queried this time.
+        hides_names: Whether to leave out the names of namespaces.
+    """
     own = {view.node: view.stats.usage} if view.stats and view.stats.usage else {}
     reports = {**others, **own}
     if hides_names:
@@ -110,16 +125,21 @@ def _head(own: NodeView, view: View, wall: float, has_keys: bool) -> dict[str, A
         "note": own.leader_status.note,
         "has_keys": has_keys,
         "max_events": MAX_EVENTS,
-        "findings": [_finding(one) for one in findings(view)],
+        "findings": [_finding(finding) for finding in findings(view)],
         "repair": repair.document() if (repair := view.repair) else None,
         "machines": list(map(_machine, found)) if is_grouped(found) else [],
         "nodes": [_node(view, member) for member in view.map.present],
     }
 
 
-def _finding(one: Finding) -> dict[str, Any]:
-    about = {"subject": one.subject, "subjects": one.subjects, "who": one.who}
-    return {"kind": one.kind, "level": one.level.name.lower(), **about, "text": one.text}
+def _finding(finding: Finding) -> dict[str, Any]:
+    about = {"subject": finding.subject, "subjects": finding.subjects, "who": finding.who}
+    return {
+        "kind": finding.kind,
+        "level": finding.level.name.lower(),
+        **about,
+        "text": finding.text,
+    }
 
 
 def _machine(machine: Machine) -> dict[str, Any]:

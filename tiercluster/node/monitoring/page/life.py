@@ -11,16 +11,26 @@ HUNG_S = 15.0  # a worker that is stuck for this long will not recover
 
 @dataclass(frozen=True, slots=True)
 class Life:
-    """``turned_at``: a monotonic time since which every worker has done a turn. ``status``: one
-    line for `systemctl status`."""
+    """The latest sign of life from a node's workers.
+
+    Attributes:
+        turned_at: A monotonic time since which every worker has run its loop at least once.
+        status: One line for `systemctl status`.
+    """
 
     turned_at: float
     status: str
 
     @classmethod
     def of(cls, view: NodeView, control_at: float, shard_at: float, is_stopping: bool) -> Life:
-        """From the control worker's last turn and the shard's last report. The shard reports with
-        every heartbeat, but stops first."""
+        """Combine the signs of life of the control worker and the shard.
+
+        Args:
+            view: This node's state.
+            control_at: When the control worker last ran its loop.
+            shard_at: When the shard last reported, which it does with every heartbeat.
+            is_stopping: The node is stopping. The shard stops first, and so is ignored.
+        """
         state = "serving" if view.serving else f"not serving keys: {view.serving_reason}"
         status = f"{state} (map version {view.map.version})"
         if is_stopping:

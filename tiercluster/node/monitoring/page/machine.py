@@ -15,8 +15,16 @@ _SAMPLE = re.compile(r"(\w+)(?:\{(.*)\})? (\S+)")
 
 
 def verdict(answers: Answers, is_possible: bool = True) -> tuple[int, bytes]:
-    """/healthz or /readyz: 200 if any node says so, as a sick one must not take the others with
-    it. The body has a line for each."""
+    """Combine the shards' answers to /healthz or /readyz into the machine's answer.
+
+    Args:
+        answers: The HTTP status and body of each shard.
+        is_possible: If false, the status is 503 whatever the shards say.
+
+    Returns:
+        The status, and a body with a line for each shard. The status is 200 if any shard's is,
+        because one failing shard must not take the others out of service.
+    """
     lines = (
         node.encode() + b": " + (answer[1] if answer else b"is not responding\n")
         for node, answer in answers.items()
@@ -26,17 +34,24 @@ def verdict(answers: Answers, is_possible: bool = True) -> tuple[int, bytes]:
 
 
 def merged_metrics(answers: Answers, restarts: Mapping[str, int], refused: int) -> bytes:
-    """/metrics: each family once, with the samples of all nodes, which have the label ``shard``.
-    ``refused``: the connections that the machine's own port has turned away."""
+    """Merge the shards' /metrics, so that each family appears once, with a ``shard`` label.
+
+    Args:
+        answers: The HTTP status and body of each shard.
+        restarts: How often each shard's process was restarted.
+        refused: How many connections the machine's own HTTP port has refused.
+    """
     families: dict[str, dict[str, None]] = {}
     family = ""
     for node, answer in answers.items():
-        for line in answer[1].decode().splitlines() if answer else ():
+        if not answer:
+            continue
+        for line in answer[1].decode().splitlines():
             if line.startswith(_HELP):
                 family = line.split()[2]
             is_plain = line.startswith("#") or family in OF_THE_CLUSTER
             families.setdefault(family, {})[line if is_plain else _labelled(line, node)] = None
-    lines = [line for its in families.values() for line in its]
+    lines = [line for family_lines in families.values() for line in family_lines]
     return "".join(f"{line}\n" for line in (*lines, *_own(answers, restarts, refused))).encode()
 
 

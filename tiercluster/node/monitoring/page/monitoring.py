@@ -26,16 +26,21 @@ OWN_ONLY = "own"  # the query of /metrics that leaves out the states of all memb
 
 
 def liveness(is_alive: bool) -> tuple[int, bytes]:
-    """The status and body of /healthz."""
+    """Return the HTTP status and body of /healthz."""
     return (200, b"alive\n") if is_alive else (503, b"a worker hangs\n")
 
 
 def readiness(view: NodeView) -> tuple[int, bytes]:
-    """The status and body of /readyz: only whether this node answers for keys. A sick tier must not
-    take the others with it."""
-    for one in view.findings():
-        if view.node in one.subjects and (one.kind in IDLE or one.kind is FindingKind.NODE_DOWN):
-            return 503, f"{one.text}\n".encode()
+    """Return the HTTP status and body of /readyz.
+
+    Only whether this node serves keys matters: one failed tier must not take the node's other tiers
+    out of service.
+    """
+    for finding in view.findings():
+        if view.node in finding.subjects and (
+            finding.kind in IDLE or finding.kind is FindingKind.NODE_DOWN
+        ):
+            return 503, f"{finding.text}\n".encode()
     return 200, f"{view.serving_reason}\n".encode()
 
 
@@ -43,8 +48,13 @@ def readiness(view: NodeView) -> tuple[int, bytes]:
 
 
 def metrics_text(view: NodeView, own: Counter[str], with_states: bool = True) -> bytes:
-    """The body of /metrics. ``own``: the counters of the HTTP port. ``with_states``: of all members
-    and their tiers."""
+    """Render the body of /metrics in Prometheus's text format.
+
+    Args:
+        view: This node's state.
+        own: The counters of the HTTP port itself.
+        with_states: Whether to include the states of all members and their tiers.
+    """
     return generate_latest(_Scrape(view, own, with_states))
 
 
@@ -174,7 +184,10 @@ def _tier_metrics(view: NodeView) -> Iterator[Metric]:
 
 
 def _namespace_metrics(usage: NodeUsage) -> Iterator[Metric]:
-    """The label is not `namespace`, which Prometheus sets itself on Kubernetes."""
+    """Yield the usage and quota metrics of each namespace.
+
+    The label is ``name``, because Prometheus sets ``namespace`` itself on Kubernetes.
+    """
     limited = usage.limited
     for kind, name, field, usages, text in (
         (GaugeMetricFamily, "entries", "entries", usage.held, "Entries that this node owns"),
@@ -194,14 +207,14 @@ def _namespace_metrics(usage: NodeUsage) -> Iterator[Metric]:
         (CounterMetricFamily, "quota_refusals", "refused", limited, "Writes refused by the quota"),
     ):
         family = kind(f"tiercluster_namespace_{name}", text, labels=("name",))
-        for one in usages:
-            family.add_metric((label_of(one.namespace),), getattr(one, field))
+        for figures in usages:
+            family.add_metric((label_of(figures.namespace),), getattr(figures, field))
         yield family
-    largest = max((one.largest_bytes for one in usage.held), default=0)
+    largest = max((figures.largest_bytes for figures in usage.held), default=0)
     yield _gauge(
         "largest_entry_bytes", "Size of the largest entry, including all its parts", largest
     )
-    hottest = max((one.hottest_per_s for one in usage.read), default=0.0)
+    hottest = max((figures.hottest_per_s for figures in usage.read), default=0.0)
     yield _gauge(
         "hottest_key_reads_per_second", "Recent reads per second of the hottest key", hottest
     )

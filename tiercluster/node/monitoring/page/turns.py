@@ -12,8 +12,16 @@ T = TypeVar("T")
 
 
 class Turns(Generic[T]):
-    """``node`` is this node's id, and ``most`` members are asked at a time. ``statuses``: what each
-    said in its last turn. ``unasked``: as in `View`."""
+    """Chooses the members that the dashboard polls, round-robin, and keeps their last answers.
+
+    Args:
+        node: This node's id, which is never polled.
+        most: How many members to poll at a time.
+
+    Attributes:
+        statuses: The answer that each member gave when it was last polled.
+        unasked: The members that are skipped this time, except those known to be silent.
+    """
 
     def __init__(self, node: str, most: int) -> None:
         self._node = node
@@ -24,7 +32,7 @@ class Turns(Generic[T]):
         self.unasked: frozenset[str] = frozenset()
 
     def due(self, tier_map: TierMap) -> TierMap:
-        """The map with only those members whose turn it is."""
+        """Advance to the next group of members to poll, and return a map with only those."""
         others = [m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node]
         first = self._next if self._next < len(others) else 0
         self._next = first + self._most
