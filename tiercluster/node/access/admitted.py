@@ -1,4 +1,7 @@
-"""Who may keep what it holds on this node: only a credential that could also take it now."""
+"""Decides, after credentials were reloaded, which clients may keep their resources on this node.
+
+A client keeps a resource only if its credential could also acquire that resource now.
+"""
 
 from __future__ import annotations
 
@@ -12,18 +15,26 @@ from .rights import Right, Rights
 
 
 class Admitted:
-    """The credentials that a node accepts, by public key. ``before``: those up to this reload.
+    """The credentials that a node accepts after a reload.
 
-    ``replaced``: the applications that have kept their name but none of their keys. Unlike a
-    rotation, that is a revocation."""
+    Args:
+        credentials: The credentials that are accepted now, by public key.
+        before: The credentials that were accepted until this reload.
+
+    Attributes:
+        replaced: The applications that have kept their name but none of their keys. Unlike a
+            rotation, that is a revocation.
+    """
 
     def __init__(
         self, credentials: Mapping[bytes, Credential], before: Mapping[bytes, Credential]
     ) -> None:
         self._credentials = credentials
-        self._rights = {one.application: one.rights for one in credentials.values()}
-        kept = {one.application for key, one in before.items() if key in credentials}
-        known = {one.application for one in before.values()}
+        self._rights = {
+            credential.application: credential.rights for credential in credentials.values()
+        }
+        kept = {credential.application for key, credential in before.items() if key in credentials}
+        known = {credential.application for credential in before.values()}
         self.replaced = frozenset(known.intersection(self._rights) - kept - {TRUSTED})
 
     def knows(self, application: int) -> bool:

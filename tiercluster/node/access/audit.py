@@ -12,7 +12,11 @@ MAX_LINES = 60  # in a window, for each credential and event, so that a flood hi
 
 
 class AuditLog:
-    """``log`` takes the name of an event, and its details as keywords."""
+    """Logs security events, with a rate limit for each credential and kind of event.
+
+    Args:
+        log: Called with the name of an event, and its details as keywords.
+    """
 
     def __init__(self, log: Callable[..., object] = lambda *_, **__: None) -> None:
         self._log = log
@@ -25,7 +29,7 @@ class AuditLog:
             self._log(event, credential=credential, **details)
 
     def tick(self, now: float) -> None:
-        """At the end of a window, say how many lines were left out."""
+        """Start a new rate-limit window if one is due, and log how many lines were suppressed."""
         if now < self._window_ends:
             return
         for (event, credential), count in self._counts.items():
@@ -37,7 +41,10 @@ class AuditLog:
 
 
 class Denials:
-    """The first MAX_NAMESPACES namespaces have counts of their own, and all others share one."""
+    """Counts denied requests by namespace.
+
+    The first MAX_NAMESPACES namespaces are counted separately; all others share one counter.
+    """
 
     def __init__(self) -> None:
         self._counts = Counter[bytes | None]()

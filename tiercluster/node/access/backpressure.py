@@ -40,7 +40,7 @@ MIN_STEP_S = 0.0002  # counted for any step, so that a flood cannot replace all 
 
 
 class TimeSlice:
-    """The time that a port may take in one turn of the shard."""
+    """The time budget of a port in one iteration ("turn") of the shard's event loop."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -55,8 +55,10 @@ class TimeSlice:
 
 
 class Output:
-    """A connection's unsent answers, in order. The pieces are not joined, so that a long answer is
-    never copied in one step."""
+    """A connection's unsent answers, in order.
+
+    The pieces are not joined, so that a long answer is never copied in one step.
+    """
 
     __slots__ = ("_pieces", "is_full", "size_bytes")
 
@@ -72,7 +74,7 @@ class Output:
         self.is_full = self.size_bytes > MAX_OUTPUT_BYTES
 
     def take(self) -> bytes:
-        """The oldest bytes: at most MAX_OUTPUT_BYTES."""
+        """Remove and return the oldest bytes, at most MAX_OUTPUT_BYTES."""
         if self.is_full:
             return b"".join(self._take_some(MAX_OUTPUT_BYTES))
         taken = b"".join(self._pieces)
@@ -81,14 +83,17 @@ class Output:
         return taken
 
     def take_view(self) -> bytes | memoryview:
-        """Like `take`, but above MAX_JOINED_BYTES only a large piece's beginning is copied."""
+        """Remove and return the oldest bytes like `take`, but avoid copying large pieces.
+
+        Above MAX_JOINED_BYTES, only the beginning of a large piece is copied.
+        """
         if self.size_bytes <= MAX_JOINED_BYTES:
             return self.take()
         some = self._take_some(min(max(len(self._pieces[0]), LARGE_BYTES), MAX_OUTPUT_BYTES))
         return some[0] if len(some) == 1 else b"".join(some)
 
     def _take_some(self, size: int) -> list[bytes | memoryview]:
-        """The oldest ``size`` bytes, which must be there."""
+        """Remove and return the oldest ``size`` bytes. At least that many must be buffered."""
         pieces = self._pieces
         room = size
         count = 0
@@ -110,7 +115,10 @@ class ConnectionProtocol(Protocol):
 
     @property
     def body(self) -> Body | None:
-        """Where the next bytes belong, if anywhere; `data_received` gets only those beyond it."""
+        """The buffer into which the socket should read a large body directly, if any.
+
+        `data_received` gets only the bytes that follow that body.
+        """
 
     @property
     def held_bytes(self) -> int:
@@ -118,7 +126,7 @@ class ConnectionProtocol(Protocol):
 
     @property
     def wants_input(self) -> bool:
-        """No request waits, so more may be read."""
+        """Whether more input may be read, because no request is waiting to start."""
 
     @property
     def reads_ahead(self) -> bool:
@@ -126,42 +134,47 @@ class ConnectionProtocol(Protocol):
 
     @property
     def is_paused(self) -> bool:
-        """A request waits for time, or for room in the output; `resume` starts it."""
+        """Whether a request waits for time or for room in the output, until `resume` is called."""
 
     @property
     def is_finished(self) -> bool:
-        """Hang up when everything is sent."""
+        """Whether the connection should be closed once all output is sent."""
 
     @property
     def is_identified(self) -> bool:
         """Whether the client has authenticated, and so may stay idle."""
 
     def data_received(self, data: bytes) -> None:
-        """Start the requests that are complete now. Only called while it `wants_input` or
-        `reads_ahead`."""
+        """Accept input, and start the requests that it completes.
+
+        This is called only while `wants_input` or `reads_ahead` is true.
+        """
 
     def eof_received(self) -> None:
-        """The client will send no more. Only called while it `wants_input`."""
+        """Note that the client will send no more. Called only while `wants_input` is true."""
 
     def resume(self) -> None:
         """Start as many waiting requests as possible."""
 
     def take_output(self) -> bytes | memoryview:
-        """The next bytes of the output."""
+        """Remove and return the next bytes to send."""
 
     def connection_lost(self) -> None:
-        """Drop the input and the output. Writes in progress still run to completion; `held_bytes`
-        counts them, and is 0 after that."""
+        """Drop the input and the output of a connection that has closed.
+
+        Writes in progress still run to completion. `held_bytes` counts them, and is 0 after that.
+        """
 
 
 class Connection:
     """The state that `ConnectionLimits` keeps for one connection.
 
-    ``application``: the one whose credential the client has shown.
-    ``unsent``: bytes taken from the output that the socket has not accepted yet.
-    ``counted_bytes``: the connection's memory at the last count.
-    ``progress_at``: when the client connected or, once authenticated, last accepted output.
-    ``is_stuck``: the client has accepted no output for STUCK_S. Input then counts as progress.
+    Attributes:
+        application: The application whose credential the client has shown.
+        unsent: Bytes taken from the output that the socket has not accepted yet.
+        counted_bytes: The connection's memory at the last count.
+        progress_at: When the client connected or, once authenticated, last accepted output.
+        is_stuck: The client has accepted no output for STUCK_S. Input then counts as progress.
     """
 
     __slots__ = ("application", "counted_bytes", "is_stuck", "progress_at", "protocol", "unsent")
@@ -180,8 +193,11 @@ class Connection:
         return len(self.unsent) + self.protocol.output.size_bytes
 
     def sent(self, output: bytes | memoryview, count: int, now: float) -> None:
-        """The socket has accepted ``count`` bytes of this output. Refusals are output too, so they
-        do not extend the time to authenticate."""
+        """Record that the socket has accepted the first ``count`` bytes of ``output``.
+
+        That is progress only for an authenticated client: refusals are output too, and must not
+        extend the time to authenticate.
+        """
         if count < len(output):
             self.unsent = memoryview(output)[count:]
         else:
@@ -191,7 +207,10 @@ class Connection:
             self.progress_at = now
 
     def received(self, now: float) -> None:
-        """More has arrived. A pipeline may take any time to send before its answers are read."""
+        """Record incoming bytes, which count as progress if the client is not reading answers.
+
+        A client may take any time to send a pipeline before it reads the answers.
+        """
         if self.is_stuck:
             self.progress_at = now
 
@@ -200,8 +219,13 @@ C = TypeVar("C", bound=Connection)
 
 
 class ConnectionLimits(Generic[C]):
-    """The open connections of one port. ``drop`` gets a connection and the reason; it must hang up,
-    and call `remove`. What a closed connection still holds counts against the limit, too."""
+    """Enforces the memory limit and the timeouts on the connections of one TCP port.
+
+    Memory that a closed connection still holds counts against the limit too.
+
+    Args:
+        drop: Called with a connection and a reason; must close the connection and call `remove`.
+    """
 
     def __init__(self, drop: Callable[[C, str], None]) -> None:
         self._drop = drop
@@ -230,10 +254,14 @@ class ConnectionLimits(Generic[C]):
         return held_bytes
 
     def _recount_closed(self) -> None:
-        self._closed = [one for one in self._closed if self._recount(one, one.protocol.held_bytes)]
+        self._closed = [
+            connection
+            for connection in self._closed
+            if self._recount(connection, connection.protocol.held_bytes)
+        ]
 
     def may_read(self, connection: C) -> bool:
-        """Whether to take more of its input, as of the last `count_memory`."""
+        """Return whether to read more from the connection, as of the last `count_memory`."""
         protocol = connection.protocol
         if protocol.wants_input and not protocol.output.is_full:
             return True
@@ -243,15 +271,18 @@ class ConnectionLimits(Generic[C]):
         # 1. It sends a long pipeline, and reads nothing until all of that is sent.
         # 2. The answers fill the socket's buffers, so no more requests begin.
         # 3. The requests fill the buffers of the other direction, and both sides wait.
-        # One that reads can wait. Its input would take the room that its answers need.
+        # A client that does read can wait. Its input would take the room that its answers need.
         if connection.is_stuck:
             return connection.counted_bytes < MAX_AHEAD_BYTES
         # What a client's system has not delivered when it hangs up is lost, so take it early.
         return self._held_bytes < AHEAD_BYTES
 
     def count_memory(self, connection: C) -> None:
-        """Update the connection's memory count. While the port is above MAX_HELD_BYTES, drop the
-        largest connections: unauthenticated ones, then those of the application that holds most."""
+        """Update the connection's memory count, and enforce the port's MAX_HELD_BYTES.
+
+        While the port is above the limit, the largest connections are dropped: first
+        unauthenticated ones, then those of the application that holds most.
+        """
         held = self._recount(connection, connection.protocol.held_bytes + connection.unsent_bytes)
         if held <= FAIR_BYTES or self._held_bytes <= MAX_HELD_BYTES:
             return
@@ -264,19 +295,33 @@ class ConnectionLimits(Generic[C]):
 
     def _worst_first(self) -> list[C]:
         held = Counter[int]()
-        for one in self._open:
-            held[one.application] += one.counted_bytes
+        for connection in self._open:
+            held[connection.application] += connection.counted_bytes
 
-        def blame(one: C) -> tuple[bool, int, int]:
-            is_large_stranger = not one.protocol.is_identified and one.counted_bytes > FAIR_BYTES
-            return is_large_stranger, held[one.application], one.counted_bytes
+        def blame(connection: C) -> tuple[bool, int, int]:
+            is_large_stranger = (
+                not connection.protocol.is_identified and connection.counted_bytes > FAIR_BYTES
+            )
+            return is_large_stranger, held[connection.application], connection.counted_bytes
 
-        return sorted([one for one in self._open if one.counted_bytes], key=blame, reverse=True)
+        return sorted(
+            [connection for connection in self._open if connection.counted_bytes],
+            key=blame,
+            reverse=True,
+        )
 
     def mark_stuck(self, now: float) -> list[C]:
-        """The connections whose answers have got stuck since the last call."""
-        waiting = [one for one in self._open if one.unsent and one.protocol.is_identified]
-        stuck = [one for one in waiting if not one.is_stuck and now > one.progress_at + STUCK_S]
+        """Mark and return the connections that have newly gone STUCK_S without accepting output."""
+        waiting = [
+            candidate
+            for candidate in self._open
+            if candidate.unsent and candidate.protocol.is_identified
+        ]
+        stuck = [
+            candidate
+            for candidate in waiting
+            if not candidate.is_stuck and now > candidate.progress_at + STUCK_S
+        ]
         for connection in stuck:
             connection.is_stuck = True
         return stuck
@@ -293,12 +338,16 @@ class ConnectionLimits(Generic[C]):
 
 
 class Strangers(Generic[C]):
-    """Limits the time spent on a port's unauthenticated connections, so that a flood of handshakes
-    cannot starve the shard.
+    """Limits the time spent on a port's unauthenticated connections.
 
-    ``due``: before this time the port neither accepts nor serves such a connection.
-    ``is_only_way``: the port's clients have no other port to fall back on, so they get more time,
-        and neither their number nor their reads are limited.
+    Otherwise a flood of handshakes could starve the shard.
+
+    Args:
+        is_only_way: The port's clients have no other port to fall back on. They get more time, and
+            neither their number nor their reads are limited.
+
+    Attributes:
+        due: The time before which the port neither accepts nor serves such a connection.
     """
 
     def __init__(self, *, is_only_way: bool = False) -> None:
@@ -354,15 +403,23 @@ HangUp = Callable[[int, str, int], None]  # a connection's descriptor, the reaso
 
 
 class Receipt(Protocol):
+    """ZeroMQ's tracker for a message that was queued for sending."""
+
     @property
     def done(self) -> bool:
-        """Its answer has left the node."""
+        """Whether the tracked message has left the node."""
 
 
 @dataclass(slots=True)
 class _Answers:
-    """One connection's receipts with the bytes that each stands for, oldest first.
-    ``progress_at``: when the last one was done."""
+    """The answers that ZeroMQ has queued for one connection.
+
+    Attributes:
+        progress_at: When a receipt was last found done.
+        application: The application that the connection belongs to.
+        receipts: The pending receipts, oldest first, each with the bytes that it stands for.
+        size_bytes: The sum of those bytes.
+    """
 
     progress_at: float
     application: int
@@ -371,12 +428,17 @@ class _Answers:
 
 
 class UnreadAnswers:
-    """The answers that have not left the node yet. ``identities``: of the connections that have
-    sent requests, by descriptor. ``application_of`` takes such an identity. ``is_sending`` says
-    whether bytes are leaving by a descriptor: on a slow link, one answer may take minutes.
+    """Tracks and limits the bytes of answers that wait in ZeroMQ's send queues.
 
     ZeroMQ says when it is done with a buffer that it was lent. That receipt costs as much as a
     request, so only one answer in RECEIPT_BYTES gets one: when it has left, so have those before.
+
+    Args:
+        identities: The ZeroMQ identity of each connection that has sent requests, by descriptor.
+        hang_up: Closes a connection.
+        application_of: Returns the application for an identity.
+        is_sending: Returns whether bytes are leaving by a descriptor. On a slow link, one answer
+            may take minutes.
     """
 
     def __init__(
@@ -417,7 +479,7 @@ class UnreadAnswers:
         self._uncounted[identity] = size
         if len(self._uncounted) > 2 * len(self._identities):  # most are of closed connections
             known = self._identities.values()
-            self._uncounted = {one: self._uncounted.get(one, 0) for one in known}
+            self._uncounted = {client: self._uncounted.get(client, 0) for client in known}
 
     def is_clogged(self, identity: bytes) -> bool:
         """Whether this connection's reads must wait, as of the last `recount`."""
@@ -428,7 +490,11 @@ class UnreadAnswers:
 
     def recount(self, now: float) -> None:
         """Forget the answers that have left, and hang up on clients that do not read."""
-        crowded = [one for one in self._held if not may_take(self._held, one, CROWDED_BYTES, 0)]
+        crowded = [
+            application
+            for application in self._held
+            if not may_take(self._held, application, CROWDED_BYTES, 0)
+        ]
         for identity, queue in tuple(self._queues.items()):
             slow_s = CROWDED_SLOW_S if queue.application in crowded else SLOW_S
             while queue.receipts and queue.receipts[0][0].done:
@@ -453,8 +519,13 @@ class UnreadAnswers:
 
 @dataclass(slots=True)
 class _Requests:
-    """The estimated unread bytes of one connection. ``received``: the operating system's count of
-    received bytes at ``counted_at``."""
+    """The estimated size of one connection's requests that wait in ZeroMQ's receive queue.
+
+    Attributes:
+        counted_at: The time of the last estimate.
+        received: The operating system's count of received bytes at that time.
+        size_bytes: The estimate.
+    """
 
     counted_at: float
     received: int = 0
@@ -491,8 +562,13 @@ class UnreadRequests:
         self._read[descriptor] += sum(map(len, frames)) + FRAME_BYTES * len(frames)
 
     def recount(self, now: float) -> list[bytes]:
-        """Count anew for the next few connections, and for those whose unread bytes were growing.
-        After the last, apply the limit. Returns the identities of those whose bytes have grown."""
+        """Update the estimates of the next few connections, and of those with a growing backlog.
+
+        Once all connections have been counted, MAX_UNREAD_REQUEST_BYTES is enforced.
+
+        Returns:
+            The identities of the connections whose unread bytes have grown.
+        """
         if not self._round:
             self._round = list(self._open)
             self._queues = {fd: self._queues.get(fd) or _Requests(now) for fd in self._round}
@@ -501,13 +577,16 @@ class UnreadRequests:
         del self._round[-COUNTED_AT_ONCE:]
         counted = queues.keys() & {*due, *self._growing[:COUNTED_AT_ONCE]}
         self._growing = [fd for fd in counted if self._count(fd, now)]
-        unread_bytes = 0 if self._round else sum([one.size_bytes for one in queues.values()])
+        unread_bytes = 0 if self._round else sum([queue.size_bytes for queue in queues.values()])
         if unread_bytes > MAX_UNREAD_REQUEST_BYTES:
             self._drop(max(queues, key=lambda fd: queues[fd].size_bytes))
         return [self._identities[fd] for fd in self._growing if fd in self._identities]
 
     def _count(self, descriptor: int, now: float) -> bool:
-        """True if more has arrived than small requests and heartbeats explain, and is unread."""
+        """Update one connection's estimate, and return whether its backlog is growing.
+
+        A backlog that small requests and heartbeats can explain does not count.
+        """
         queue = self._queues[descriptor]
         received = self._received(descriptor)
         if received < queue.received:  # another connection has the descriptor now

@@ -56,7 +56,7 @@ _MOVE = Kind.MOVE_PART
 
 
 def _need_to_find(find: FindParts) -> Need:
-    return _WRITE if find.hits else _READ, [read_part(one).key for one in find.parts]
+    return _WRITE if find.hits else _READ, [read_part(part).key for part in find.parts]
 
 
 def _need_to_move(move: MovePart) -> Need:
@@ -108,7 +108,7 @@ class Credential:
 
     @cached_property
     def application(self) -> int:
-        """See `Sender`."""
+        """A numeric id of the application, derived from its name; TRUSTED for other roles."""
         if self.role is not Role.CLIENT:
             return TRUSTED
         return 1 + int.from_bytes(blake2b(encode_text(self.name), digest_size=7).digest())
@@ -119,17 +119,17 @@ class Credential:
 
     @cached_property
     def forbidden(self) -> frozenset[Kind]:
-        """The kinds that require a higher role."""
+        """The kinds of requests that require a higher role than this credential has."""
         return frozenset(kind for kind, spec in KINDS.items() if spec.role > self.role)
 
     @cached_property
     def restricted(self) -> frozenset[Kind]:
-        """The kinds that depend on its rights."""
+        """The kinds of requests whose keys must be checked against this credential's rights."""
         return frozenset(KINDS if self.rights.is_restricted else ())
 
     @cached_property
     def checked(self) -> frozenset[Kind]:
-        """The kinds for which `AccessCheck` or `bind` has anything to do."""
+        """The kinds of requests that must pass `AccessCheck` and `bind`; others may skip both."""
         bound = BOUND if self.role is Role.CLIENT else {Kind.MOVE_PART}
         return self.forbidden.union(self.restricted, bound, _AUDITED if self.name else ())
 
@@ -138,14 +138,19 @@ ANYBODY = Credential("", Role.NODE)
 
 
 class AccessCheck:
-    """Decides, and records what the operator must be able to trace."""
+    """Authorizes requests, and writes denials and administrative requests to the audit log."""
 
     def __init__(self, audit: AuditLog | None = None, denials: Denials | None = None) -> None:
         self._audit = audit or AuditLog()
         self._denials = denials or Denials()
 
     def refusal(self, sender: Credential, kind: Kind, fields: Fields) -> Verdict:
-        """A request passes as a whole or not at all."""
+        """Check a request against its sender's role and rights.
+
+        Returns:
+            None if the request is allowed, and otherwise the status and the message to answer with.
+            One forbidden key denies the whole request.
+        """
         if kind in sender.forbidden:
             return self._forbid(sender, kind)
         if kind in sender.restricted:
@@ -209,11 +214,12 @@ def _described(command: bytes) -> str:
 
 
 def bind(sender: Credential, request: Request) -> Request:
-    """Note the request's sender, and confine that of an application to what is its own.
+    """Attach the sender to a request, and make an application's client ids private to it.
 
     Saved answers and near-cache subscriptions are found by the client id, which the sender chooses.
     So each credential has ids of its own. That includes those without restrictions: otherwise a
-    write that is retried while its credential gets some would be applied twice."""
+    write that is retried while its credential gets some would be applied twice.
+    """
     if sender.role is not Role.CLIENT:
         return replace(request, sender=sender.as_sender) if request.kind is _MOVE else request
     fields = request.fields
@@ -221,13 +227,17 @@ def bind(sender: Credential, request: Request) -> Request:
         fields = WatchGet(fields.keys, _own_id(sender, fields.watcher), fields.is_peek)
     elif type(fields) is Subscribe:
         fields = replace(fields, replay=False)  # a replay is for members, and names namespaces
-    r, client = request, _own_id(sender, request.client)  # `replace` takes five times as long
+    client = _own_id(sender, request.client)
+    r = request  # copied field by field, because `replace` takes five times as long
     head = r.kind, r.rid, r.map_version, r.deadline_ms, client, r.retry
     return Request(*head, fields, r.body, r.prior, r.began_ms, r.slow, r.words, sender.as_sender)
 
 
 def without_denied_claims(sender: Credential, request: Request) -> Request:
-    """A read claims only the keys that its sender may write. It still gets the others' values."""
+    """Remove from a GET the claims on keys that its sender may not write.
+
+    A claim stores a placeholder on a miss, and so is a write. The GET still reads those keys.
+    """
     get = request.fields
     if type(get) is not Get or not get.claims:
         return request

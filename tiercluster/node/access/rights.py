@@ -18,7 +18,7 @@ EVERY = "*"
 
 
 class Right(IntEnum):
-    """Each includes the earlier ones: the answer to a write tells what was stored before."""
+    """A level of access. WRITE includes READ, as a write's answer reveals the previous entry."""
 
     NONE = 0
     READ = 1
@@ -27,7 +27,11 @@ class Right(IntEnum):
 
 @dataclass(frozen=True)
 class Rights:
-    """Patterns of namespaces, as in `fnmatch`. ValueError for an invalid one, or too many."""
+    """The namespaces that a credential may read and write, as `fnmatch` patterns.
+
+    Raises:
+        ValueError: A pattern is invalid, or there are more than MAX_PATTERNS.
+    """
 
     read: tuple[str, ...] = ()
     write: tuple[str, ...] = ()
@@ -46,11 +50,11 @@ class Rights:
 
     @property
     def can_invent_names(self) -> bool:
-        """Whether it is restricted, but can choose the name of a namespace to write to."""
+        """Whether the rights are restricted, yet a wildcard allows writing to new namespaces."""
         return self.is_restricted and not set("*?[").isdisjoint("".join(self.write))
 
     def to(self, namespace: bytes | None) -> Right:
-        """The right to one namespace, or with None to all of them."""
+        """Return the level of access to a namespace; None asks about all namespaces at once."""
         if _matches(namespace, self.write):
             return Right.WRITE
         return Right.READ if _matches(namespace, self.read) else Right.NONE
@@ -60,7 +64,7 @@ class Rights:
 
     @cached_property
     def to_prefix(self) -> Callable[[bytes], Right]:
-        """The right to all keys with an encoded prefix."""
+        """A cached function that returns the level of access to all keys with an encoded prefix."""
         return lru_cache(MAX_REMEMBERED)(lambda prefix: self.to(scope_of(prefix)))
 
 
@@ -75,14 +79,20 @@ def _matches(namespace: bytes | None, patterns: tuple[str, ...]) -> bool:
 
 
 def format_rights(rights: Rights) -> bytes:
-    """Two indented lines of TOML."""
-    read, write = (json.dumps(one, ensure_ascii=False) for one in (rights.read, rights.write))
+    """Format rights as two indented lines of TOML, for a key file."""
+    read, write = (
+        json.dumps(patterns, ensure_ascii=False) for patterns in (rights.read, rights.write)
+    )
     return f"    read = {read}\n    write = {write}\n".encode()
 
 
 def parse_rights(text: bytes) -> Rights:
-    """The reverse of `format_rights`; ValueError says what is wrong. An empty text gives none."""
+    """Parse the output of `format_rights`. An empty text grants no rights.
+
+    Raises:
+        ValueError: The text is invalid; the message says why.
+    """
     found = tomllib.loads(text.decode())
-    if found.keys() - {"read", "write"} or any(type(one) is not list for one in found.values()):
+    if found.keys() - {"read", "write"} or any(type(value) is not list for value in found.values()):
         raise ValueError('expected only read = ["PATTERN", ...] and write = ["PATTERN", ...]')
     return Rights(**{name: tuple(patterns) for name, patterns in found.items()})

@@ -76,11 +76,19 @@ class KeyPair:
 
 @dataclass(frozen=True, slots=True)
 class NodeKeys:
-    """The keys that a node presents and accepts. ``servers``: the public keys that other nodes may
-    present, the current one first. ``nodes``: (id, public key) of all nodes including this one,
-    sorted by id. During a rotation a node has several, the current one first.
-    ``old_folders``: the ``old/`` folders that admit somebody until a rotation's last step, relative
-    to the directory of the keys."""
+    """The CURVE keys that a node presents and accepts.
+
+    Attributes:
+        server: The cluster's key pair, which this node presents as a server.
+        own: The key pair with which this node connects to other nodes.
+        servers: The public keys that other nodes may present, the current one first.
+        nodes: (id, public key) of all nodes including this one, sorted by id. During a rotation a
+            node has several keys, the current one first.
+        clients: The applications' credentials, by public key.
+        admins: The operator's public keys.
+        old_folders: The ``old/`` folders whose keys are accepted until a rotation's last step,
+            relative to the directory of the keys.
+    """
 
     server: KeyPair
     own: KeyPair
@@ -97,15 +105,19 @@ class NodeKeys:
 
     @property
     def credentials(self) -> Mapping[bytes, Credential]:
-        """Whose each public key is."""
+        """The credential of every accepted public key."""
         nodes = {public: Credential(f"(node {node})", Role.NODE) for node, public in self.nodes}
         found = {**self.clients, **dict.fromkeys(self.admins, OPERATOR), **nodes}
-        return {key: replace(one, public_key=key) for key, one in found.items()}
+        return {key: replace(credential, public_key=key) for key, credential in found.items()}
 
     @property
     def restrictions(self) -> Mapping[str, Rights]:
         """The rights of the applications that may not do everything, by name."""
-        return {one.name: one.rights for one in self.clients.values() if one.rights.is_restricted}
+        return {
+            client.name: client.rights
+            for client in self.clients.values()
+            if client.rights.is_restricted
+        }
 
     @property
     def for_links(self) -> CurveKeys:
@@ -114,13 +126,17 @@ class NodeKeys:
 
 
 def load_node_keys(directory: Path, node: str) -> NodeKeys:
-    """Load the keys of this node; ValueError says which file is missing or unusable."""
+    """Load a node's keys from a directory that `tiercluster keygen` has made.
+
+    Raises:
+        ValueError: A file is missing or unusable; the message names it.
+    """
     check_directory(directory)
     nodes = sorted(key_files(directory, directory / NODES), key=lambda file: file.stem)
     applications = application_folders(directory)
     clients = list(filter(is_present, map(_client, applications)))
     olds = (folder / OLD for folder in (directory, directory / NODES, *applications))
-    old = [one for one in olds if any(map(is_in_rotation, key_files(directory, one)))]
+    old = [path for path in olds if any(map(is_in_rotation, key_files(directory, path)))]
     return NodeKeys(
         server=KeyPair(*read_pair(directory / f"{SERVER}{SECRET}")),
         own=KeyPair(*read_pair(directory / NODES / f"{node}{SECRET}")),
@@ -128,7 +144,7 @@ def load_node_keys(directory: Path, node: str) -> NodeKeys:
         nodes=tuple((file.stem, key) for file in nodes for key in read_generations(file)),
         clients=_applications(clients),
         admins=frozenset(read_generations(_client(directory))),
-        old_folders=tuple(str(one.relative_to(directory)) for one in old),
+        old_folders=tuple(str(path.relative_to(directory)) for path in old),
     )
 
 
@@ -136,8 +152,10 @@ def _applications(files: list[Path]) -> dict[bytes, Credential]:
     found: dict[bytes, Credential] = {}
     for file in files:
         for key in read_generations(file):
-            its = Credential(printable(os.fsencode(file.parent.name)), Role.CLIENT, rights_in(file))
-            if found.setdefault(key, its).rights != its.rights:
+            credential = Credential(
+                printable(os.fsencode(file.parent.name)), Role.CLIENT, rights_in(file)
+            )
+            if found.setdefault(key, credential).rights != credential.rights:
                 raise ValueError(
                     f"{file} has the key of {found[key].name}, but other rights: delete one"
                 )
@@ -145,14 +163,18 @@ def _applications(files: list[Path]) -> dict[bytes, Credential]:
 
 
 def rights_in(file: Path) -> Rights:
-    """Those in a public key's file; ValueError if they are unreadable."""
+    """Read the rights from a public key's file. A file without that section is unrestricted.
+
+    Raises:
+        ValueError: The file is unreadable, or its rights are invalid.
+    """
     with _reading_rights(file):
         _, *section = _RIGHTS_SECTION.split(file.read_bytes(), 1)
         return parse_rights(section[0]) if section else UNRESTRICTED
 
 
 def with_rights(text: bytes, rights: Rights) -> bytes:
-    """The text of a public key's file, with these rights in place of its own."""
+    """Return the text of a public key's file, with its rights section replaced."""
     key = _RIGHTS_SECTION.split(text, 1)[0].rstrip() + b"\n"
     return key + b"rights\n" + format_rights(rights) if rights.is_restricted else key
 
@@ -166,18 +188,25 @@ def _reading_rights(file: Path) -> Iterator[None]:
 
 
 def application_folders(directory: Path) -> list[Path]:
-    return _at_most([one for one in files_in(directory / CLIENTS) if key_files(directory, one)])
+    return _at_most(
+        [folder for folder in files_in(directory / CLIENTS) if key_files(directory, folder)]
+    )
 
 
 def key_folders(directory: Path) -> list[Path]:
-    """All that hold current keys."""
+    """Return all folders that hold current keys, as opposed to ``old/`` and ``next/``."""
     return [directory, directory / NODES, *application_folders(directory)]
 
 
 def key_files(directory: Path, folder: Path) -> list[Path]:
-    """The public keys in one folder of the directory; ValueError if it is unreadable. Only the
-    folders of the nodes are listed: any other may be execute-only, or hold another program's
-    ``tls.key``."""
+    """Return the public key files in one folder of the credentials directory.
+
+    Only the nodes' folders are listed. In other folders the known names are looked up, because such
+    a folder may be execute-only, or hold another program's ``tls.key``.
+
+    Raises:
+        ValueError: The folder is unreadable, or has more than MAX_KEYS keys.
+    """
     if folder.is_relative_to(directory / NODES):
         return _at_most([file for file in files_in(folder) if file.suffix == PUBLIC])
     return list(filter(is_present, (_client(folder), folder / f"{SERVER}{PUBLIC}")))
@@ -197,8 +226,11 @@ def _at_most(files: list[Path]) -> list[Path]:
 
 
 class Tokens:
-    """A token proves that its bearer has shown a key to this process. It is that public key with a
-    signature, so none has to be stored, and it is worth exactly what the key is worth now."""
+    """Issues and verifies tokens that prove that a client has authenticated to this process.
+
+    A token is the client's public key with a signature. So no token has to be stored, and a token
+    grants exactly the rights that its key has now.
+    """
 
     def __init__(self) -> None:
         self._secret = os.urandom(32)
@@ -207,7 +239,7 @@ class Tokens:
         return public + hmac.digest(self._secret, public, "sha256")
 
     def key_of(self, token: bytes) -> bytes:
-        """The public key that it stands for; empty if it was not issued here."""
+        """Verify a token and return its public key; empty if this process did not issue it."""
         public = token[:KEY_CHARACTERS]
         return public if hmac.compare_digest(token, self.issue(public)) else b""
 
@@ -225,7 +257,7 @@ Stamp = tuple[tuple[int, int], ...]  # of each file: when it changed, and its si
 
 @dataclass(frozen=True, slots=True)
 class RedisSecrets:
-    """If ``tls`` is None, connections are not encrypted."""
+    """The Redis port's password, TLS context (None: unencrypted) and rights."""
 
     password: bytes = field(default=b"", repr=False)
     tls: ssl.SSLContext | None = None
@@ -233,7 +265,15 @@ class RedisSecrets:
 
 
 def load_redis_secrets(directory: Path, *, needs_tls: bool) -> RedisSecrets:
-    """ValueError names a missing or unusable file, but never quotes its content."""
+    """Load the Redis port's password, rights and certificate.
+
+    Args:
+        directory: The directory that the module's docstring describes.
+        needs_tls: Whether a missing certificate is an error.
+
+    Raises:
+        ValueError: A file is missing or unusable. The message never quotes a file's content.
+    """
     password = _password(directory / PASSWORD)
     credential = _redis_credential(directory / RIGHTS)
     certificate = directory / CERTIFICATE
@@ -252,8 +292,11 @@ def load_redis_secrets(directory: Path, *, needs_tls: bool) -> RedisSecrets:
 
 
 def _redis_credential(file: Path) -> Credential:
-    """It has the role of a node, because the port itself makes the requests. The sources of scripts
-    are the port's own, whatever databases its clients may use."""
+    """Build the credential of all Redis clients from the optional file of rights.
+
+    The credential has the role of a node, because the port itself makes the requests. It may always
+    write the namespace of script sources, whatever databases the clients may use.
+    """
     with _reading_rights(file):
         given = parse_rights(file.read_bytes()) if os.path.lexists(file) else UNRESTRICTED
         rights = Rights(given.read, (*given.write, namespace_of(SCRIPTS).decode()))
@@ -261,10 +304,10 @@ def _redis_credential(file: Path) -> Credential:
 
 
 def stamp(directory: Path) -> Stamp:
-    """Changes when one of the files does."""
+    """Return the modification times and sizes of the Redis secrets, to detect changes."""
     files = [directory / name for name in (PASSWORD, CERTIFICATE, KEY, RIGHTS)]
     found = [file.stat() for file in files if file.exists()]
-    return tuple((one.st_mtime_ns, one.st_size) for one in found)
+    return tuple((stat.st_mtime_ns, stat.st_size) for stat in found)
 
 
 def _password(file: Path) -> bytes:

@@ -1,4 +1,4 @@
-"""How applications share what a node has only so much of (docs/decisions/0074-shares.md).
+"""Divides a node's limited resources among applications (docs/decisions/0074-shares.md).
 
     what cannot be taken back    `may_take`: an application always leaves some of it free
     what can                     `holding_more`: at the limit, those that hold more give way
@@ -20,8 +20,17 @@ FACTOR = 8  # so one application alone gets 8/9 of a limit
 
 
 def may_take(held: Mapping[int, int], application: int, limit: int, amount: int = 1) -> bool:
-    """Whether the application holds at most FACTOR times what would still be free.
-    TRUSTED may take all that is free."""
+    """Return whether an application may take more of a limited resource.
+
+    An application may hold at most FACTOR times what would still be free. TRUSTED may take all that
+    is free.
+
+    Args:
+        held: The amount that each application holds.
+        application: The application that asks.
+        limit: The total amount of the resource.
+        amount: How much more the application wants.
+    """
     # Another application counts only with as much as it can take here:
     # 1. It takes its share of the locks on each of two nodes.
     # 2. One of them stops, and hands its locks to the other, which is then far above its limit.
@@ -36,7 +45,10 @@ def may_take(held: Mapping[int, int], application: int, limit: int, amount: int 
 
 
 def holding_more(held: Mapping[int, int], application: int, amount: int = 1) -> list[int]:
-    """Those that hold more than this application would with ``amount`` more; the largest first."""
+    """Return the applications that hold more than this one would after taking ``amount``.
+
+    The largest holder comes first.
+    """
     own = held.get(application, 0) + amount
     larger = [holder for holder, count in held.items() if count > own]
     return sorted(larger, key=held.__getitem__, reverse=True)
