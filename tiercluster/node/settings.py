@@ -87,13 +87,19 @@ class DetectorSettings:
 
     @property
     def rarest_beats(self) -> int:
-        """The interval between lease renewals, in heartbeats, with which an idle node or a large
-        cluster saves pings: 2 if a lease then still survives one late ping, otherwise 1."""
+        """The longest interval between lease renewals, in heartbeats.
+
+        An idle node or a large cluster uses this interval to save pings. It is 2 if a lease then
+        still survives one late ping, and otherwise 1.
+        """
         return 2 if 4 * self.heartbeat_s <= self.lease_s else 1
 
     @property
     def longest_gap_s(self) -> float:
-        """The longest gap in a loop that is no stall. An idle shard sleeps between heartbeats."""
+        """The longest time between two loop iterations that does not count as a stall.
+
+        This allows for an idle shard, which sleeps between heartbeats.
+        """
         return max(self.stall_s, (self.rarest_beats + 0.5) * self.heartbeat_s)
 
 
@@ -142,7 +148,7 @@ class NodeSettings:
     vote: bool = True  # the autopilot may make this joining node a voter
     map: str = ""  # etcd://HOST:2379/NAME, to keep the map in etcd instead of Raft
     map_secrets: Path | None = None  # directory with the etcd credentials
-    host: str = ""  # the name of its machine; empty: one of its own
+    host: str = ""  # the name of the machine; empty: the node shares no machine
     zone: str = ""  # the rack or availability zone of that machine; empty: not known
     weight: float = 1.0
     allow_faults: bool = False
@@ -154,7 +160,7 @@ class NodeSettings:
     max_unavailable: float = 1 / 3
     replicas: int = DEFAULT_REPLICAS
     stop_grace_s: float = 5.0
-    stop_together_s: float = 2.0  # for the others' signals, if leaving alone is costly
+    stop_together_s: float = 2.0  # wait for other members to stop too, if a handover is costly
     stay_after_stop: bool = False  # `tiercluster stop` leaves the process running, until a signal
     start_wait_s: float = 60.0  # for late members, when a stopped cluster starts
     discovery_wait_s: float = 1.0  # for other members to find the only voter, before it serves
@@ -177,12 +183,12 @@ class NodeSettings:
 
     @property
     def cold_open_s(self) -> float:
-        """The time for the disk's first response, once the cold process runs."""
+        """How long to wait for the disk's first response after the cold process has started."""
         return max(COLD_TIMEOUT_S, COLD_DEADLINES * self.cold.deadline_s)
 
     @property
     def cold_directory(self) -> Path:
-        """The directory of a member, which has one disk."""
+        """The directory of this member's cold tier. Each member uses exactly one disk."""
         return self.cold_dirs[0] / self.id if self.cold_dirs else self.data / "cold"
 
     @property
@@ -200,8 +206,11 @@ class NodeSettings:
 
     @property
     def joins_through(self) -> str:
-        """The member through which this node joins; empty for a voter. With ``peers``, ``join`` is
-        only a fallback for an empty disk, as the voters may have changed."""
+        """The addresses of the members through which this node joins; empty for a voter.
+
+        With ``peers``, ``join`` is only a fallback for an empty disk, as the voters may have
+        changed.
+        """
         return "" if self.peers else self.join
 
     @property
@@ -223,8 +232,11 @@ class NodeSettings:
         return tuple(sorted([(self.id, self.raft_address), *self.peers])) if self.has_vote else ()
 
     def is_sole_voter(self, known: Voters = ()) -> bool:
-        """Whether only this node votes, and so could run a cluster without any other node.
-        ``known`` are the voters of a map; if there are none, these settings decide."""
+        """Return whether only this node votes, and so could run a cluster without other nodes.
+
+        Args:
+            known: The voters according to a tier map. If empty, these settings decide.
+        """
         return [node for node, _ in known or self.voters] == [self.id]
 
     def __post_init__(self) -> None:

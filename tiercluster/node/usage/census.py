@@ -3,10 +3,10 @@
     hot:    every key
     packed: the rows of the index, in which those of a namespace are neighbours. In a large index
             only a sample is checked for being alive
-    leaves:  their table, which knows the key of each large value
+    parts:  their table, which knows the key of each large value
     names:  a row has only a hash of its namespace, so one entry of each is read
 
-No write keeps any book for this. Only owned slots are counted, so the nodes' figures add up to one
+Writes do no bookkeeping for it. Only owned slots are counted, so the nodes' figures add up to one
 copy of each entry. The reasons are in docs/decisions/0047-who-fills-the-cache.md.
 """
 
@@ -51,9 +51,11 @@ ROW_US = 5
 SUMMED_US = 0.06
 QUICK_ENTRIES = 2000  # so few are counted within the request, if it asks for that
 QUICK_US = 20_000
-QUICK_BURST, QUICK_PAUSE_S = 8, 0.5  # after so many in a row, there is one in each pause
+QUICK_BURST = 8  # quick counts in a row; after that, one in each QUICK_PAUSE_S
+QUICK_PAUSE_S = 0.5
 PIECE = 1000  # keys that are looked at together
-HURRIED_PAUSE_S, PAUSE_S = 0.008, 0.1  # between two steps, with and without somebody who waits
+HURRIED_PAUSE_S = 0.008  # between two steps while a caller waits for the count
+PAUSE_S = 0.1  # between two steps otherwise
 PERIOD_S = 10.0  # at least, between two counts that nobody has asked for
 PERIOD_A_US_S = 200e-6  # and so that they take half a percent of the time
 STABLE_AFTER_S = 2.0  # from a change of the owned slots to the next count
@@ -62,7 +64,7 @@ Steps = Generator[float, None, None]  # yields its work; inf while it waits for 
 
 
 class Wish(IntEnum):
-    """What somebody waits for; each includes those before it."""
+    """What a caller wants from a count: nothing, the totals, or also the largest keys."""
 
     NOTHING = 0
     FIGURES = 1
@@ -70,20 +72,23 @@ class Wish(IntEnum):
 
 
 class Census:
-    """Counts when it is asked to, and otherwise now and then if the store has changed.
+    """Counts the node's entries by namespace: on request, and periodically if they have changed.
 
-    ``big``: the largest values with their bytes, from the last count that was asked for keys."""
+    Attributes:
+        big: The keys and sizes of the largest values, from the last count with `Wish.KEYS`.
+    """
 
     def __init__(self, store: EntryStore, reads: BlockReads, locks: LockTable) -> None:
         self._store = store
         self._reads = reads
         self._locks = locks
-        self._owned = b""
+        self._owned = b""  # the owned slots, for which `_count` and `_result` are valid
         self._count: _Count | None = None  # under way
         self._wish = Wish.NOTHING  # for the next count
-        self._step_at = self._due = 0.0
-        self._quick_at = -inf
-        self._names: dict[int, bytes] = {}
+        self._step_at = 0.0  # the earliest time for the next step of `_count`
+        self._due = 0.0  # the earliest time for the next routine count
+        self._quick_at = -inf  # the earliest time for the next quick count
+        self._names: dict[int, bytes] = {}  # namespaces by hash, kept to save disk reads
         self._result: NodeUsage | None = None
         self._counted_at = 0.0
         self._counted_state = self._state
@@ -95,7 +100,10 @@ class Census:
 
     @property
     def _state(self) -> object:
-        """Changes whenever a count would, if a little later for what expires."""
+        """A comparable value that changes whenever a recount would give a different result.
+
+        Expired entries change the value with a short delay.
+        """
         store = self._store
         changes = store.directory.version, store.held, store.clears.count, self._locks.count
         return (
@@ -107,14 +115,17 @@ class Census:
         )
 
     def recount(self, wish: Wish) -> None:
-        """Start a new count now. A count in progress may have missed the caller's latest writes, so
-        it is abandoned, unless another caller waits for it."""
+        """Start a new count as soon as possible.
+
+        A count in progress may have missed the caller's latest writes, so it is abandoned, unless
+        another caller waits for it.
+        """
         self._wish = max(self._wish, wish)
         if self._count and not self._count.wish:
             self._count = None
 
     def report(self, now: float) -> NodeUsage:
-        """The last count, if it is one of the slots that this node owns now."""
+        """Return the last count, or an empty report if the owned slots have changed since."""
         if self._result is None or self._owned != self._store.directory.owned:
             return NodeUsage(is_counting=self.is_hurried)
         age_s = 0.0 if self._counted_state == self._state else now - self._counted_at
@@ -147,7 +158,8 @@ class Census:
         if may_begin and (self._wish or (now >= self._due and self._is_outdated)):
             sources = self._store, self._reads, self._locks
             self._count = _Count(*sources, self._names, self._wish, self._state, now)
-            self._wish, self._step_at = Wish.NOTHING, min(self._step_at, now + HURRIED_PAUSE_S)
+            self._wish = Wish.NOTHING
+            self._step_at = min(self._step_at, now + HURRIED_PAUSE_S)
         if self._count and now >= self._step_at:
             self._step_at = now + (HURRIED_PAUSE_S if self._count.wish else PAUSE_S)
             if self._count.step(now, STEP_US):
@@ -158,7 +170,9 @@ class Census:
         return self._result is None or self._counted_state != self._state
 
     def _finish(self, done: _Count) -> None:
-        self._count, self._result, self._names = None, done.result(), done.names
+        self._result = done.result()
+        self._names = done.names
+        self._count = None
         self._counted_at = done.began
         self._counted_state = done.state
         self._due = done.began + max(PERIOD_S, done.work_us * PERIOD_A_US_S)
@@ -170,7 +184,8 @@ class Census:
 class _Sum:
     """The running totals of one namespace.
 
-    ``example``: the namespace's smallest packed entry, after its position in SIZES.
+    ``example`` is the smallest packed entry seen, as its index in SIZES and its location. That
+    entry is read to learn the namespace's name.
     """
 
     entries: int = 0
@@ -192,7 +207,10 @@ class _Sum:
 
 
 class _Candidate(NamedTuple):
-    """A large value. Without a key it is packed, and its size is an estimate."""
+    """A value that may be among the largest.
+
+    For a value below the hot tier, ``key`` is empty until it is read, and the size is an estimate.
+    """
 
     size_bytes: float
     key: bytes = b""
@@ -200,8 +218,17 @@ class _Candidate(NamedTuple):
 
 
 class _Count:
-    """One count. The store goes on changing between its steps, so none of them keeps a position
-    in anything that may move. ``names``: of namespaces, by their hash in the index."""
+    """One pass over the store that counts its entries, run in small steps.
+
+    The store keeps changing between steps, so no step keeps a position in anything that may move.
+
+    Attributes:
+        names: The names of namespaces, by their hash in the index.
+        wish: What the caller wants from this count.
+        state: `Census._state` when the count began; None if the count must be repeated.
+        work_us: The work done so far, in estimated microseconds.
+        big: The keys and sizes of the largest values, once the count has finished.
+    """
 
     def __init__(
         self,
@@ -238,8 +265,9 @@ class _Count:
         self._steps = self._all_steps()
 
     def step(self, now: float, max_us: float) -> bool:
-        """Do about so much work; True if the count is over."""
-        self._now, until_us = now, self.work_us + max_us
+        """Do about ``max_us`` microseconds of work, and return whether the count has finished."""
+        self._now = now
+        until_us = self.work_us + max_us
         for work_us in self._steps:
             self.work_us += work_us if work_us < inf else 0
             if work_us == inf or self.work_us >= until_us:
@@ -267,7 +295,7 @@ class _Count:
             return _Sum()
         if hashed not in self._sums:
             if len(self._sums) >= MAX_TALLIED:
-                self._is_sampled = True  # one that is met again lacks what it had
+                self._is_sampled = True  # a dropped namespace that appears again restarts at zero
                 self._keep_largest(MAX_TALLIED // 2)
             self._sums[hashed] = _Sum(name=self.names.get(hashed))
         return self._sums[hashed]
@@ -279,9 +307,13 @@ class _Count:
 
     def _keep_largest(self, most: int, min_bytes: float = 0.0) -> None:
         ranked = sorted(self._sums.items(), key=lambda pair: -pair[1].size_bytes)
-        self._sums = {hashed: one for hashed, one in ranked[:most] if one.size_bytes >= min_bytes}
-        for _, one in ranked[len(self._sums) :]:
-            self._other.add(one.entries, one.size_bytes, one.largest_bytes, one.expiring)
+        self._sums = {
+            hashed: totals for hashed, totals in ranked[:most] if totals.size_bytes >= min_bytes
+        }
+        for _, totals in ranked[len(self._sums) :]:
+            self._other.add(
+                totals.entries, totals.size_bytes, totals.largest_bytes, totals.expiring
+            )
 
     def _note_big(self, candidate: _Candidate) -> None:
         if candidate.size_bytes > self._big_bytes:
@@ -291,8 +323,8 @@ class _Count:
 
     def result(self) -> NodeUsage:
         by_name: dict[bytes | None, Usage] = {None: self._other.usage()}
-        for one in self._sums.values():
-            by_name[one.name] = by_name.get(one.name, Usage(one.name)) + one.usage()
+        for totals in self._sums.values():
+            by_name[totals.name] = by_name.get(totals.name, Usage(totals.name)) + totals.usage()
         other = by_name.pop(None)
         ranked = sorted(by_name.values(), key=lambda usage: -usage.size_bytes)
         held = *ranked[:MAX_NAMESPACES], sum(ranked[MAX_NAMESPACES:], other)
@@ -312,8 +344,10 @@ class _Count:
             expires = store.hot.expires
             pairs = zip(keys, rows, strict=True)
             timed = Counter([key[: 1 + key[0]] for key, row in pairs if row and expires[row] < inf])
-            for prefix, its in sizes.items():
-                self._sum_of(prefix).add(len(its), sum(its), max(its), timed[prefix])
+            for prefix, entry_sizes in sizes.items():
+                self._sum_of(prefix).add(
+                    len(entry_sizes), sum(entry_sizes), max(entry_sizes), timed[prefix]
+                )
             for size_bytes, key in found:
                 if size_bytes > self._big_bytes and not is_internal(key):
                     self._note_big(_Candidate(size_bytes, key))
@@ -326,10 +360,13 @@ class _Count:
             yield ROW_US * len(keys)
 
     def _count_parts(self, value: LargeValue) -> Steps:
-        """A part counts at the owner of its slot. Its position says how large the value is at
-        least, so the node that has the last one knows its size."""
+        """Add the parts of a large value that lie in this node's slots to the namespace's totals.
+
+        A part's offset gives a lower bound on the value's size, so the node that has the last part
+        knows the exact size.
+        """
         store = self._store
-        stored = [one.part for one in value.parts.values() if one.is_stored]
+        stored = [held.part for held in value.parts.values() if held.is_stored]
         if stored and value not in store.parts.ended and store.tier_health.live[COLD] != NOT_LIVE:
             mine = [part.size_bytes for part in stored if store.directory.owned[slot_of_part(part)]]
             size_bytes = max(part.offset + part.size_bytes for part in stored)
@@ -349,8 +386,14 @@ class _Count:
             yield ROW_US * (1 + len(stretches)) + KEY_US * larger + SUMMED_US * len(leaf.words)
 
     def _stretches(self, leaf: Leaf, cuts: int) -> tuple[list[tuple[int, int]], int]:
-        """Divide the rows, and return the ``cuts`` that are left. While there are any, a stretch
-        ends with its namespace, so that even the smallest one has stretches of its own."""
+        """Divide a leaf of the index into ranges of rows, each of which is sampled once.
+
+        Up to ``cuts`` ranges are ended early at a namespace boundary, so that even the smallest
+        namespace gets ranges of its own.
+
+        Returns:
+            The (start, end) of each range, and the number of cuts that are left.
+        """
         words = leaf.words
         start = 0
         stretches = []
@@ -367,19 +410,22 @@ class _Count:
     def _count_stretch(
         self, index: PackedIndex, slot: int, leaf: Leaf, start: int, end: int
     ) -> None:
-        """Count a run of index rows from one sampled row, which decides whether they are alive and,
-        if namespaces are mixed, which one they belong to. Sizes are summed where possible: a sample
-        would miss the few entries that may take most of the room."""
+        """Count a range of index rows from one sampled row.
+
+        The sample decides whether the rows are alive and, if namespaces are mixed, which one they
+        belong to. Sizes are summed where possible: a sample would miss the few entries that may
+        take most of the room.
+        """
         words = leaf.words
         rows = end - start
-        at = start + words[start] % rows  # a word ends in a hash
+        at = start + words[start] % rows  # pseudo-random: an index word ends in a key's hash
         if not (address := self._address_of(index, slot, leaf, at)):
             return
         is_mixed = words[start] >> TAG_BITS != words[end - 1] >> TAG_BITS
         sizes = leaf.sizes[at : at + 1] if is_mixed else leaf.sizes[start:end]
         found = self._sum(words[at] >> TAG_BITS)
         size_bytes = sum(map(SIZES.__getitem__, sizes)) * rows / len(sizes)
-        found.add(rows, size_bytes, SIZES[max(sizes)], rows * (leaf.expiries[at] < inf))
+        found.add(rows, size_bytes, SIZES[max(sizes)], rows if leaf.expiries[at] < inf else 0)
         if found.name is None and (found.example is None or leaf.sizes[at] < found.example[0]):
             found.example = leaf.sizes[at], NeedsFetch(slot, address)
 
@@ -398,7 +444,11 @@ class _Count:
         return len(larger)
 
     def _address_of(self, index: PackedIndex, slot: int, leaf: Leaf, at: int) -> int:
-        """0 unless the row's entry can be read; also for a writer's lease, or an entry in hot."""
+        """Return the address of an index row's entry, or 0 if the entry is not to be counted.
+
+        Entries that are expired or unreadable, upload leases, catalog records, and entries that are
+        also in hot are not counted.
+        """
         if (
             leaf.expiries[at] + index.shift_s <= self._now
             or leaf.words[at] >> TAG_BITS in self._uncounted
@@ -418,20 +468,20 @@ class _Count:
         if len(self._sums) > MAX_NAMED:
             # With very many small namespaces, sampling would pick different ones in each count.
             # Each would cost a disk read for its name, and add a series to the metrics.
-            total = sum([one.size_bytes for one in (self._other, *self._sums.values())])
+            total = sum([totals.size_bytes for totals in (self._other, *self._sums.values())])
             self._keep_largest(MAX_NAMED, total / NAMED_SHARE)
-        unnamed = {hashed: one for hashed, one in self._sums.items() if one.name is None}
-        wanted = {hashed: one.example[1] for hashed, one in unnamed.items() if one.example}
+        unnamed = {hashed: totals for hashed, totals in self._sums.items() if totals.name is None}
+        wanted = {hashed: totals.example[1] for hashed, totals in unnamed.items() if totals.example}
         fetched = yield from self._read([*wanted.values()], heads=True)
         for hashed, below in wanted.items():
             if isinstance(record := fetched[below.address], Record):
                 self._sums[hashed].name = namespace_of(record.key)
             else:
                 self.state = None  # so the next count is not left out
-        self.names = {h: one.name for h, one in self._sums.items() if one.name is not None}
+        self.names = {h: totals.name for h, totals in self._sums.items() if totals.name is not None}
 
     def _find_big_keys(self) -> Steps:
-        """One at a time, to leave the disk to the clients."""
+        """Read the keys of the largest values, one at a time so as to leave the disk to clients."""
         sizes: dict[bytes, int] = {}
         for size_bytes, key, below in sorted(self._candidates):
             if key:

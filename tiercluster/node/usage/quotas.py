@@ -60,12 +60,12 @@ TIME_SHARE = 0.02  # that all routine rounds together may take
 LISTED_KEYS = 256  # in a page of the shared namespaces
 
 _CHARGED = tuple(size + ENTRY_BYTES for size in SIZES)
-_PINNED = 1 << 63  # added to a rank
+_PINNED = 1 << 63  # added to the rank of an entry that is to be evicted last
 _MERITS_AN_OCTAVE = 1024
 
 
 class Quotas:
-    """Follows the map's quotas, and runs their rounds."""
+    """Enforces namespace quotas, in rounds that count a namespace and evict its excess."""
 
     def __init__(self, view: MapView, store: EntryStore, walk: Walk, parts: PartService) -> None:
         self._view = view
@@ -80,13 +80,16 @@ class Quotas:
         self._listed_epoch = -1
 
     def use_map(self) -> None:
-        """Call it once the store knows the slots of the map."""
+        """Recompute this node's share of each quota from the current tier map.
+
+        Call this after the store has learned its slots from that map.
+        """
         accounts = self._accounts
         tier_map = self._view.map
         if not (accounts or tier_map.quotas):
             return
         limits = dict(tier_map.quotas)
-        for account in [one for one in accounts.values() if one.name not in limits]:
+        for account in [known for known in accounts.values() if known.name not in limits]:
             del accounts[account.name], self._last[account]
             self._rounds.pop(account, None)
         # A member without slots may still be asked to stand in for a part.
@@ -110,16 +113,20 @@ class Quotas:
                 self._routine_at = 0.0
 
     def usages(self) -> tuple[Usage, ...]:
-        """The members' ``charged_bytes`` add up to one copy."""
+        """Return the limit, use, evictions and refusals of each namespace that has a quota.
+
+        ``charged_bytes`` is divided by the number of copies, so that the sum over all members
+        counts each entry once.
+        """
         return tuple(
             Usage(
-                one.name,
-                limit_bytes=one.limit_bytes,
-                charged_bytes=round(self._counted_bytes(one) / self._view.map.copies),
-                evicted=one.evicted,
-                refused=one.refused,
+                account.name,
+                limit_bytes=account.limit_bytes,
+                charged_bytes=round(self._counted_bytes(account) / self._view.map.copies),
+                evicted=account.evicted,
+                refused=account.refused,
             )
-            for one in self._accounts.values()
+            for account in self._accounts.values()
         )
 
     # --- when rounds run --------------------------------------------------------------------------
@@ -130,7 +137,10 @@ class Quotas:
 
     @property
     def is_ready(self) -> bool:
-        """True while writes are far ahead. Those that a replica gets cannot be refused."""
+        """Whether eviction is urgent, because writes have run far beyond a quota.
+
+        Writes that arrive by replication cannot be refused.
+        """
         return self._may_evict and bool(self._ahead(2))
 
     @property
@@ -145,16 +155,19 @@ class Quotas:
         return account.max_entry_bytes(part_bytes) - max(account.entry_bytes, 0)
 
     def _is_ahead(self, account: Account, slacks: int) -> bool:
-        """Whether the writes since the last count may exceed the share by so many slacks."""
+        """Return whether recent writes may exceed the quota by ``slacks`` times its tolerance."""
         free_bytes = max(self._free_bytes(account), 0)
         return account.written_bytes > free_bytes + slacks * account.slack_bytes
 
     def _ahead(self, slacks: int) -> list[Account]:
-        written = (one for one in self._accounts.values() if one.written_bytes)
-        return [one for one in written if self._is_ahead(one, slacks)]
+        written = (account for account in self._accounts.values() if account.written_bytes)
+        return [account for account in written if self._is_ahead(account, slacks)]
 
     def admits(self, keys: Sequence[bytes], now: float) -> bool:
-        """Whether a client may write these keys now."""
+        """Return whether the quotas let a client write these encoded keys now.
+
+        If a namespace is over its quota, this call first does up to WRITER_US of eviction work.
+        """
         for account in dict.fromkeys(map(self._accounts.of, keys)):
             if account and self._is_ahead(account, 1):
                 self._step(account, WRITER_US, now)
@@ -179,7 +192,7 @@ class Quotas:
             self._step(due[0], STEP_US, now)
 
     def _routine(self, now: float) -> list[Account]:
-        """The accounts that may have changed, in the order of their turns."""
+        """Return the accounts that are due for a periodic recount, the longest waiting first."""
         rested = [
             (account, state)
             for account, (began, state) in self._last.items()
@@ -198,7 +211,8 @@ class Quotas:
         return store.held, store.count(HOT), store.parts.changes, self._view.version, hidden
 
     def _step(self, account: Account, max_us: float, now: float) -> None:
-        self._now, steps = now, self._rounds.pop(account, None) or self._round(account)
+        self._now = now
+        steps = self._rounds.pop(account, None) or self._round(account)
         for work_us in steps:
             if (max_us := max_us - work_us) <= 0:
                 self._rounds[account] = steps
@@ -232,43 +246,58 @@ class Quotas:
         self._routine_at = self._now + work_us / 1e6 / TIME_SHARE
 
     def _list_shared(self) -> Iterator[None]:
-        """Find the entries in SHARED that came before their account, or were hidden by a gap."""
+        """Charge upload leases and catalog records (SHARED) that their accounts do not know yet.
+
+        Such entries were stored before the quota was set, or were hidden after a replication gap.
+        """
         for prefix in SHARED:
             position = 0
             while position != END:
                 slots = self._store.directory.kept
                 ended = list[float]()
-                page = Listing(prefix, slots, position, False, LISTED_KEYS, LISTED_KEYS)
+                page = Listing(
+                    prefix, slots, position, heads=False, enough=LISTED_KEYS, most=LISTED_KEYS
+                )
                 self._walk.read(page, ended.append, self._now)
                 yield
                 while not ended:
                     yield
-                for one in (*page.fetched.values(), *(entry.record for _, entry in page.hot)):
-                    if isinstance(one, Record):
-                        account = self._accounts.of(one.key)
-                        if account and one.key not in account.shared:
-                            self._accounts.charge((one.key,), (one.value,))
+                for record in (*page.fetched.values(), *(entry.record for _, entry in page.hot)):
+                    if isinstance(record, Record):
+                        account = self._accounts.of(record.key)
+                        if account and record.key not in account.shared:
+                            self._accounts.charge((record.key,), (record.value,))
                 position = page.end
 
 
 def _evict(account: Account, kinds: list[_Ranking], max_bytes: float, fixed_bytes: float) -> Steps:
-    """After the spared rows, hot is served first: it has the newest and the most read entries. The
-    ages of the other kinds cannot be compared: each may claim an equal share of the rest, less
-    ``fixed_bytes``."""
+    """Divide ``max_bytes`` among the kinds of entries, and evict what exceeds each allowance.
+
+    The protected valuable rows get their room first. Hot comes next, because it has the newest and
+    most read entries. The ages of the other kinds cannot be compared, so each may claim an equal
+    share of the rest, less the ``fixed_bytes`` that cannot be evicted.
+    """
     *lower, hot = kinds
     spared = {kind: min(kind.pinned_bytes, SPARED_SHARE * max_bytes) for kind in lower}
     max_bytes -= sum(spared.values())
     left_bytes = max(max_bytes - hot.size_bytes - fixed_bytes, 0)
     for at, kind in enumerate(sorted(lower, key=lambda kind: kind.size_bytes - spared[kind])):
-        its_bytes = min(kind.size_bytes - spared[kind], left_bytes / (len(lower) - at))
-        left_bytes -= its_bytes
-        yield from kind.shrink(account, spared[kind] + its_bytes)
+        allowed_bytes = min(kind.size_bytes - spared[kind], left_bytes / (len(lower) - at))
+        left_bytes -= allowed_bytes
+        yield from kind.shrink(account, spared[kind] + allowed_bytes)
     yield from hot.shrink(account, max_bytes)
 
 
 class _Chunk(NamedTuple):
-    """Some entries, as they were in one step. The lowest rank goes first. ``evict`` takes an
-    entry's rank and handle, and returns whether it was alive. ``work_us``: of finding them."""
+    """A batch of eviction candidates, as they were during one step.
+
+    Attributes:
+        ranks: The rank of each entry. The lowest rank is evicted first.
+        sizes: The bytes that each entry is charged.
+        handles: What ``evict`` needs to find each entry.
+        evict: Takes an entry's rank and handle, and returns whether the entry was still alive.
+        work_us: The estimated microseconds that finding the entries took.
+    """
 
     ranks: Sequence[int]
     sizes: Sequence[float]
@@ -278,8 +307,13 @@ class _Chunk(NamedTuple):
 
 
 class _Ranking:
-    """Entries whose ranks can be compared. ``chunks`` goes through them. Up to ``max_kept`` are
-    evicted from the chunks of the count, whose ``evict`` must then spare later entries."""
+    """Measures one kind of entries, whose ranks are comparable, and evicts the lowest ranked.
+
+    Args:
+        chunks: Starts a pass over the entries.
+        max_kept: With at most this many entries, eviction reuses the chunks of the count instead of
+            making a second pass. Their ``evict`` must then spare entries that were written since.
+    """
 
     def __init__(self, chunks: Callable[[], Iterator[_Chunk]], max_kept: int = 0) -> None:
         self._chunks = chunks
@@ -290,7 +324,7 @@ class _Ranking:
         self.pinned_bytes = 0.0
 
     def count(self) -> Generator[float, None, float]:
-        """Returns its work."""
+        """Sum the entries' sizes and sample their ranks; return the work in microseconds."""
         stride = 1
         seen = 0
         total_us = 0.0
@@ -319,7 +353,8 @@ class _Ranking:
         for ranks, sizes, handles, evict, work_us in self._kept or self._chunks():
             due = [at for at, rank in enumerate(ranks) if rank <= highest]
             for at in due:
-                account.evicted += evict(ranks[at], handles[at])
+                if evict(ranks[at], handles[at]):
+                    account.evicted += 1
                 account.entry_bytes -= sizes[at]
                 self.size_bytes -= sizes[at]
                 if self.size_bytes <= max_bytes:
@@ -327,17 +362,20 @@ class _Ranking:
             yield work_us + LOOKUP_US * len(due)
 
     def highest_beyond(self, max_bytes: float) -> float:
-        """The rank up to which the entries must go, to leave this size."""
+        """Estimate the rank up to which entries must be evicted so that ``max_bytes`` remain."""
         if self.size_bytes <= max_bytes:
             return -inf
         share = 1 - max_bytes / self.size_bytes
         ranks, sizes = zip(*sorted(self._sample), strict=True)
         sums = [*accumulate(sizes)]
-        return next(compress(ranks, (one > share * sums[-1] for one in sums)), inf)
+        return next(compress(ranks, (total > share * sums[-1] for total in sums)), inf)
 
 
 class _Entries:
-    """The entries of one account, internal ones included. Each is of exactly one kind."""
+    """Lists one namespace's entries, including internal ones, as candidates for eviction.
+
+    Each entry is listed by exactly one of `hot`, `shared`, `packed` and `persistent`.
+    """
 
     def __init__(self, store: EntryStore, account: Account, clock: Callable[[], float]) -> None:
         self._store = store
@@ -345,6 +383,7 @@ class _Entries:
         self._clock = clock
         own = Space(account.name).all_prefixes()
         scope = scope_prefix(account.name).encode()
+        # The range of index hashes for each prefix; the first is that of the user's own keys.
         self._words = [*map(store.hashes.words_of, own)]
         self._prefixes = *own, *(prefix + scope for prefix in SHARED)
         free_bytes = account.max_entry_bytes(store.parts.bytes_by_namespace[account.name])
@@ -353,10 +392,14 @@ class _Entries:
         self._expired_bytes = 0.0
         self._room_bytes = max(free_bytes, 0) * (1 - 1 / SLACK_SHARE)
         self._last_row = store.ledger.last_row
-        self._spared_above = inf  # a merit
+        self._spared_above = inf  # ledger rows with a higher `_merit` are evicted last
 
     def choose_spared(self) -> Generator[float, None, float]:
-        """Find the merit above which rows are spared. Returns its work."""
+        """Find the `_merit` above which persistent entries are protected from eviction.
+
+        Returns:
+            The work done, in estimated microseconds.
+        """
         if not self._store.budget.ranking.rows.valuable:
             self._account.valuable_bytes = 0.0
             return 0.0
@@ -368,8 +411,10 @@ class _Entries:
         return work_us
 
     def _valuable(self) -> Iterator[_Chunk]:
-        """The valuable rows of the user's own keys, by merit, only to be counted. Tokens would
-        all be among them, whether their tags are in use or not."""
+        """Yield the user's costly or much-read ledger rows, ranked by `_merit`, for counting.
+
+        Tag tokens are left out: they would all qualify, whether their tags are in use or not.
+        """
         ledger = self._store.ledger
         for slot in [*ledger.index.leaves]:
             for leaf in ledger.index.leaves.get(slot, [])[:]:
@@ -385,7 +430,11 @@ class _Entries:
                 yield _Chunk(merits, sizes, (), self._forget, LOOKUP_US + WORTH_US * len(rows))
 
     def _merit(self, id: int) -> int | None:
-        """The logarithm of the row's worth per age; None unless it is valuable."""
+        """Score a ledger row by the logarithm of its worth (time saved per byte) divided by age.
+
+        Returns:
+            None unless the row is costly or much read.
+        """
         band = band_in(self._store.ledger.worths.get(id))
         if not is_valuable(band):
             return None
@@ -401,7 +450,7 @@ class _Entries:
         return merit is not None and merit > self._spared_above
 
     def _is_pinned(self, key: bytes, flags: int, value: bytes) -> bool:
-        """Whether this entry in hot goes last."""
+        """Return whether this hot entry is to be evicted only after all ordinary entries."""
         if pinned_for(key, flags, value):
             return True
         may_be_spared = (
@@ -411,11 +460,16 @@ class _Entries:
         return found is not None and self._is_spared(found[0])
 
     def hot(self) -> Iterator[_Chunk]:
-        """By their last use. A count at the limit uses up one read of each entry."""
+        """Yield the entries in the hot tier, ranked by their last use.
+
+        If the namespace is at its limit, the first pass also decrements each entry's read counter.
+        """
         store = self._store
         hot = self._store.hot
         accounts = self._store.accounts
-        is_first, self._is_hot_counted, prefixes = not self._is_hot_counted, True, self._prefixes
+        prefixes = self._prefixes
+        is_first = not self._is_hot_counted
+        self._is_hot_counted = True
         for start in range(0, len(hot.policy.keys), PIECE):
             keys = [k for k in hot.policy.keys[start : start + PIECE] if k.startswith(prefixes)]
             rows = store.visible_rows(keys, slots_of(keys), self._clock())
@@ -424,8 +478,11 @@ class _Entries:
             freq = hot.policy.freq
             used_at = accounts.used_at
             accounts.cover(len(hot.values))
-            for row in filter(freq.__getitem__, rows if is_first else ()):
-                used_at[row], freq[row] = accounts.clock, freq[row] - self._is_full
+            if is_first:
+                for row in filter(freq.__getitem__, rows):
+                    used_at[row] = accounts.clock
+                    if self._is_full:
+                        freq[row] -= 1
             values = [hot.values[row] for row in rows]
             ranks = [used_at[row] for row in rows]
             pins = map(self._is_pinned, keys, map(hot.flags.__getitem__, rows), values)
@@ -436,7 +493,10 @@ class _Entries:
             yield _Chunk(ranks, sizes, keys, self._evict_hot, PIECE / 10 + each_us * len(keys))
 
     def _evict_hot(self, rank: int, key: bytes) -> bool:
-        """An entry that was written or demoted since it was ranked is left to the next round."""
+        """Evict a hot entry, and return whether that happened.
+
+        An entry that was written or demoted since it was ranked is left to the next round.
+        """
         row = self._store.directory.rows[slot_of(key)].get(key, 0)
         return (
             row > 0
@@ -445,7 +505,7 @@ class _Entries:
         )
 
     def shared(self) -> Iterator[_Chunk]:
-        """Those in SHARED that have left hot, by age."""
+        """Yield the upload leases and catalog records (SHARED) below hot, ranked by age."""
         sizes = self._account.shared
         keys = [*self._account.shared]
         for start in range(0, len(keys), LISTED_KEYS):
@@ -470,7 +530,10 @@ class _Entries:
         return True
 
     def packed(self) -> Iterator[_Chunk]:
-        """By age. An entry that is read twice returns to hot, and so becomes new."""
+        """Yield the entries in warm and in the disk's log, ranked by age.
+
+        An entry that is read twice returns to hot, and so becomes new.
+        """
         packed = self._store.packed
 
         def evict(slot: int, address: int, word: int) -> bool:
@@ -480,7 +543,10 @@ class _Entries:
         return self._rows(lambda: packed.index, evict)
 
     def persistent(self) -> Iterator[_Chunk]:
-        """Those without a copy in hot, by age. They count while the disk takes writes."""
+        """Yield the ledger's entries that have no copy in hot, ranked by age.
+
+        They count toward the quota only while the disk accepts writes.
+        """
         ledger = self._store.ledger
         counts = COLD in self._store.tier_health.writable
 
@@ -526,7 +592,11 @@ class _Entries:
         return number + _PINNED if is_spared else number, word, size
 
     def _spares_expired(self, size_bytes: float) -> bool:
-        """Expired entries do not count, but ledgers and replicas keep them for GRACE_S. A round
-        spares only one slack of them, or a flood with short TTLs would fill the disk."""
+        """Add an expired entry to this round's total, and return whether the entry may stay.
+
+        Expired entries do not count toward the quota, but ledgers and replicas keep them for
+        GRACE_S. A round keeps only ``slack_bytes`` of them, or a flood of writes with short TTLs
+        would fill the disk.
+        """
         self._expired_bytes += size_bytes
         return self._expired_bytes <= self._account.slack_bytes
