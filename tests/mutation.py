@@ -19,7 +19,7 @@ COMMANDS = "tier node voter fault status check proposals goals connections"
 PARTS = {
     "node/control": ["tiercluster/node/control/*.py"],
     "node/failover": ["tiercluster/node/failover/*.py"],
-    "tiermap/machine": ["tiercluster/tiermap/machine.py"],
+    "tiermap/machine": ["tiercluster/tiermap/machine/*.py"],
     "cli": [f"tiercluster/cli/**/{name}.py" for name in COMMANDS.split()],
 }
 MUTATED = [pattern for patterns in PARTS.values() for pattern in patterns]

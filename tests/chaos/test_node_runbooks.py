@@ -297,10 +297,10 @@ def test_a_wrong_clock_is_named_and_set_right_without_a_restart(tmp_path: Path) 
 MISCOUNTING = """
 from tiercluster.cli.main import main
 from tiercluster.tiermap import Drain
-from tiercluster.tiermap import machine
+from tiercluster.tiermap.machine import dispatch
 
-right = machine._digest
-machine._digest = lambda old, command, at: right(old, command, at + isinstance(command, Drain))
+right = dispatch._digest
+dispatch._digest = lambda old, command, at: right(old, command, at + isinstance(command, Drain))
 main()
 """
 

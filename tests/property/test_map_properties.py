@@ -34,7 +34,7 @@ from tiercluster.tiermap import (
     patch,
 )
 from tiercluster.tiermap.lifecycle import violations
-from tiercluster.tiermap.machine import Guard, unavailable
+from tiercluster.tiermap.machine.guard import Guard, unavailable
 
 from .map_plans import STARTS, Plan, applied, history, plans
 

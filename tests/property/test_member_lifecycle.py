@@ -25,7 +25,7 @@ from tiercluster.tiermap import (
     apply,
 )
 from tiercluster.tiermap.lifecycle import violations
-from tiercluster.tiermap.machine import with_member
+from tiercluster.tiermap.machine.verdicts import with_member
 
 from .map_plans import started
 

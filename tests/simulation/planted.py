@@ -207,7 +207,7 @@ BUGS: dict[str, Bug] = (
         ),
         "one report is a majority": Bug(
             set_to(
-                machine,
+                machine.reports,
                 "_is_voted_out",
                 lambda member, others, is_room: bool(member.unreachable_by),
             ),
@@ -254,7 +254,7 @@ BUGS: dict[str, Bug] = (
             is_full=True,
         ),
         "reports about an earlier incarnation count": Bug(
-            wrapped(machine, "report_unreachable", _any_incarnation),
+            wrapped(machine.reports, "report_unreachable", _any_incarnation),
             6,
             only("votes of this incarnation"),
             lags=0.3,
@@ -285,12 +285,14 @@ BUGS: dict[str, Bug] = (
             trial="missed_change",
         ),
         "a member serves without a backfill": Bug(
-            wrapped(machine, "_with_replication_state", _skips_backfill),
+            wrapped(machine.replication, "_with_replication_state", _skips_backfill),
             0,
             only("members follow their lifecycle"),
         ),
         "generation kept": Bug(
-            wrapped(machine, "tier_recovered", _keeps_generation), 11, only("generations grow")
+            wrapped(machine.tiers, "tier_recovered", _keeps_generation),
+            11,
+            only("generations grow"),
         ),
         "no hold-down": Bug(
             wrapped(prober.Prober, "_hold", _no_hold_down),

@@ -164,7 +164,7 @@ COPY_BUGS: dict[str, Bug] = {
         wrapped(ReplicaState, "_compare", _knows_of_no_gap), 5
     ),
     "no map says that it displaces": Bug(
-        set_to(machine, "_may_displace", lambda before, after: False),
+        set_to(machine.dispatch, "_may_displace", lambda before, after: False),
         0,
         only(GAPS_ARE_KNOWN),
         ("crash", "kill"),
@@ -202,7 +202,7 @@ COPY_BUGS: dict[str, Bug] = {
         late=1,
     ),
     "keys move before their new owners have them": Bug(
-        set_to(machine, "_old_ring", lambda before, after, members: ()),
+        set_to(machine.replication, "_old_ring", lambda before, after, members: ()),
         33,
         only(LOST),
         is_roomy=True,

@@ -28,12 +28,15 @@ GRANTOR_BUGS: dict[str, Bug] = {
         every_s=2.0,
     ),
     "a guard that counts the members of one domain": Bug(
-        set_to(machine, "is_one_fault", lambda tier_map, members: False),
+        set_to(machine.guard, "is_one_fault", lambda tier_map, members: False),
         2,
         only(OUTLIVED),
         has_domains=True,
     ),
     "grantors that share a domain": Bug(
-        wrapped(machine, "_chosen_grantors", _first_members), 6, only(OUTLIVED), has_domains=True
+        wrapped(machine.reports, "_chosen_grantors", _first_members),
+        6,
+        only(OUTLIVED),
+        has_domains=True,
     ),
 }

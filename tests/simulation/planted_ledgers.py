@@ -111,7 +111,7 @@ LEDGER_BUGS = {
         wrapped(LedgerWriter, "_commit", _header_first), 1, CURRENT, 3, "restart", **BUSY
     ),
     "a ledger is trusted for a slot that has been away": _bug(
-        set_to(machine, "_moves_of_slots", lambda before, after: (False, False)),
+        set_to(machine.dispatch, "_moves_of_slots", lambda before, after: (False, False)),
         0,
         CURRENT,
         3,

@@ -25,11 +25,11 @@ def _by_most_members(original: Any) -> Any:
 
 STAYS_UP = set_to(failure_detector, "STUCK_S", math.inf)
 COUNTS_AT_ONCE = all_of(
-    set_to(machine, "_are_enough_ready", lambda waiting: True),
+    set_to(machine.voters, "_are_enough_ready", lambda waiting: True),
     set_to(NextVoters, "obstacle", lambda self, tier_map: ""),
 )
-ONLY_MOST = wrapped(machine, "_is_voted_out", _by_most_members)
-REMEMBERS = wrapped(machine, "recover_voters", _all_survive)
+ONLY_MOST = wrapped(machine.reports, "_is_voted_out", _by_most_members)
+REMEMBERS = wrapped(machine.voters, "recover_voters", _all_survive)
 
 VOTER_BUGS: dict[str, Bug] = {
     "a stuck member that answers pings stays UP": Bug(

@@ -1,6 +1,6 @@
 """Which members the autopilot may make voters, until there are three. Pure.
 
-`node/control/autopilot.py` proposes the steps, and `machine.py` applies them.
+`node/control/autopilot.py` proposes the steps, and `machine/voters.py` applies them.
 """
 
 from __future__ import annotations

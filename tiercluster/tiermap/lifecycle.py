@@ -19,7 +19,7 @@
 `TRANSITIONS` is complete. Its central rule is that a member which may have missed writes passes
 through BACKFILLING before it owns keys; `_may_skip_backfill` has the two exceptions.
 
-The commands in `machine.py` set the fields from which the state is derived. Tests and the
+The commands in `machine/` set the fields from which the state is derived. Tests and the
 simulation compare each result with this module. Nodes do not: all nodes apply the same commands,
 so a failed assertion would stop the entire cluster (decision 0058).
 """

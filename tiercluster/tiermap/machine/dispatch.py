@@ -1,0 +1,348 @@
+"""Applies a command: dispatches it to its rule, derives the consequences, and stamps the map."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import replace
+from typing import assert_never
+
+from tiercluster.tiermap.command_encoding import encode_command
+from tiercluster.tiermap.commands import (
+    AbandonStep,
+    AwaitDisks,
+    Barrier,
+    ChangeVoters,
+    Command,
+    DiskPlaced,
+    DiskReadOnly,
+    DiskUnplaced,
+    Drain,
+    Drained,
+    DrainStalled,
+    HandedOver,
+    LimitNamespace,
+    NodeBackfilled,
+    NodeJoined,
+    NodeSaved,
+    NodeStopped,
+    NodeStopping,
+    OfferVote,
+    Rebalanced,
+    RecoverVoters,
+    RemoveNode,
+    ReplicaInSync,
+    ReplicaOutOfSync,
+    ReportReachable,
+    ReportUnreachable,
+    ResolveSplitBrain,
+    Restore,
+    ResumeCluster,
+    StopCluster,
+    TierFailed,
+    TierRecovered,
+    TierRecovering,
+    UseLedgers,
+    ValuesLost,
+    Visit,
+    VoidLedger,
+    VoterReady,
+)
+from tiercluster.tiermap.types import (
+    MAX_EVENTS,
+    MAX_OUTCOMES,
+    MapState,
+    Member,
+    Outcome,
+    OutcomeCode,
+    TierMap,
+    TierRecord,
+    brief,
+)
+
+from . import disks, nodes, quotas, replication, reports, stops, tiers, voters
+from .events import events_of, has_new_state_or_incarnation, placement_events
+from .verdicts import Verdict, done, for_all, stale
+
+DIGEST_CHARS = 32
+_MOVE_KEYS = (
+    Drain,
+    Drained,
+    DrainStalled,
+    DiskUnplaced,
+    DiskPlaced,
+    NodeBackfilled,
+    Rebalanced,
+    HandedOver,
+    ReplicaOutOfSync,
+    ReplicaInSync,
+    Visit,
+)
+
+
+def apply(state: MapState, command: Command) -> MapState:
+    """Apply one committed command, and return the next state.
+
+    A command whose id is already among the outcomes is a duplicate, and changes nothing. Any other
+    command adds an outcome. If it takes effect, it also makes the next version of the map, and adds
+    the events of that change.
+    """
+    if any(outcome.command_id == command.id for outcome in state.outcomes):
+        return state
+    verdict = _judge(state.map, command)
+    after = _committed(state.map, verdict, command)
+    events = (*events_of(state.map, after, command), *placement_events(state, after, command))
+    changes = brief(", ".join(f"{e.ref} {e.to_state}" for e in events))
+    reason = verdict.reason or changes or "recorded"
+    outcome = Outcome(command.id, verdict.code, reason, after.version)
+    return MapState(
+        map=after,
+        events=(*state.events, *events)[-MAX_EVENTS:],
+        outcomes=(*state.outcomes, outcome)[-MAX_OUTCOMES:],
+    )
+
+
+def outcome_of(state: MapState, command_id: str) -> Outcome | None:
+    """Look up the result of a command.
+
+    Returns:
+        None if the command has not been applied, or more than MAX_OUTCOMES commands ago.
+    """
+    return next((o for o in reversed(state.outcomes) if o.command_id == command_id), None)
+
+
+def _judge(tier_map: TierMap, command: Command) -> Verdict:
+    """Dispatch the command to its rule. While the cluster is stopped, no command may move keys."""
+    if tier_map.is_stopped and isinstance(command, _MOVE_KEYS):
+        return stale(tier_map.why_stopped)
+    match command:
+        case NodeJoined():
+            return nodes.node_joined(tier_map, command)
+        case NodeStopping():
+            return stops.node_stopping(tier_map, command)
+        case StopCluster():
+            return stops.stop_cluster(tier_map)
+        case AwaitDisks():
+            return stops.await_disks(tier_map, command)
+        case NodeSaved():
+            return stops.node_saved(tier_map, command)
+        case ResumeCluster():
+            return stops.resume_cluster(tier_map, command)
+        case NodeStopped():
+            return nodes.node_stopped(tier_map, command)
+        case ReportUnreachable():
+            return reports.report_unreachable(tier_map, command)
+        case ReportReachable():
+            return reports.report_reachable(tier_map, command)
+        case RemoveNode():
+            return for_all(tier_map, command, nodes.remove_node)
+        case ChangeVoters():
+            return voters.change_voters(tier_map, command)
+        case VoterReady():
+            return voters.voter_ready(tier_map, command)
+        case OfferVote():
+            return voters.offer_vote(tier_map, command)
+        case AbandonStep():
+            return voters.abandon_step(tier_map, command)
+        case RecoverVoters():
+            return voters.recover_voters(tier_map, command)
+        case ResolveSplitBrain():
+            return voters.resolve_split_brain(tier_map, command)
+        case TierFailed():
+            return tiers.tier_failed(tier_map, command)
+        case TierRecovering():
+            return tiers.tier_recovering(tier_map, command)
+        case TierRecovered():
+            return tiers.tier_recovered(tier_map, command)
+        case DiskReadOnly():
+            return disks.disk_read_only(tier_map, command)
+        case DiskUnplaced():
+            return disks.disk_unplaced(tier_map, command)
+        case DiskPlaced():
+            return disks.disk_placed(tier_map, command)
+        case Drain():
+            return tiers.drain(tier_map, command)
+        case DrainStalled():
+            return tiers.drain_stalled(tier_map, command)
+        case Drained():
+            return tiers.drained(tier_map, command)
+        case Restore():
+            return for_all(tier_map, command, tiers.restore)
+        case NodeBackfilled():
+            return replication.node_backfilled(tier_map, command)
+        case Rebalanced():
+            return replication.rebalanced(tier_map, command)
+        case HandedOver():
+            return replication.handed_over(tier_map, command)
+        case ReplicaOutOfSync():
+            return replication.replica_out_of_sync(tier_map, command)
+        case ReplicaInSync():
+            return replication.replica_in_sync(tier_map, command)
+        case Visit():
+            return replication.visit(tier_map, command)
+        case UseLedgers():
+            return disks.use_ledgers(tier_map)
+        case VoidLedger():
+            return disks.void_ledger(tier_map, command)
+        case ValuesLost():
+            return done(tier_map)
+        case LimitNamespace():
+            return quotas.limit_namespace(tier_map, command)
+        case Barrier():
+            return Verdict(OutcomeCode.DONE, "applied")
+        case _:
+            assert_never(command)
+
+
+def _committed(before: TierMap, verdict: Verdict, command: Command) -> TierMap:
+    """Derive the consequences of a verdict, and stamp the result as the next map version.
+
+    Returns:
+        The new map, or ``before`` if the verdict changes nothing.
+    """
+    is_news = isinstance(command, ValuesLost)  # events are found by their versions
+    if verdict.after is None or (verdict.after == before and not is_news):
+        return before
+    version = max(before.version + 1, verdict.after.recovered_in)
+    voted = reports.normalize_reports(
+        reports.normalize_grantors(before, replication.with_backfills(before, verdict.after))
+    )
+    normalized = stops.normalize_stop(before, voted, version)
+    earlier = {member.id: member for member in before.members}
+    members = tuple(_stamped(earlier.get(m.id), m, version, command.by) for m in normalized.members)
+    is_new_ring = (before.ring, _serving(before.members)) != (normalized.ring, _serving(members))
+    is_new_ring |= before.is_stopped != normalized.is_stopped
+    may_take, may_return = _moves_of_slots(before, normalized)
+    may_move = _may_move(before, normalized)
+    return replace(
+        normalized,
+        version=version,
+        ring_version=version if is_new_ring else before.ring_version,
+        members=members,
+        digest=_digest(before.digest, command, version),
+        displaced_in=version if _may_displace(before, normalized) else before.displaced_in,
+        taken_in=version if may_take else before.taken_in,
+        returned_after=before.taken_in if may_return else before.returned_after,
+        holders_version=version if may_move else before.holders_version,
+        previous_holders_version=(
+            before.holders_version if may_move else before.previous_holders_version
+        ),
+    )
+
+
+def _may_move(before: TierMap, after: TierMap) -> bool:
+    """Return whether this step may change which members hold a slot.
+
+    During a cluster stop, only the step that ends the stop does.
+    """
+    if before.is_stopped or after.is_stopped:
+        return not after.is_stopped
+    return before.holders_signature != after.holders_signature or before.recovery != after.recovery
+
+
+def _moves_of_slots(before: TierMap, after: TierMap) -> tuple[bool, bool]:
+    """Determine how this step may move slots to or from members that keep serving.
+
+    A stopped cluster changes owners only where a disk is missing.
+
+    Returns:
+        Whether such a member may lose a slot that it owns, and whether it may gain a slot.
+    """
+    if before.is_stopped:
+        had, have = ({m.id for m in tier_map.members if m.disk_of} for tier_map in (before, after))
+        return False, bool(had - have)
+    were, are = ({m.id for m in tier_map.serving} for tier_map in (before, after))
+    stay = {m.id for m in after.serving if m.disk_of} if after.is_stopped else are
+    is_new_ring = before.ring != after.ring
+    return is_new_ring or bool(are - were), is_new_ring or bool(were - stay)
+
+
+def _may_displace(before: TierMap, after: TierMap) -> bool:
+    """Whether this step may take a slot from a member that keeps serving.
+
+    The answer sets `TierMap.displaced_in`, which lets a node that skipped maps keep its entries. If
+    other members only go DOWN or begin to backfill, a serving member can only move up in each
+    preference list, and loses nothing. That argument fails for slots held because of a failure
+    domain or a rebalance, so those cases always count as displacing. A member that is marked out of
+    sync is displaced too, which `Member.out_of_sync_version` records for that member alone.
+    """
+    if before.recovered_in != after.recovered_in:
+        return True
+    if before.is_stopped or after.is_stopped:
+        return not after.is_stopped
+    if before.roles == after.roles:
+        return False
+    was, now = ({m.id: m.is_leaving for m in tier_map.serving} for tier_map in (before, after))
+    return (
+        any(node not in was or (was[node] and not is_leaving) for node, is_leaving in now.items())
+        or bool(before.old_ring)
+        or bool(before.unplaced - after.unplaced)
+        or (before.ring, before.copies) != (after.new_ring, after.copies)
+        or any(host for *_, host in before.ring)
+        or _may_release_temporary_replicas(before, after)
+        or _ends_visit(before, after)
+    )
+
+
+def _ends_visit(before: TierMap, after: TierMap) -> bool:
+    """Return whether a guest (a temporary extra replica) leaves a slot voluntarily in this step."""
+    guests = ((after.member(node), slots) for node, slots in before.guests)
+    return any(m and m.may_visit and set(slots).difference(m.visits) for m, slots in guests)
+
+
+def _may_release_temporary_replicas(before: TierMap, after: TierMap) -> bool:
+    """Whether a member may lose a slot in this step because another one is or was out of sync."""
+    # The usual steps of a failover must not count:
+    # 1. A freezes. B and C mark it out of sync, and it is voted out. B skips one of these maps.
+    # 2. B would distrust its replicas of A's slots, which are the only copies left.
+    was, now = ({m.id: m for m in tier_map.members if m.has_tier} for tier_map in (before, after))
+    staying = [(was.get(node, member), member) for node, member in now.items()]
+    if any(m.catching_up for pair in staying for m in pair):
+        return True
+    if not any(m.out_of_sync for pair in staying for m in pair):
+        return False
+    only_adds_marks = all(set(old.out_of_sync) <= set(new.out_of_sync) for old, new in staying)
+    has_same_members = was.keys() == now.keys() and all(a.serves == b.serves for a, b in staying)
+    return not (only_adds_marks and has_same_members) or bool(after.unplaced)
+
+
+def _stamped(before: Member | None, after: Member, version: int, by: str) -> Member:
+    """Return the member, stamped with the version in which it changed.
+
+    A new incarnation or `NodeState` gets the version. Each changed tier gets the version and the
+    proposer.
+
+    Other rules compare these versions to reject stale commands, and drains take turns by them.
+    """
+    if before == after:
+        return after
+    olds = before.tiers if before else (None,) * len(after.tiers)
+    return replace(
+        after,
+        since_version=version
+        if has_new_state_or_incarnation(before, after)
+        else after.since_version,
+        tiers=tuple(
+            new if _is_same_tier(old, new) else replace(new, since_version=version, by=by)
+            for old, new in zip(olds, after.tiers, strict=True)
+        ),
+    )
+
+
+def _is_same_tier(old: TierRecord | None, new: TierRecord) -> bool:
+    # Whether a disk is read-only does not count as a change. Otherwise:
+    #   1. A disk becomes read-only, and its node proposes DiskReadOnly.
+    #   2. Its reads fail too, and its breaker opens.
+    #   3. DiskReadOnly is committed. The node finds the tier healthy since a newer version, takes
+    #      that for a recovery, and uses it again.
+    return old is not None and replace(old, is_read_only=new.is_read_only) == new
+
+
+def _serving(members: tuple[Member, ...]) -> list[tuple[str, str]]:
+    """List the id and incarnation of each serving member. Any change raises the ring version."""
+    return [(m.id, m.incarnation) for m in members if m.serves]
+
+
+def _digest(previous: str, command: Command, version: int) -> str:
+    """Extend the hash chain by one command. Nodes compare digests to detect diverging maps."""
+    chained = previous.encode() + encode_command(command) + str(version).encode()
+    return hashlib.sha256(chained).hexdigest()[:DIGEST_CHARS]

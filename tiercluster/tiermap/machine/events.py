@@ -1,0 +1,162 @@
+"""Describes each change of the map as events, which `tiercluster events` prints."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from tiercluster.tiermap.commands import (
+    Command,
+    DiskPlaced,
+    DiskReadOnly,
+    DiskUnplaced,
+    LimitNamespace,
+    ValuesLost,
+)
+from tiercluster.tiermap.types import (
+    CLUSTER,
+    LOST,
+    Event,
+    Evidence,
+    Loss,
+    MapState,
+    Member,
+    NodeState,
+    Tier,
+    TierMap,
+    TierRecord,
+    TierRef,
+    brief,
+)
+
+from .disks import PLACED, UNPLACED
+from .voters import voters_text
+
+_LOSSES = {
+    Loss.DAMAGED: "their last copies were corrupt, or their files were gone",
+    Loss.GIVEN_UP: "their last copies were on a disk or in a ledger that was given up",
+    Loss.EVICTED: "their last copies were evicted for those that a repair or a move brought",
+    Loss.HOLDERS_GONE: "no member has one of their parts any more",
+    Loss.UNVERIFIED: "a member returned with them, but nobody knew whether their keys had changed",
+    Loss.UNACCOUNTED: "slots lost their last complete copy, and no member brought one back",
+}
+
+
+def has_new_state_or_incarnation(before: Member | None, after: Member) -> bool:
+    return before is None or (before.state, before.incarnation) != (after.state, after.incarnation)
+
+
+def events_of(before: TierMap, after: TierMap, command: Command) -> Iterator[Event]:
+    """Yield the events that describe a step for `tiercluster events`.
+
+    They cover a stop or resumption of the cluster, lost values, quotas, and each change of a
+    member's incarnation, state or vote, or of a tier's state or suspicion.
+    """
+    if before.version == after.version:
+        return
+    earlier = {member.id: member for member in before.members}
+    evidence: Evidence = getattr(command, "evidence", ())
+    if before.is_stopped != after.is_stopped:
+        yield _stop_event(before, after, command)
+    if isinstance(command, ValuesLost):
+        yield _loss_event(after, command)
+    if isinstance(command, LimitNamespace):
+        yield _quota_event(before, after, command)
+    for member in after.members:
+        old = earlier.get(member.id)
+        if has_new_state_or_incarnation(old, member):
+            was = old.state if old else NodeState.LEFT
+            saved = after.stop.report_of(member)
+            facts = (("saved", saved.entries), ("lost", saved.lost)) if saved else evidence
+            yield _event(
+                after, command, member.id, was, member.state, member.reason, evidence=facts
+            )
+        if after.voters_since == after.version and old and bool(old.raft) != bool(member.raft):
+            yield _vote_event(after, command, old, member)
+        for record, new in zip(old.tiers if old else (), member.tiers, strict=False):
+            if (record.state, record.suspect) != (new.state, new.suspect):
+                yield _tier_event(after, command, member.id, record, new)
+
+
+def _stop_event(before: TierMap, after: TierMap, command: Command) -> Event:
+    """Build the event for a cluster that has just stopped or resumed."""
+    if after.is_stopped:
+        why = "asked to stop" if after.stop.ordered else "all members have stopped, or are stopping"
+        return _event(after, command, CLUSTER, "RUNNING", "STOPPED", why)
+    lacking = ", ".join(m.id for m in after.present if not m.disk_of)
+    why = brief(f"without the disks of {lacking}") if lacking else "with all disks"
+    return _event(after, command, CLUSTER, "STOPPED", "RUNNING", why)
+
+
+def _quota_event(before: TierMap, after: TierMap, command: LimitNamespace) -> Event:
+    """Build the event for a changed quota, without the namespace: any client may read events."""
+    old = dict(before.quotas).get(command.namespace, 0)
+    new = command.limit_bytes
+    was, is_now = ("LIMITED" if limit else "UNLIMITED" for limit in (old, new))
+    facts = ("old_bytes", old), ("new_bytes", new)
+    return _event(
+        after, command, CLUSTER, was, is_now, "the quota of a namespace changed", evidence=facts
+    )
+
+
+def _loss_event(after: TierMap, command: ValuesLost) -> Event:
+    is_counted = command.cause is not Loss.UNACCOUNTED
+    verb = "were" if is_counted else "may have been"
+    reason = f"costly or much-read values {verb} lost: {_LOSSES[command.cause]}"
+    facts = ("cause", str(command.cause)), ("values" if is_counted else "slots", command.count)
+    return _event(after, command, command.by, "", LOST, reason, evidence=facts)
+
+
+def _vote_event(after: TierMap, command: Command, old: Member, new: Member) -> Event:
+    """Build the event for a member that has gained or lost its vote."""
+    was, is_now = ("VOTER" if member.raft else "NON_VOTER" for member in (old, new))
+    return _event(after, command, new.id, was, is_now, voters_text(after))
+
+
+def placement_events(state: MapState, after: TierMap, command: Command) -> Iterator[Event]:
+    """Yield an event if a failed disk has stopped counting as a replica, or counts again.
+
+    The tier's state stays the same. A drained disk gets no such events, because the drain and the
+    restore imply them.
+    """
+    if not isinstance(command, DiskUnplaced | DiskPlaced) or after is state.map:
+        return
+    was = state.map.member(command.node)
+    assert was is not None
+    ref = str(TierRef(was.id, Tier.COLD))
+    shown = was.tier(Tier.COLD).state
+    if isinstance(command, DiskUnplaced):
+        yield _event(after, command, ref, shown, shown, UNPLACED, evidence=command.evidence)
+    elif any((e.version, e.reason) == (was.unplaced_in, UNPLACED) for e in state.events):
+        yield _event(after, command, ref, shown, shown, PLACED)
+
+
+def _tier_event(
+    after: TierMap, command: Command, node: str, old: TierRecord, new: TierRecord
+) -> Event:
+    ref = str(TierRef(node, new.tier))
+    if isinstance(command, DiskReadOnly):
+        why = new.why if new.is_read_only else "its disk takes writes again"
+        return _event(after, command, ref, old.state, new.state, why)
+    return _event(after, command, ref, old.state, new.state, new.reason, evidence=new.evidence)
+
+
+def _event(
+    after: TierMap,
+    command: Command,
+    ref: str,
+    old: str,
+    new: str,
+    reason: str,
+    *,
+    evidence: Evidence = (),
+) -> Event:
+    return Event(
+        version=after.version,
+        time=command.time,
+        ref=ref,
+        from_state=str(old),
+        to_state=str(new),
+        by=command.by,
+        reason=reason,
+        evidence=evidence,
+    )

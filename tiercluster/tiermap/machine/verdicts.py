@@ -1,0 +1,151 @@
+"""What all rules share: their result type, lookups of members, and small edits of the map."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import TypeVar
+
+from tiercluster.tiermap.commands import (
+    RemoveNode,
+    Restore,
+)
+from tiercluster.tiermap.types import (
+    TIERS,
+    AdminState,
+    Member,
+    NodeState,
+    OutcomeCode,
+    TierMap,
+    TierRecord,
+    TierRef,
+)
+
+OWNERS_CHANGED = "keys changed owner in version {}"
+
+_ForSeveral = TypeVar("_ForSeveral", Restore, RemoveNode)
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """What a command's rule has decided, before the map is normalized and stamped.
+
+    Attributes:
+        code: The result that the proposer will see.
+        reason: The explanation that goes with the result.
+        after: The new map, still with the old version and digest. None, or an equal map, means that
+            nothing changes.
+    """
+
+    code: OutcomeCode
+    reason: str = ""
+    after: TierMap | None = None
+
+
+def done(after: TierMap, reason: str = "") -> Verdict:
+    """Accept a command. Without a ``reason``, the outcome lists the command's events."""
+    return Verdict(OutcomeCode.DONE, reason, after)
+
+
+def noop(reason: str) -> Verdict:
+    """Answer a command whose effect the map already shows."""
+    return Verdict(OutcomeCode.NOOP, reason)
+
+
+def stale(reason: str) -> Verdict:
+    """Reject a command that was proposed for a state of the map that no longer holds."""
+    return Verdict(OutcomeCode.STALE, reason)
+
+
+def refused(reason: str, after: TierMap | None = None) -> Verdict:
+    """Reject a command that a rule forbids.
+
+    Args:
+        reason: The explanation for the proposer.
+        after: A map to commit nevertheless, such as one that marks the failed tier as suspect.
+    """
+    return Verdict(OutcomeCode.REFUSED, reason, after)
+
+
+def unknown(node: str) -> Verdict:
+    return Verdict(OutcomeCode.UNKNOWN, f"no node {node} in this cluster")
+
+
+def for_all(
+    tier_map: TierMap, command: _ForSeveral, judge: Callable[[TierMap, _ForSeveral], Verdict]
+) -> Verdict:
+    """Apply a rule atomically to the command's node and to each node in ``along``.
+
+    If the rule rejects the command for any node, no node changes.
+    """
+    after = tier_map
+    for node in (*command.along, command.node):
+        verdict = judge(after, replace(command, node=node, along=()))
+        if verdict.code not in (OutcomeCode.DONE, OutcomeCode.NOOP):
+            return verdict
+        after = verdict.after or after
+    return verdict if after is tier_map else done(after)
+
+
+def current_member(tier_map: TierMap, node: str, incarnation: str) -> Member | Verdict:
+    """Return the member, or a rejection if the node is unknown or has another incarnation."""
+    member = tier_map.member(node)
+    if member is None:
+        return unknown(node)
+    if member.incarnation != incarnation:
+        return stale(f"{member.id} has joined as {member.incarnation} meanwhile")
+    return member
+
+
+def up_member(tier_map: TierMap, node: str, incarnation: str) -> Member | Verdict:
+    """Return the member if it is UP with this incarnation, and otherwise a rejection."""
+    member = tier_map.member(node)
+    if member is None or member.state is not NodeState.UP:
+        return stale(f"{node or 'nobody'} is not a member that is UP")
+    return current_member(tier_map, node, incarnation)
+
+
+def present_member(tier_map: TierMap, node: str) -> Member | Verdict:
+    """Return the member, or a rejection if the node is unknown or has LEFT."""
+    member = tier_map.member(node)
+    if member is None:
+        return unknown(node)
+    if member.state is NodeState.LEFT:
+        return already_left(node)
+    return member
+
+
+def already_left(node: str) -> Verdict:
+    return stale(f"{node} has left the cluster")
+
+
+def with_member(tier_map: TierMap, member: Member) -> TierMap:
+    """Return the map with this member added or replaced, keeping the members sorted by id."""
+    members = {m.id: m for m in tier_map.members} | {member.id: member}
+    return replace(tier_map, members=tuple(members[node] for node in sorted(members)))
+
+
+def with_records(member: Member, *records: TierRecord) -> Member:
+    """Return the member with these tiers replaced."""
+    changed = {record.tier: record for record in records}
+    return replace(member, tiers=tuple(changed.get(t, member.tier(t)) for t in TIERS))
+
+
+def with_record(tier_map: TierMap, ref: TierRef, record: TierRecord) -> TierMap:
+    """Return the map with one tier's record replaced; unchanged if the node is unknown."""
+    member = tier_map.member(ref.node)
+    return with_member(tier_map, with_records(member, record)) if member else tier_map
+
+
+def taken_out(member: Member, state: NodeState, reason: str) -> Member:
+    """Mark the member DOWN or LEFT.
+
+    Its draining tiers count as drained, because nothing can be moved off them any more.
+    """
+    records = (
+        replace(r, admin=AdminState.OUT, reason=f"drained when its node went {state}", evidence=())
+        for r in member.tiers
+        if r.admin is AdminState.DRAINING
+    )
+    out = replace(member, state=state, reason=reason, unreachable_by=(), lost_by=(), stopping=False)
+    return with_records(out, *records)
