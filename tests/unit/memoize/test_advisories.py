@@ -16,6 +16,7 @@ from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.memoize.code import libraries
+from tiercluster.memoize.hashing import secrets
 from tiercluster.memoize.inputs.traces import Input, Kind, Root, Trace, unpacked
 from tiercluster.memoize.keys import advisories
 from tiercluster.memoize.reach import packages
@@ -176,6 +177,34 @@ def test_a_rotated_secret_is_a_hit_with_one_warning(
     [warning] = caplog.messages
     assert "the secret SHOP_API_KEY" in warning
     assert b"hunter" not in warning.encode() + zlib.decompress(trace_of(cache, function))
+
+
+SHOP = """
+import os
+from caches import cache
+API_KEY = os.environ["SHOP_API_KEY"]
+class Shop:
+    def __init__(self, api_key): self.api_key = api_key
+    @cache.cached
+    def ask(self): return len(self.api_key)
+    @cache.batched
+    def ask_all(self, items): return [len(self.api_key) for _ in items]
+@cache.cached
+def in_global(): return len(API_KEY)
+def in_argument(): return Shop(API_KEY).ask()
+def in_batch(): return Shop(API_KEY).ask_all([1])[0]
+"""
+
+
+@pytest.mark.parametrize("name", ["in_global", "in_argument", "in_batch"])
+def test_a_secret_that_the_key_leaves_out_is_reported_too(
+    project: Project, caplog: Log, monkeypatch: Patch, name: str
+) -> None:
+    for secret, warnings in (("hunter2", 0), ("hunter2", 0), ("hunter22", 1)):
+        monkeypatch.setattr(secrets, "_firsts", {})  # as in a new process
+        monkeypatch.setenv("SHOP_API_KEY", secret)
+        assert getattr(project.load(SHOP), name)() == 7
+        assert caplog.text.count("the secret SHOP_API_KEY") == warnings
 
 
 @pytest.mark.parametrize("key", [b"the key of a colleague", b""])
