@@ -14,6 +14,7 @@ from math import inf
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 from tiercluster.common.clock import monotonic
+from tiercluster.common.messages import MAX_TITLE_CHARS, MAX_WARNING_CHARS, abridged
 from tiercluster.common.threads import fork_lock
 from tiercluster.errors import (
     NEVER_A_MISS,
@@ -1165,14 +1166,12 @@ class Swallowed:
             is_first = now - self._last.get(what, -QUIET_S) >= QUIET_S
             self._last[what] = now
         if is_first and not (self.gate.is_shut and isinstance(error, FAILURES)):
-            _log.warning(
-                "%s: %s (%s; further errors are only counted in client.stats() until none has "
-                "occurred for %g s)",
-                what,
-                error,
-                consequence,
-                QUIET_S,
-            )
+            start = f"{abridged(subject, MAX_TITLE_CHARS)}: {name}: " if subject else f"{name}: "
+            # A function's errors need the room for their advice.
+            more = "" if subject else "; further errors are only counted in client.stats()"
+            end = f" ({consequence}{more})"
+            text = abridged(" ".join(str(error).split()), MAX_WARNING_CHARS - len(start + end))
+            _log.warning("%s%s%s", start, text, end)
 
     def counts(self) -> dict[str, int]:
         with fork_lock():

@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from tiercluster.common.clock import monotonic
+from tiercluster.common.messages import abridged
 from tiercluster.common.threads import fork_lock
 from tiercluster.common.units import short_time
 from tiercluster.errors import (
@@ -123,11 +124,8 @@ class Gate:
             if was_shut or not self.is_shut:
                 return
             self._reason = f"the cache cannot be used: {error}"
-        _log.warning(
-            "the cache cannot be used, so cached functions run without it for now. %s: %s",
-            public_name(error),
-            error,
-        )
+        what = "the cache cannot be used, so cached functions run without it for now"
+        _log.warning("%s", abridged(f"{what}. {public_name(error)}: {error}"))
         self.recover_soon()
 
     def has_room(self, size_bytes: int) -> bool:

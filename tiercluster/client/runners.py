@@ -31,7 +31,10 @@ T = TypeVar("T")
 MIN_FREE_FRAMES: Final = 60  # for the cache's own work; with fewer, a call runs uncached
 
 _NESTED: Any = reduce(lambda inner, _: (inner,), range(MIN_FREE_FRAMES), tuple[Any, ...]())
-_FALSE_SIGNATURE = Caveat("runs without the cache: its arguments do not fit its signature")
+_FALSE_SIGNATURE = Caveat(
+    "runs without the cache: its arguments do not fit its signature",
+    remedy="Put the decorator below the one that changes the arguments",
+)
 
 
 class _Interrupted(BaseException):

@@ -1,18 +1,24 @@
-"""The warnings of a cached function, which are collected during a call and logged as one."""
+"""The warnings of a cached function, which are collected during a call and logged at its end.
+
+See docs/decisions/0109-misses-and-warnings.md.
+"""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from tiercluster.common.messages import MAX_TITLE_CHARS, MAX_WARNING_CHARS, abridged
 from tiercluster.common.recent import Recent
 from tiercluster.common.threads import fork_lock
 
 from .catalog.reports import visible
 
 MAX_REMEMBERED: Final = 4096  # caveats that a process has logged, and does not repeat
+MAX_SUBJECTS: Final = 12  # that one sentence names; the others are counted
+MIN_SUBJECT_CHARS: Final = 40  # that are left of a long one
 
 _log = logging.getLogger("tiercluster")
 _logged: Recent[tuple[object, Caveat | str], bool] = Recent(MAX_REMEMBERED)
@@ -40,7 +46,7 @@ class Caveats:
     factory or a cell that is run again."""
 
     def __init__(self, function: str, source: object) -> None:
-        self._function = function
+        self._function = abridged(visible(function), MAX_TITLE_CHARS)
         self._source = source
         self._pending: list[Caveat] = []
 
@@ -64,20 +70,49 @@ class Caveats:
         with fork_lock():
             pending = self._pending
             self._pending = []
-        if pending:
-            _log.warning("%s %s", self._function, visible(_message(pending)))
+        self.warn(*pending)
+
+    def warn(self, *caveats: Caveat) -> None:
+        """Log these caveats now, in as few warnings as they fit in."""
+        for message in _messages(caveats, MAX_WARNING_CHARS - len(f"{self._function} ")):
+            _log.warning("%s %s", self._function, message)
 
 
-def _message(caveats: Iterable[Caveat]) -> str:
-    subjects: dict[tuple[str, str], list[str]] = {}
-    names: dict[str, None] = {}
-    for one in caveats:
-        subjects.setdefault((one.what, one.remedy), []).append(one.subject)
-        if one.name:
-            names[one.name] = None
-    findings = [
-        ". ".join(filter(None, (what.replace("{}", ", ".join(listed), 1), remedy)))
-        for (what, remedy), listed in subjects.items()
-    ]
-    text = ". It also ".join(findings)
-    return f"{text}. To accept this, pass untracked={[*names]}" if names else text
+_Kind = Sequence[Caveat]  # caveats that share a sentence
+
+
+def _messages(caveats: Iterable[Caveat], room: int) -> list[str]:
+    """Return texts of at most ``room`` characters, which leave out no kind of caveat."""
+    kinds: dict[tuple[str, str], list[Caveat]] = {}
+    for caveat in caveats:
+        kinds.setdefault((caveat.what, caveat.remedy), []).append(caveat)
+    pages: list[list[_Kind]] = []
+    for kind in kinds.values():
+        if pages and len(_text([*pages[-1], kind])) <= room:
+            pages[-1].append(kind)
+        else:
+            pages.append([kind])
+    return [_fitted(page, room) for page in pages]
+
+
+def _fitted(kinds: Sequence[_Kind], room: int) -> str:
+    """Name fewer subjects until the text fits, and then shorten the last. The remedy stays."""
+    for named in range(MAX_SUBJECTS, 0, -1):
+        if len(text := _text(kinds, named)) <= room:
+            return text
+    subject = visible(kinds[0][0].subject)
+    left = max(len(subject) - (len(text) - room), MIN_SUBJECT_CHARS)
+    return abridged(text.replace(subject, abridged(subject, left), 1), room)
+
+
+def _text(kinds: Sequence[_Kind], named: int = MAX_SUBJECTS) -> str:
+    text = ". It also ".join(_sentence(kind, named) for kind in kinds)
+    names = dict.fromkeys(caveat.name for kind in kinds for caveat in kind[:named] if caveat.name)
+    return visible(f"{text}. To accept this, pass untracked={[*names]}" if names else text)
+
+
+def _sentence(kind: _Kind, named: int) -> str:
+    subjects = ", ".join(caveat.subject for caveat in kind[:named])
+    if len(kind) > named:
+        subjects += f" and {len(kind) - named} more"
+    return ". ".join(filter(None, (kind[0].what.replace("{}", subjects, 1), kind[0].remedy)))

@@ -448,8 +448,7 @@ def _doubt_about(name: str) -> Caveat:
     return Caveat(
         f"got {{}}, which may have one row for each item, {_WHOLE}",
         f"the argument {name}",
-        f"If its rows belong to the items, pass split=[{name!r}] to batched(); if every item needs "
-        f"all of it, pass shared=[{name!r}]",
+        f"If so, pass split=[{name!r}] to batched(), and otherwise shared=[{name!r}]",
     )
 
 

@@ -330,7 +330,8 @@ class CachedCalls:
         try:
             return (yield from derivation)
         except NoValidator as error:
-            self._api.swallowed.note(error, "it ran without the cache", self._keys.name)
+            consequence = "it ran without the cache; try passing the content"
+            self._api.swallowed.note(error, consequence, self._keys.name)
         except SerializationError as error:
             yield from self._go_without_key(error)
         return None

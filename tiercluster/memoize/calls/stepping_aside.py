@@ -32,9 +32,7 @@ ASYNC: Final = "it is async, and may cost money"
 _ASIDE = "runs without the cache until a run is slow: {}"
 _LOSES = "is slower with the cache: {}"
 _BLOCKS = "holds up the event loop at each call: {}"
-_REMEDY = (
-    "Pass it only what it needs, say what identifies that with hash_by=, or cache only its caller"
-)
+_REMEDY = "Pass it less, use hash_by=, or cache only its caller"
 _DOWNLOAD = "is slower to download than to run: {}"
 
 _inner_payoffs = Recent[object, Payoff](MAX_INNER)

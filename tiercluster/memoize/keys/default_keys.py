@@ -385,7 +385,13 @@ class DefaultKeys:
             for path in outside.paths():
                 paths[path] = True
                 if not os.path.exists(path):
-                    self._caveats.add(Caveat("depends on the file {}, which does not exist", path))
+                    self._caveats.add(
+                        Caveat(
+                            "depends on the file {}, which does not exist",
+                            path,
+                            "Check that path in depends_on=",
+                        )
+                    )
             for label, validator in outside.validators():
                 inputs[labels.of(object(), label)] = digest_of(validator)
         for path, with_directories in paths.items():
@@ -609,10 +615,9 @@ class DefaultKeys:
         return NoKey(
             self._name,
             f"its argument {argument.name!r} has no key",
-            f" ({reason}). Say what identifies it with hash_by="
-            f"{{{'its class' if is_container else kind.__name__}: a function}} or a __cache_key__ "
-            f"method, or, only if the result does not depend on it, pass ignore=[{argument.name!r}]"
-            " to cached()",
+            f" ({reason}). Identify it by hash_by="
+            f"{{{'its class' if is_container else kind.__name__}: a function}} or __cache_key__"
+            f", or, only if the result does not depend on it, pass ignore=[{argument.name!r}]",
         )
 
     # --- code, and the outside ------------------------------------------------------------------
@@ -804,7 +809,9 @@ class DefaultKeys:
             if not _is_output(path, before, after, watch)
         ]
         if changed:
-            raise SerializationError(f"the {listed(changed)} changed while it was running")
+            raise SerializationError(
+                f"the {listed(changed)} changed while it was running; call it again afterwards"
+            )
 
     def unreached(self, call: Call, unpickled: Iterable[tuple[str, str]]) -> Iterator[Caveat]:
         """A saved model holds only the names of the user's transformers, not their code."""

@@ -17,6 +17,7 @@ from stat import S_ISDIR, S_ISREG
 from typing import Any, Final, NamedTuple
 
 from tiercluster.calls.api import Api, Unlogged
+from tiercluster.common.messages import abridged
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.common.recent import Recent
 from tiercluster.errors import CannotWrite, SerializationError
@@ -37,7 +38,6 @@ from . import pickling
 from .credentials import credential_in
 
 MAX_FAILURES: Final = 100  # of reads, which are remembered for explanations
-MAX_REASON_CHARS: Final = 400
 MAX_SEARCHED_BYTES: Final = 64 * 1024  # for paths, at each end of a native object's state
 CLOCK_LAG_S: Final = 0.02  # the times of files come from a coarser clock
 
@@ -122,7 +122,7 @@ class ResultCodec(ValueCodec):
                 return self._safe_or_pickled(value, encoded_key)
             return self._pickled(value, encoded_key)
         except SerializationError as error:
-            why = _ADDRESS.sub("", str(error))[:MAX_REASON_CHARS]  # the same text at each call
+            why = abridged(_ADDRESS.sub("", str(error)))  # the same text at each call
             self._caveats.add(Caveat("returns a result that is not cached: {}", why))
             raise _NotStored(why) from error
 
@@ -151,7 +151,7 @@ class ResultCodec(ValueCodec):
             raise CannotWrite(str(error)) from error
         except Exception as error:  # raised by the value's own classes
             raise CannotWrite(
-                f"this {type(value).__qualname__} cannot be pickled: {error}"
+                f"this {type(value).__qualname__} cannot be pickled: {error}; return only its data"
             ) from error
         if credential := credential_in(dump):
             raise CannotWrite(f"it holds {credential}, {_RETURN_DATA}")
@@ -198,7 +198,9 @@ def _loaded(pickled: Pickled) -> Any:
         return pickling.load(pickled.stream, pickled.arrays)
     except Exception as error:  # raised by the value's own classes, or by an import
         why = f"{type(error).__name__}: {error}"
-        raise SerializationError(f"its pickle cannot be loaded: {why}") from error
+        raise SerializationError(
+            f"its pickle cannot be loaded: {why}; check its classes"
+        ) from error
 
 
 def _inputs_of(dump: pickling.Dump) -> Iterator[Input]:

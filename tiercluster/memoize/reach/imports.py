@@ -152,7 +152,9 @@ class _Ahead:
                 __import__(name, fromlist=one.path if one.is_from else ())
         except Exception as error:  # noqa: BLE001 - the user's module may raise anything
             failure = f"{one.module or '.'}: {error!r}"
-            self.warnings.append(Caveat("will not notice changes of {}", failure))
+            self.warnings.append(
+                Caveat("will not notice changes of {}", failure, "Mend that import")
+            )
             return None
         module = sys.modules.get(name if one.is_from else package)
         return _reached(module, one.path, is_wanted)
