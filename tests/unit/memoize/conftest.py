@@ -21,6 +21,7 @@ ON_BOTH_STORES = (
     "test_pickled_results.py",
     "test_plain_runs.py",
     "test_variants.py",
+    "test_warnings.py",
 )
 
 

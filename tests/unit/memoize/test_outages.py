@@ -17,6 +17,7 @@ from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching, Freshness
 from tiercluster.memoize.calls.single_flight import get_or_set
+from tiercluster.memoize.catalog.catalog import ShortGetOp
 from tiercluster.store.operations import (
     DeleteOp,
     GetOp,
@@ -29,7 +30,7 @@ from tiercluster.store.operations import (
 from tiercluster.store.steps import Compute, Pause, Procedure
 from tiercluster.values.serialization import COSTLY_S
 
-KINDS = (GetOp, PeekOp, StoreOp, OnceStoreOp, DeleteOp, LockOp)
+KINDS = (GetOp, ShortGetOp, PeekOp, StoreOp, OnceStoreOp, DeleteOp, LockOp)
 TTL_S = 60.0
 
 

@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import ast
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import tiercluster
+from tests.harness.projects import Project
 from tiercluster.calls.api import NOT_CACHED, Swallowed
 from tiercluster.common.messages import MAX_WARNING_CHARS
-from tiercluster.errors import SerializationError
+from tiercluster.errors import SerializationError, Unavailable
+from tiercluster.memoize.calls import costly_misses
+from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.caveats import Caveat, Caveats
 
+Patch = pytest.MonkeyPatch
 Log = pytest.LogCaptureFixture
 
 
@@ -47,3 +52,68 @@ def test_every_caveat_has_a_remedy_unless_it_quotes_an_error() -> None:
         if isinstance(node, ast.Call) and ast.unparse(node.func) == "Caveat"
         if len(node.args) < 3 and "remedy" not in (word.arg for word in node.keywords)
     } == {"'runs without the cache: {}'", "'returns a result that is not cached: {}'"}
+
+
+APP = """
+import os
+from caches import cache
+RATE = 1
+@cache.{}
+def f(items, step=abs):
+    return [(step(item) * RATE, os.getenv("REGION")) for item in items]
+"""
+
+
+@pytest.fixture
+def costly(monkeypatch: Patch) -> None:
+    """Let every run count as costly."""
+    monkeypatch.setattr(costly_misses, "PRECIOUS_S", 0.0)
+
+
+@pytest.mark.usefixtures("costly")
+@pytest.mark.parametrize("decorator", ["cached", "cached(lock=True)", "batched"])
+@pytest.mark.parametrize("label", ["global app.RATE", "environment variable REGION"])
+def test_a_costly_miss_names_the_changed_input_once(
+    project: Project, caplog: Log, monkeypatch: Patch, decorator: str, label: str
+) -> None:
+    app = project.load(APP.format(decorator))
+    for rate in (1, 2, 3):
+        if "RATE" in label:
+            app.RATE = rate
+        else:
+            monkeypatch.setenv("REGION", str(rate))
+        app.f([1, 2])
+    (line,) = caplog.messages
+    assert line.startswith(f"app.f was computed again after a change of {label}. ")
+
+
+@pytest.mark.usefixtures("costly")
+def test_new_arguments_and_lost_results_are_computed_in_silence(
+    project: Project, cache: tiercluster.Client, caplog: Log
+) -> None:
+    app = project.load(APP.format("cached") + "steps = [lambda x: x, lambda x: -x]")
+    for step in app.steps:
+        app.f([1], step)
+    app.RATE = 2
+    app.f([2])
+    cache.delete(app.f.key_for([2]))
+    app.f([2])
+    app.f.refresh([2])
+    assert caplog.messages == []
+
+
+@pytest.mark.usefixtures("costly")
+def test_searches_are_limited_and_their_failure_costs_no_result(
+    project: Project, monkeypatch: Patch
+) -> None:
+    def fail(*arguments: object) -> Any:
+        searches.append(arguments)
+        raise Unavailable("down")
+
+    searches: list[object] = []
+    monkeypatch.setattr(Catalog, "group", fail)
+    f = project.load(APP.format("cached")).f
+    most = costly_misses.MAX_SEARCHES
+    for item in range(2 * most):
+        f([item])
+    assert (len(searches), len(f.results())) == (most + 1, 2 * most)

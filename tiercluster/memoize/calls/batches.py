@@ -419,6 +419,8 @@ class BatchedCalls(CachedCalls):
         traces: list[bytes] = yield from api.best_effort(tracing, [], subject=name)
         is_unchanged &= bool(traces)
         yield from run.note_imports(self._catalog, calls, self._ttl_s)
+        if any(prepared):
+            yield from self._decorated.misses.note_run(calls, cost_s, total)
         # An embedding takes milliseconds; what is costly to lose is the call as a whole.
         persist = api.persists(self._caching.persist, cost_s * total) or self._caching.persist
         results: list[Computed | Outcome] = []

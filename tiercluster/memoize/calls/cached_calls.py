@@ -62,6 +62,7 @@ from tiercluster.values.serialization import (
 
 from . import claims
 from .claims import Claim
+from .costly_misses import CostlyMisses
 from .explanations import Explainer
 from .payoff import NOTICED_S
 from .results import Computed, Load, Results
@@ -251,7 +252,15 @@ class CachedCalls:
             hashed,
             is_batched=is_batched,
         )
-        self._decorated = Decorated(api, function, caching, self._keys, self._catalog, results)
+        self._decorated = Decorated(
+            api,
+            function,
+            caching,
+            self._keys,
+            self._catalog,
+            results,
+            CostlyMisses(self._explainer, self.caveats),
+        )
 
     def _kept_for(self) -> str:
         """Return why the function must stay cached even if that loses time; empty if nothing."""
@@ -589,6 +598,7 @@ class Decorated(NamedTuple):
     keys: FunctionKeys
     catalog: Catalog
     results: Results
+    misses: CostlyMisses
 
 
 class CallLoader:
@@ -682,6 +692,7 @@ class CallLoader:
             (trace,) = yield from run.traces(after, value)
         except TierclusterError as error:
             return decorated.results.failed(value, error)
+        yield from decorated.misses.note_run([call], cost_s)
         return Computed(value, after, metadata._replace(cost_s=cost_s, busy_s=busy_s, trace=trace))
 
     def _after(self, run: Run | UnwatchedRun) -> Procedure[Call]:

@@ -202,6 +202,23 @@ class Explainer:
         detail = f"the most similar call differs in {listed(changed)}" if changed else ""
         return self.said("never computed", detail, changed)
 
+    def changes(self, call: Call, least_cost_s: float) -> Procedure[list[str]]:
+        """Return the inputs that have changed since these arguments got so costly a result.
+
+        There are none if the result has only expired, or was evicted or invalidated.
+        """
+        records, is_invalidated = yield from self.catalog.group(call.key, MAX_COMPARED)
+        if is_invalidated or all(record.cost_s < least_cost_s for record in records):
+            return []
+        entries = yield from self._entries(call)
+        had_result = any(record.key == encode_key(call.key) for record in records)
+        if had_result and self._api.space.encode_key(call.key) not in entries:
+            return []
+        if entries:
+            return (yield from self._fewest_changes(call, entries.values()))
+        changed = yield from self._differences(call, records)
+        return [label for label in changed if not label.startswith("argument ")]
+
     def said(self, reason: Reason, detail: str = "", changed: Sequence[str] = ()) -> Explanation:
         return Explanation(self._keys.name, reason, detail, tuple(changed))
 

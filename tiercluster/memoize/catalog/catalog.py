@@ -270,9 +270,10 @@ class Catalog:
         """The records for the same arguments as this key, and whether it was invalidated: by its
         own mark, or by that of another version if no record is left."""
         own = _record_key(self.start, key)
-        others = yield from scans.all_keys(
-            self._own, _SPACE.text(own).partition("}")[0] + "}", most
-        )
+        others: list[bytes] = []
+        if DEFAULT_KEY.fullmatch(encode_key(key)):
+            start = _SPACE.text(own).partition("}")[0] + "}"
+            others = yield from scans.all_keys(self._own, start, most)
         entries = yield from read_entries([own, *({*others} - {own})], _record_or_mark)
         found = [one for one in entries.values() if isinstance(one, Record)]
         return found, entries[own] == _MARK or (_MARK in entries.values() and not found)
