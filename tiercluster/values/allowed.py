@@ -37,8 +37,10 @@ def are_leaves(items: Iterable[Any]) -> bool:
 
 
 def exactly(kind: type, component: Any) -> Any:
-    """Return the component; ValueError if it is of another type. The writer may have put a range of
-    2**60 numbers where a list is expected."""
+    """Return the decoded component, raising ValueError unless its type is exactly ``kind``.
+
+    A hostile writer may have put a range of 2**60 numbers where a list is expected.
+    """
     if type(component) is not kind:
         raise ValueError(f"expected {kind.__name__}, found {type(component).__name__}")
     return component
@@ -51,7 +53,10 @@ MAX_TEXT_CHARS: Final = 32 * 1024  # of a Decimal, a path or a URL
 
 
 def checked_text(text: Any, max_chars: int = MAX_NAME_CHARS) -> str:
-    """Return a text that is to be parsed. Strings that are only data have no limit."""
+    """Return a string that is about to be parsed; ValueError if it is no `str` or is too long.
+
+    Strings that are only data have no such limit.
+    """
     if type(text) is str and len(text) <= max_chars:
         return text
     start = exactly(str, text)[:30]
@@ -62,20 +67,23 @@ _DIVIDED_UNIT = re.compile(r"([Mm]8|datetime64|timedelta64)\[[^\[\],]*/(?![A-Za-
 
 
 def check_dtype_names(text: str) -> None:
-    """For a text in which a library will look for the name of a dtype, when the value is converted
-    or saved. numpy's parser ends the process if a unit of time is divided by zero: ``M8[s/0]``."""
+    """Raise ValueError if the text names a numpy time dtype with a divided unit.
+
+    Use this for any text in which a library will look for a dtype when the value is converted or
+    saved. numpy's parser kills the process if the unit is divided by zero: ``M8[s/0]``.
+    """
     if found := _DIVIDED_UNIT.search(text):
         raise ValueError(f"the dtype {found[0]!r:.100}... divides its unit; name a whole unit")
 
 
 # --- Attributes -----------------------------------------------------------------------------------
 
-States = Sequence[dict[str, Any]]  # the attributes of each of some objects
+States = Sequence[dict[str, Any]]  # one dict of attributes per object
 
 _TEXT: frozenset[type] = frozenset((str,))
-_FIELDS_SET, _EXTRA, _PRIVATE = (
-    f"__pydantic_{one}__" for one in ("fields_set", "extra", "private")
-)
+_FIELDS_SET = "__pydantic_fields_set__"
+_EXTRA = "__pydantic_extra__"
+_PRIVATE = "__pydantic_private__"
 
 
 def are_texts(items: Iterable[Any]) -> bool:
@@ -83,7 +91,9 @@ def are_texts(items: Iterable[Any]) -> bool:
 
 
 def attribute_check(kind: type, fields: Collection[str]) -> Callable[[States], None]:
-    """The check of the attributes of objects of this class. It allows:
+    """Return a function that raises ValueError if objects of this class have unsafe attributes.
+
+    The function allows:
 
     - the fields, slots and cached properties of the class, and a field's name after an underscore,
       where descriptors keep their values;
@@ -95,7 +105,7 @@ def attribute_check(kind: type, fields: Collection[str]) -> Callable[[States], N
     """
     defined = definitions(kind)
     is_model = derives_from(kind, MODEL)
-    stores = [name for name, one in defined.items() if _is_storage(one)]
+    stores = [name for name, definition in defined.items() if _is_storage(definition)]
     assigned = [*_assigned_names(kind), *(f"_{name}" for name in fields)]
     own = [*fields, *stores, *(name for name in assigned if not _is_code(defined.get(name)))]
     known = {name for name in own if not _is_special(name)}
@@ -112,7 +122,7 @@ def attribute_check(kind: type, fields: Collection[str]) -> Callable[[States], N
 
 
 def _check_models(kind: Any, states: States) -> None:
-    """A model's ``__getattr__`` serves the items of its two dicts as attributes."""
+    """Validate pydantic's internal state, whose extra and private items act as attributes."""
     given = [exactly(set, values[_FIELDS_SET]) for values in states if _FIELDS_SET in values]
     if not are_texts(chain.from_iterable(given)):
         raise _not_allowed(kind, _FIELDS_SET)
@@ -149,7 +159,11 @@ def _is_code(definition: Any) -> bool:
 
 
 def _assigned_names(kind: type) -> Iterator[str]:
-    """The names in ``self.name = ...``, and strings: a frozen class assigns with ``setattr``."""
+    """Yield the attribute names that the class's methods may assign.
+
+    Besides the names in ``self.name = ...``, these include all string constants, because a frozen
+    class assigns with ``setattr``.
+    """
     for base in kind.__mro__:
         if not module_of(base).startswith("pydantic."):
             for code in chain.from_iterable(map(code_of, vars(base).values())):
@@ -159,22 +173,22 @@ def _assigned_names(kind: type) -> Iterator[str]:
 
 
 def code_of(definition: Any) -> Iterator[CodeType]:
-    """The code of a method, also within a decorator or a property."""
+    """Yield the code objects of a method, looking inside decorators and properties."""
     left = [definition]
     seen = set()
     while left:
-        if id(one := left.pop()) in seen:
+        if id(item := left.pop()) in seen:
             continue
-        seen.add(id(one))
-        if type(one) is FunctionType:
-            left += (one.__code__, vars(one).get("__wrapped__"))
-        elif type(one) is property:
-            left += (one.fget, one.fset)
-        elif type(one) in (classmethod, staticmethod):
-            left.append(one.__func__)
-        elif type(one) is CodeType:
-            left += one.co_consts
-            yield one
+        seen.add(id(item))
+        if type(item) is FunctionType:
+            left += (item.__code__, vars(item).get("__wrapped__"))
+        elif type(item) is property:
+            left += (item.fget, item.fset)
+        elif type(item) in (classmethod, staticmethod):
+            left.append(item.__func__)
+        elif type(item) is CodeType:
+            left += item.co_consts
+            yield item
 
 
 # --- Keys of dicts and members of sets ------------------------------------------------------------
@@ -183,7 +197,7 @@ MAX_EQUAL_HASHES: Final = 256  # ordinary keys have some: hash(-1) == hash(-2)
 # The CPU time for filling one set or dict. Ordinary keys need less than a hundredth of it.
 MAX_FILL_S: Final = 0.1
 MAX_FILL_S_PER_KEY: Final = 10e-6
-_HASH_PASSES = 20  # and the time for hashing the keys this many times: a key may be large
+_HASH_PASSES = 20  # extra time, as a multiple of the time to hash the keys, which may be large
 _BATCH_KEYS = 256
 _CONVERSION_COST = 8  # in comparisons: a Decimal converts the integer that it is compared with
 _MEMBERS_PER_COMPARISON = 128  # a lookup may probe all of a set: this many cost one comparison
@@ -194,10 +208,10 @@ _WORDS: frozenset[type] = _SALTED | {bool, float, type(None)}  # at most 200-odd
 class _Role(Enum):
     """What hashing or comparing an item of a key does."""
 
-    SCALAR = auto()  # looks at nothing else
+    SCALAR = auto()  # examines no other object
     BROADCASTING = auto()  # a scalar of numpy or pandas: turns the other side into an array
-    OPAQUE = auto()  # looks at nothing else, but must not be turned into an array
-    IDENTITY = auto()  # an object that is equal only to itself; likewise
+    OPAQUE = auto()  # like SCALAR, but must not be turned into an array
+    IDENTITY = auto()  # like OPAQUE, and equal only to itself
     SEQUENCE = auto()  # hashes or compares its items
     SET = auto()
     DICT = auto()
@@ -222,8 +236,15 @@ _BROADCASTING = (
 
 
 def checked_keys(keys: Sequence[Any]) -> Iterable[Any]:
-    """Return the keys, for filling one set or dict. Nothing is hashed before its type is known to
-    be allowed, and nothing is compared here."""
+    """Check that untrusted keys are safe to put into one set or dict, and return them.
+
+    No key is hashed before its type is known to be allowed, and no keys are compared here.
+
+    Raises:
+        TypeError: A key contains a type that is not allowed.
+        ValueError: Too many hashes collide. This may also be raised while iterating over the
+            result.
+    """
     kinds = set(map(type, keys))
     if kinds <= _SALTED:
         return keys
@@ -235,7 +256,7 @@ def checked_keys(keys: Sequence[Any]) -> Iterable[Any]:
     hashing_s = thread_time() - start_s
     if len(set(_timed(hashes, 0))) < len(hashes):
         counts = Counter(_timed(hashes, 0))
-        colliding = [key for key, one in zip(keys, hashes, strict=True) if counts[one] > 1]
+        colliding = [key for key, hashed in zip(keys, hashes, strict=True) if counts[hashed] > 1]
         repeats = max(counts.values())
         for items in _by_position(colliding):
             _check_comparisons(items, repeats)
@@ -263,7 +284,7 @@ def _role(kind: type) -> _Role:
     if issubclass(kind, tuple):
         return _Role.SEQUENCE
     if is_dataclass(kind) or derives_from(kind, MODEL):
-        by_identity = all(definitions(kind)[one] is vars(object)[one] for one in _COMPARISON)
+        by_identity = all(definitions(kind)[name] is vars(object)[name] for name in _COMPARISON)
         return _Role.IDENTITY if by_identity else _Role.OBJECT
     raise TypeError(
         f"{kind.__qualname__} is not allowed within a key, a member of a set or a label; use plain "
@@ -287,12 +308,14 @@ _COMPARED: dict[_Role, Callable[[Any], Iterable[Any]]] = {
 def _levels(
     items: Sequence[Any], inner: Mapping[_Role, Callable[[Any], Iterable[Any]]]
 ) -> Iterator[tuple[Sequence[Any], dict[type, _Role]]]:
-    """The items, then all that they contain, and so on; each level with the roles of its types."""
+    """Yield nested items breadth-first, one level at a time, with the roles of their types."""
     while items:
         roles = {kind: _role(kind) for kind in set(map(type, items))}
         yield items, roles
         opens = {kind: inner[role] for kind, role in roles.items() if role in inner}
-        items = [one for it in items if type(it) in opens for one in opens[type(it)](it)]
+        items = [
+            child for item in items if type(item) in opens for child in opens[type(item)](item)
+        ]
 
 
 def _check_types(keys: Sequence[Any]) -> None:
@@ -302,8 +325,10 @@ def _check_types(keys: Sequence[Any]) -> None:
 
 
 def _by_position(keys: list[Any]) -> Iterator[list[Any]]:
-    """Groups of the items that may be compared with each other. Plain tuples are compared position
-    by position, so the items at each position are a group of their own."""
+    """Yield groups of items that may be compared with each other when these keys collide.
+
+    Plain tuples are compared position by position, so the items at each position form a group.
+    """
     groups = [keys]
     while groups:
         group = groups.pop()
@@ -317,8 +342,11 @@ def _by_position(keys: list[Any]) -> Iterator[list[Any]]:
 
 
 def _check_comparisons(colliding: Sequence[Any], repeats: int) -> None:
-    """Keys with equal hashes are compared with each other, level by level. ``repeats``: how often
-    one key is compared. Each comparison of two inner sets looks up all of their keys."""
+    """Raise ValueError if comparing these keys with equal hashes could be too expensive.
+
+    ``repeats`` is how often one key is compared. It multiplies with each level of nesting, because
+    comparing two inner sets looks up all their members.
+    """
     for items, roles in _levels(colliding, _COMPARED):
         found = set(roles.values())
         if _Role.BROADCASTING in found and not found <= {_Role.BROADCASTING, _Role.SCALAR}:
@@ -326,7 +354,7 @@ def _check_comparisons(colliding: Sequence[Any], repeats: int) -> None:
                 "keys or members with equal hashes mix scalars of numpy or pandas with other "
                 "objects; convert the scalars to Python's types"
             )
-        tables = (one for one in items if roles[type(one)] in (_Role.SET, _Role.DICT))
+        tables = (item for item in items if roles[type(item)] in (_Role.SET, _Role.DICT))
         repeats *= max(map(_lookup_cost, tables), default=1)
         if Decimal in roles and (int in roles or Fraction in roles):
             repeats *= _CONVERSION_COST
@@ -335,14 +363,17 @@ def _check_comparisons(colliding: Sequence[Any], repeats: int) -> None:
 
 
 def _lookup_cost(keys: Collection[Any]) -> int:
-    """The most that one lookup in this set or dict can cost, in comparisons."""
+    """Return the worst-case cost of one lookup in this set or dict, in comparisons."""
     equal_hashes = max(Counter(_timed(list(map(hash, keys)), 0)).values(), default=1)
     return equal_hashes + len(keys) // _MEMBERS_PER_COMPARISON
 
 
 def _timed(keys: Sequence[Any], hashing_s: float) -> Iterable[Any]:
-    """The keys, as long as their consumer stays within `MAX_FILL_S`. Numbers with different hashes
-    can still be chosen to probe the same slots of Python's hash table, and only time shows that."""
+    """Wrap the keys in an iterable that raises ValueError if its consumer uses too much CPU time.
+
+    Numbers with different hashes can still be chosen to probe the same slots of Python's hash
+    table, and only timing reveals that.
+    """
     if len(keys) <= 4 * _BATCH_KEYS:
         return keys
     allowed_s = MAX_FILL_S + MAX_FILL_S_PER_KEY * len(keys) + _HASH_PASSES * hashing_s
@@ -351,7 +382,7 @@ def _timed(keys: Sequence[Any], hashing_s: float) -> Iterable[Any]:
 
 def _batches(keys: Sequence[Any], allowed_s: float) -> Iterator[Sequence[Any]]:
     start_s = last_s = thread_time()
-    longest_s = 0.0  # is not counted: the garbage collector may have run
+    longest_s = 0.0  # the slowest batch is not counted: the garbage collector may have run
     for at in range(0, len(keys), _BATCH_KEYS):
         yield keys[at : at + _BATCH_KEYS]
         now_s = thread_time()

@@ -16,34 +16,42 @@ from types import BuiltinFunctionType, MemberDescriptorType, ModuleType
 from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
-MAX_CLASSES: Final = 1024  # whose layout is remembered
+MAX_CLASSES: Final = 1024  # the size of each cache that is keyed by class
 SCRIPT: Final = "__main__"
 SCRIPTS: Final = (SCRIPT, "__mp_main__")  # its name in a process that `multiprocessing` starts
 ALIAS: Final = "__orig_class__"  # the attribute in which ``Box[int]()`` leaves ``Box[int]``
 _CLASS_DICT = vars(type)["__dict__"]
 _MODULE_DICT = vars(ModuleType)["__dict__"]
-_MANAGED_DICT, _IMMUTABLE_TYPE, _HEAP_TYPE, _BASE_TYPE = 1 << 4, 1 << 8, 1 << 9, 1 << 10  # flags
+# Bits of ``type.__flags__``.
+_MANAGED_DICT = 1 << 4
+_IMMUTABLE_TYPE = 1 << 8
+_HEAP_TYPE = 1 << 9
+_BASE_TYPE = 1 << 10
 _POINTER_BYTES = struct.calcsize("P")
 _LABEL = "__tiercluster_class__"  # see `set_label`
 _labeled_here = WeakValueDictionary[int, type]()  # by id
 
 
 class WouldBeLost(TypeError):
-    """A part of an object would not come back, not even from a pickle."""
+    """Storing an object would lose some of its state, even with pickle."""
 
 
 class Scope(NamedTuple):
-    """Where one call of a cached function finds the classes of its script. ``__main__`` is another
-    program in a worker, and in Streamlit the run that began last. A worker may also hold the copies
-    of several scripts, or versions, under one name.
+    """Where one call of a cached function looks up the classes that its script defines.
+
+    ``__main__`` will not do: in a worker it is another program, and in Streamlit it is the latest
+    run. A worker may also hold several copies of a class (pickled by value) under one name, from
+    different scripts or versions.
 
     Attributes:
-        script: The function's globals; empty unless a script defines it.
-        of_call: The copies that this call has come across, by name.
-        of_function: The latest that any call of the function has. Its globals are read only once.
+        script: The function's globals; empty unless a script defines the function.
+        of_call: The copied classes that this call has come across, by name.
+        of_function: The latest copied classes that any call of the function has come across. These
+            are needed because the function's globals are read only once.
         began_at: The Unix time at which the call began.
-        modules_before: How many modules were loaded then.
-        stored_classes: Those of the application and its libraries that the safe codec has named.
+        modules_before: How many modules were loaded at that time.
+        stored_classes: The application's and libraries' classes that the CBOR codec has stored by
+            name.
     """
 
     script: Mapping[str, Any]
@@ -62,14 +70,17 @@ current_scope = ContextVar[Scope | None]("tiercluster_scope", default=None)
 
 
 def set_label(kind: type, script: str | None) -> None:
-    """Note the name and origin of a script's class in an attribute, which its copies keep."""
+    """Record a script class's name and origin in an attribute, which survives pickling by value."""
     type.__setattr__(kind, _LABEL, (f"{SCRIPT}:{kind.__qualname__}", script))
     _labeled_here[id(kind)] = kind
 
 
 def note_copy(kind: type) -> tuple[str, str | None] | None:
-    """If another process has pickled this class by value, add it to the current `Scope` and return
-    its label."""
+    """Add the class to the current `Scope` if another process has pickled it by value.
+
+    Returns:
+        The name and script that `set_label` has recorded; None if the class is not such a copy.
+    """
     label: tuple[str, str | None] | None = vars(kind).get(_LABEL)
     if label is None or id(kind) in _labeled_here:
         return None
@@ -79,18 +90,18 @@ def note_copy(kind: type) -> tuple[str, str | None] | None:
 
 
 def module_of(thing: Any) -> str:
-    """The module of a class or function, the same in every process."""
+    """Return the module name of a class or function; always ``__main__`` for a script."""
     module = getattr(thing, "__module__", None) or ""
     return SCRIPT if module in SCRIPTS else module
 
 
 def package_of(definition: Any) -> str:
-    """The top-level package of a class or a function."""
+    """Return the name of the top-level package that defines a class or a function."""
     return str(module_of(definition)).partition(".")[0]
 
 
 def name_of(kind: type) -> str:
-    """``module:class``. TypeError if `class_named` would not find this class by it."""
+    """Return the class's name as ``module:class``; TypeError if `class_named` cannot find it."""
     name = f"{module_of(kind)}:{kind.__qualname__}"
     if label := note_copy(kind):
         return label[0]
@@ -102,8 +113,11 @@ def name_of(kind: type) -> str:
 
 
 def class_named(name: str) -> type | None:
-    """Look the class up in the dicts of a module and of classes only. Any attribute of a lazy
-    module or of a proxy, even ``__dict__`` or ``__class__``, could run code or import a module."""
+    """Find a loaded class by ``module:class`` without running any code; None if there is none.
+
+    Only the dicts of modules and classes are searched. Any attribute of a lazy module or of a
+    proxy, even ``__dict__`` or ``__class__``, could run code or import a module.
+    """
     module, _, path = name.partition(":")
     names = path.split(".")
     if module == SCRIPT and (scope := current_scope.get()) is not None:
@@ -126,28 +140,33 @@ def _class_within(found: Any, names: list[str]) -> type | None:
 
 
 def definitions(kind: type) -> dict[str, Any]:
-    """What the class and its bases define, without asking a metaclass's ``__getattr__``."""
-    return {name: one for base in reversed(kind.__mro__) for name, one in vars(base).items()}
+    """Return all that the class and its bases define, bypassing a metaclass's ``__getattr__``."""
+    return {name: value for base in reversed(kind.__mro__) for name, value in vars(base).items()}
 
 
 def derives_from(kind: type, name: str) -> bool:
-    """Whether the class derives from that of a library which need not be installed."""
+    """Return whether the class derives from ``module:class``, which need not be installed."""
     return class_named(name) in kind.__mro__
 
 
 @lru_cache(MAX_CLASSES)
 def native_base(kind: type) -> type:
-    """The nearest class that is not known to be written in Python. Unless it is `object`, it may
-    have state that `attributes` does not show."""
+    """Return the class or its nearest base that is not known to be written in Python.
+
+    Unless the result is `object`, instances may have state that `attributes` does not show.
+    """
     while kind.__base__ is not None and _adds_only_attributes(kind, kind.__base__):
         kind = kind.__base__
     return kind
 
 
 def _adds_only_attributes(kind: type, base: type) -> bool:
-    """Whether the class is what a ``class`` statement makes. Python has no flag for that, and the
-    classes of PyO3, pybind11 and nanobind look the same from outside. But their state takes room:
-    so every byte that the class adds to an object must be accounted for."""
+    """Return whether the class looks like plain Python, adding no native state to its base.
+
+    Python has no flag for that, and the classes of PyO3, pybind11 and nanobind look the same from
+    outside. But native state takes room, so every byte that the class adds to an instance must be
+    accounted for.
+    """
     if kind.__basicsize__ == object.__basicsize__ and kind.__module__ == "typing":
         return True  # `Generic`, which has no state
     return (
@@ -159,15 +178,15 @@ def _adds_only_attributes(kind: type, base: type) -> bool:
 
 
 def _added_pointers(kind: type, base: type) -> int:
-    """Its slots, and its ``__dict__`` and ``__weakref__`` unless Python keeps them elsewhere."""
+    """Count the slots, ``__dict__`` and ``__weakref__`` that the class adds to an object's size."""
     has_dict = bool(kind.__dictoffset__) and not kind.__flags__ & _MANAGED_DICT
     adds_dict = has_dict and not base.__dictoffset__
     adds_weakref = kind.__weakrefoffset__ > 0 and not base.__weakrefoffset__
-    return len(_own_slots(kind)) + adds_dict + adds_weakref
+    return len(_own_slots(kind)) + [adds_dict, adds_weakref].count(True)
 
 
 def attributes(item: Any) -> dict[str, Any]:
-    """All that the object holds in its ``__dict__`` and its slots."""
+    """Return a new dict of the object's attributes, from its ``__dict__`` and its slots."""
     kind: type = type(item)
     found = dict(vars(item)) if kind.__dictoffset__ else {}
     found.pop(ALIAS, None)
@@ -180,7 +199,7 @@ def attributes(item: Any) -> dict[str, Any]:
 
 
 def attributes_of_each(kind: type, items: list[Any]) -> list[dict[str, Any]]:
-    """The `attributes` of objects of one class. Do not change the dicts: they may be their own."""
+    """Return the `attributes` of many objects of one class. The dicts may be live: do not edit."""
     own: list[Any] = list(map(vars, items)) if kind.__dictoffset__ else [{}] * len(items)
     if set(map(type, own)) == {dict} and not any(map(contains, own, repeat(ALIAS))):
         states = list(map(dict.copy, own)) if _slots(kind) else own
@@ -192,16 +211,24 @@ def attributes_of_each(kind: type, items: list[Any]) -> list[dict[str, Any]]:
 
 
 def check_no_added_attributes(item: Any, is_own: Callable[[str], bool], advice: str) -> None:
-    """`WouldBeLost` if the application has set an attribute on this object of a library.
-    ``is_own``: whether the library itself uses a name."""
+    """Raise `WouldBeLost` if the application has set an attribute on a library's object.
+
+    Args:
+        item: The object.
+        is_own: Returns whether the library itself uses an attribute name.
+        advice: What the user can do instead, for the error message.
+    """
     for name, held in list(vars(item).items()):
         if not is_own(name) and not _is_accessor(item, name, held):
             raise WouldBeLost(f"its attribute {name!r} would be lost; {advice}")
 
 
 def _is_accessor(item: Any, name: str, held: Any) -> bool:
-    """An object may keep an accessor such as ``series.dt`` after its first use. The descriptor on
-    its class gives the accessor's factory: a class that may make objects of any other class."""
+    """Return whether an attribute is only a cached accessor, such as ``series.dt``.
+
+    The descriptor on the object's class gives the accessor's factory: a class whose call may return
+    an object of any other class.
+    """
     factory = getattr(type(item), name, None)
     if not isinstance(factory, type):
         return False
@@ -212,20 +239,24 @@ def _is_accessor(item: Any, name: str, held: Any) -> bool:
 
 
 def calendar_of(offset: Any) -> tuple[bytes, bytes] | None:
-    """The business days of an offset of pandas, which both its ``==`` and its pickle leave out."""
+    """Return a pandas offset's weekmask and holidays, which its ``==`` and pickle leave out."""
     calendar = getattr(offset, "calendar", None)
     return None if calendar is None else (calendar.weekmask.tobytes(), calendar.holidays.tobytes())
 
 
 def with_attributes(kind: type, values: Mapping[str, Any]) -> Any:
-    """The object that has these `attributes`. AttributeError if it has no room for one."""
+    """Create an object with these attributes, bypassing its constructor.
+
+    Raises:
+        AttributeError: The class has neither a slot nor a ``__dict__`` for an attribute.
+    """
     made: Any = object.__new__(kind)
     set_attributes(made, values)
     return made
 
 
 def each_with_attributes(kind: type, states: list[dict[str, Any]]) -> list[Any]:
-    """Return `with_attributes` for each of these dicts, which are given away to the objects."""
+    """Create an object from each dict like `with_attributes`, taking ownership of the dicts."""
     made: list[Any] = list(map(object.__new__, repeat(kind, len(states))))
     for name, slot in _slots(kind).items():
         is_set = list(map(contains, states, repeat(name)))
@@ -253,9 +284,11 @@ def _slots(kind: type) -> Mapping[str, MemberDescriptorType]:
 
 
 def _own_slots(kind: type) -> list[tuple[str, MemberDescriptorType]]:
+    if "__slots__" not in vars(kind):
+        return []
     return [
         (name, slot)
-        for name, slot in (vars(kind).items() if "__slots__" in vars(kind) else ())
+        for name, slot in vars(kind).items()
         if type(slot) is MemberDescriptorType and slot.__objclass__ is kind
-        if name == slot.__name__  # not a second name for it
+        if name == slot.__name__  # skip aliases of a slot
     ]

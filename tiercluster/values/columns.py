@@ -1,4 +1,4 @@
-"""A long list of items of one type as columns, which take no call of Python for each item.
+"""Stores a long list of items of one type as columns, which avoids a Python call per item.
 
     [(1, "a"), (2, "b"), ...]  <-->  [1, 2, ...], ["a", "b", ...]
 
@@ -18,16 +18,22 @@ from typing import Any, Final, NamedTuple
 
 from .allowed import are_leaves, are_texts, checked_text, exactly
 
-MAX_GROUP_CELLS: Final = 32  # of lists or sets that are joined; longer ones gain nothing
-MAX_LABEL_CHARS: Final = 100  # of a key that is stored once, and printed with each of the dicts
-MAX_JOINED_CHARS: Final = 64  # of texts that are joined, on average; longer ones gain nothing
+MAX_GROUP_CELLS: Final = 32  # longer lists or sets gain nothing from being concatenated
+# The longest dict key that is stored only once. Printing the value repeats it for each dict.
+MAX_LABEL_CHARS: Final = 100
+MAX_JOINED_CHARS: Final = 64  # texts that are longer on average gain nothing from joining
 
 _FORMATS: dict[type, str] = {int: "BbHhiq", float: "d"}  # of `struct`
 
 
 class Columns(NamedTuple):
-    """``split`` returns the columns of a list, or None if its items are not alike. ``join`` takes
-    the class and the columns, which a hostile writer may have chosen, and yields the items."""
+    """The functions that convert a list of items of one type to columns and back.
+
+    Attributes:
+        split: Returns the columns of a list, or None if its items are not alike.
+        join: Takes the class and the columns, which a hostile writer may have chosen, and yields
+            the items.
+    """
 
     split: Callable[[list[Any]], Sequence[Any] | None]
     join: Callable[..., Iterable[Any]]
@@ -71,7 +77,10 @@ def _are_labels(keys: list[Any]) -> bool:
 
 
 def _split_groups(groups: list[Any]) -> list[Any] | None:
-    """Only of leaves: if the lists contained themselves, their cells would grow at each level."""
+    """Flatten short lists or sets into their sizes and their items; None if they do not qualify.
+
+    The items must be primitive: lists that contain themselves would grow at each level.
+    """
     if max(sizes := list(map(len, groups))) > MAX_GROUP_CELLS:
         return None
     cells = list(chain.from_iterable(groups))
@@ -88,12 +97,14 @@ def _join_groups(kind: type, sizes: Any, cells: Any) -> Iterable[Any]:
 
 
 def _split_times(times: list[datetime]) -> list[Any] | None:
-    is_plain = all((one.tzinfo is None or one.tzinfo is UTC) and not one.fold for one in times)
+    is_plain = all(
+        (moment.tzinfo is None or moment.tzinfo is UTC) and not moment.fold for moment in times
+    )
     return [list(map(datetime.isoformat, times))] if is_plain else None
 
 
 def packed_numbers(numbers: list[Any]) -> tuple[str, bytes] | None:
-    """Integers, or floats, in the narrowest format that holds them all; None if none does."""
+    """Pack ints or floats in the narrowest `struct` format; return (code, bytes) or None."""
     arguments = tuple(numbers)
     for code in _FORMATS[type(numbers[0])]:
         with suppress(struct.error):
@@ -102,7 +113,7 @@ def packed_numbers(numbers: list[Any]) -> tuple[str, bytes] | None:
 
 
 def unpacked_numbers(code: Any, data: Any) -> list[Any]:
-    """The reverse of `packed_numbers`; ValueError for anything that it does not return."""
+    """Reverse `packed_numbers`, raising ValueError for an unknown format or truncated data."""
     if exactly(str, code) not in chain.from_iterable(_FORMATS.values()):
         raise ValueError("some numbers have an unknown format")
     count, rest = divmod(len(exactly(bytes, data)), struct.calcsize(f"<{code}"))

@@ -13,7 +13,7 @@ Key = str | bytes
 
 
 def namespaced_key(namespace: bytes, key: bytes) -> bytes:
-    """A key with its namespace, unambiguous for any bytes in either."""
+    """Encode a key as the namespace's length byte, the namespace, and the key."""
     return bytes((len(namespace),)) + namespace + key
 
 
@@ -24,13 +24,14 @@ TAGS_MARK = b"\0tags:"
 SPARE_MARK = b"\0\0\0+"  # ends the id of a tag's spare token
 RATES_MARK = b"\0rate:"
 CATALOG = b"\0functions"  # the namespace of `memoize/catalog/catalog.py`
-UPLOADS = b"\0uploads"  # that of the leases in `store/parts.py`
+UPLOADS = b"\0uploads"  # the namespace of the upload leases in `store/parts.py`
 MAX_USER_NAMESPACE_BYTES = MAX_NAMESPACE_BYTES - len(LOCKS_MARK)
 
 # The encoded prefixes of the databases that Redis clients SELECT. Database 0 has no namespace.
 DATABASE_MARK = b"redis-db"
 DATABASES = tuple(namespaced_key(DATABASE_MARK + b"%d" % n if n else b"", b"") for n in range(16))
-SCRIPTS = namespaced_key(b"redis-scripts", b"")  # of the sources from SCRIPT LOAD, by their digests
+# The prefix of the sources from SCRIPT LOAD, which are stored by digest.
+SCRIPTS = namespaced_key(b"redis-scripts", b"")
 
 
 def encode_key(key: Key) -> bytes:
@@ -55,7 +56,7 @@ def encode_text(text: str) -> bytes:
 
 
 def decode_text(key: bytes) -> str:
-    """A key as scans return it: bytes that are not UTF-8 become lone surrogates (PEP 383)."""
+    """Decode a key as UTF-8, turning invalid bytes into lone surrogates (PEP 383)."""
     return key.decode("utf-8", "surrogateescape")
 
 
@@ -87,7 +88,7 @@ def is_token(encoded_key: bytes) -> bool:
 
 
 def spare_id(tag_id: bytes) -> bytes:
-    """Return the id under which a tag has a token while its usual one is out of reach."""
+    """Return the id of a tag's fallback token, used while its usual token is unreachable."""
     return tag_id[: -len(SPARE_MARK)] + SPARE_MARK
 
 
@@ -97,15 +98,14 @@ def has_spare(encoded_key: bytes) -> bool:
 
 
 def namespace_of(encoded_key: bytes) -> bytes:
-    """The namespace of an encoded key; for a lock, a tag or a rate limit, the one that it is
-    for."""
+    """Return an encoded key's namespace; for a lock, tag or rate limit, the user's namespace."""
     name = encoded_key[1 : 1 + encoded_key[0]]
     is_companion = name.startswith((LOCKS_MARK, TAGS_MARK, RATES_MARK))
     return name.partition(b":")[2] if is_companion else name
 
 
 def scope_prefix(namespace: bytes) -> str:
-    """What the keys for this namespace begin with in CATALOG and UPLOADS, which serve all."""
+    """Return the prefix of a user namespace's keys within the shared CATALOG and UPLOADS."""
     return f"{namespace.hex()}:"
 
 
@@ -113,11 +113,14 @@ _SCOPE_PREFIX = re.compile(rb"((?:[0-9a-f]{2}){0,%d}):" % MAX_USER_NAMESPACE_BYT
 
 
 def scope_of(prefix: bytes) -> bytes | None:
-    """The user's namespace to which all keys with this encoded prefix belong, internal ones
-    included. None if there is no single one."""
+    """Return the user namespace that all keys with this encoded prefix belong to, or None.
+
+    Internal keys, such as locks and catalog records, belong to the namespace that they serve.
+    """
     name = namespace_of(prefix)
     end = 1 + prefix[0]
-    # Not by ``name``: the companions of these two are nobody's, and no quota would count them.
+    # Test the raw namespace instead of ``name``. The locks, tags and rate limits of CATALOG and
+    # UPLOADS belong to no user, and no quota would count them.
     if prefix[1:end] in (CATALOG, UPLOADS) and (found := _SCOPE_PREFIX.match(prefix, end)):
         name = bytes.fromhex(found[1].decode())
     return None if name.startswith(b"\0") else name
@@ -143,7 +146,7 @@ class Space:
         return self.prefix + encode_key(key)
 
     def encode_keys(self, keys: Sequence[Key]) -> list[bytes]:
-        """`encoded_key` for each key; strings are encoded and checked together."""
+        """Apply `encode_key` to each key; strings are encoded and checked in bulk."""
         found = self._encode_texts(keys)
         sizes = {size - len(self.prefix) for size in set(map(len, found))}
         if len(found) == len(keys) > 0 and 0 < min(sizes) <= max(sizes) <= MAX_KEY_BYTES:
@@ -151,8 +154,10 @@ class Space:
         return [self.encode_key(key) for key in keys]
 
     def _encode_texts(self, keys: Sequence[Key]) -> list[bytes]:
-        """Encode all keys at once. If some are not strings or contain `_BETWEEN`, the result does
-        not have the length of ``keys``."""
+        """Encode string keys in bulk.
+
+        If a key is not a string or contains `_BETWEEN`, the result differs in length from ``keys``.
+        """
         prefix = self._prefix_text
         if prefix is None:
             return []
@@ -166,28 +171,28 @@ class Space:
         return self.prefix + encode_prefix(prefix)
 
     def text(self, encoded_key: bytes) -> str:
-        """The user's key for an encoded key of this namespace."""
+        """Strip this namespace from an encoded key, and return the user's key as text."""
         return decode_text(encoded_key[len(self.prefix) :])
 
     def locks(self) -> Space:
-        """The companion namespace for locks."""
+        """Return the internal namespace that holds this namespace's locks."""
         return Space(LOCKS_MARK + self.name)
 
     def tags(self) -> Space:
-        """The companion namespace for tag tokens."""
+        """Return the internal namespace that holds this namespace's tag tokens."""
         return Space(TAGS_MARK + self.name)
 
     def rates(self) -> Space:
-        """The companion namespace for rate limits."""
+        """Return the internal namespace that holds this namespace's rate limits."""
         return Space(RATES_MARK + self.name)
 
     def all_prefixes(self) -> list[bytes]:
-        """Its own prefix, and those of its companions."""
-        return [one.prefix for one in (self, self.tags(), self.rates(), self.locks())]
+        """Return the key prefixes of this namespace, and of its tags, rate limits and locks."""
+        return [space.prefix for space in (self, self.tags(), self.rates(), self.locks())]
 
 
 def _text_or_none(prefix: bytes) -> str | None:
-    """The prefix as text if it can be put before keys in bulk, else None."""
+    """Return the prefix as text, or None if it cannot be used to encode keys in bulk."""
     try:
         text = prefix.decode()
     except UnicodeDecodeError:  # the length byte of a long namespace is not valid UTF-8

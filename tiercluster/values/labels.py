@@ -9,7 +9,7 @@ OTHER = "(other)"
 
 
 def label_of(namespace: bytes | None) -> str:
-    """A namespace for people and monitors. No two have the same label."""
+    """Return a unique, printable label for a namespace. None stands for all other namespaces."""
     if not namespace:
         return OTHER if namespace is None else DEFAULT
     label = printable(namespace)
@@ -17,8 +17,11 @@ def label_of(namespace: bytes | None) -> str:
 
 
 def printable(name: bytes) -> str:
-    r"""Any bytes as one line of visible text: backslashes, control characters, bytes that are not
-    UTF-8 and spaces at either end are written as ``\xNN``."""
+    r"""Render any bytes as one line of visible text.
+
+    Backslashes, control characters and bytes that are not UTF-8 are written as ``\xNN``. So are
+    spaces, if the name begins or ends with one.
+    """
     text = decode_text(name)
     hidden = "\\" if text == text.strip(" ") else "\\ "
     return "".join([c if c.isprintable() and c not in hidden else _escaped(c) for c in text])

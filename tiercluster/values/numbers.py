@@ -11,7 +11,12 @@ _LARGEST = sys.float_info.max
 
 
 def number(name: str, value: float, least: float = -math.inf, most: float = math.inf) -> float:
-    """TypeError if ``value`` is not a number, ValueError if it is NaN or out of range."""
+    """Validate the argument called ``name``, and return it as a finite float.
+
+    Raises:
+        TypeError: The value is not a number.
+        ValueError: The value is NaN or out of range.
+    """
     if isinstance(value, bool) or not isinstance(value, int | float):
         raise TypeError(f"{name} must be a number, not {value!r}")
     if not least <= value <= most:

@@ -16,7 +16,7 @@ from typing import Final, Protocol
 Buffer = bytes | bytearray | memoryview  # flat, so that `len` counts its bytes
 
 ALIGNMENT: Final = 64  # as in .npy and Arrow
-MIN_ALIGNMENT: Final = 16  # of an address: what any element needs, and what `bytearray` gives
+MIN_ALIGNMENT: Final = 16  # enough for any element's address, and what `bytearray` provides
 _LENGTH = struct.Struct(">Q")
 
 
@@ -32,13 +32,15 @@ class Section:
     """A part of a value that is stored outside of its CBOR, and read back as a `memoryview`."""
 
     def buffers(self) -> Sequence[Buffer]:
-        """Its bytes, without copying them where possible. TypeError or ValueError if it cannot be
-        stored."""
+        """Return the section's bytes, without copying them where possible.
+
+        Raises TypeError or ValueError if the section cannot be stored.
+        """
         raise NotImplementedError
 
 
 def join(sections: Iterable[Sequence[Buffer]]) -> list[Buffer]:
-    """The buffers of the whole value."""
+    """Return the buffers of a whole value: each section, preceded by its length and padding."""
     joined: list[Buffer] = []
     end = 0
     for buffers in sections:
@@ -50,8 +52,11 @@ def join(sections: Iterable[Sequence[Buffer]]) -> list[Buffer]:
 
 
 def split(data: Buffer) -> Iterator[memoryview]:
-    """The sections, each writable and aligned: within ``data`` if that allows it, else a copy.
-    ValueError if more are taken than there are."""
+    """Yield the sections as views, copying those that are read-only or misaligned in ``data``.
+
+    Raises:
+        ValueError: The caller takes more sections than there are.
+    """
     whole = memoryview(data)
     for start, end in spans(whole):
         section = whole[start:end]
@@ -59,7 +64,7 @@ def split(data: Buffer) -> Iterator[memoryview]:
 
 
 def spans(data: Sliceable) -> Iterator[tuple[int, int]]:
-    """Where each section starts and ends. Raises as `split`."""
+    """Yield each section's start and end offset; ValueError if more are taken than exist."""
     end = 0
     while (start := _start_after(end)) <= len(data):
         end = start + _LENGTH.unpack(data[end : end + _LENGTH.size])[0]

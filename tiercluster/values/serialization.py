@@ -88,8 +88,7 @@ def seconds(ttl: TTL) -> float | None:
 
 
 class Encoding(IntEnum):
-    """The flags byte of an entry. INT is 0, which is also the flag of counters created by a
-    node."""
+    """The encoding in an entry's flags byte. Counters that a node creates have INT, which is 0."""
 
     INT = 0
     RAW = 1
@@ -114,7 +113,7 @@ IN_SECTIONS: Final = frozenset((int(Encoding.CBOR_SECTIONS), int(Encoding.PICKLE
 RAW_FLAGS: Final = bytes((RAW,))  # for one value
 
 PERSISTENT: Final = 0x80  # in the flags of an entry that must survive a crash
-COST: Final = 0x70  # the bits of a position in COSTS_S
+COST: Final = 0x70  # the mask of the cost class, which is an index into COSTS_S
 COST_SHIFT: Final = 4
 ENCODING: Final = 0x0F
 TO_ENCODINGS: Final = bytes(flags & ENCODING for flags in range(256))  # for `bytes.translate`
@@ -122,11 +121,12 @@ TO_ENCODINGS: Final = bytes(flags & ENCODING for flags in range(256))  # for `by
 COSTLY_S: Final = 0.1  # a value that took less counts as having no cost
 # The least cost of each class after the first: 0.1 s, 0.5 s, and so on to 26 minutes.
 _LEAST_COSTS_S = tuple(COSTLY_S * 5**step for step in range(COST >> COST_SHIFT))
-COSTS_S: Final = (0.0, *(least_s * math.sqrt(5) for least_s in _LEAST_COSTS_S))  # the typical ones
+# The typical cost of each class.
+COSTS_S: Final = (0.0, *(least_s * math.sqrt(5) for least_s in _LEAST_COSTS_S))
 
 
 def cost_flags(cost_s: float) -> int:
-    """The bits COST of an entry whose value took so many seconds to compute."""
+    """Return the COST bits for a value that took this many seconds to compute."""
     return bisect_right(_LEAST_COSTS_S, cost_s) << COST_SHIFT
 
 
@@ -171,7 +171,10 @@ class _Json:
 
 
 def _check_json_depth(data: bytes) -> None:
-    """The parser recurses, and overflows the stack if the program has raised Python's limit."""
+    """Raise ValueError if the JSON is nested more than MAX_DEPTH levels deep.
+
+    The parser recurses, and would overflow the stack in a program that has raised Python's limit.
+    """
     if len(data) <= shapes.MAX_DEPTH:
         return
     if b"\\" in data:
@@ -184,14 +187,17 @@ def _check_json_depth(data: bytes) -> None:
     raise ValueError(f"JSON that is cut off, or nested more than {shapes.MAX_DEPTH} levels deep")
 
 
-MAX_BIG_INT_BYTES: Final = 1024  # arithmetic on an integer takes the square of its length
-# How an integer of 256 bytes or more begins, by its first byte.
+MAX_BIG_INT_BYTES: Final = 1024  # arithmetic on an integer takes time quadratic in its length
+# The patterns of the CBOR header of an integer of 256 bytes or more, by their first byte.
 _LONG_INT_HEADS = {tag: re.compile(b"%c[\x59\x5a]" % tag) for tag in (0xC2, 0xC3)}
 
 
 def _may_hold_long_int(data: bytes) -> bool:
-    """Search for such a head. Ruling out its first byte, as in most text, is far quicker."""
-    end = len(data) - MAX_BIG_INT_BYTES  # after it, there is no room for one that is too long
+    """Return whether the CBOR may contain an oversized integer, by searching for its header.
+
+    The header's first byte is sought first, which is far quicker and rules out most text.
+    """
+    end = len(data) - MAX_BIG_INT_BYTES  # an oversized integer cannot start later than this
     return any(tag in data and head.search(data, 0, end) for tag, head in _LONG_INT_HEADS.items())
 
 
@@ -211,20 +217,23 @@ def _pair_of(kind: type, item: Any) -> tuple[Any, Any]:
 
 
 class _Tags(dict[int, Any]):
-    """The decoders of the allowed tags. After a KeyError cbor2 would use a decoder of its own: with
-    references, a few bytes can double a value again and again, and a regular expression or a mail
-    can take a second for each kilobyte."""
+    """The decoders of the allowed CBOR tags. Any other tag raises ValueError.
+
+    After a KeyError, cbor2 would use its own decoders, which are unsafe. With references, a few
+    bytes can double a value again and again, and a regular expression or a MIME message can take a
+    second per kilobyte.
+    """
 
     def __missing__(self, tag: int) -> NoReturn:
         raise ValueError(f"the CBOR tag {tag} is not allowed in a value")
 
     def plus(self, readers: Mapping[int, Callable[[Any], Any]]) -> _Tags:
-        """A copy with these functions, each of which takes the content of its tag."""
+        """Return a copy with additional decoders, each of which takes the content of its tag."""
         return _Tags({**self, **{tag: _decoder(read) for tag, read in readers.items()}})
 
 
 def _decoder(read: Callable[[Any], Any]) -> Any:
-    """cbor2 calls a decoder of this form half a microsecond faster than a plain function."""
+    """Wrap a tag's reader in the form that cbor2 calls fastest, saving half a microsecond."""
     return cbor2.shareable_decoder(lambda immutable: (None, read))
 
 
@@ -291,7 +300,11 @@ class _Pickle:
 
 
 def stays_in_band(arrays: list[list[Buffer]], buffer: pickle.PickleBuffer) -> bool:
-    """The ``buffer_callback`` of a pickler, which adds the large buffers to ``arrays``."""
+    """Serve as a pickler's ``buffer_callback``, diverting large buffers into ``arrays``.
+
+    Returns:
+        True for a small buffer, which stays inside the pickle.
+    """
     raw = buffer.raw()
     if len(raw) < MIN_PICKLE_SECTION_BYTES:
         return True
@@ -311,7 +324,7 @@ _BUILT_IN: dict[str, tuple[Encoding, Serializer | _Cbor | _Pickle]] = {
     "pickle": (Encoding.PICKLE, _Pickle()),
 }
 _READERS: dict[Encoding, Callable[[Any], Any]] = {
-    **{flags: one.loads for flags, one in _BUILT_IN.values()},
+    **{flags: serializer.loads for flags, serializer in _BUILT_IN.values()},
     Encoding.CBOR_SECTIONS: _load_cbor_sections,
     Encoding.PICKLE_SECTIONS: _load_pickle_sections,
 }
@@ -327,14 +340,22 @@ _READABLE: dict[Encoding, tuple[Encoding, ...]] = {
 
 
 class ValueCodec:
-    """How one client encodes and decodes values. ``encoded_key``: the key of the entry, with its
-    namespace, for a subclass that signs them. A value above ``max_entry_bytes`` is `Large`."""
+    """How one client encodes and decodes values.
+
+    The methods take the entry's ``encoded_key`` only for subclasses that sign values. A value above
+    ``max_entry_bytes`` is encoded as `Large`.
+    """
 
     __slots__ = ("_dumps", "_encoding", "_readers", "_takes_bytes", "max_entry_bytes", "name")
     signs: ClassVar[bool] = False
 
     def __init__(self, serializer: str | Serializer) -> None:
-        """ValueError for an unknown name, TypeError for an object without dumps and loads."""
+        """Create the codec for a built-in serializer's name, or for a custom serializer.
+
+        Raises:
+            ValueError: The name is unknown.
+            TypeError: The object lacks ``dumps`` or ``loads``.
+        """
         if isinstance(serializer, str):
             if serializer not in _BUILT_IN:
                 raise ValueError(
@@ -363,17 +384,17 @@ class ValueCodec:
         return not self.signs and self._encoding is not Encoding.CUSTOM
 
     def with_limit(self, max_entry_bytes: int) -> ValueCodec:
-        """A codec with this ``max_entry_bytes``. Other clients may share this one."""
+        """Return a copy with this ``max_entry_bytes``, as other clients may share the original."""
         limited = copy(self)
         limited.max_entry_bytes = max_entry_bytes
         return limited
 
     def with_serializer(self, serializer: str | Serializer) -> ValueCodec:
-        """A codec of the same kind for another serializer."""
+        """Return a codec of the same kind for another serializer."""
         return ValueCodec(serializer)
 
     def encode(self, value: Any, encoded_key: bytes = b"") -> tuple[bytes | Large, int]:
-        """Return (bytes, flags), as `as_entry` does. SerializationError if that fails."""
+        """Encode a value into its bytes (or `Large`) and flags; SerializationError on failure."""
         kind = type(value)
         if kind is int and MIN_INT <= value <= MAX_INT:
             return b"%d" % value, INT
@@ -390,15 +411,17 @@ class ValueCodec:
         return data, flags
 
     def encode_buffers(self, value: Any, encoded_key: bytes = b"") -> tuple[Sequence[Buffer], int]:
-        """Like `encode`, but always as buffers that are to be stored one after the other.
-        Those of a large value's arrays are the arrays' own memory, and change if they do."""
+        """Encode a value of any size into a sequence of buffers, and its flags.
+
+        The buffers of a large value may be its arrays' own memory, and change if the arrays do.
+        """
         data, flags = self.encode(value, encoded_key)
         return (data.buffers, data.flags) if isinstance(data, Large) else ((data,), flags)
 
     def encode_many(
         self, values: Collection[Any], encoded_keys: Sequence[bytes]
     ) -> tuple[Sequence[bytes | Large], bytes]:
-        """`encode` for each value: the bytes of each, and all flags, one byte each."""
+        """Encode many values. Return the data of each, and their flags as one byte per value."""
         if self._takes_bytes and _ALL_BYTES.issuperset(map(type, values)):
             datas = tuple(values)
             if max(map(len, datas), default=0) <= self.max_entry_bytes:
@@ -418,15 +441,22 @@ class ValueCodec:
         return data
 
     def with_trace(self, data: Buffer, flags: int, trace: bytes) -> Any:
-        """Return what `decode` is to get for a stored value whose trace has been accepted."""
+        """Return the data to pass to `decode` once a cached result's trace has been validated.
+
+        The trace lists what the function has read. This codec ignores it; a signing codec needs it.
+        """
         return data
 
     def decode(self, data: Buffer, flags: int, encoded_key: bytes = b"") -> Any:
-        """The value; SerializationError if the bytes do not match the flags, or need a serializer
-        that this client does not have.
+        """Decode a stored value.
 
-        Writable ``data`` is given away: the value's arrays are built on it, without a copy if it
-        starts at a multiple of 16, as a `bytearray` does. Of other data they are copies."""
+        The value takes ownership of writable ``data``. Its arrays use that memory without a copy if
+        it is aligned to 16 bytes, as a `bytearray` is. Otherwise the arrays are copies.
+
+        Raises:
+            SerializationError: The bytes do not match the flags, or need a serializer that this
+                client does not have.
+        """
         if type(data) is not bytes and flags not in IN_SECTIONS:
             data = bytes(data)
         if flags == RAW and RAW in self._readers:
@@ -456,8 +486,11 @@ class ValueCodec:
         flags: bytes | bytearray,
         encoded_keys: Sequence[bytes],
     ) -> Iterable[tuple[K, Any]]:
-        """`decode` for each item that is not None, with its key. If one cannot be read,
-        SerializationError comes at the end."""
+        """Decode each item of ``datas`` that is not None, giving pairs of key and value.
+
+        Raises:
+            SerializationError: An item is unreadable. This is raised after all readable items.
+        """
         if flags.count(RAW) == len(flags) and RAW in self._readers and all(datas):
             return zip(keys, datas, strict=True)
         return self._decode_each(keys, datas, flags, encoded_keys)
@@ -501,16 +534,18 @@ Tokens = tuple[tuple[bytes, bytes], ...]  # the id of each tag, and the token it
 
 
 class Metadata(NamedTuple):
-    """What goes with a value. Its tokens, cost and trace are stored; the rest guides its write.
+    """The metadata of a value. Tokens, cost and trace are stored; the rest guides the write.
 
     Attributes:
-        cost_s: How long it took to make the value, 0 if unknown.
-        keeps_cost: Readers need ``cost_s``, so it is worth an envelope. Else it guides eviction.
+        tokens: The id of each of the value's tags, with the token that the tag had.
+        cost_s: How long the value took to compute; 0 if unknown.
+        keeps_cost: Readers need ``cost_s``, so it justifies an envelope. Otherwise the cost only
+            guides eviction.
         is_optional: The writer can do without caching the value, so a full disk may refuse it.
-        persist: That argument of the call or the cached function.
+        persist: The ``persist`` argument of the call or the cached function.
         has_persistent_tokens: All of ``tokens`` are known to be persistent.
-        trace: What a cached function has read to make the value.
-        busy_s: For the record of a cached function's result.
+        trace: What a cached function has read to compute the value.
+        busy_s: Passed on to the catalog's record of a cached function's result.
     """
 
     tokens: Tokens = ()
@@ -527,14 +562,20 @@ NO_METADATA = Metadata()
 
 
 class Envelope(NamedTuple):
+    """A parsed envelope: the metadata, and the bytes and flags of the value inside."""
+
     metadata: Metadata
     data: bytes
     flags: int
 
 
 class Large(NamedTuple):
-    """An encoded value that is to be stored in files. ``buffers`` may be the memory of its arrays.
-    ``may_be_entry``: a file was chosen only for speed, so it is not worth waiting for a disk."""
+    """An encoded value that is to be stored in files.
+
+    Attributes:
+        buffers: The value's bytes, which may be the memory of its arrays.
+        may_be_entry: A file was chosen only for speed, so it is not worth waiting for a slow disk.
+    """
 
     buffers: Sequence[Buffer]
     flags: int
@@ -547,15 +588,20 @@ class Large(NamedTuple):
 
 
 def as_entry(buffers: Sequence[Buffer], flags: int, max_bytes: int) -> tuple[bytes | Large, int]:
-    """The bytes and flags of the value's entry; `Large` stands for a manifest that is to come."""
+    """Join the buffers into an entry's bytes and flags, or wrap them as `Large` if too big."""
     if sum(map(len, buffers)) > max_bytes:
         return Large(buffers, flags), ENVELOPE
     return b"".join(buffers), flags
 
 
 def checked_tags(tags: Iterable[Key]) -> tuple[Key, ...]:
-    """ValueError for too many tags, InvalidKey for a tag that is not a valid key, TypeError for a
-    string instead of a list."""
+    """Validate the ``tags`` argument of a call, and return it as a tuple.
+
+    Raises:
+        ValueError: There are more than MAX_TAGS tags.
+        InvalidKey: A tag is not a valid key.
+        TypeError: A single string was given instead of a list.
+    """
     if isinstance(tags, str | bytes):
         raise TypeError(f"tags must be a list of tags, not {tags!r}")
     known = tuple(tags)
@@ -567,12 +613,16 @@ def checked_tags(tags: Iterable[Key]) -> tuple[Key, ...]:
 
 
 def tag_ids(tags: Iterable[Key]) -> tuple[bytes, ...]:
-    """The distinct ids of the tags. Raises like `checked_tags`."""
+    """Validate the tags like `checked_tags`, and return their distinct 16-byte ids."""
     return tuple(dict.fromkeys(xxh3_128_digest(encode_key(tag)) for tag in checked_tags(tags)))
 
 
 def seal(data: bytes | Large, flags: int, metadata: Metadata) -> tuple[bytes | Large, int]:
-    """An entry with this metadata, which may make its value `Large`."""
+    """Attach metadata to an encoded value, and return the entry's data and flags.
+
+    The value gets an envelope only if the metadata needs one, and becomes `Large` if it then no
+    longer fits an entry.
+    """
     if isinstance(data, Large):
         return data._replace(metadata=metadata), flags
     if not (metadata.tokens or metadata.trace or (metadata.cost_s and metadata.keeps_cost)):
@@ -587,14 +637,14 @@ def in_envelope(data: bytes, flags: int, metadata: Metadata) -> bytes:
 
 def _head(flags: int, metadata: Metadata, size_bytes: int) -> bytes:
     count = len(metadata.tokens)
-    tokens = b"".join([_TAG.pack(*one) for one in metadata.tokens])
+    tokens = b"".join([_TAG.pack(*pair) for pair in metadata.tokens])
     if not metadata.trace:
         return _HEAD.pack(flags, count, metadata.cost_s) + tokens
     return _HEAD.pack(flags, count | _TRACED, metadata.cost_s) + tokens + _SIZE.pack(size_bytes)
 
 
 def in_one_entry(value: Large) -> bytes | None:
-    """The envelope with all of the value in it; None if no entry can be that large."""
+    """Pack a `Large` value into a single envelope; None if that exceeds MAX_VALUE_BYTES."""
     if value.size_bytes > MAX_VALUE_BYTES:
         return None
     head = _head(value.flags, value.metadata, value.size_bytes)
@@ -603,7 +653,7 @@ def in_one_entry(value: Large) -> bytes | None:
 
 
 def with_cost(cost: float | timedelta) -> Metadata:
-    """The metadata for the ``cost`` argument of a write; TypeError or ValueError."""
+    """Convert a write's ``cost`` argument to metadata; TypeError or ValueError if it is invalid."""
     cost_s = cost.total_seconds() if isinstance(cost, timedelta) else cost
     if not isinstance(cost_s, int | float) or isinstance(cost_s, bool):
         raise TypeError(f"cost must be a number of seconds or a timedelta, not {cost!r}")
@@ -613,7 +663,7 @@ def with_cost(cost: float | timedelta) -> Metadata:
 
 
 def checked_persist(persist: object) -> bool | None:
-    """TypeError unless this is a valid ``persist`` argument."""
+    """Return the ``persist`` argument, raising TypeError unless it is True, False or None."""
     if persist is None or isinstance(persist, bool):
         return persist
     raise TypeError(f"persist must be True, False or None, not {persist!r}")
@@ -625,9 +675,11 @@ def is_manifest(data: bytes, flags: int) -> bool:
 
 
 def head_of(data: bytes, flags: int) -> bytes:
-    """What tells whether an entry is valid, without its value: the metadata of an envelope but
-    its trace, with the manifest if it holds one. Empty for any other entry. A head is its own
-    head."""
+    """Return an entry's head: the leading bytes that suffice to check whether it is valid.
+
+    The head is an envelope's metadata without the trace, plus the manifest of a large value. It is
+    empty for an entry without an envelope. Given a head, this returns it unchanged.
+    """
     if flags & ENCODING != ENVELOPE:
         return b""
     if len(data) < _HEAD.size:
@@ -648,7 +700,7 @@ def inner_size(head: bytes, entry_bytes: int) -> int:
 
 
 def claim_placeholder(token: int) -> bytes:
-    """The envelope with which a cached function claims an absent key. ``token``: of 64 bits."""
+    """Build the entry that marks an absent key as being computed, with a 64-bit ``token``."""
     return _CLAIM_HEAD + token.to_bytes(TOKEN_BYTES, signed=True)
 
 
@@ -658,7 +710,7 @@ def is_claim(data: bytes, flags: int) -> bool:
 
 
 def unseal(sealed: bytes) -> Envelope:
-    """SerializationError if the bytes are not a valid envelope."""
+    """Parse an envelope into metadata and value, raising SerializationError if it is invalid."""
     try:
         flags, count, cost_s = _HEAD.unpack_from(sealed)
         is_traced = bool(count & _TRACED)

@@ -77,11 +77,13 @@ T = TypeVar("T")
 
 MAX_DEPTH: Final = 200  # writing some thousands of levels overflows the stack of cbor2 (SIGSEGV)
 MAX_CONTAINERS: Final = 2 * MAX_DEPTH + 1  # a tag and a list for each level, and a big integer
-MAX_FLAG_VALUES: Final = 10_000  # of one `Flag` class that is not an `IntFlag`
+MAX_FLAG_VALUES: Final = 10_000  # the most combinations of a `Flag` class that is no `IntFlag`
 MIN_ROWS: Final = 32  # a shorter list is quicker item by item
 MIN_NUMBERS: Final = 1000  # the same for numbers or texts, which cbor2 handles by itself
-MAX_COLUMNS_DEPTH: Final = 12  # or a long list that contains itself would be split at each level
-ROW_BYTES: Final = 2  # of padding; or columns within columns would make many objects of each byte
+# Deeper lists are not split, or a long list that contains itself would be split at each level.
+MAX_COLUMNS_DEPTH: Final = 12
+# Padding per row, without which nested columns could make many objects of each stored byte.
+ROW_BYTES: Final = 2
 NAMED: Final = 27  # http://cbor.schmorp.de/generic-object
 # For each library, its module in `arrays` and the extra that installs it.
 LIBRARIES: Final = {
@@ -90,10 +92,10 @@ LIBRARIES: Final = {
     "numpy.ma": ("masked", "numpy"),
     "PIL": ("pillow", "pillow"),
 }
-_SECTION = "section"  # the name of what stands in the CBOR for the next section
-_COLUMNS = "columns"  # and of a list that is stored as `columns`
-_NUMBERS = "numbers"  # or as `packed_numbers`
-_TEXTS = "texts"  # or as `joined_texts`
+_SECTION = "section"  # the name of the CBOR placeholder for the next section
+_COLUMNS = "columns"  # the name of a list that is stored as `columns`
+_NUMBERS = "numbers"  # the name of a list that is stored by `packed_numbers`
+_TEXTS = "texts"  # the name of a list that is stored by `joined_texts`
 _JSON_LEAVES = LEAVES - {bytes}
 _IN_CBOR: frozenset[type] = frozenset((date, Fraction, complex, UUID))
 _WITHOUT_COLUMNS = _IN_CBOR - COLUMNS.keys()
@@ -103,12 +105,18 @@ _TOO_DEEP = f"it is nested more than {MAX_DEPTH} levels deep, or contains itself
 
 
 class Shape(NamedTuple):
-    """``components`` takes an object apart, and ``make`` makes it of its class and those
-    components. ``key`` replaces ``components`` in a fingerprint. It has hashes in place of any
-    `Section`, the same however the data lies in memory, and need not check that the object can be
-    stored. ``pickled`` gets an object that is about to be pickled, also of a subclass. It raises
-    `WouldBeLost`, or returns a reduction, or NotImplemented for the object's own. ``columns``: a
-    quicker way for many objects than the components of each."""
+    """How the objects of one class are taken apart for storage, and rebuilt.
+
+    Attributes:
+        components: Takes an object apart into storable values.
+        make: Rebuilds the object from its class and those components.
+        key: Replaces ``components`` when the object is hashed for a cache key. It returns hashes in
+            place of any `Section`, whatever the memory layout, and need not check that the object
+            can be stored.
+        pickled: Called with an object that is about to be pickled, also of a subclass. It raises
+            `WouldBeLost`, or returns a reduction, or NotImplemented to use the object's own.
+        columns: A quicker encoding for a long list of such objects.
+    """
 
     components: Callable[[Any], Collection[Any]]
     make: Callable[..., Any]
@@ -118,8 +126,12 @@ class Shape(NamedTuple):
 
 
 def dumps(value: Any, sections: list[Section]) -> bytes:
-    """Encode a value, and add its arrays to ``sections``. TypeError if it would be read back as
-    something else, ValueError if it is nested too deeply."""
+    """Encode a value as CBOR, and append its arrays to ``sections``.
+
+    Raises:
+        TypeError: The value would be read back as something else.
+        ValueError: The value is nested too deeply.
+    """
     return cbor2.dumps(_for_cbor(value, MAX_DEPTH, sections))
 
 
@@ -132,7 +144,8 @@ def _for_cbor(value: Any, levels: int, sections: list[Section]) -> Any:
     if kind is list:
         is_long = len(value) >= MIN_ROWS and levels > MAX_DEPTH - MAX_COLUMNS_DEPTH
         return (_long_list if is_long else _each)(value, levels - 1, sections)
-    # Other keys and members go by name: cbor2 would hash them before the reader has checked them.
+    # Dicts and sets with other keys than strings are stored under tag 27. Otherwise cbor2 would
+    # hash the keys before the reader has checked them.
     if kind is dict and _are_strings(value):
         if are_leaves(value.values()):
             return value
@@ -175,7 +188,7 @@ def _of_columns(name: Any, padding: Any, *columns: Any) -> list[Any]:
 
 
 def _columns(kind: type) -> Columns:
-    """Without a quicker way, the components of each object are a row."""
+    """Return the columnar encoding for a class; by default, one row of components per object."""
     if kind in COLUMNS:
         return COLUMNS[kind]
     shape = _shape(kind)
@@ -229,13 +242,13 @@ def read_named(item: Any) -> Any:
 
 
 def read_named_with(sections: Iterator[memoryview], item: Any) -> Any:
-    """`read_named` for a value that has sections."""
+    """Decode like `read_named`, but replace each section placeholder by the next section."""
     is_section = type(item) is list and len(item) == 1 and type(item[0]) is str
     return next(sections) if is_section and item[0] == _SECTION else read_named(item)
 
 
 def check_json(value: Any, levels: int = MAX_DEPTH) -> None:
-    """Raises like `dumps` unless JSON would bring the value back."""
+    """Raise TypeError or ValueError, like `dumps`, unless JSON would restore the value exactly."""
     kind = type(value)
     if kind in _JSON_LEAVES:
         return
@@ -247,7 +260,8 @@ def check_json(value: Any, levels: int = MAX_DEPTH) -> None:
         )
     if kind is dict and not are_texts(value):
         raise TypeError("JSON keys must be strings; convert them, or use serializer='cbor'")
-    for item in value.values() if kind is dict else value:
+    children = value.values() if kind is dict else value
+    for item in children:
         check_json(item, levels - 1)
 
 
@@ -260,7 +274,7 @@ def _flat(mapping: Mapping[Any, Any]) -> list[Any]:
 
 def _member_components(members: Collection[Any]) -> list[Any]:
     components = list(members)
-    set(checked_keys(components))  # as the reader will
+    set(checked_keys(components))  # run the reader's checks
     return components
 
 
@@ -270,12 +284,12 @@ def _of_members(kind: type, *components: Any) -> Any:
 
 def _item_components(mapping: Mapping[Any, Any]) -> list[Any]:
     components = _flat(_bare(mapping))
-    _paired(components)  # as the reader will
+    _paired(components)  # run the reader's checks
     return components
 
 
 def _ordered_components(mapping: OrderedDict[Any, Any]) -> list[Any]:
-    """A state dict of PyTorch has the versions of its layers in an attribute, which comes last."""
+    """Return an OrderedDict's keys and values, then the ``_metadata`` of a PyTorch state dict."""
     if vars(mapping).keys() != {"_metadata"}:
         return _item_components(mapping)
     return [*_item_components(dict(mapping)), exactly(OrderedDict, vars(mapping)["_metadata"])]
@@ -304,11 +318,16 @@ def _bare(item: Any) -> Any:
 
 
 def exact_text(item: Any) -> str:
-    """The text of an object, if its class makes the same object of it. pathlib normalizes some
-    paths only when it parses them. pydantic checks its limits before it escapes a URL, and the
-    reader lacks the options of the field, such as ``preserve_empty_path``.
+    """Return the text of an object, after checking that its class restores it from that text.
 
-    ValueError if the text gives another object, and TypeError if attributes would be lost."""
+    That can fail: pathlib normalizes some paths only when it parses them. pydantic checks its
+    limits before it escapes a URL, and the reader lacks the field's options, such as
+    ``preserve_empty_path``.
+
+    Raises:
+        ValueError: The text gives a different object.
+        TypeError: Attributes would be lost.
+    """
     kind = type(item)
     text = item.as_posix() if isinstance(item, PurePath) else str(item)
     with suppress(ValueError):
@@ -322,8 +341,11 @@ def exact_text(item: Any) -> str:
 
 
 def _is_restored(item: Any, again: Any) -> bool:
-    """Whether ``again`` is equal and has all the same attributes, at any depth. Those may be cached
-    properties, or the callable ``hosts`` of a small network. A path has only caches."""
+    """Return whether ``again`` equals ``item`` and has all its attributes, at any depth.
+
+    The attributes may be cached properties, or the callable ``hosts`` of a small IP network. A
+    path's attributes are only caches, and are ignored.
+    """
     if type(item) is type(again) is MethodType:
         return (item.__func__, item.__self__) == (again.__func__, again.__self__)
     if type(item) is type(again) is FunctionType:
@@ -345,11 +367,12 @@ def _as_text(max_chars: int, text_of: Callable[[Any], str] = exact_text) -> Shap
 def _as_arguments(
     components: Callable[[Any], Sequence[Any]], *signatures: tuple[type, ...]
 ) -> Shape:
-    """For a class that is called with its components. Their types must be in ``signatures``."""
+    """Return a shape that stores constructor arguments, whose types must match a signature."""
 
     def checked(arguments: Sequence[Any]) -> Sequence[Any]:
         if (found := tuple(map(type, arguments))) not in signatures:
-            expected, given = ([one.__name__ for one in both] for both in (signatures[-1], found))
+            expected = [kind.__name__ for kind in signatures[-1]]
+            given = [kind.__name__ for kind in found]
             raise ValueError(f"expected parts of the types {expected}, found {given!s:.100}")
         return arguments
 
@@ -378,7 +401,7 @@ def _of_clock(kind: Any, text: Any, zone: Any = None, fold: Any = 0) -> Any:
 
 
 def has_true_key(zone: ZoneInfo) -> bool:
-    """False for a zone from a file, which has no key or any that its maker chose."""
+    """Return whether the zone's key identifies it. A zone loaded from a file may have any key."""
     try:
         return bool(ZoneInfo.__reduce__(zone))
     except PicklingError:
@@ -392,7 +415,7 @@ def _zone_components(zone: ZoneInfo) -> list[str]:
 
 
 def _zone_name(name: Any) -> str:
-    """`ZoneInfo` opens the file of this name, and imports its folders from ``tzdata``."""
+    """Validate a time zone's name, which `ZoneInfo` uses to open a file and import packages."""
     if not _ZONE_NAME.fullmatch(text := checked_text(name)):
         raise ValueError(f"{text!r:.100} is not the name of an IANA time zone")
     return text
@@ -412,7 +435,9 @@ _SHAPES: dict[type, Shape] = {
     defaultdict: Shape(_defaultdict_components, _of_defaultdict),
     bytearray: _as_arguments(lambda item: [bytes(item)], (bytes,)),
     **dict.fromkeys((datetime, time), Shape(_clock_components, _of_clock)),
-    timedelta: _as_arguments(lambda it: [it.days, it.seconds, it.microseconds], (int, int, int)),
+    timedelta: _as_arguments(
+        lambda span: [span.days, span.seconds, span.microseconds], (int, int, int)
+    ),
     range: _as_arguments(lambda item: [item.start, item.stop, item.step], (int, int, int)),
     timezone: _as_arguments(lambda zone: zone.__getinitargs__(), (timedelta,), (timedelta, str)),
     cbor2.CBORTag: Shape(  # by name, so that no reader interprets it
@@ -496,10 +521,9 @@ def checked_shape(
     decode: Callable[..., Any],
     key: Callable[[Any], Sequence[Any]] | None = None,
 ) -> Shape:
-    """The shape for these arguments of `register_type`. Both the writer and the reader check the
-    types of the parts."""
-    allowed = [get_args(one) if isinstance(one, UnionType) else (one,) for one in parts]
-    if not all(isinstance(one, type) for one in chain.from_iterable(allowed)):
+    """Build a shape whose writer and reader both check the parts' types; see `register_type`."""
+    allowed = [get_args(part) if isinstance(part, UnionType) else (part,) for part in parts]
+    if not all(isinstance(part, type) for part in chain.from_iterable(allowed)):
         raise TypeError(f"parts must be plain classes such as list, or str | None, not {parts!r}")
 
     def checked(kind: type, found: Sequence[Any]) -> Sequence[Any]:
@@ -507,7 +531,7 @@ def checked_shape(
             raise ValueError(f"expected a tuple of {len(allowed)} parts for {kind.__qualname__}")
         for at, (part, kinds) in enumerate(zip(found, allowed, strict=True)):
             if type(part) not in kinds and object not in kinds:
-                expected = " or ".join(one.__name__ for one in kinds)
+                expected = " or ".join(option.__name__ for option in kinds)
                 given = type(part).__name__
                 raise ValueError(
                     f"part {at} of {kind.__qualname__} must be {expected}, not {given}"
@@ -526,19 +550,19 @@ def checked_shape(
 
 @lru_cache(MAX_CLASSES)
 def library_name(kind: type) -> str | None:
-    """``numpy.ndarray``, if this is one of the classes of `LIBRARIES` that have a shape."""
+    """Return a name such as ``numpy.ndarray`` for a supported class of `LIBRARIES`, else None."""
     library = _library_of(kind)
     is_known = library in LIBRARIES and kind in _shapes_in(library)
     return f"{library}.{kind.__name__}" if is_known else None
 
 
 def library_shape(kind: type) -> Shape:
-    """The shape of a class that has a `library_name`."""
+    """Return the shape of a class that has a `library_name`."""
     return _shapes_in(_library_of(kind))[kind]
 
 
 def for_pickle(item: Any) -> Any:
-    """What `Shape.pickled` makes of an object; NotImplemented if its class has none."""
+    """Call the `Shape.pickled` hook for an object; return NotImplemented if there is no hook."""
     kind: type = type(item)
     hook = _pickling_of(kind)
     return NotImplemented if hook is None else hook(item)
@@ -546,11 +570,14 @@ def for_pickle(item: Any) -> Any:
 
 @lru_cache(MAX_CLASSES)
 def _pickling_of(kind: type) -> Callable[[Any], Any] | None:
-    return next((library_shape(one).pickled for one in kind.__mro__ if _has_shape(one)), None)
+    return next((library_shape(base).pickled for base in kind.__mro__ if _has_shape(base)), None)
 
 
 def check_no_known_loss(item: Any) -> None:
-    """`WouldBeLost` if an object's shape refuses it for that reason, and leaves pickling to it."""
+    """Raise `WouldBeLost` if a library's object has state that its own pickle is known to lose.
+
+    Classes with a `Shape.pickled` hook are skipped, because the hook does its own checks.
+    """
     kind: type = type(item)
     if not _has_shape(kind) or library_shape(kind).pickled is not None:
         return
@@ -563,7 +590,7 @@ def check_no_known_loss(item: Any) -> None:
 
 @lru_cache(MAX_CLASSES)
 def _has_shape(kind: type) -> bool:
-    with suppress(TypeError):  # what its shape needs is not installed
+    with suppress(TypeError):  # a package that the shape needs is not installed
         return library_name(kind) is not None
     return False
 
@@ -598,7 +625,7 @@ def _shapes_in(library: str) -> Mapping[type, Shape]:
 
 @lru_cache(MAX_CLASSES)
 def _shape(kind: type) -> Shape:
-    """TypeError if the objects of this class cannot be stored."""
+    """Return the shape for a class, raising TypeError if its objects cannot be stored."""
     if kind in _SHAPES:
         return _SHAPES[kind]
     if registered := registered_shape(kind):
@@ -644,18 +671,21 @@ def _changed(kind: type) -> ValueError:
 
 
 def _flag_bits(kind: Any, bits: Any) -> int:
-    """A class makes a value that has no name in ``_missing_``, which must be Python's own."""
+    """Validate a flag's value, refusing one whose decoding would run a custom ``_missing_``."""
     if type(bits) is not int:
         raise _changed(kind)
     is_standard = getattr(kind._missing_, "__module__", None) == Flag.__module__
-    if not is_standard and all(one.value != bits for one in kind.__members__.values()):
+    if not is_standard and all(member.value != bits for member in kind.__members__.values()):
         raise ValueError(f"{kind.__qualname__} overrides _missing_; store the value of this flag")
     return bits
 
 
 def _of_flags(kind: Any, bits: Any) -> Any:
-    """Python keeps each combination of flags that it has made. One that is an integer can be
-    forgotten again. The others are compared by identity, so they must stay, and have a limit."""
+    """Decode a `Flag`, without letting Python's cache of flag combinations grow unbounded.
+
+    A new combination of an `IntFlag` is removed from that cache again. Other flags are compared by
+    identity, so they must stay, and are limited to MAX_FLAG_VALUES.
+    """
     kept = kind._value2member_map_
     is_integer = issubclass(kind, int)
     if (known := kept.get(_flag_bits(kind, bits))) is not None:
@@ -696,9 +726,11 @@ def _of_named_tuple(kind: Any, names: Any, *components: Any) -> Any:
 
 
 def _with_fields(kind: type, names: list[str]) -> Shape:
-    """The components are all attributes of an object, each after its name. Unless these are just
-    the fields, a list of the fields follows, by which a reader sees whether the class has
-    changed."""
+    """Return the shape of a dataclass or a pydantic model with these field names.
+
+    The components are the name and value of each attribute. Unless the attributes are exactly the
+    fields, the field names follow, so that a reader can tell whether the class has changed.
+    """
     if native_base(kind) is not object:
         raise TypeError(f"{kind.__qualname__} has state besides its fields")
     declared = set(names)

@@ -1,4 +1,6 @@
-"""The stored form of a signed pickle, and the secret that signs it. It is in `sections`:
+"""The stored form of a signed pickle, and the secret that signs it.
+
+The stored form consists of these `sections`:
 
     signature | salt and tag of the arrays | the pickle | an array | ...
 
@@ -26,15 +28,15 @@ from .sections import Buffer, Sliceable
 
 VARIABLE: Final = "TIERCLUSTER_HMAC_KEY"
 MIN_KEY_BYTES: Final = 16
-STEP_BYTES: Final = 32 * 2**20  # of an array at a time, so that other threads can run between
+STEP_BYTES: Final = 32 * 2**20  # arrays are authenticated in steps, so other threads can run
 
 HmacKey = str | bytes | Sequence[str | bytes]
 
-# An adapter may sign bytes of a stranger with the same secret. Its messages begin with a digit, so
-# none of its signatures is valid here.
+# A framework adapter may sign untrusted bytes with the same secret. Its messages begin with a
+# digit, so none of its signatures is valid here.
 _SIGNING = b"signed pickle 2"
 _DERIVING = b"key of the arrays 1"
-_ARRAYS = struct.Struct(">Q32s16s")  # their number, the salt and the tag
+_ARRAYS = struct.Struct(">Q32s16s")  # the number of arrays, the salt and the GMAC tag
 _NO_ARRAYS = _ARRAYS.pack(0, b"", b"")
 _NONCE = bytes(12)  # each key is used once
 _FORGED = (
@@ -44,10 +46,14 @@ _FORGED = (
 
 
 def checked_secrets(hmac_key: object, name: str = "hmac_key") -> tuple[bytes, ...]:
-    """ValueError unless this is a str or bytes of `MIN_KEY_BYTES`, or a list of them."""
+    """Convert one secret, or a list of secrets, to a tuple of bytes.
+
+    Raises:
+        ValueError: The list is empty, or a secret is not a str or bytes of at least MIN_KEY_BYTES.
+    """
     given: Any = hmac_key if isinstance(hmac_key, list | tuple) else [hmac_key]
-    found = tuple(os.fsencode(one) if isinstance(one, str) else one for one in given)
-    if not found or not all(isinstance(one, bytes) and len(one) >= MIN_KEY_BYTES for one in found):
+    found = tuple(os.fsencode(key) if isinstance(key, str) else key for key in given)
+    if not found or not all(isinstance(key, bytes) and len(key) >= MIN_KEY_BYTES for key in found):
         raise ValueError(
             f"{name} must be a str or bytes of at least {MIN_KEY_BYTES} bytes, or a list of them"
         )
@@ -55,13 +61,13 @@ def checked_secrets(hmac_key: object, name: str = "hmac_key") -> tuple[bytes, ..
 
 
 class Secret:
-    """What a client signs pickles with. It shows in no `repr`, and cannot be pickled."""
+    """The keys with which a client signs pickles. They show in no `repr` and cannot be pickled."""
 
     def __init__(self, keys: tuple[bytes, ...] = ()) -> None:
         self._keys = keys
 
     def keys(self) -> tuple[bytes, ...]:
-        """The first one signs, and all are accepted. SerializationError if they cannot be had."""
+        """Return all accepted keys, the signing key first; SerializationError if unavailable."""
         return self._keys
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -71,8 +77,16 @@ class Secret:
 def secret_of(
     hmac_key: HmacKey | None, environment: Mapping[str, str], of_line: bytes = b""
 ) -> Secret | None:
-    """That of a client's argument, or else of the environment, or else of its credentials.
-    ValueError if it is too short."""
+    """Return a client's signing secret from the first source that has one, or None.
+
+    Args:
+        hmac_key: The client's argument of that name.
+        environment: The environment variables.
+        of_line: The secret in the client's credential string, if any.
+
+    Raises:
+        ValueError: The secret is too short.
+    """
     if hmac_key is not None:
         return Secret(checked_secrets(hmac_key))
     text = environment.get(VARIABLE) or of_line
@@ -99,7 +113,7 @@ class Binding(NamedTuple):
 
 
 def sign(pickled: Pickled, secret: Secret, binding: Binding) -> list[Buffer]:
-    """The buffers to store. The arrays are not copied."""
+    """Sign a pickle, and return the buffers to store. The arrays are not copied."""
     key = secret.keys()[0]
     of_arrays = _NO_ARRAYS
     if pickled.arrays:
@@ -107,12 +121,15 @@ def sign(pickled: Pickled, secret: Secret, binding: Binding) -> list[Buffer]:
         of_arrays = _ARRAYS.pack(len(pickled.arrays), salt, _tag(key, salt, pickled.arrays))
     signed = (of_arrays, pickled.stream)
     signature = _hmac(key, (_SIGNING, *binding, *signed))
-    return sections.join([one] for one in (signature, *signed, *pickled.arrays))
+    return sections.join([buffer] for buffer in (signature, *signed, *pickled.arrays))
 
 
 def verified(data: Buffer, secret: Secret, binding: Binding) -> Pickled:
-    """SerializationError unless `sign` has made ``data`` for this binding. The arrays are within
-    ``data``, if that is writable."""
+    """Verify a signed pickle, and return it unloaded. Its arrays are views of writable ``data``.
+
+    Raises:
+        SerializationError: ``data`` was not signed with this secret for this binding.
+    """
     # The pickle is copied before it is checked. Otherwise:
     # 1. We map a file, and find the signature valid.
     # 2. Another process writes into that file, which changes our mapped pages.
@@ -134,11 +151,18 @@ def verified(data: Buffer, secret: Secret, binding: Binding) -> Pickled:
 def signed_anew(
     data: Sliceable, origin: tuple[Iterable[bytes], Binding] | None, key: bytes, binding: Binding
 ) -> bytes:
-    """What must replace the first bytes of ``data`` to sign it with ``key`` for ``binding``.
-    ``data`` is read in steps, and is not unpickled.
+    """Re-sign a stored pickle, and return the bytes that must replace the start of ``data``.
 
-    ``origin``: some keys, and a binding. SerializationError unless one of those has signed
-    ``data`` for that. With None, any pickle is signed."""
+    Args:
+        data: The signed pickle. It is read in steps, and is not unpickled.
+        origin: The accepted keys and the binding of the existing signature. With None, any pickle
+            is signed without a check.
+        key: The key for the new signature.
+        binding: The binding for the new signature.
+
+    Raises:
+        SerializationError: ``data`` is truncated, or was not signed as ``origin`` says.
+    """
     # Each byte is read once, for the check and for the new signature. Otherwise another process
     # could let us check one pickle, and sign another.
     signers, signed_for = origin or ((), binding)
@@ -150,18 +174,20 @@ def signed_anew(
         of_arrays = _small_section(data, next(found), _ARRAYS.size)
         stream = next(found)
         count, old_salt, old_tag = _ARRAYS.unpack(of_arrays)
-        gmacs = [_gmac(key, salt), *(_gmac(one, old_salt) for one in keys[1:])] if count else []
+        gmacs = (
+            [_gmac(key, salt), *(_gmac(signer, old_salt) for signer in keys[1:])] if count else []
+        )
         arrays = (next(found) for _ in range(count))
-        _feed([one.authenticate_additional_data for one in gmacs], data, arrays)
+        _feed([gmac.authenticate_additional_data for gmac in gmacs], data, arrays)
     except ValueError:  # it is cut off
         raise SerializationError(_FORGED) from None
-    tag, *old_tags = [_tag_of(one) for one in gmacs] or [old_tag] * len(keys)
+    tag, *old_tags = [_tag_of(gmac) for gmac in gmacs] or [old_tag] * len(keys)
     new_of_arrays = _ARRAYS.pack(count, salt, tag) if count else _NO_ARRAYS
     new = _begin_hmac(key, (_SIGNING, *binding, new_of_arrays))
-    olds = [_begin_hmac(one, (_SIGNING, *signed_for, of_arrays)) for one in keys[1:]]
-    _feed([one.update for one in (new, *olds)], data, [stream])
-    proofs = (one.digest() + its_tag for one, its_tag in zip(olds, old_tags, strict=True))
-    if origin and not any(hmac.compare_digest(signature + old_tag, one) for one in proofs):
+    olds = [_begin_hmac(signer, (_SIGNING, *signed_for, of_arrays)) for signer in keys[1:]]
+    _feed([mac.update for mac in (new, *olds)], data, [stream])
+    proofs = (mac.digest() + arrays_tag for mac, arrays_tag in zip(olds, old_tags, strict=True))
+    if origin and not any(hmac.compare_digest(signature + old_tag, proof) for proof in proofs):
         raise SerializationError(_FORGED)
     return b"".join(sections.join([[new.digest()], [new_of_arrays]]))
 

@@ -1,1 +1,1 @@
-"""The shapes of arrays and tables: a module for each library, imported when its types are met."""
+"""Serialization of arrays and tables: a module for each library, imported on first use."""

@@ -19,11 +19,12 @@ from typing import Final, NamedTuple
 from tiercluster.values.allowed import check_dtype_names
 from tiercluster.values.sections import Buffer
 
-MAX_CELLS_PER_BYTE: Final = 16  # a column of nulls has any length in no bytes
+# Without a limit, a column of nulls could have any length in no bytes.
+MAX_CELLS_PER_BYTE: Final = 16
 MAX_DICTIONARY_READS: Final = 256  # times the stream's size; each batch checks its dictionaries
 MAX_TYPE_DEPTH: Final = 32
-MAX_REMEMBERED: Final = 256  # headers, by their bytes: each column of text repeats a schema
-MAX_REMEMBERED_BYTES: Final = 4096  # of each
+MAX_REMEMBERED: Final = 256  # the number of cached headers; each text column repeats a schema
+MAX_REMEMBERED_BYTES: Final = 4096  # a larger header is not cached
 _UNEXPECTED = "an Arrow stream has an unexpected message"
 _V5 = 4
 _SCHEMA = 1
@@ -43,8 +44,15 @@ _JSON_ESCAPE = re.compile(r"\\u([0-9a-fA-F]{4})")
 
 
 def padding_needed(stream: Iterable[Buffer]) -> int:
-    """How many bytes must be added after the end of the stream to pay for its cells. ValueError or
-    `struct.error` if it must not be read for any other reason."""
+    """Validate an Arrow stream, and return the padding that keeps it within MAX_CELLS_PER_BYTE.
+
+    Returns:
+        The number of bytes to append after the end of the stream.
+
+    Raises:
+        ValueError: The stream is unsafe to read for any other reason.
+        struct.error: A header is malformed.
+    """
     source = _Source(stream)
     cells = reads = 0
     dictionaries: dict[int, int] = {}
@@ -62,7 +70,7 @@ def padding_needed(stream: Iterable[Buffer]) -> int:
 
 
 class _Message(NamedTuple):
-    """What a valid header says. ``dictionary``: the id of the one that it brings."""
+    """The contents of a validated Arrow message header. ``dictionary`` is a dictionary's id."""
 
     kind: int
     body_bytes: int
@@ -93,7 +101,7 @@ def _checked_message(data: bytes) -> _Message:
     if kind == _SCHEMA:
         _check_schema(header)
         return _Message(kind, body_bytes)
-    if kind == _DICTIONARY and not header.number(2, "B"):  # no delta, which is copied
+    if kind == _DICTIONARY and not header.number(2, "B"):  # refuse deltas, which Arrow copies
         cells = _cells(header.table(1), body_bytes)
         return _Message(kind, body_bytes, cells, header.number(0, "q"))
     if kind == _BATCH:
@@ -150,14 +158,14 @@ def _checked_field(field: _Table) -> _Table:
             "encoding; convert it to a struct, a list or plain values"
         )
     if kind == _TIMESTAMP:
-        field.table(3).vector(1)  # counts its zone
+        field.table(3).vector(1)  # counts the time zone's name against the header's size
     if kind == _DECIMAL:
         _check_scale(name, field.table(3))
     return field
 
 
 def _check_scale(name: str, decimal: _Table) -> None:
-    """Arrow takes any scale, and a cast looks it up in a table of powers of ten, unchecked."""
+    """Refuse a decimal scale that Arrow's casts would use as an unchecked, out-of-range index."""
     most = _DIGITS.get(decimal.number(2, "i") or 128, 0)
     if abs(decimal.number(1, "i")) > most:
         raise ValueError(f"{name!r:.100} is a decimal whose scale is beyond {most}; cast it")
@@ -188,8 +196,11 @@ class _Source:
 
 
 class _Header:
-    """A FlatBuffer (https://flatbuffers.dev/internals). Its tables may point to the same bytes, so
-    reading stops once its vectors and strings add up to more than its size."""
+    """A reader for the FlatBuffer of an Arrow header (https://flatbuffers.dev/internals).
+
+    Its tables may point to the same bytes, so reading fails once the vectors and strings read add
+    up to more than the buffer's size.
+    """
 
     def __init__(self, data: bytes) -> None:
         self._data = data
@@ -204,7 +215,7 @@ class _Header:
         return _Table(self, pointer + self.number(pointer, "I"))
 
     def vector_at(self, pointer: int, item_bytes: int) -> tuple[int, bytes]:
-        """Where its items start, and their bytes."""
+        """Return the start offset and the bytes of the items of the vector at this pointer."""
         at = pointer + self.number(pointer, "I")
         size = self.number(at, "I") * item_bytes
         self._unread -= size

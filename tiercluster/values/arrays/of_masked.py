@@ -23,18 +23,21 @@ def _key(array: Any) -> list[Any]:
     data, mask, fill, is_hard = _state(array)
     if fill is None:  # numpy fills it in on first use
         fill = asarray(ma.array(data).fill_value)
-    added = {name: one for name, one in vars(array).items() if name not in _OWN}
+    added = {name: value for name, value in vars(array).items() if name not in _OWN}
     return [data, mask, fill, is_hard, added]
 
 
 def _encode(array: Any) -> list[Any]:
     check_no_added_attributes(array, _OWN.__contains__, "store it separately")
-    _decode(*(components := _state(array)))  # as the reader will
+    _decode(*(components := _state(array)))  # run the reader's checks
     return components
 
 
 def _pickled(array: Any) -> Any:
-    """NumPy's own pickle makes a hard mask soft, and its data cannot be mapped."""
+    """Return a pickle reduction for a masked array, or NotImplemented to use NumPy's own.
+
+    NumPy's pickle makes a hard mask soft, and its data cannot be memory-mapped.
+    """
     if type(array) is ma.MaskedArray:
         with suppress(ValueError):
             return _decode, tuple(_encode(array))
@@ -49,7 +52,7 @@ def _decode(data: Any, mask: Any, fill: Any, is_hard: bool) -> Any:
     layout = data.shape, ma.make_mask_descr(data.dtype)
     if mask is not None and (mask.shape, mask.dtype) != layout:
         raise ValueError("the mask does not fit its array")
-    # Not by the constructor, which would convert the mask and the fill value.
+    # Bypass the constructor, which would convert the mask and the fill value.
     array = data.view(ma.MaskedArray)
     array._mask = ma.nomask if mask is None else mask
     array._fill_value = fill

@@ -29,12 +29,12 @@ from tiercluster.values.sections import ALIGNMENT, Buffer, Section
 from tiercluster.values.shapes import Shape
 
 MAX_DTYPE_CHARS: Final = 32 * 1024  # about 1,500 fields
-MAX_DTYPES: Final = 64  # whose reading is remembered
+MAX_DTYPES: Final = 64  # the number of parsed dtypes and headers that are cached
 MAX_ITEM_BYTES: Final = 2**31 - 1  # numpy adds up the sizes of fields in 32 bits, unchecked
 MAX_STACKED_BYTES: Final = 16 * 1024  # smaller arrays are cheaper to copy than to take one by one
 MAX_INLINE_BYTES: Final = 8 * 1024
-SLAB_BYTES: Final = 2**20  # of an array with gaps, that are copied at a time to be hashed
-# By identity, because dtypes are equal in spite of their metadata. numpy has one object for each.
+SLAB_BYTES: Final = 2**20  # a non-contiguous array is copied for hashing in chunks of this size
+# Keyed by identity, because dtype equality ignores metadata. These dtypes are singletons.
 _INLINE_DTYPES = {id(dtype): dtype.str for dtype in map(numpy.dtype, "?bhilqBHILQefdFD")}
 _ASCII = b"\x93NUMPY\x01\x00"
 _UTF8 = b"\x93NUMPY\x03\x00"
@@ -50,18 +50,18 @@ _TYPE = re.compile(
 
 
 class Npy(Section):
-    """An array of anything but objects. It keeps Fortran order; any other comes back in C order."""
+    """A non-object array as a .npy section. Fortran order is kept; any other becomes C order."""
 
     def __init__(self, array: Any) -> None:
         self._array = array
 
     def buffers(self) -> Sequence[Buffer]:
-        array = _checked(self._array)  # as its readers will
+        array = _checked(self._array)  # run the reader's checks
         return [header(array.dtype, array.shape, array.flags.fnc), elements(array)]
 
 
 def header(dtype: Any, shape: tuple[int, ...], is_fortran: bool) -> bytes:
-    """What precedes the elements. TypeError if the dtype would not come back."""
+    """Build the .npy header of an array; TypeError if the dtype would not be read back equal."""
     text = f"{{'descr': {_described(dtype)}, 'fortran_order': {is_fortran}, 'shape': {shape}, }}"
     magic = _ASCII if text.isascii() else _UTF8
     data = text.encode()
@@ -71,12 +71,12 @@ def header(dtype: Any, shape: tuple[int, ...], is_fortran: bool) -> bytes:
 
 
 def elements(array: Any) -> memoryview:
-    """A copy only if there are gaps between them."""
+    """Return the bytes of the array's elements, copying them only if they are not contiguous."""
     return memoryview(array.ravel("F" if array.flags.fnc else "C").view(numpy.uint8))
 
 
 def read_npy(section: Any, aligned: Any = ()) -> Any:
-    """The array on the section's own memory. ``aligned``: see `_alignment_components`."""
+    """Decode a .npy section into an array without copying. ``aligned``: `_alignment_components`."""
     length = _HEADER_LENGTH.get(bytes(exactly(memoryview, section)[: len(_ASCII)]))
     if length is None:
         raise ValueError("an array is not in the .npy format")
@@ -97,13 +97,16 @@ def _parsed_header(data: bytes) -> tuple[str, tuple[int, ...], str]:
     found = _HEADER.fullmatch(data.decode())
     if found is None:
         raise ValueError("an array has an invalid header")
-    _dtype(found[1])  # so that no header with a refused dtype is kept
+    _dtype(found[1])  # raises for a refused dtype, so that its header is not cached
     shape = tuple(map(int, found[3].replace(",", " ").split()))
     return found[1], shape, _order(found[2] == "True")
 
 
 def _checked(array: Any) -> Any:
-    """numpy makes strings of any numbers, and Python's encoders overrun their buffers on those."""
+    """Return the array, raising ValueError if its text holds an invalid Unicode code point.
+
+    numpy makes strings of any numbers, and Python's encoders overrun their buffers on those.
+    """
     dtype = array.dtype
     if dtype.kind == "U" and array.size:
         codes = array[..., None].view(f"{dtype.byteorder}u4")
@@ -141,7 +144,7 @@ def memory(array: Any) -> Iterator[Buffer]:
 
 
 def _digest(array: Any) -> bytes:
-    # The padding between fields holds whatever was in memory, unless they lie over a number.
+    # Hash field by field, as padding holds arbitrary bytes, unless the fields overlay a number.
     if array.dtype.names and array.dtype.kind == "V":
         return digest(_digest(array[name]) for name in array.dtype.names)
     return digest(_slabs(array.T if array.flags.fnc else array))
@@ -158,7 +161,7 @@ def _slabs(array: Any) -> Iterator[Buffer]:
 
 
 def _dtype_name(dtype: Any) -> str:
-    """Tell dtypes apart as `repr` does, which takes longer than hashing a small array."""
+    """Return a name that distinguishes dtypes as `repr` does, but is faster to compute."""
     if dtype.names is None:
         return str(dtype.str) if dtype.kind in "biufcmMSU" and dtype.isbuiltin < 2 else repr(dtype)
     fields = [(name, _dtype_name(kind), *rest) for name, (kind, *rest) in dtype.fields.items()]
@@ -189,7 +192,11 @@ def _described(dtype: Any) -> str:
 
 
 def _descr(dtype: Any) -> Any:
-    """`dtype_to_descr` of numpy 1 warns about the empty metadata of an unpickled datetime64."""
+    """Return the dtype's description for a .npy header.
+
+    Simple dtypes bypass `dtype_to_descr`, which in numpy 1 warns about the empty metadata of an
+    unpickled datetime64.
+    """
     return dtype.str if dtype.names is None else dtype_to_descr(dtype)
 
 
@@ -212,7 +219,7 @@ def _dtype(text: str) -> Any:
 
 
 def _own_dtype(text: str, aligned: Any) -> Any:
-    """Not the one that is remembered: whoever has a dtype can rename its fields."""
+    """Parse a dtype, and copy it if it has fields: a user could rename those of the cached one."""
     return _rebuilt(_dtype(text), iter(exactly(tuple, aligned)))
 
 
@@ -234,7 +241,10 @@ def _rebuilt(dtype: Any, aligned: Iterator[Any]) -> Any:
 
 
 def _alignment_components(dtype: Any) -> list[Any]:
-    """Which of its structures have ``align=True``, if any has: .npy keeps only their offsets."""
+    """Return the ``align=True`` flags of the dtype's structs as a component; [] if none is set.
+
+    The flags must be stored separately, because .npy keeps only the offsets of fields.
+    """
     aligned = tuple(_alignments(dtype))
     return [aligned] if any(aligned) else []
 
@@ -262,7 +272,7 @@ def _is_field(field: Any) -> bool:
 
 
 def _most_bytes(descr: Any, shape: tuple[int, ...] = ()) -> int:
-    """The size of an item. An empty dimension counts as one, so that it hides no overflow."""
+    """Return an item's size, counting an empty dimension as 1 so that it hides no overflow."""
     if type(descr) is list:
         size_bytes = sum(_most_bytes(*field[1:]) for field in descr)
     else:
@@ -315,7 +325,7 @@ def _stacked(arrays: list[Any]) -> list[Any] | None:
     is_small = 0 < first.nbytes <= MAX_STACKED_BYTES and first.ndim in (1, 2, 3)
     if not is_small or first.dtype.kind not in "biufc":
         return None
-    # By identity, because dtypes are equal in spite of their metadata.
+    # Compare by identity, because dtype equality ignores metadata.
     dtype = first.dtype
     shape = first.shape
     is_alike = all(
@@ -336,7 +346,7 @@ def _pickled(array: Any) -> Any:
 
 def _scalar_components(scalar: Any) -> list[Any]:
     if scalar.dtype.names:
-        _checked(numpy.asarray(scalar))  # as its readers will
+        _checked(numpy.asarray(scalar))  # run the reader's checks
     return [_described(scalar.dtype), scalar.tobytes(), *_alignment_components(scalar.dtype)]
 
 
@@ -359,7 +369,7 @@ SHAPES: Final[dict[type, Shape]] = {
         columns=Columns(_stacked, _unstacked),
     ),
     **dict.fromkeys(_SCALARS, Shape(_scalar_components, _of_scalar)),
-    # Not by way of an array, which drops the zeros at their end.
+    # These bypass arrays, which would drop trailing NUL characters.
     numpy.str_: Shape(lambda text: ["".join(text)], lambda kind, text: kind(exactly(str, text))),
     numpy.bytes_: Shape(
         lambda data: [bytes(memoryview(data))], lambda kind, data: kind(exactly(bytes, data))

@@ -43,10 +43,10 @@ except ImportError:  # pandas 2
 
 MAX_LEVELS: Final = 64  # of a MultiIndex, whose lookup table grows with their square
 MAX_FREQ_CHARS: Final = 100  # pandas takes seconds to parse a long one
-MAX_PERIOD_DTYPES: Final = 1024  # that are left in pandas's cache, which has no limit of its own
+MAX_PERIOD_DTYPES: Final = 1024  # the limit that we put on pandas's unbounded cache
 SHORT_ROWS: Final = 1024  # shorter columns are cheaper to copy than to take one by one
 MAX_BLOCKS: Final = 100  # pandas warns that a frame with more is fragmented
-TILE_COLUMNS: Final = 32  # of a block that lies row by row, which are transposed at a time
+TILE_COLUMNS: Final = 32  # a row-major block is transposed for hashing in tiles of this size
 TILE_ROWS: Final = 8192
 _PLAIN = "biufcmM"  # kinds of dtypes
 _PYTZ = ("pytz.tzinfo:BaseTzInfo", "pytz:_FixedOffset")
@@ -81,7 +81,10 @@ class _Columns(Section):
             found = [numpy.asfortranarray(frame.iloc[:, first:end].to_numpy())]
         else:  # pandas 2 may copy a slice of columns
             found = [_column_at(frame, at) for at in range(first, end)]
-        return [header(found[0].dtype, (len(frame), end - first), True), *map(elements, found)]
+        return [
+            header(found[0].dtype, (len(frame), end - first), is_fortran=True),
+            *map(elements, found),
+        ]
 
 
 def _frame_components(frame: Any) -> list[Any]:
@@ -94,7 +97,7 @@ def _frame_components(frame: Any) -> list[Any]:
 
 
 def _frame_key(frame: Any) -> list[Any]:
-    """The same however pandas has grouped the columns into blocks, and however those lie."""
+    """Return the frame's components for a cache key, independent of its blocks' memory layout."""
     blocks = [block for block in frame._mgr.blocks if _is_plain(block.dtype)]
     others = [block for block in frame._mgr.blocks if not _is_plain(block.dtype)]
     places = sorted(at for block in others for at in block.mgr_locs.as_array.tolist())
@@ -109,7 +112,7 @@ def _frame_key(frame: Any) -> list[Any]:
 
 
 def _digest_of_blocks(blocks: Iterable[tuple[Any, Any]]) -> bytes:
-    """Hash columns in their order. A block is their places, and an array with a row for each."""
+    """Hash a frame's columns in order, from blocks of (column positions, one row per column)."""
     digests: dict[int, bytes] = {}
     for places, values in blocks:
         digests.update(zip(places.tolist(), _column_digests(values), strict=True))
@@ -131,11 +134,13 @@ def _column_digests(block: Any) -> Iterator[bytes]:
 
 
 def _runs(frame: Any) -> Iterator[Any]:
+    """Yield the frame's columns, joining neighbours of the same plain dtype into one section."""
     dtypes = frame.dtypes.tolist()
     has_rows = len(frame) > 0
-    distinct = {id(one): one for one in dtypes} if has_rows else {}  # `str` takes long to make
-    names = {key: one.str for key, one in distinct.items() if _is_plain(one)}
-    kinds = [names.get(id(one), at) for at, one in enumerate(dtypes)]
+    # `dtype.str` is slow, so compute it once for each distinct dtype.
+    distinct = {id(dtype): dtype for dtype in dtypes} if has_rows else {}
+    names = {key: dtype.str for key, dtype in distinct.items() if _is_plain(dtype)}
+    kinds = [names.get(id(dtype), at) for at, dtype in enumerate(dtypes)]
     for _, run in groupby(range(len(kinds)), kinds.__getitem__):
         first, *others = run
         if others:
@@ -172,7 +177,7 @@ def _of_frame(kind: Any, notes: Any, rows: Any, labels: Any, *runs: Any) -> Any:
 
 
 def _block(run: Any) -> Any:
-    """One column, or several as an array of rows."""
+    """Decode an item of `_runs` into one column, or a 2-D array of several columns."""
     if type(run) is not memoryview:
         return _column(run)
     block = read_npy(run)
@@ -194,7 +199,7 @@ def _as_frame(block: Any) -> Any:
 
 
 def _joined(pieces: list[Any], width: int) -> Any:
-    """For pandas 2, whose `concat` copies."""
+    """Join frames side by side in pandas 2, avoiding the copy of `concat` for long columns."""
     if len(pieces) == 1:
         return pieces[0]
     if len(pieces[0]) >= SHORT_ROWS and width < MAX_BLOCKS:
@@ -214,6 +219,7 @@ def _of_series(kind: Any, notes: Any, rows: Any, name: Any, values: Any) -> Any:
 
 
 def _notes(item: Any) -> tuple[Any, ...]:
+    """Return ``attrs`` and the duplicate-labels flag; refuse attributes that would be lost."""
     check_no_added_attributes(item, partial(_is_own, item), "put it in .attrs")
     if not item.flags.allows_duplicate_labels:
         _check_unique(item.axes)
@@ -221,13 +227,18 @@ def _notes(item: Any) -> tuple[Any, ...]:
 
 
 def _is_own(item: Any, attribute: str) -> bool:
-    """pandas reserves some names that applications also use for notes of their own."""
+    """Return whether pandas itself, and not the application, has set this attribute.
+
+    For some names the value decides, because applications also use names that pandas reserves.
+    """
     held = vars(item)[attribute]
     is_series = isinstance(item, pandas.Series)
     match attribute:
         case "_metadata":  # unpickling sets it; before pandas 2.1, that of a series had "name"
-            usual = [*type(item)._metadata, *["name"] * is_series]
-            return type(held) is list and all(type(one) is str and one in usual for one in held)
+            usual = list(type(item)._metadata)
+            if is_series:
+                usual.append("name")
+            return type(held) is list and all(type(name) is str and name in usual for name in held)
         case "_cache":  # the values of properties
             return type(held) is dict and all(hasattr(type(item), str(name)) for name in held)
         case "_name":
@@ -264,7 +275,10 @@ def _vector(values: Any, kinds: str) -> Any:
 
 
 class _Zeros(Section):
-    """Pays for the labels of a range, where pandas may spell them out as the value is read."""
+    """Padding of one byte per label of a RangeIndex, which pandas may materialize on reading.
+
+    The padding keeps the reader's memory use proportional to the stored size.
+    """
 
     def __init__(self, count: int) -> None:
         self._count = count
@@ -274,7 +288,10 @@ class _Zeros(Section):
 
 
 def _axis_component(index: Any) -> Any:
-    """A range needs no `_Zeros` here: it is as long as the columns that it labels."""
+    """Return the stored form of an axis: a RangeIndex as (range, name), any other as it is.
+
+    The range needs no `_Zeros` here, because the data that it labels bounds its length.
+    """
     return (_range(index), *_names(index)) if type(index) is pandas.RangeIndex else index
 
 
@@ -309,7 +326,10 @@ def _flat(component: Any) -> Any:
 
 
 def _labels(values: Any) -> Any:
-    """pandas turns labels into objects to compare them, which would undo Arrow's encodings."""
+    """Return an index's values, refusing nested and dictionary-encoded Arrow types.
+
+    pandas turns labels into objects to compare them, which would expand those encodings.
+    """
     kind = getattr(values.dtype, "pyarrow_dtype", None)
     if kind is not None and (kind.num_fields or hasattr(kind, "index_type")):
         raise ValueError(f"an index has the dtype {values.dtype!s:.100}; convert it with astype()")
@@ -317,29 +337,35 @@ def _labels(values: Any) -> Any:
 
 
 def _name(name: Any) -> Any:
-    """pandas hashes the name of an index or a series."""
+    """Return the name of an index or a series, after checking that pandas can safely hash it."""
     checked_keys([name])
     return name
 
 
 def _names(index: Any) -> list[Any]:
-    """The names of an index that is to be written."""
+    """Return an index's names for storing, refusing an index with attributes that would be lost."""
     check_no_added_attributes(index, partial(_is_own_to_index, index), "store it separately")
     return [*map(_name, index.names)]
 
 
 def _is_own_to_index(index: Any, attribute: str) -> bool:
-    """pandas sets an attribute either on each new index, or later over a default of the class."""
+    """Return whether pandas itself, and not the application, has set this attribute of an index.
+
+    pandas either sets an attribute on each new index, or later overrides a default of the class.
+    """
     if not attribute.startswith("_"):
         return attribute == "sortorder" and isinstance(index, pandas.MultiIndex)
     return attribute in _INDEX_ATTRIBUTES or hasattr(type(index), attribute)
 
 
 def _with_shared_nan(label: Any) -> Any:
-    """Tuples are equal only if their NaNs are one object, and pandas mostly uses numpy's."""
+    """Replace each NaN in a tuple label by the object `numpy.nan`.
+
+    Tuples are equal only if their NaNs are the same object, and pandas mostly uses numpy's.
+    """
     if type(label) is not tuple:
         return label
-    return tuple([numpy.nan if type(one) is float and one != one else one for one in label])
+    return tuple([numpy.nan if type(item) is float and item != item else item for item in label])
 
 
 def _of_index(kind: type, values: Any, name: Any) -> Any:
@@ -360,8 +386,11 @@ def _levels(levels: list[Any]) -> list[Any]:
 
 
 def _check_unique(indexes: Iterable[Any]) -> None:
-    """In place of pandas's own check. Its hash table compares any two labels, even if their hashes
-    differ, and labels can be chosen to collide in it. Its error spells out every label."""
+    """Raise ValueError if an index has duplicate labels, and cache the result for pandas.
+
+    pandas's own check is unsafe for untrusted labels. Its hash table compares any two labels, even
+    if their hashes differ, and labels can be chosen to collide. Its error also lists every label.
+    """
     for index in indexes:
         if not _is_unique(index):
             raise ValueError("labels that must be unique are not")
@@ -375,15 +404,15 @@ def _is_unique(index: Any) -> bool:
     if columns is None:
         labels = _with_shared_nan(tuple(map(_with_shared_nan, index.tolist())))
         return len(set(checked_keys(labels))) == len(labels)
-    if index.dtype.kind == "f" and index.isna().sum() > 1:  # to pandas they are equal
+    if index.dtype.kind == "f" and index.isna().sum() > 1:  # pandas treats all NaNs as equal
         return False
     order = numpy.lexsort(columns)
-    repeats = [one[order[1:]] == one[order[:-1]] for one in columns]
+    repeats = [column[order[1:]] == column[order[:-1]] for column in columns]
     return not numpy.logical_and.reduce(repeats).any()
 
 
 def _sort_keys(index: Any) -> list[Any] | None:
-    """Arrays of numbers that tell the labels apart, if there are any."""
+    """Return numeric arrays that identify the labels; None if the index has no such form."""
     if isinstance(index, pandas.MultiIndex):
         return [*index.codes]
     if isinstance(index, pandas.CategoricalIndex):
@@ -399,22 +428,28 @@ def _multi_components(index: Any) -> list[Any]:
 
 
 def _codes(codes: list[Any], levels: list[Any]) -> list[Any]:
-    """In place of pandas's own check, which turns the codes of a level's NaN into -1. The missing
-    group of ``groupby(dropna=False)`` has such codes, and would no longer align."""
-    if len(codes) != len(levels) or len({len(_vector(one, "i")) for one in codes}) != 1:
+    """Return the codes of a MultiIndex, raising ValueError unless they fit its levels.
+
+    pandas's own check would turn the codes of a level's NaN into -1. The missing group of
+    ``groupby(dropna=False)`` has such codes, and would no longer align.
+    """
+    if len(codes) != len(levels) or len({len(_vector(column, "i")) for column in codes}) != 1:
         raise ValueError("the codes of a MultiIndex do not fit its levels")
-    for one, level in zip(codes, levels, strict=True):
-        if len(one) and not -1 <= one.min() <= one.max() < len(level):
+    for column, level in zip(codes, levels, strict=True):
+        if len(column) and not -1 <= column.min() <= column.max() < len(level):
             raise ValueError("a code of a MultiIndex has no label")
     return codes
 
 
 def _is_sorted(codes: list[Any], depth: int) -> bool:
-    """Whether the rows are sorted by that many levels. Lookups trust ``sortorder``, and find wrong
-    rows if it is false. That is no reason to refuse an index: ``sortlevel`` can leave it so."""
+    """Return whether the rows of a MultiIndex are sorted by its first ``depth`` levels.
+
+    Lookups trust ``sortorder``, and find wrong rows if it is untrue. That is no reason to refuse an
+    index, because ``sortlevel`` can leave it untrue.
+    """
     in_order: Any = True
-    for one in reversed(codes[:depth]):
-        in_order = (one[:-1] < one[1:]) | ((one[:-1] == one[1:]) & in_order)
+    for column in reversed(codes[:depth]):
+        in_order = (column[:-1] < column[1:]) | ((column[:-1] == column[1:]) & in_order)
     return 0 <= depth <= len(codes) and bool(numpy.all(in_order))
 
 
@@ -436,7 +471,7 @@ def _of_multi(kind: Any, levels: Any, codes: Any, names: Any, sortorder: Any) ->
 def _times_components(index: Any) -> list[Any]:
     zone = getattr(index, "tz", None)
     moments = (index if zone is None else index.tz_convert(None)).to_numpy()
-    try:  # a name says nothing of holidays, and another zone may no longer fit the frequency
+    try:  # a frequency's name omits holidays, and the labels may not fit it after a zone change
         freq = index.freq and _times(moments, zone, index.freqstr).freq
     except ValueError:
         freq = None
@@ -466,9 +501,12 @@ def _times(moments: Any, zone: tzinfo | None, freq: Any) -> Any:
 
 
 def _fits(labels: Any, offset: Any) -> bool:
-    """Whether times without a zone have this frequency. pandas steps through a calendar in Python,
-    so for months or business hours only the order and the two ends are checked. That is enough
-    to bound the length of any range that pandas generates between two of the labels."""
+    """Return whether these timezone-naive labels have the frequency ``offset``.
+
+    pandas steps through a calendar in Python, so for months or business hours only the order and
+    the two ends are checked. That is enough to bound the length of any range that pandas generates
+    between two of the labels.
+    """
     is_fixed = isinstance(offset, _FIXED_STEPS)
     if labels.hasnans or (labels.dtype.kind == "m" and not is_fixed):
         return False
@@ -482,10 +520,10 @@ def _fits(labels: Any, offset: Any) -> bool:
 
 
 def _are_steps_apart(first: Any, last: Any, steps: int, offset: Any) -> bool:
-    if first.unit == "ns":  # in which a span of more than 292 years overflows
+    if first.unit == "ns":  # in nanoseconds, a span of more than 292 years overflows
         first = first.as_unit("us")
         last = last.as_unit("us")
-    # Else one step past the end: in business hours, 17:00 and the next 09:00 are the same label.
+    # Also compare one step past the end: in business hours, 17:00 equals the next day's 09:00.
     return bool(first + steps * offset == last or first + (steps + 1) * offset == last + offset)
 
 
@@ -502,7 +540,10 @@ def _in_zone(utc: Any, zone: tzinfo | None) -> Any:
 
 
 def _zone_component(zone: Any) -> Any:
-    """pandas 2 takes its zones from pytz. They go by name, or a fixed offset by its minutes."""
+    """Return the stored form of a time zone.
+
+    A zone from pytz, which pandas 2 uses, is stored as its name, or as its fixed offset in minutes.
+    """
     if not any(derives_from(type(zone), name) for name in _PYTZ):
         return zone
     component = zone.zone or zone.utcoffset(None) // timedelta(minutes=1)
@@ -571,7 +612,7 @@ def _has_na(array: Any) -> bool:
 
 
 def _of_texts(kind: type, texts: Any, has_na: Any) -> Any:
-    if not all(issubclass(one, str | None) for one in set(map(type, _vector(texts, "O")))):
+    if not all(issubclass(found, str | None) for found in set(map(type, _vector(texts, "O")))):
         raise ValueError("a column of text holds something else")
     return pandas.array(texts, _text_dtype("python", exactly(bool, has_na)))
 
@@ -599,8 +640,11 @@ def _of_intervals(kind: Any, left: Any, right: Any, closed: Any) -> Any:
 
 
 def _refusing_notes(shape: Shape) -> Shape:
-    """The shape of an array or a scalar, which refuses one with a public attribute. pandas sets
-    only private ones, which vary with its version and with the object's history."""
+    """Wrap the shape of an array or a scalar, so that it refuses objects with public attributes.
+
+    pandas itself sets only private attributes, which vary with its version and the object's
+    history.
+    """
 
     def checked(split: Callable[[Any], Collection[Any]], item: Any) -> Collection[Any]:
         if getattr(item, "__dict__", None):
@@ -668,14 +712,14 @@ _ARRAYS_AND_SCALARS: dict[type, Shape] = {
     ),
     pandas.Timestamp: Shape(_timestamp_components, _of_timestamp),
     pandas.Timedelta: Shape(
-        lambda one: [one.asm8], lambda kind, span: kind(exactly(numpy.timedelta64, span))
+        lambda span: [span.asm8], lambda kind, span: kind(exactly(numpy.timedelta64, span))
     ),
     pandas.Period: Shape(
-        lambda one: [one.ordinal, one.freqstr],
+        lambda period: [period.ordinal, period.freqstr],
         lambda kind, ordinal, freq: kind(ordinal=exactly(int, ordinal), freq=_freq(freq)),
     ),
     pandas.Interval: Shape(
-        lambda one: [one.left, one.right, one.closed],
+        lambda interval: [interval.left, interval.right, interval.closed],
         lambda kind, left, right, closed: kind(left, right, exactly(str, closed)),
     ),
     type(pandas.NA): Shape(lambda missing: [], lambda kind: pandas.NA),

@@ -33,7 +33,10 @@ def _encode(image: Any) -> list[Any]:
 
 
 def _pickled(image: Any) -> Any:
-    """Pillow's own pickle, which has only the current frame of a file."""
+    """Raise `WouldBeLost` if pickling would lose frames, attributes or EXIF edits of the image.
+
+    Otherwise return NotImplemented, so that Pillow's own pickle is used.
+    """
     if getattr(image, "is_animated", False):
         raise WouldBeLost("all but the current frame of the image would be lost; store its copy()")
     if type(image) is Image.Image:
@@ -43,7 +46,7 @@ def _pickled(image: Any) -> Any:
 
 
 def _check_exif(image: Any) -> None:
-    """``getexif`` parses ``info`` once, and returns an object that the caller may edit."""
+    """Raise `WouldBeLost` if the result of ``getexif`` was edited, and differs from ``info``."""
     if image._exif is not None:
         fresh = Image.Image()
         fresh.info = image.info
@@ -55,14 +58,14 @@ def _check_exif(image: Any) -> None:
 
 
 def _palettes(image: Any) -> list[Any]:
-    """The one that ``convert`` uses, and the attribute. Pillow does not keep them equal."""
+    """Return the palette that ``convert`` uses and the ``palette`` attribute, which may differ."""
     used = None
     if image.mode in _INDEXED:
         mode = image.im.getpalettemode()
         used = mode, image.im.getpalette(mode, mode)
     shown = image.palette and (image.palette.mode, image.palette.tobytes())
     if shown:
-        _palette(*shown)  # as the reader will
+        _palette(*shown)  # run the reader's checks
     return [used, shown]
 
 
@@ -87,7 +90,10 @@ def _decode(mode: str, width: int, height: int, pixels: Any, *rest: Any) -> Any:
 
 
 def _size_bytes(mode: str, width: int, height: int) -> int:
-    """An empty image is padded to one row or column, because Pillow allocates by each side."""
+    """Return the stored size of an image's pixels.
+
+    An empty image is padded to one row or column, because Pillow allocates memory for each side.
+    """
     if mode not in Image.MODES or min(width, height) < 0:
         raise ValueError("an image has an invalid mode or size")
     known = ImageMode.getmode(mode)
@@ -95,8 +101,11 @@ def _size_bytes(mode: str, width: int, height: int) -> int:
 
 
 def _palette(mode: Any, colors: Any) -> Any:
-    """Before version 13, Pillow's native code follows a null pointer if it has no palettes of this
-    mode. The attribute gets there too, once something is drawn."""
+    """Build a palette, raising ValueError for a mode that the installed Pillow lacks.
+
+    Before version 13, Pillow's native code follows a null pointer for such a mode. The ``palette``
+    attribute reaches that code too, once something is drawn.
+    """
     if exactly(str, mode) not in _palette_modes():
         modes = " or ".join(_palette_modes())
         raise ValueError(f"the mode of a palette must be {modes}, not {mode!r:.20}")
@@ -105,7 +114,10 @@ def _palette(mode: Any, colors: Any) -> Any:
 
 @cache
 def _palette_modes() -> tuple[str, ...]:
-    """Only later versions have CMYK. The public ``putpalette`` of the others converts it."""
+    """Return the palette modes that the installed Pillow supports natively.
+
+    Only later versions have CMYK. In earlier ones, the public ``putpalette`` converts it.
+    """
     probe = Image.new("P", (1, 1))
     probe.putpalette(bytes(4), "CMYK")
     probe.load()
@@ -116,9 +128,11 @@ _COMPONENTS = (str, int, int, numpy.ndarray, tuple | None, tuple | None, dict, s
 SHAPES: Final[dict[type, Shape]] = {
     Image.Image: checked_shape(_COMPONENTS, _encode, _decode)._replace(pickled=_pickled),
     iTXt: checked_shape(  # a text in the ``info`` of a PNG, such as the XMP of a screenshot
-        (str, str | None, str | None), lambda one: (str(one), one.lang, one.tkey), iTXt
+        (str, str | None, str | None), lambda text: (str(text), text.lang, text.tkey), iTXt
     ),
     IFDRational: checked_shape(  # the resolution in the ``info`` of a photo
-        (int | float | Fraction, int), lambda one: (one.numerator, one.denominator), IFDRational
+        (int | float | Fraction, int),
+        lambda ratio: (ratio.numerator, ratio.denominator),
+        IFDRational,
     ),
 }

@@ -20,20 +20,19 @@ from tiercluster.values.shapes import Shape
 
 from .of_pyarrow import Stream, column_digest, memory, read_stream
 
-# Earlier ones export a slice with nulls with its offset applied twice. Arrow refuses that for a
-# struct, but not for an ``Array``: it reads other cells, or ends the process.
+# Earlier versions of polars export a slice with nulls with its offset applied twice. Arrow refuses
+# that for a struct, but for an ``Array`` it reads wrong cells or crashes.
 SOUND_VERSION: Final = (1, 44, 2)
 _VERSION = tuple(map(int, re.findall(r"\d+", polars.__version__)))
 
 # polars 1 hashes a category again for each cell that has it. This limits the bytes that it hashes,
 # for each cell and each byte of the categories.
 MAX_CATEGORY_READS: Final = 1024
-MAX_UNUSED_RATIO: Final = (
-    8  # of a column's buffers to its cells; above it, copying those is quicker
-)
-_VIEW_BYTES = 16  # that polars has for each string, and leaves out of its estimate
+# If a column's buffers are this many times larger than its cells, copying the cells is quicker.
+MAX_UNUSED_RATIO: Final = 8
+_VIEW_BYTES = 16  # the overhead per string, which ``estimated_size`` leaves out
 
-# What polars writes. Other types it would convert, which may multiply their size.
+# The Arrow types that polars writes. It would convert others, which may multiply their size.
 _FLAT = (types.is_primitive, types.is_decimal128, types.is_large_string, types.is_large_binary)
 _NESTED = (types.is_struct, types.is_large_list, types.is_fixed_size_list)
 _UNSORTED, _ASCENDING, _DESCENDING = range(3)
@@ -93,7 +92,7 @@ def _column_key(column: Any) -> bytes:
     size_bytes = column.estimated_size() + _VIEW_BYTES * len(column)
     if size_bytes < MIN_REMEMBERED_BYTES:
         return compute()
-    # At the newest level, text is not copied. But a part of a column brings all text of the whole.
+    # At the newest level, text is not copied. But a slice brings the whole column's text along.
     (raw,) = column.to_frame().to_arrow(compat_level=polars.CompatLevel.newest()).columns
     if raw.get_total_buffer_size() > MAX_UNUSED_RATIO * size_bytes:
         return compute()
@@ -110,7 +109,7 @@ def _check_attributes(item: Any) -> None:
 
 
 def _flag_of(column: Any) -> int:
-    """The column's sorted flag. That of a nested column is left out: it is costly to check."""
+    """Return the column's sorted flag; _UNSORTED for a nested column, which is costly to check."""
     flags = column.flags
     if column.dtype.is_nested() or not (flags["SORTED_ASC"] or flags["SORTED_DESC"]):
         return _UNSORTED
@@ -133,7 +132,10 @@ def _with_order(column: Any, order: int) -> Any:
 
 
 def _check_sorted(column: Any, *, is_descending: bool) -> None:
-    """polars trusts the flag: `max`, joins and groups give wrong results if it is false."""
+    """Raise ValueError unless a column that is flagged as sorted really is.
+
+    polars trusts the flag, so `max`, joins and groups would give wrong results.
+    """
     name = column.name
     is_text = column.dtype == polars.Categorical
     column = column.alias("cells")  # polars would take a name such as ``^a$`` for a pattern
@@ -157,7 +159,7 @@ def _frame(table: Any, orders: bytes = b"") -> Any:
     if not _are_native(table.schema) or any(column.num_chunks > 1 for column in table.columns):
         raise ValueError("this table was not written by polars")
     _check_categories(table)
-    if names := table.column_names:  # it would make up a name for a column whose name is empty
+    if names := table.column_names:  # polars would invent a name for an unnamed column
         table = table.rename_columns([str(at) for at in range(len(names))])
     try:
         frame = polars.from_arrow(table, rechunk=False)
@@ -198,7 +200,7 @@ def _are_native(fields: Iterable[Any]) -> bool:
 
 
 def _is_utf8(field: Any) -> bool:
-    """Arrow does not validate the texts of a schema, and polars panics on one that is not UTF-8."""
+    """Return whether a field's texts are UTF-8. Arrow does not check that, and polars panics."""
     try:
         texts = [field.name, getattr(field.type, "tz", None)]  # pyarrow decodes these two
         texts += (text.decode() for pair in (field.metadata or {}).items() for text in pair)
@@ -212,9 +214,9 @@ def _is_native(kind: Any) -> bool:
         return bool(types.is_large_string(kind.value_type))
     if types.is_fixed_size_list(kind) and not kind.list_size:  # polars 1 cannot read it back
         return False
-    if any(is_it(kind) for is_it in _NESTED):
+    if any(matches(kind) for matches in _NESTED):
         return _are_native(map(kind.field, range(kind.num_fields)))
-    return types.is_null(kind) or any(is_it(kind) for is_it in _FLAT)
+    return types.is_null(kind) or any(matches(kind) for matches in _FLAT)
 
 
 def _of_frame(kind: type, section: Any, orders: Any = b"") -> Any:

@@ -25,7 +25,7 @@ try:
 except ImportError:  # pyarrow works without it
     numpy = None
 
-LONG_ROWS = 10_000  # in a chunk; see `_validate`
+LONG_ROWS = 10_000  # from this chunk length on, `_validate` tries its ASCII shortcut
 MAX_ASCII_BYTES = 256  # for each row; more would be long strings, or the rest of a sliced array
 
 _WRITE = pyarrow.ipc.IpcWriteOptions(use_threads=False)  # else the environment picks the version
@@ -39,18 +39,23 @@ _OFFSETS: dict[str, Literal["i", "q"]] = {
 
 
 class Stream(Section):
+    """An Arrow table as a section in the IPC stream format."""
+
     def __init__(self, table: Any) -> None:
         self._table = table
 
     def buffers(self) -> Sequence[Buffer]:
-        _validate(self._table)  # as its readers will
+        _validate(self._table)  # run the reader's checks
         stream = _written(self._table)
         return [*stream, bytes(padding_needed(stream))]
 
 
 def read_stream(section: Any) -> Any:
-    """The table on the section's own memory. Each column has a chunk: otherwise Arrow, pandas or
-    polars would build an array from the type alone, and no stored bytes would limit its size."""
+    """Decode and validate an Arrow IPC section into a table, without copying it.
+
+    Each column must have a chunk. Otherwise Arrow, pandas or polars would build an array from the
+    type alone, and no stored bytes would limit its size.
+    """
     if padding_needed([exactly(memoryview, section)]):
         raise ValueError("an Arrow stream has too many cells for its size")
     table = pyarrow.ipc.open_stream(pyarrow.BufferReader(section), options=_READ).read_all()
@@ -63,8 +68,11 @@ def read_stream(section: Any) -> Any:
 
 
 def _validate(table: Any) -> None:
-    """Like ``validate(full=True)``, which checks the UTF-8 of each string separately. Where all
-    bytes of a long column are ASCII, checking them at once is several times quicker."""
+    """Validate the table like ``validate(full=True)``, but faster for long ASCII columns.
+
+    Arrow checks the UTF-8 of each string separately. Checking all bytes at once is several times
+    quicker.
+    """
     table.validate()
     for column in table.columns:
         is_long_text = _is_text(column.type) and len(column) >= LONG_ROWS * column.num_chunks
@@ -77,7 +85,10 @@ def _is_text(kind: Any) -> bool:
 
 
 def _is_valid_ascii(text: Any) -> bool:
-    """False leaves the verdict to Arrow. The sizes of the buffers have been checked."""
+    """Return True if a string array is valid and all ASCII; False if Arrow must check it.
+
+    The sizes of the buffers must have been validated already.
+    """
     (present, offsets, data) = text.buffers()
     rows = len(text)
     if numpy is None or not data or len(data) > MAX_ASCII_BYTES * rows:
@@ -110,7 +121,11 @@ def _safe_column(column: Any) -> Any:
 
 
 def _safe_array(array: Any) -> Any:
-    """The same object if nothing had to be replaced. An array from a stream has no offset."""
+    """Replace invalid text and dictionary indices beneath the array's nulls, at any depth.
+
+    Return the same object if nothing had to be replaced. The array must have no offset, which holds
+    for arrays from a stream.
+    """
     kind = array.type
     if _is_text(kind):
         return _blanked(array, "") if array.null_count and not _is_all_utf8(array) else array
@@ -130,7 +145,10 @@ def _safe_array(array: Any) -> Any:
 
 
 def _safe_indices(indices: Any, dictionary: Any) -> Any:
-    """-1 is kept, which saves a copy: Arrow is used to it from the categoricals of pandas."""
+    """Return the dictionary indices, zeroing those beneath nulls if any is out of range.
+
+    -1 is kept, which saves a copy: Arrow tolerates it, because pandas's categoricals use it.
+    """
     if not indices.null_count:
         return indices
     least, most = pyarrow.compute.min_max(_without_nulls(indices)).as_py().values()
@@ -156,15 +174,15 @@ def _blanked(flat: Any, blank: str | int) -> Any:
     return pyarrow.Array.from_buffers(flat.type, len(flat), [flat.buffers()[0], *cells])
 
 
-def _are_same(ones: Iterable[Any], others: Iterable[Any]) -> bool:
-    return all(map(operator.is_, ones, others))
+def _are_same(arrays: Iterable[Any], others: Iterable[Any]) -> bool:
+    return all(map(operator.is_, arrays, others))
 
 
 # --- writing --------------------------------------------------------------------------------------
 
 
 class _Sink:
-    """A file that keeps what is written to it as it is: Arrow hands over the columns' buffers."""
+    """A file-like object that collects the buffers which Arrow writes, without copying them."""
 
     closed = False
 
@@ -186,15 +204,20 @@ def _written(table: Any) -> list[Buffer]:
     runs = groupby(batches, lambda batch: digest(_stream(table.schema, [batch.slice(0, 0)])))
     streams = [_stream(table.schema, run) for _, run in runs]
     *head, end = _stream(table.schema, [])
-    return [*head, *(buffer for one in streams for buffer in one[len(head) : -1]), end]
+    return [*head, *(buffer for stream in streams for buffer in stream[len(head) : -1]), end]
 
 
 def _rebased(batch: Any) -> Any:
-    """The batch with offsets that start at 0, which those of a slice from polars do not. The writer
-    of pyarrow 18 would drop the items before the first offset, but keep the offsets."""
+    """Return the batch with offsets that start at 0, which those of a polars slice do not.
+
+    The writer of pyarrow 18 would drop the items before the first offset, but keep the offsets.
+    """
     if not any(map(_starts_late, batch.columns)):
         return batch
-    columns = [pyarrow.concat_arrays([one]) if _starts_late(one) else one for one in batch.columns]
+    columns = [
+        pyarrow.concat_arrays([column]) if _starts_late(column) else column
+        for column in batch.columns
+    ]
     if any(map(_starts_late, columns)):
         raise TypeError("a dictionary has offsets that do not start at 0; call dictionary_decode()")
     return pyarrow.RecordBatch.from_arrays(columns, schema=batch.schema)
@@ -222,7 +245,11 @@ def _stream(schema: Any, batches: Iterable[Any]) -> list[Buffer]:
 
 
 def _in_dictionaries(kinds: Iterable[Any], is_within: bool = False) -> Iterator[Any]:
-    """The types within dictionaries. TypeError if one is directly another: IPC cannot say that."""
+    """Yield all types that occur within the values of dictionary types.
+
+    Raises:
+        TypeError: A dictionary's values are directly another dictionary, which IPC cannot express.
+    """
     for kind in kinds:
         if is_within:
             yield kind
@@ -242,14 +269,15 @@ def _view(buffer: Any) -> memoryview:
 
 
 def _as_batch(table: Any) -> Any:
-    """A table that has no rows, or one batch. Without rows, its dictionaries are still kept."""
+    """Convert a table with one batch, or no rows, to a record batch, keeping its dictionaries."""
     if table.num_rows:
         (batch,) = table.to_batches()
         return batch
     if not all(column.num_chunks for column in table.columns):  # only in the writer
         padding_needed(_stream(table.schema, []))  # checks the types: `nulls` crashes on a union
     arrays = [
-        one.chunk(0) if one.num_chunks else pyarrow.nulls(0, one.type) for one in table.columns
+        column.chunk(0) if column.num_chunks else pyarrow.nulls(0, column.type)
+        for column in table.columns
     ]
     return pyarrow.RecordBatch.from_arrays(arrays, schema=table.schema)
 
@@ -284,12 +312,13 @@ def memory(column: Any) -> list[Buffer]:
 
 
 def _content(kind: Any, chunks: Sequence[Any]) -> object:
-    """The same however the column is sliced and chunked, and whatever lies beneath its nulls."""
+    """Return hashes of a column's cells that ignore slicing, chunking and bytes beneath nulls."""
     if types.is_dictionary(kind):
         indices = _content(kind.index_type, [chunk.indices for chunk in chunks])
         runs = groupby(chunks, lambda chunk: _content(kind.value_type, [chunk.dictionary]))
         return [indices, [(dictionary, sum(map(len, run))) for dictionary, run in runs]]
-    if not _has_cells(kind):  # equal columns may differ here, but no others are the same
+    # Here equal columns may get different hashes, but different columns never the same.
+    if not _has_cells(kind):
         return digest(_written(_as_table(pyarrow.chunked_array(chunks, kind))))
     chunks = [chunk for chunk in chunks if len(chunk)]
     present = [chunk.drop_null() if chunk.null_count else chunk for chunk in chunks]
@@ -308,7 +337,7 @@ def _is_list(kind: Any) -> bool:
 def _cells(kind: Any, chunks: Sequence[Any]) -> object:
     if types.is_struct(kind):
         fields = enumerate(kind)
-        return [_content(one.type, [chunk.field(at) for chunk in chunks]) for at, one in fields]
+        return [_content(field.type, [chunk.field(at) for chunk in chunks]) for at, field in fields]
     if _is_list(kind):
         items = _content(kind.value_type, [chunk.flatten() for chunk in chunks])
         return [_numbers(chunk.value_lengths() for chunk in chunks), items]
@@ -319,7 +348,9 @@ def _cells(kind: Any, chunks: Sequence[Any]) -> object:
 
 
 def _numbers(chunks: Iterable[Any]) -> bytes:
-    whole = (one.cast(pyarrow.uint8()) if types.is_boolean(one.type) else one for one in chunks)
+    whole = (
+        chunk.cast(pyarrow.uint8()) if types.is_boolean(chunk.type) else chunk for chunk in chunks
+    )
     return digest(_window(chunk, chunk.type.bit_width // 8, len(chunk)) for chunk in whole)
 
 
@@ -337,7 +368,7 @@ def _window(chunk: Any, item_bytes: int, count: int) -> memoryview:
 
 
 def _column_components(column: Any) -> list[Any]:
-    """The column of a table remembers its name, and gives it to the result of `to_pandas`."""
+    """Return a column's stream, and any name from its table, which `to_pandas` would use."""
     return [Stream(_as_table(column)), *([] if column._name is None else [column._name])]
 
 

@@ -34,21 +34,21 @@ def _is_own(array: Any, name: str) -> bool:
 
 
 def _state(array: Any) -> list[Any]:
-    """Only COO needs to be told whether it is canonical. The other formats find out."""
+    """Return a sparse array's components. Only COO stores its canonical flag; others compute it."""
     is_coo = array.format == "coo"
-    indexes = array.coords if is_coo else [getattr(array, one) for one in _INDEXES[array.format]]
+    indexes = array.coords if is_coo else [getattr(array, name) for name in _INDEXES[array.format]]
     is_canonical = is_coo and bool(array.has_canonical_format)
     return [tuple(map(int, array.shape)), array.data, list(indexes), is_canonical, array.maxprint]
 
 
 def _key(array: Any) -> list[Any]:
-    added = {name: one for name, one in vars(array).items() if not _is_own(array, name)}
+    added = {name: value for name, value in vars(array).items() if not _is_own(array, name)}
     return [*_state(array), added]
 
 
 def _encode(array: Any) -> list[Any]:
     check_no_added_attributes(array, partial(_is_own, array), "store it separately")
-    _decode(type(array), *(components := _state(array)))  # as the reader will
+    _decode(type(array), *(components := _state(array)))  # run the reader's checks
     return components
 
 
@@ -71,13 +71,15 @@ def _check(layout: str, shape: Any, data: Any, indexes: list[Any]) -> None:
     _require(data.dtype.kind in "biufc" and data.dtype.isnative, "dtype")
     _require(data.ndim == {"bsr": 3, "dia": 2}.get(layout, 1), "data")
     longest = max(shape)
-    for one in indexes:
-        _require(exactly(numpy.ndarray, one).ndim == 1 and one.dtype in ("i4", "i8"), "index type")
-        _require(longest <= numpy.iinfo(one.dtype).max, "index type")
+    for index in indexes:
+        _require(
+            exactly(numpy.ndarray, index).ndim == 1 and index.dtype in ("i4", "i8"), "index type"
+        )
+        _require(longest <= numpy.iinfo(index.dtype).max, "index type")
     match layout:
         case "coo":
-            for one, size in zip(indexes, shape, strict=True):
-                _check_index(one, len(data), 0, size)
+            for index, size in zip(indexes, shape, strict=True):
+                _check_index(index, len(data), 0, size)
         case "dia":
             (offsets,) = indexes
             room = _room_for_offsets(max(longest, data.shape[1]))
@@ -92,27 +94,31 @@ def _check(layout: str, shape: Any, data: Any, indexes: list[Any]) -> None:
 
 
 def _room_for_offsets(longest: int) -> int:
-    """How far from the main one a diagonal may lie, which may be outside of the array.
+    """Return the largest safe offset of a diagonal, which may lie outside of the array.
 
     Whatever their dtype, SciPy cuts offsets to 32 bits if the shape fits those, also after a
     ``resize``. It sizes buffers by the whole offsets, and fills them by the cut ones. A product
-    adds up to four offsets, or two and a side, which must not overflow either."""
+    adds up to four offsets, or two and a side, which must not overflow either.
+    """
     most = _MAX_INT32 if longest <= _MAX_INT32 else _MAX_INT64
     return min(most - longest, _MAX_INT32) // 4
 
 
 def _has_duplicates(coords: list[Any]) -> bool:
-    """Their order says nothing: SciPy also flags unsorted arrays, such as those from DOK."""
+    """Return whether any COO coordinate occurs twice.
+
+    Order does not matter: SciPy also flags unsorted arrays as canonical, such as those from DOK.
+    """
     if _are_ascending(coords):  # saves the sorting
         return False
     order = numpy.lexsort(coords[::-1])
-    return not _are_ascending([one[order] for one in coords])
+    return not _are_ascending([axis[order] for axis in coords])
 
 
 def _are_ascending(coords: list[Any]) -> bool:
     rises: Any = False
-    for one in reversed(coords):
-        rises = (one[:-1] < one[1:]) | ((one[:-1] == one[1:]) & rises)
+    for axis in reversed(coords):
+        rises = (axis[:-1] < axis[1:]) | ((axis[:-1] == axis[1:]) & rises)
     return bool(rises.all())
 
 
@@ -133,7 +139,9 @@ def _require(condition: object, what: str) -> None:
         raise ValueError(f"a sparse array has an invalid {what}; build it with its constructor")
 
 
-_KINDS = [getattr(sparse, f"{one}_{form}") for one in _INDEXES for form in ("array", "matrix")]
+_KINDS = [
+    getattr(sparse, f"{layout}_{form}") for layout in _INDEXES for form in ("array", "matrix")
+]
 _COMPONENTS = (tuple, numpy.ndarray, list, bool, int)
 SHAPES: Final[dict[type, Shape]] = {
     kind: checked_shape(_COMPONENTS, _encode, partial(_decode, kind), _key) for kind in _KINDS

@@ -17,7 +17,7 @@ from tiercluster.values.shapes import Shape, checked_shape
 from .of_numpy import array_key
 
 MAX_DIMENSIONS: Final = 64
-_DTYPES = {str(one): one for one in vars(torch).values() if type(one) is torch.dtype}
+_DTYPES = {str(dtype): dtype for dtype in vars(torch).values() if type(dtype) is torch.dtype}
 _PLAIN = frozenset(
     _DTYPES.get(f"torch.{name}")
     for name in (
@@ -60,20 +60,23 @@ def _check_plain(tensor: Any) -> None:
 
 
 def _toggled(tensor: Any, is_conj: bool, is_neg: bool) -> Any:
-    """A view with these bits flipped. They say that the values are not those in memory."""
+    """Return a view with the tensor's lazy conjugate and negative bits flipped as requested."""
     tensor = tensor.conj() if is_conj else tensor
     return torch._neg_view(tensor) if is_neg else tensor
 
 
 def _order(tensor: Any) -> list[int]:
-    """The dimensions as they lie in memory, as with ``channels_last``, unless there are gaps."""
+    """Return the dimensions in memory order, as for ``channels_last``; 0, 1, ... if not dense."""
     order = sorted(range(tensor.ndim), key=tensor.stride, reverse=True)
     is_permuted = not tensor.is_contiguous() and tensor.permute(order).is_contiguous()
     return order if is_permuted else sorted(order)
 
 
 def _key(tensor: Any) -> list[Any]:
-    """Mostly primitive values, which are quickest to hash: a model has hundreds of tensors."""
+    """Return the tensor's components for a cache key.
+
+    Most are primitive values, which are quickest to hash: a model has hundreds of tensors.
+    """
     dtype, shape, order, data, *rest = _state(tensor)
     layout = f"{dtype} {tensor.device} {_integers(shape)} {order}"
     return [layout, *array_key(data), *rest, vars(tensor) or None]
@@ -85,7 +88,10 @@ def _check_device(tensor: Any) -> None:
 
 
 def _pickled(tensor: Any) -> Any:
-    """PyTorch's own pickle drops the graph and the gradient, and its data cannot be mapped."""
+    """Return a pickle reduction for a tensor, or NotImplemented to use PyTorch's own.
+
+    PyTorch's pickle drops the graph and the gradient, and its data cannot be memory-mapped.
+    """
     _check_no_graph(tensor)
     _check_device(tensor)
     if type(tensor) in (torch.Tensor, torch.nn.Parameter):
@@ -103,7 +109,7 @@ def _unpickled(kind: type, state: list[Any], added: dict[str, Any]) -> Any:
 def _encode(tensor: Any) -> list[Any]:
     _check_device(tensor)
     check_no_added_attributes(tensor, lambda name: False, "store its detach()")
-    _check_layout(*(components := _state(tensor))[:4])  # as the reader will
+    _check_layout(*(components := _state(tensor))[:4])  # run the reader's checks
     return components
 
 
@@ -120,7 +126,7 @@ def _check_layout(dtype: Any, shape: Any, order: list[Any], data: Any) -> None:
 def _decode(kind: type, dtype: Any, shape: Any, order: list[int], data: Any, *rest: Any) -> Any:
     is_conj, is_neg, requires_grad, grad = rest
     _check_layout(dtype, shape, order, data)
-    with torch.inference_mode(False):
+    with torch.inference_mode(mode=False):
         if len(data):
             dense = torch.frombuffer(data, dtype=dtype).view(shape)
         else:
@@ -135,7 +141,7 @@ def _decode(kind: type, dtype: Any, shape: Any, order: list[int], data: Any, *re
 def _integers(items: Any) -> list[int]:
     if len(items) > MAX_DIMENSIONS:
         raise ValueError(f"a tensor has more than {MAX_DIMENSIONS} dimensions; reshape() it")
-    return [exactly(int, one) for one in items]
+    return [exactly(int, item) for item in items]
 
 
 _COMPONENTS = (torch.dtype, torch.Size, list, numpy.ndarray, bool, bool, bool, torch.Tensor | None)

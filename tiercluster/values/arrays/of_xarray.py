@@ -26,7 +26,7 @@ def _names(names: Any) -> Any:
 
 
 def _dtype_component(dtype: Any) -> Any:
-    """An empty array of the dtype; None for one that follows from the dtype of a pandas index."""
+    """Encode a dtype as an empty array; None for a dtype that follows from a pandas index."""
     return numpy.empty(0, dtype) if isinstance(dtype, numpy.dtype) and dtype.kind != "T" else None
 
 
@@ -35,15 +35,15 @@ def _dtype(component: Any, index: Any) -> Any:
 
 
 def _notes(item: Any) -> tuple[Any, ...]:
-    """Its attributes and encoding. The encoding of a variable from a file holds a dtype."""
+    """Return an object's attrs, its encoding, and separately the dtype in that encoding."""
     dtype = _dtype_component(item.encoding.get("dtype"))
     encoding = item.encoding if dtype is None else item.encoding | {"dtype": None}
-    _check_dtypes(item.attrs, encoding)  # as the reader will
+    _check_dtypes(item.attrs, encoding)  # run the reader's checks
     return item.attrs, encoding, dtype
 
 
 def _check_dtypes(attrs: Any, encoding: Any) -> None:
-    """xarray hands these to numpy when it writes or decodes a file."""
+    """Refuse unsafe dtype entries, which xarray gives to numpy when it writes or reads a file."""
     if not isinstance(encoding.get("dtype"), str | None):
         raise ValueError("the dtype in an encoding must be a dtype of numpy, or its name")
     for name in (attrs.get("dtype"), encoding.get("dtype")):
@@ -53,7 +53,8 @@ def _check_dtypes(attrs: Any, encoding: Any) -> None:
 
 def _with_notes(item: Any, notes: Any) -> Any:
     attrs, encoding, dtype = exactly(tuple, notes)
-    item.attrs, item.encoding = exactly(dict, attrs), exactly(dict, encoding)
+    item.attrs = exactly(dict, attrs)
+    item.encoding = exactly(dict, encoding)
     _check_dtypes(attrs, encoding)
     if dtype is not None:
         item.encoding["dtype"] = exactly(numpy.ndarray, dtype).dtype
@@ -112,12 +113,14 @@ def _index(dim: Any, labels: Any, dtypes: Any) -> Any:
 
 
 def _contents(variables: Any, indexes: Any) -> list[Any]:
-    """The variables, of which the indexed ones are only their notes, and the distinct indexes."""
-    held = {name: _notes(one) if name in indexes else one for name, one in variables.items()}
-    components = [
-        _index_component(one) for one in {id(one): one for one in indexes.values()}.values()
-    ]
-    rebuilt, _ = _of_contents(held, components)  # as the reader will
+    """Return the variables and the distinct indexes. Indexed variables keep only `_notes`."""
+    held = {
+        name: _notes(variable) if name in indexes else variable
+        for name, variable in variables.items()
+    }
+    distinct = {id(index): index for index in indexes.values()}
+    components = [_index_component(index) for index in distinct.values()]
+    rebuilt, _ = _of_contents(held, components)  # run the reader's checks
     for name in indexes:
         if rebuilt[name].dtype != variables[name].dtype:
             raise TypeError(f"the dtype of its coordinate {name!r} would change; use astype()")
@@ -175,7 +178,11 @@ def _decode_dataset(held: Any, components: Any, coords: Any, dims: Any, notes: A
 
 
 def _sizes(variables: Any) -> set[tuple[str, int]]:
-    return {pair for one in variables.values() for pair in zip(one.dims, one.shape, strict=True)}
+    return {
+        pair
+        for variable in variables.values()
+        for pair in zip(variable.dims, variable.shape, strict=True)
+    }
 
 
 _COMPONENTS = (tuple, object, numpy.ndarray | None, tuple)
