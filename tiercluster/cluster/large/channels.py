@@ -30,10 +30,12 @@ from .tickets import MAGIC, ChannelTicket
 if TYPE_CHECKING:
     from ssl import SSLContext
 
-MAX_OPENING_S = 1.0  # for each step; a firewall that drops packets costs this long
-SEND_BYTES = 2**18  # in one call
-NOTICE = b"\0"  # the writer cannot see its progress for itself: buffers may hold megabytes
-MAX_NOTICES = 4096  # that are read at once
+MAX_OPENING_S = 1.0  # per handshake step; a firewall that drops packets costs this long
+SEND_BYTES = 2**18  # the most bytes passed to one `socket.send`
+# Tells the writer that its bytes are arriving. The writer cannot see that for itself, because
+# socket buffers may hold megabytes.
+NOTICE = b"\0"
+MAX_NOTICES = 4096  # the most notices that one system call reads
 _NO_LINGER = struct.pack("ii", 1, 0)
 
 
@@ -42,9 +44,14 @@ class NotOpened(OSError):
 
 
 class Timeouts(NamedTuple):
-    """How long the other side may be silent: ``idle_s``, or as long as the channel has been moving
-    bytes, up to ``longest_s``. A link that is so slow also stalls now and then. ``slack_s`` is
-    added to all; see `RoundTrip`."""
+    """How long the other end of a channel may stay silent before the transfer fails.
+
+    Attributes:
+        idle_s: The silence that is always tolerated.
+        longest_s: A slow link also stalls now and then, so a silence may last as long as the
+            channel has been moving bytes, up to this limit.
+        slack_s: Added to every timeout, for a distant member; see `RoundTrip`.
+    """
 
     idle_s: float
     longest_s: float = 0.0
@@ -103,11 +110,15 @@ class Channel:
                 return count
 
     def _is_patient(self) -> bool:
+        """Return whether the current silence is still tolerated; see `Timeouts`."""
         moved_s = min(self._moved_at - self._opened_at, self._timeouts.longest_s)
         return monotonic() < self._moved_at + moved_s + self._timeouts.slack_s
 
     def _has_notices(self) -> bool:
-        """Read those that have come. Nothing else can come while bytes are still to be sent."""
+        """Read any progress notices without blocking, and return whether there were some.
+
+        The other end sends nothing but notices while we still have bytes to send.
+        """
         timeout_s = self._socket.gettimeout()
         self._socket.settimeout(0.0)
         try:
@@ -133,21 +144,32 @@ class Channel:
             raise ConnectionAbortedError("the other side has sent something unexpected")
 
     def accept(self, tls: SSLContext | None, secret: bytes, idle_s: float) -> None:
-        """Open the disk process's end. ``idle_s``: the timeout of each wait for the other side."""
+        """Perform the disk process's side of the handshake.
+
+        Args:
+            tls: The server's TLS context; None for plain TCP.
+            secret: The ticket's secret, which the caller must send.
+            idle_s: The timeout of each wait for the caller.
+
+        Raises:
+            OSError: The connection has failed, or the secret is wrong.
+        """
         self._socket.settimeout(idle_s)
         if tls is not None:
-            self._socket = secure = tls.wrap_socket(self._socket, True, False)
+            self._socket = secure = tls.wrap_socket(
+                self._socket, server_side=True, do_handshake_on_connect=False
+            )
             secure.do_handshake()
         self.expect(secret)
         self.send(MAGIC)
         self._notice_at = monotonic() + RECEIVING_S
 
     def present(self, ticket: ChannelTicket, timeouts: Timeouts) -> None:
-        """Open the caller's end."""
+        """Perform the caller's side of the handshake, which presents the ticket."""
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.send(MAGIC + ticket.number)
         if ticket.fingerprint:
-            # Not earlier: `ssl` is slow to import, and gevent must be able to patch it first.
+            # Imported late: `ssl` is slow to import, and gevent must be able to patch it first.
             from tiercluster.cluster.net.tls import check_pinned, client_context  # noqa: PLC0415
 
             self._socket = secure = client_context().wrap_socket(self._socket)
@@ -155,7 +177,8 @@ class Channel:
         self.send(ticket.secret)
         self.expect()
         self._socket.settimeout(timeouts.idle_s + timeouts.slack_s)
-        self._timeouts, self._opened_at = timeouts, monotonic()
+        self._timeouts = timeouts
+        self._opened_at = monotonic()
         self.moved_bytes = 0
 
     def interrupt(self) -> None:
@@ -165,8 +188,11 @@ class Channel:
             socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
 
     def discard_unsent(self) -> None:
-        """Make `close` reset the connection. Otherwise the system would go on sending what it has
-        buffered, which may be megabytes. Any thread may call this, until `close`."""
+        """Make `close` reset the connection and drop the bytes that are still buffered.
+
+        Otherwise the kernel would go on sending them, possibly megabytes. Any thread may call this,
+        until `close`.
+        """
         with suppress(OSError):
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
 
@@ -176,14 +202,18 @@ class Channel:
 
 @contextmanager
 def connect(address: str, ticket: ChannelTicket, timeouts: Timeouts) -> Iterator[Channel]:
-    """A channel to the member with this client address, or `NotOpened`."""
+    """Open a channel to the member with this client address, and close it on exit.
+
+    Raises:
+        NotOpened: The member is unreachable, or has not accepted the ticket.
+    """
     channel = None
     try:
         try:
             where = split(address)[0], ticket.port
             channel = Channel(socket.create_connection(where, timeouts.opening_s))
             channel.present(ticket, timeouts)
-        except (OSError, UnicodeError) as error:  # the latter for a host name that cannot exist
+        except (OSError, UnicodeError) as error:  # UnicodeError: a malformed host name
             raise NotOpened(str(error)) from error
         yield channel
     finally:

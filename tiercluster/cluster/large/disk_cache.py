@@ -51,17 +51,23 @@ T = TypeVar("T")
 
 PARTIAL = ".part"
 NEW = "new"
-FIRST_PAUSE_S, MAX_PAUSE_S = 0.005, 0.1  # between two looks at another process's download
-STALLED_TIMEOUTS = 2  # without progress; a writer that still runs gives up after one
-MAX_STEP_PIECES = 2 * PART_PIECES  # downloaded at a time
-QUICK_SHARE = 4  # a step should take less than this part of the timeout
-SPARE_SHARE, MAX_SPARE_BYTES = 20, 2**30  # of the file system is left to other programs
+# The pause between two checks of another process's download doubles within these bounds.
+FIRST_PAUSE_S = 0.005
+MAX_PAUSE_S = 0.1
+# Another process's download counts as stalled after this many timeouts without progress. A live
+# writer gives up after one timeout.
+STALLED_TIMEOUTS = 2
+MAX_STEP_PIECES = 2 * PART_PIECES  # the most pieces downloaded in one step
+QUICK_SHARE = 4  # a step should take less than the timeout divided by this
+# Other programs are left 1/SPARE_SHARE of the file system, but at most MAX_SPARE_BYTES.
+SPARE_SHARE = 20
+MAX_SPARE_BYTES = 2**30
 
 _NAME = re.compile(r"[0-9a-f]{32}-[0-9a-f]{32}-([0-9]+)(\.part)?")
 
 
 class CopiedDownload:
-    """A `Download` by way of the copies. Without a usable directory, it reads from the cluster."""
+    """A `Download` that uses the local disk cache, or only the cluster if that cache fails."""
 
     def __init__(
         self,
@@ -93,8 +99,13 @@ def read(
     timeout: float,
     report: Callable[[TierclusterError], None],
 ) -> Procedure[memoryview | None]:
-    """Map the copy of a value, after downloading it if there is none. None if the directory cannot
-    be used; ``report`` is told why. Failures of the cluster are raised, as by `Download`."""
+    """Memory-map the local copy of a value, downloading the value first if there is no copy.
+
+    Failures of the cluster are raised, as by `Download`.
+
+    Returns:
+        The mapped value. None if the cache directory is unusable; ``report`` then gets the error.
+    """
     copy = _Copy(options, download, is_writable, report)
     try:
         found = yield from _find_or_reserve(copy, download, STALLED_TIMEOUTS * timeout)
@@ -109,12 +120,17 @@ def read(
 def _find_or_reserve(
     copy: _Copy, download: Download, patience_s: float
 ) -> Procedure[memoryview | None]:
-    """The value, if it is here or another process brings it. None: we are to download it."""
+    """Find the local copy, waiting for another process that is already downloading it.
+
+    Returns:
+        The mapped value, or None if a file has been reserved that the caller must fill.
+    """
     last = None
     since = 0.0
     pause_s = FIRST_PAUSE_S
     while not (found := (yield from copy.run(copy.find))):
-        yield from download.check()  # first, or copies would make room for a value that is gone
+        # Check first, or we would evict copies for a value that is gone.
+        yield from download.check()
         if (progress := (yield from copy.run(copy.reserve))) is None:
             return None
         if progress != last:
@@ -128,7 +144,11 @@ def _find_or_reserve(
 
 
 def _fill(copy: _Copy, download: Download, timeout: float) -> Procedure[memoryview]:
-    """Each step doubles while steps are quick: waiting processes must see the file grow."""
+    """Download the value into the reserved file, publish the file and map it.
+
+    The step size doubles only while steps are quick, because waiting processes must see the file
+    grow.
+    """
     size_bytes = download.manifest.size_bytes
     start = 0
     count = WRITTEN_PIECES
@@ -145,7 +165,10 @@ def _fill(copy: _Copy, download: Download, timeout: float) -> Procedure[memoryvi
 
 @lru_cache(1)
 def _directory_of(parent: Path, user: int) -> LocalDirectory:
-    """Only its paths, which depend on the user. It is still checked at every use."""
+    """Return the cache directory's paths, memoized for each user id.
+
+    Only the paths are memoized. The directory itself is still checked at every use.
+    """
     return LocalDirectory(parent)
 
 
@@ -155,7 +178,10 @@ class _Partial(NamedTuple):
 
 
 class _Copy:
-    """One read's work on the files. All but `close` blocks, and is called through `run`."""
+    """The file operations for one read of a value through the disk cache.
+
+    All operations except `close` block, and must be called through `run`.
+    """
 
     def __init__(
         self,
@@ -177,7 +203,7 @@ class _Copy:
         self._is_closed = False
 
     def run(self, work: Callable[[], T]) -> Procedure[T]:
-        """DiskCacheError if the work fails."""
+        """Run a blocking file operation as a step, raising DiskCacheError if it fails."""
         result: T = yield FileWork(partial(self._guarded, work))
         return result
 
@@ -195,8 +221,11 @@ class _Copy:
         return DiskCacheError(f"disk_cache {self._options.directory}: {cause}")
 
     def close(self) -> None:
-        """Remove an unfinished download. A cancelled task gets here while its thread may still be
-        writing; that thread then does it, so that no descriptor is closed under it."""
+        """Remove the file of an unfinished download.
+
+        A cancelled task may call this while its worker thread is still writing. The worker then
+        removes the file when it is done, so that no descriptor is closed while in use.
+        """
         self._is_closed = True
         if self._working.acquire(blocking=False):
             ours, self._partial = self._partial, None
@@ -213,7 +242,7 @@ class _Copy:
     # --- a hit ------------------------------------------------------------------------------------
 
     def find(self) -> memoryview | None:
-        """None if there is no copy. A damaged one is reported and removed."""
+        """Map the local copy, or return None. A damaged copy is reported and removed."""
         try:
             descriptor = self._directory.open_file(f"{COPIES}/{self._name}", os.O_RDONLY)
         except FileNotFoundError:
@@ -233,8 +262,12 @@ class _Copy:
     # --- a miss -----------------------------------------------------------------------------------
 
     def reserve(self) -> int | None:
-        """Make room, begin the file, and return None. If we must wait for another process, return a
-        number instead, which changes as that process makes progress."""
+        """Make room for the value and create its download file, unless another process is ahead.
+
+        Returns:
+            None if the file was created. Otherwise the caller must wait, and gets a number that
+            changes whenever the other process makes progress.
+        """
         self._create_folder()
         with self._folder() as folder:
             path = folder / f"{self._name}{PARTIAL}"
@@ -264,7 +297,11 @@ class _Copy:
                 (folder / name).write_text(text)
 
     def _begin(self, path: Path) -> _Partial:
-        """The file gets its name only once it is locked: until then it would look abandoned."""
+        """Create, lock and allocate the download file.
+
+        The file is renamed to ``path`` only after locking, because an unlocked download looks
+        abandoned to other processes.
+        """
         new = path.with_name(NEW)
         file = LockFile(new, os.O_RDWR | os.O_CREAT | os.O_EXCL)
         try:
@@ -306,8 +343,13 @@ class _Copy:
 
 
 def _make_room(folder: Path, key: str, needed_bytes: int, limit_bytes: int) -> None:
-    """Evict copies until a new one of this key fits. OSError if it cannot; then only dead files
-    have gone. The caller holds the folder's lock."""
+    """Evict cached copies until a new copy of this key fits.
+
+    The caller must hold the folder's lock.
+
+    Raises:
+        OSError: The copy cannot fit. If the sizes alone show that, no live copy has been evicted.
+    """
     (folder / NEW).unlink(missing_ok=True)
     sizes = {match[0]: int(match[1]) for match in map(_NAME.fullmatch, os.listdir(folder)) if match}
     for name in [name for name in sizes if _is_dead(folder, name, key)]:
@@ -339,8 +381,11 @@ def _is_dead(folder: Path, name: str, key: str) -> bool:
 
 
 def _victim(folder: Path, names: list[str]) -> str:
-    """The less recently used of two random copies (Psounis and Prabhakar, INFOCOM 2001). With exact
-    LRU, a loop over slightly more than fits would never hit."""
+    """Choose a copy to evict: the less recently used of two random copies.
+
+    With exact LRU, a loop over slightly more data than fits would never hit. See Psounis and
+    Prabhakar, INFOCOM 2001.
+    """
     drawn = SystemRandom().sample(names, min(2, len(names)))  # leaves the application's seed alone
     return min(drawn, key=lambda name: _mtime(folder / name))
 
@@ -353,7 +398,7 @@ def _is_being_written(path: Path) -> bool:
 
 
 def _is_at(descriptor: int, path: Path) -> bool:
-    """FileNotFoundError if nothing is there."""
+    """Return whether the path still names the open file; FileNotFoundError if the path is gone."""
     return os.path.samestat(os.fstat(descriptor), path.stat())
 
 

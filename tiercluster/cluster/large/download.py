@@ -25,7 +25,7 @@ from tiercluster.values.sections import Buffer
 from .channels import Channel
 from .transfer import MAX_CHANNELS, Access, Job, Transfer
 
-KEEP_S = 1.0  # between two reminders to keep the parts of a value that is being read
+KEEP_S = 1.0  # how often the nodes are reminded to keep the parts of a value being read
 
 GONE = "the value was overwritten, deleted or lost while it was being read"
 _TRIED = PartState.READY, PartState.FAILED  # after any other answer the next member is asked
@@ -33,8 +33,13 @@ _TRIED = PartState.READY, PartState.FAILED  # after any other answer the next me
 
 @dataclass(slots=True)
 class _Range:
-    """What is still to be read of one part: from ``start`` in the part, until ``into`` is full.
-    ``lacking``: the members that have said that they cannot serve it."""
+    """The bytes of one part that are still to be downloaded.
+
+    Attributes:
+        start: The offset in the part of the next byte to read.
+        into: The unfilled rest of the destination buffer.
+        lacking: The members that have said that they cannot serve the part.
+    """
 
     part: Part
     start: int
@@ -58,10 +63,11 @@ class _Range:
 
 
 class Download:
-    """Reads the value that has this manifest under ``encoded_key``. ``router``: that of the
-    manifest's read.
+    """The download of one large value, whose manifest is stored under ``encoded_key``.
 
-    All methods raise `PartGone` if a part is missing."""
+    ``router`` is the routing table with which the manifest was read. The methods raise `PartGone`
+    if a part is missing.
+    """
 
     def __init__(
         self, access: Access, router: Router | None, encoded_key: bytes, manifest: Manifest
@@ -72,14 +78,17 @@ class Download:
         self._kept_at: float | None = None
 
     def open(self) -> Procedure[memoryview | None]:
-        """Note that the caller has just done what `check` does."""
+        """Record that the caller has just verified that all parts exist, as `check` would."""
         self._kept_at = monotonic()
         yield from ()
         return None
 
     def check(self) -> Procedure[None]:
-        """Make sure that all parts are there, and have their nodes keep them for a moment even if
-        the value is overwritten. The first call counts as a hit of the value."""
+        """Verify that all parts exist, and ask their nodes to keep them for a moment.
+
+        The nodes then keep the parts even if the value is overwritten. The first call counts as a
+        hit of the value.
+        """
         use = Use.HIT if self._kept_at is None else Use.KEEP
         try:
             if not (yield from self._transfer.is_whole(self.encoded_key, self.manifest, use)):
@@ -88,14 +97,17 @@ class Download:
             self._kept_at = monotonic()
 
     def keep(self) -> Procedure[None]:
-        """Repeat `check` if that is due, without raising. A slow reader's own fetches are too rare,
-        and reach too few nodes, to keep the parts of an overwritten value."""
+        """Remind the nodes to keep the value's parts, at most every KEEP_S, ignoring errors.
+
+        A slow reader's own fetches are too rare, and reach too few nodes, to keep the parts of an
+        overwritten value alive.
+        """
         if self._kept_at is None or monotonic() >= self._kept_at + KEEP_S:
-            with suppress(TierclusterError):  # what is still needed may be on other nodes
+            with suppress(TierclusterError):  # the parts still needed may be on other nodes
                 yield from self.check()
 
     def whole(self, is_writable: bool) -> Procedure[Buffer]:
-        """The value, in one buffer: as bytes, or one on which arrays can be built."""
+        """Download the whole value, as bytes or as a writable buffer that can back arrays."""
         yield from self.check()
         fill = partial(self.read, 0)
         return (yield from filled(self.manifest.size_bytes, fill, is_writable=is_writable))
@@ -106,7 +118,7 @@ class Download:
         ranges = list[_Range]()
         end = offset + len(into)
         transfer.note_progress()
-        while (ranges := [one for one in ranges if one.into]) or into:
+        while (ranges := [wanted for wanted in ranges if wanted.into]) or into:
             while into and len(ranges) < MAX_CHANNELS:
                 number, start = divmod(offset, self.manifest.part_bytes)
                 part = self.manifest.part(self.encoded_key, number)
@@ -118,15 +130,15 @@ class Download:
             yield from self._round(ranges, is_last=not into and end == self.manifest.size_bytes)
 
     def _round(self, ranges: list[_Range], *, is_last: bool) -> Procedure[None]:
-        """``is_last``: no more of the value is read after these ranges."""
+        """Try once to download each range. ``is_last``: these ranges end the value."""
         transfer = self._transfer
         jobs = list[Job]()
-        seen = [one.start for one in ranges]
+        seen = [pending.start for pending in ranges]
 
         def keep_if_moving() -> Procedure[None]:
-            if seen != (starts := [one.start for one in ranges]):
+            if seen != (starts := [pending.start for pending in ranges]):
                 seen[:] = starts
-                if any(one.into for one in ranges) or not is_last:
+                if any(pending.into for pending in ranges) or not is_last:
                     yield from self.keep()
                 transfer.note_progress()
 
@@ -144,8 +156,11 @@ class Download:
         yield from keep_if_moving()
 
     def _ask(self, node: str, wanted: _Range, jobs: list[Job]) -> Procedure[int]:
-        """Add the job that fetches the range from this member, or else fetch its next pieces.
-        Returns the member's `PartState`."""
+        """Request a range from one member, and return the `PartState` that it answers.
+
+        If a channel is to be used, a job for the transfer is appended to ``jobs``. Otherwise the
+        reply itself brings the next pieces.
+        """
         is_far = self._transfer.is_far(node)
         via = self._transfer.via(node)
         if is_far and len(self.manifest.numbers) == 1:

@@ -19,7 +19,7 @@ def slot_of_part(part: Part) -> int:
 
 
 def takes_parts(member: Member) -> bool:
-    """Whether the member's disk is in service, and neither is about to leave."""
+    """Return whether the member accepts parts: it is not leaving, and its disk is in service."""
     is_staying = (member.serves or member.is_backfilling) and not member.stopping
     return is_staying and member.tier(Tier.COLD).is_usable
 
@@ -30,8 +30,11 @@ def counts_as_copy(member: Member) -> bool:
 
 
 def others_needed(me: Member | None, tier_map: TierMap) -> int:
-    """On how many other members a value of this one must be. If its own disk does not count, one is
-    enough: that member sees to the others, so that the value is counted only once."""
+    """Return how many other members must have a copy of a value that ``me`` holds.
+
+    If the disk of ``me`` does not count as a copy, one other member is enough. That member is then
+    responsible for further copies, so that the value is counted only once.
+    """
     return tier_map.copies - 1 if me is not None and counts_as_copy(me) else 1
 
 
@@ -53,18 +56,17 @@ class Placement:
         return self._holders[slot_of_part(part)]
 
     def members(self, part: Part) -> list[str]:
-        """All members that are UP, in the order in which they are likely to have the part."""
+        """Return all members that are UP, those most likely to have the part first."""
         slot = slot_of_part(part)
         ranked = dict.fromkeys((*self._holders[slot], *self._ring.preference(slot), *self.up))
         return [node for node in ranked if node in self.up]
 
     def takers(self, part: Part) -> list[str]:
-        """Those of `members` that accept new parts."""
+        """Return the members that accept new parts, in the order of `members`."""
         return [node for node in self.members(part) if node in self._open]
 
     def search_order(self, part: Part) -> list[str]:
-        """The members that must say, one after the other, that they lack the part, before it
-        counts as lost."""
+        """Return the members to ask, in order, before the part may be declared lost."""
         # Under one map, a member drops its copy only for members ahead of it. So the search ends
         # by going backwards. With only the way forwards:
         # 1. We ask the holder, which has not got the part yet.

@@ -1,4 +1,4 @@
-"""What opens a channel (`channels.py`), and the memory of the members to which none could be."""
+"""Tickets that open channels (`channels.py`), and a record of unreachable direct ports."""
 
 from __future__ import annotations
 
@@ -21,8 +21,12 @@ _HEAD = Struct(f">H{NUMBER_BYTES}s{SECRET_BYTES}s")
 class ChannelTicket(NamedTuple):
     """The permission to open one channel.
 
-    ``port``: the member's direct port. ``fingerprint``: the SHA-256 of its certificate; empty
-    for plain TCP."""
+    Attributes:
+        port: The member's direct port.
+        number: Identifies the ticket, and is sent unencrypted.
+        secret: Authenticates the caller, and is sent after any TLS handshake.
+        fingerprint: The SHA-256 of the member's certificate; empty for plain TCP.
+    """
 
     port: int
     number: bytes
@@ -34,16 +38,19 @@ class ChannelTicket(NamedTuple):
 
 
 def read_ticket(data: bytes) -> ChannelTicket:
-    """ProtocolError if the bytes are not a ticket."""
+    """Parse a packed `ChannelTicket`, raising ProtocolError if it is truncated."""
     if len(data) < _HEAD.size:
         raise ProtocolError("the ticket for a transfer is cut off")
     return ChannelTicket._make((*_HEAD.unpack_from(data), data[_HEAD.size :]))
 
 
 class Detours:
-    """The members whose direct port could not be reached, as behind a firewall. Their bytes go over
-    ZeroMQ and through the shard, for a time that doubles with each failure. Threads may share it:
-    a lost update costs one more try."""
+    """The members whose direct port could not be reached, for example because of a firewall.
+
+    Transfers with such a member take a detour over ZeroMQ and through its shard, for a time that
+    doubles with each failure. Threads may share this object: a lost update only costs one more
+    attempt to connect.
+    """
 
     def __init__(self) -> None:
         self._by_node: dict[str, tuple[float, float]] = {}  # the end of the detour, and its length

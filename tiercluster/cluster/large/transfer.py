@@ -45,17 +45,24 @@ from .channels import Channel, NotOpened, Timeouts, connect
 from .placement import Placement
 from .tickets import ChannelTicket, Detours, read_ticket
 
-MAX_CHANNELS = 4  # of one call, at a time
-MAX_UPLOADS = 4  # of one client, at a time
-PLACE_PAUSE_S, MAX_PLACE_PAUSE_S = 0.002, 0.25  # of a waiting upload: for each one ahead, in all
-# A silent member is given this share of the timeout, so that time is left for another.
+MAX_CHANNELS = 4  # the most concurrent channels of one call
+MAX_UPLOADS = 4  # the most concurrent uploads of one client
+PLACE_PAUSE_S = 0.002  # a queued upload sleeps this long for each upload ahead of it
+MAX_PLACE_PAUSE_S = 0.25
+# A silent member gets the timeout divided by this, which leaves time to try another member.
 PATIENCE_SHARE = 3
 MAX_PATIENCE_S = 2.0
-MIN_PAUSE_S, MAX_PAUSE_S = 0.001, 0.05  # after a round without progress
-MAX_QUEUED_S = 30.0  # without progress, while a member says that it is busy
-STALLED_S = 10.0  # after a disk was too slow, values stay entries for so long if they can
-RELAY_S = 2.0  # for one message to a far member; after each the link idles for a round trip
-DETOUR_SLACKS = 10  # a detour around a far member's direct port lasts longer: each try costs more
+# The bounds of the backoff after a round without progress.
+MIN_PAUSE_S = 0.001
+MAX_PAUSE_S = 0.05
+MAX_QUEUED_S = 30.0  # the longest wait without progress for a member that answers BUSY
+STALLED_S = 10.0  # after a disk was too slow, values that fit an entry avoid files for this long
+# The target duration of one relayed message to a distant member. The link idles for a round trip
+# after each message.
+RELAY_S = 2.0
+# A detour around a distant member's direct port lasts longer by this multiple of
+# `RoundTrip.slack_s`, because each attempt to connect costs more.
+DETOUR_SLACKS = 10
 SLICE_S = 1.0  # the longest that a call waits for its channels without doing anything else
 
 _NOT_YET_KNOWN = PartState.ARRIVING, PartState.BUSY
@@ -66,22 +73,27 @@ def _as_stalled(error: TierclusterError) -> TierclusterError:
 
 
 class DiskSizes:
-    """The sizes of the members' disks, as far as a client has asked for them under its last map.
-    Threads may share it: a lost update costs one more request."""
+    """A client's cache of the members' disk sizes, which is valid for one tier map.
+
+    Threads may share it: a lost update only costs one more request.
+    """
 
     def __init__(self) -> None:
         self._last: tuple[TierMap | None, dict[str, int]] = None, {}
 
     def under(self, tier_map: TierMap) -> dict[str, int]:
-        """The bytes by member, to which the caller adds what it learns."""
+        """Return the known disk sizes in bytes by member id. The caller may add to the dict."""
         if (last := self._last)[0] != tier_map:
             self._last = last = tier_map, {}
         return last[1]
 
 
 class UploadQueue:
-    """Lets a client's uploads take turns. All at once, they would slow each other down until most
-    timed out. Threads and event loops may share it: each change is one atomic call."""
+    """A queue that limits a client to MAX_UPLOADS concurrent uploads.
+
+    Without a limit, uploads would slow each other down until most timed out. Threads and event
+    loops may share the queue, because each change is one atomic call.
+    """
 
     def __init__(self) -> None:
         self._lines: dict[tuple[int, int], list[object]] = {}  # by process
@@ -100,8 +112,11 @@ class UploadQueue:
         self._progress_at = monotonic()
 
     def in_turn(self, upload: Procedure[int], timeout: float) -> Procedure[int]:
-        """Run the upload when its turn has come, or when the others have stopped making progress.
-        Otherwise an outage would make the last one wait for the timeouts of all before it."""
+        """Run the upload when its turn has come, or when the running uploads have stalled.
+
+        Without the second rule, an outage would make the last upload wait for the timeouts of all
+        uploads ahead of it.
+        """
         line = self._lines.setdefault(process(), [])
         since = monotonic()
         try:
@@ -117,10 +132,14 @@ class UploadQueue:
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """How a client reaches parts.
+    """The settings and shared state for all of one client's transfers of large values.
 
-    ``is_proxied``: it opens no channels, because they would only share the proxy's connection.
-    ``queues``: it waits longer than ``timeout`` for a member that is busy."""
+    Attributes:
+        timeout: The seconds without progress after which a transfer fails.
+        is_proxied: The client uses a proxy. It then opens no channels, because they would only
+            share the proxy's connection.
+        queues: Whether to wait longer than ``timeout`` for a member that is busy.
+    """
 
     timeout: float
     is_proxied: bool = False
@@ -131,7 +150,7 @@ class Access:
 
 
 class PartOp(NodeOp):
-    """A request about parts to one member. ``body``: that of the request, then of the reply."""
+    """A request about parts to one member. The reply's body replaces the request's ``body``."""
 
     calls = 0
 
@@ -178,7 +197,10 @@ class Job:
 
 
 class Transfer:
-    """One call's dealings with the members. ``router``: that of its last operation."""
+    """The state of one upload or download: its timeout, its tier map and the members' failures.
+
+    ``router`` is the routing table that the call's latest operation used.
+    """
 
     def __init__(self, access: Access, router: Router | None) -> None:
         assert router is not None
@@ -202,7 +224,7 @@ class Transfer:
         self._until = self._progress_at + self._access.timeout
 
     def _note_queued(self) -> None:
-        """A member is making room, or has too many transfers: it works, so wait for longer."""
+        """Extend the timeout for a member that is alive, but busy evicting or transferring."""
         latest = self._progress_at + MAX_QUEUED_S
         self._until = min(monotonic(), latest) + self._access.timeout
 
@@ -219,7 +241,7 @@ class Transfer:
         self._pause_s = min(max(2 * self._pause_s, MIN_PAUSE_S), MAX_PAUSE_S)
 
     def _patience_s(self, node: str) -> float:
-        """How long the member may be silent. It grows, because the member may only be slow."""
+        """Return how long to wait for the member: longer after a failure, as it may be slow."""
         timeout = self._access.timeout
         if len(self.placement.up) == 1:
             return timeout
@@ -230,14 +252,17 @@ class Transfer:
         return node in self._failures
 
     def best_first(self, nodes: Iterable[str]) -> list[str]:
-        """The same order, but with the members that have failed at the end."""
+        """Sort the members by their number of failures, keeping the given order among equals."""
         return sorted(nodes, key=self._failures.__getitem__)
 
     # --- requests ---------------------------------------------------------------------------------
 
     def _ask(self, ask: PartOp) -> Procedure[bool]:
-        """False if the member has not answered. One that has failed before gets only the time that
-        is left, or each part of a round would wait for it in turn."""
+        """Send a request to one member, and return whether the member has answered.
+
+        A member that has failed before gets only the transfer's remaining time. Otherwise each part
+        of a round would wait for that member in turn.
+        """
         assert ask.node is not None
         until = monotonic() + self._patience_s(ask.node)
         ask.until = until = min(until, self._until) if self.has_failed(ask.node) else until
@@ -256,21 +281,24 @@ class Transfer:
         return True
 
     def _waiving(self, operation: Operation) -> Procedure[None]:
-        """The time that a slow link takes does not count against the timeout."""
+        """Run the operation, and extend the timeout by the delay that a slow link caused."""
         try:
             yield operation
         finally:
             self._until += operation.waived_s
 
     def use_router(self, router: Router | None) -> None:
-        """Take the map of an operation that was answered, if it is newer."""
+        """Switch to the router's tier map if that is newer than the transfer's map."""
         if router is not None and router.version > self.placement.map.version:
             self.placement = Placement(router.tier_map)
 
     @property
     def knows_all_members(self) -> bool:
-        """Whether it is final that no member of our map has a part, or takes one. It is not while
-        the cluster is stopped: its members come back with their disks."""
+        """Whether our map lists every member that could have or accept a part.
+
+        This is false if a newer map exists. It is also false while the cluster is stopped, because
+        its members will come back with their disks.
+        """
         tier_map = self.placement.map
         return self._newest_version <= tier_map.version and not tier_map.is_stopped
 
@@ -295,7 +323,7 @@ class Transfer:
         return Via.RELAY if is_relayed else Via.CHANNEL
 
     def is_far(self, node: str) -> bool:
-        """As far as its answers have shown."""
+        """Return whether the member's answers so far show a longer round trip than on a LAN."""
         return self._paths.get(node, NEAR).slack_s > 0
 
     @property
@@ -304,14 +332,17 @@ class Transfer:
         return bytes_of(self._relayed_pieces)
 
     def _note_relayed(self, path: Path, size_bytes: int, seconds: float) -> None:
-        """Near members get single pieces, which keep the turns of their shards short."""
+        """Adapt the size of relayed writes to the measured throughput.
+
+        Nearby members get one piece per message, so that no request occupies their shard for long.
+        """
         fitting = int(size_bytes * RELAY_S / max(seconds, MIN_PAUSE_S)) // bytes_of(1)
         self._relayed_pieces = min(max(fitting, 1), RELAYED_PIECES) if path.slack_s else 1
 
     def move(
         self, node: str, fields: MovePart, body: bytes = b""
     ) -> Procedure[tuple[PartMoved, bytes]]:
-        """The member's answer and its body. Silence counts as FAILED."""
+        """Send a `MovePart`, and return the reply's fields and body. Silence counts as FAILED."""
         ask = PartOp(node, fields, body)
         began = monotonic()
         if not (yield from self._ask(ask)):
@@ -329,7 +360,11 @@ class Transfer:
     # --- channels ---------------------------------------------------------------------------------
 
     def job(self, node: str, ticket: bytes, work: Callable[[Channel], None]) -> Job | None:
-        """None if the member offers no channel; the next round then takes the detour."""
+        """Create the job that runs ``work`` on a channel to the member.
+
+        Returns:
+            None if the member offers no channel. The next round then relays the bytes instead.
+        """
         member = self.placement.map.member(node)
         if ticket and member is not None:
             path = self._paths[node]
@@ -339,8 +374,11 @@ class Transfer:
         return None
 
     def run(self, jobs: Sequence[Job], keep: Callable[[], Procedure[None]]) -> Procedure[None]:
-        """Run the jobs at the same time, and note their failures. On a slow link that takes
-        minutes, so ``keep`` is run now and then to keep the nodes from removing the value."""
+        """Run the jobs concurrently, and record their failures.
+
+        On a slow link that takes minutes, so ``keep`` runs periodically to stop the nodes from
+        removing the value.
+        """
         running = (yield ChannelWork(partial(_run_together, jobs))) if jobs else None
         while running:
             yield from keep()
@@ -370,12 +408,15 @@ class Transfer:
         return True
 
     def find(self, parts: list[Part], use: Use) -> Procedure[bool]:
-        """Whether some member can serve each of the parts. False only if all members have said so
-        under one map; while one of them is silent, this fails like any request."""
+        """Return whether each of the parts can be served by some member.
+
+        The result is False only if all members have denied having a part under the same map. While
+        a member is silent, this times out like any request.
+        """
         return not (yield from self.missing(parts, use))
 
     def missing(self, parts: list[Part], use: Use) -> Procedure[set[Part]]:
-        """The parts for which `find` fails. Once there is one, it waits for no other."""
+        """Return parts that no member has, as soon as any is certain; empty if all were found."""
         hits = set[str]()  # the members that have counted this read
         while True:
             yield from self.next_round()
@@ -391,7 +432,12 @@ class Transfer:
     def _search(
         self, parts: list[Part], use: Use, hits: set[str]
     ) -> Procedure[tuple[list[Part], set[Part]]]:
-        """The parts that were not found, and those about which an answer was lacking."""
+        """Ask the members for each part, in its search order.
+
+        Returns:
+            The parts that were not found, and the parts about which some member gave no definite
+            answer.
+        """
         orders = {part: self._search_order(part) for part in parts}
         unsure = set[Part]()
         silent = set[str]()
@@ -399,11 +445,11 @@ class Transfer:
             asked = defaultdict[str, list[Part]](list)
             for part, order in orders.items():
                 asked[order.pop(0)].append(part)
-            for node, its in asked.items():
-                its_use = min(use, Use.KEEP) if node in hits else use
-                states = None if node in silent else (yield from self.states(node, its, its_use))
+            for node, batch in asked.items():
+                node_use = min(use, Use.KEEP) if node in hits else use
+                states = None if node in silent else (yield from self.states(node, batch, node_use))
                 (silent if states is None else hits).add(node)
-                for part, state in zip(its, states or [PartState.BUSY] * len(its), strict=True):
+                for part, state in zip(batch, states or [PartState.BUSY] * len(batch), strict=True):
                     if state == PartState.STORED:
                         del orders[part]
                     elif state in _NOT_YET_KNOWN:
@@ -415,7 +461,7 @@ class Transfer:
         return self.best_first(self.placement.members(part)) + order if self._failures else order
 
     def states(self, node: str, parts: list[Part], use: Use) -> Procedure[bytes | None]:
-        """The `PartState` of each of up to MAX_FOUND_PARTS; None if the member is silent."""
+        """Fetch the `PartState` of up to MAX_FOUND_PARTS parts; None if the member is silent."""
         ask = PartOp(node, FindParts(tuple(map(Part.pack, parts)), use))
         if not (yield from self._ask(ask)):
             return None
@@ -425,8 +471,11 @@ class Transfer:
 
 
 def _run_together(jobs: Sequence[Job]) -> list[threading.Thread]:
-    """Start the jobs, and `_wait_for` them. If the call fails or is interrupted, the threads finish
-    their parts, and nobody looks at them."""
+    """Start a thread for each job, and return the threads still running after SLICE_S.
+
+    If the call fails or is interrupted, the threads finish their parts and their results are
+    ignored.
+    """
     ours = []
     threads = []
     for job in jobs:
@@ -434,7 +483,7 @@ def _run_together(jobs: Sequence[Job]) -> list[threading.Thread]:
         try:
             thread.start()
             threads.append(thread)
-        except RuntimeError:  # the process may have no more threads, or is exiting
+        except RuntimeError:  # the process is out of threads, or is exiting
             ours.append(job)
     for job in ours:
         job.run()
@@ -442,7 +491,7 @@ def _run_together(jobs: Sequence[Job]) -> list[threading.Thread]:
 
 
 def _wait_for(threads: list[threading.Thread]) -> list[threading.Thread]:
-    """The threads that are still running after SLICE_S."""
+    """Wait up to SLICE_S for the threads, and return those that are still running."""
     until = monotonic() + SLICE_S
     for thread in threads:
         thread.join(until - monotonic())

@@ -63,14 +63,14 @@ from tiercluster.values.serialization import (
 from .channels import Channel
 from .transfer import MAX_CHANNELS, Access, DiskSizes, Job, Transfer
 
-LEASE_S = 30.0  # after which the parts of a writer that has crashed are removed
+LEASE_S = 30.0  # a crashed writer's parts are removed when its lease expires
 RENEW_S = 10.0
-DISK_WAIT_S = 1.0  # for a disk, if the value may also be an entry
-MAX_UNCOPIED_S = 2.0  # that a far writer waits while the holders copy none of its parts
+DISK_WAIT_S = 1.0  # the timeout for disks if the value could be stored as an entry instead
+MAX_UNCOPIED_S = 2.0  # how long a distant writer waits while the holders copy none of its parts
 COPIED_POLL_S = 0.1
-DISK_SHARE = 0.8  # of the disks, the most that one value may take
+DISK_SHARE = 0.8  # the largest fraction of the cluster's disk space that one value may take
 MIN_DISK_PIECES = 16  # a smaller disk does not count
-MIN_DISK_PARTS = 8  # parts are smaller if a disk would hold fewer, so that they can fill it
+MIN_DISK_PARTS = 8  # parts shrink until the smallest disk holds this many, so that they can fill it
 
 NO_DISK = "no disk could store a part of the value: they are failing, drained or too full"
 OVER_QUOTA = "the value does not fit the quota of its namespace: see `tiercluster namespaces`"
@@ -80,7 +80,7 @@ GIVEN_UP = "the cluster abandoned the value: its writer paused for too long, or 
 
 
 def store(access: Access, encoded_key: bytes, value: Large, commit: Commit) -> Procedure[int]:
-    """Send the value, and return what ``commit`` does. Raises as the methods of `Upload`."""
+    """Upload a large value, and return the result of ``commit``. See `Upload` for the errors."""
     storing = _store(access, encoded_key, value, commit)
     return access.uploads.in_turn(storing, access.timeout)
 
@@ -96,18 +96,18 @@ def _store(access: Access, encoded_key: bytes, value: Large, commit: Commit) -> 
             yield from upload.send(value.buffers, is_all=True)
         return (yield from upload.finish(value.flags, commit))
     except (NotKept, ValueTooLarge):
-        # Clients make files of values that memory could hold, too.
+        # Some values go to files only for speed, and fit an ordinary entry as well.
         if (entry := in_one_entry(value)) is None:
             raise
     return (yield from commit(entry))
 
 
 def _send_unless_slow(access: Access, upload: Upload, value: Large) -> Procedure[None]:
-    """`NotKept` if the cluster answers, but its disks are slow."""
+    """Upload the value, raising `NotKept` if the cluster answers but its disks are slow."""
     yield from upload.expect(value.size_bytes)
     try:
         yield from upload.send(value.buffers, is_all=True)
-    except NotKept:  # an answer, which has taken no time
+    except NotKept:  # a prompt refusal, not a stall
         raise
     except (Unavailable, DeadlineExceeded) as error:
         access.uploads.note_stall()
@@ -123,7 +123,7 @@ class _Content:
         self.end = self._starts[-1]
 
     def views(self, start: int, end: int) -> Iterator[memoryview]:
-        """The bytes between these positions in the value, without a copy."""
+        """Yield the bytes between these offsets in the value, without copying them."""
         index = bisect_right(self._starts, start) - 1
         while (first := self._starts[index]) < end:
             yield memoryview(self._buffers[index])[max(start - first, 0) : end - first]
@@ -135,10 +135,11 @@ class _Outgoing:
     """A part that is being sent.
 
     Attributes:
-        written: By member, the bytes that it has confirmed; it has reserved the room.
-        farthest: By member, the most bytes that one try has moved. Only more is progress.
-        refused: By member, the version of the map under which it had no disk or no room for it.
-        why_refused: The error if all members refuse it.
+        written: The bytes confirmed by each member that has reserved room for the part.
+        farthest: The most bytes that any attempt has sent to each member. A retry counts as
+            progress only once it gets further.
+        refused: For each member that had no disk or no room, the map version at that time.
+        why_refused: The error message to use if all members refuse the part.
     """
 
     part: Part
@@ -150,7 +151,7 @@ class _Outgoing:
 
     @property
     def copies(self) -> list[str]:
-        """The members that have all of it."""
+        """The members that have stored the whole part."""
         return [node for node, size in self.written.items() if size == self.part.size_bytes]
 
     def views(self, start: int, end: int) -> Iterator[memoryview]:
@@ -163,13 +164,15 @@ class _Outgoing:
 
 
 class Upload:
-    """A value on its way to the cluster. ``pause_s``: how long the caller may take between two
-    calls.
+    """The upload of one large value to the cluster.
 
-    ValueTooLarge if the cluster's disks are too small, `NotKept` if they have not kept all of it.
-    After any error it is of no further use."""
+    ``pause_s`` is the longest time that the caller may take between two method calls.
 
-    _transfer: Transfer  # from the first message on
+    The methods raise ValueTooLarge if the cluster's disks are too small, and `NotKept` if the disks
+    have not kept all parts. After any error the upload cannot be continued.
+    """
+
+    _transfer: Transfer  # set once the lease has been taken
 
     def __init__(
         self, access: Access, encoded_key: bytes, metadata: Metadata, pause_s: float = 0.0
@@ -182,7 +185,7 @@ class Upload:
         self._lease_s = LEASE_S + 3 * access.timeout
         self._pause_s = pause_s
         self._renewed_at = -inf
-        self._disks: _Disks | None = None  # from the first message on
+        self._disks: _Disks | None = None  # None until the lease has been taken
         self.size_bytes = self._part_bytes = 0
         self._is_far = False
 
@@ -191,8 +194,13 @@ class Upload:
         return self._or_abandon(self._expect(size_bytes))
 
     def send(self, buffers: Sequence[Buffer], *, is_all: bool = False) -> Procedure[None]:
-        """Append to the value, without copying the bytes. All calls but the last must bring the
-        same number of pieces, a power of two. ``is_all``: this is the only call."""
+        """Append bytes to the value, without copying them.
+
+        Args:
+            buffers: The bytes. All calls but the last must bring the same number of pieces, which
+                must be a power of two.
+            is_all: Whether the buffers are the whole value, so that this is the only call.
+        """
         if not any(map(len, buffers)):
             return self._renew_if_due()
         return self._or_abandon(self._send(_Content(buffers, self.size_bytes), is_all))
@@ -213,7 +221,7 @@ class Upload:
     def abandon(self) -> Procedure[None]:
         """Give up the lease, so that the parts stay only if they have a manifest."""
         if self._disks is not None:
-            with suppress(TierclusterError):  # it expires
+            with suppress(TierclusterError):  # the lease will expire anyway
                 yield DeleteOp((self._lease,))
 
     # --- the lease --------------------------------------------------------------------------------
@@ -225,12 +233,15 @@ class Upload:
             raise
         except BaseException as error:
             if isinstance(error, NotKept | ValueTooLarge) or not isinstance(error, Exception):
-                yield from self.abandon()  # else the cluster fails, and would take another timeout
+                # Not after other errors: the cluster is failing then, and releasing the lease would
+                # take another timeout.
+                yield from self.abandon()
             raise
 
     def _expect(self, size_bytes: int) -> Procedure[None]:
         if self._disks is None:
-            self._renewed_at, lease_s = monotonic(), self._lease_s + self._pause_s
+            self._renewed_at = monotonic()
+            lease_s = self._lease_s + self._pause_s
             take = StoreOp(Mode.SET, (self._lease,), (b"",), RAW_FLAGS, lease_s)
             take.is_transfer = True
             yield take
@@ -251,7 +262,8 @@ class Upload:
         yield from self._renew(self._lease_s)
 
     def _renew(self, lease_s: float) -> Procedure[None]:
-        self._renewed_at, touch = monotonic(), TouchOp((self._lease,), lease_s)
+        self._renewed_at = monotonic()
+        touch = TouchOp((self._lease,), lease_s)
         yield touch
         self._transfer.use_router(touch.router)
         if not touch.found[0]:
@@ -265,7 +277,8 @@ class Upload:
         manifest = Manifest(0, content.end, self._part_bytes, self._id)
         numbers = manifest.numbers[self.size_bytes // self._part_bytes :]
         parts = [_Outgoing(manifest.part(self._key, number), content) for number in numbers]
-        self.size_bytes, began = content.end, monotonic()
+        self.size_bytes = content.end
+        began = monotonic()
         if self._is_far:
             yield from self._spread(parts, 1)
             yield from self._await_copies(parts, monotonic() - began)
@@ -274,9 +287,9 @@ class Upload:
     def _spread(self, parts: list[_Outgoing], max_copies: int) -> Procedure[None]:
         """Send each part to the members that lack it, or with ``max_copies`` 1 to one of them."""
 
-        def is_due(one: _Outgoing) -> bool:
-            is_enough = max_copies == 1 and bool(one.copies)
-            return not is_enough and bool(self._lacking(one) or not one.copies)
+        def is_due(outgoing: _Outgoing) -> bool:
+            is_enough = max_copies == 1 and bool(outgoing.copies)
+            return not is_enough and bool(self._lacking(outgoing) or not outgoing.copies)
 
         waiting = filter(is_due, parts)
         going = list[_Outgoing]()
@@ -288,18 +301,20 @@ class Upload:
             yield from self._round(going, max_copies)
 
     def _await_copies(self, parts: list[_Outgoing], sent_s: float) -> Procedure[None]:
-        """Note the copies that the members make, for as long as they are making any. ``sent_s``:
-        the time that sending them would take, and so the most that is worth waiting."""
+        """Wait while the holders copy the parts among themselves, and record the new copies.
+
+        The wait lasts at most ``sent_s``, the time that sending the copies ourselves would take.
+        """
         began = copied_at = monotonic()
-        while parts := [one for one in parts if self._lacking(one)]:
+        while parts := [outgoing for outgoing in parts if self._lacking(outgoing)]:
             by_node = defaultdict[str, list[_Outgoing]](list)
             for outgoing in parts[-MAX_FOUND_PARTS:]:
                 for node in self._lacking(outgoing):
                     by_node[node].append(outgoing)
             yield Pause(COPIED_POLL_S)
-            for node, its in by_node.items():
-                states = yield from self._transfer.states(node, [o.part for o in its], Use.NONE)
-                for outgoing, state in zip(its, states or b"", strict=False):
+            for node, batch in by_node.items():
+                states = yield from self._transfer.states(node, [o.part for o in batch], Use.NONE)
+                for outgoing, state in zip(batch, states or b"", strict=False):
                     if state in (PartState.ARRIVING, PartState.STORED):
                         copied_at = monotonic()
                     if state == PartState.STORED:
@@ -319,8 +334,10 @@ class Upload:
         return bytes_of(-(-count // part_count))
 
     def _lacking(self, outgoing: _Outgoing) -> list[str]:
-        """The members to which the part is still to be sent. It needs as many copies as the map
-        says, unless fewer members take it."""
+        """Return the members to which the part must still be sent.
+
+        The part needs as many copies as the map says, unless fewer members accept it.
+        """
         part = outgoing.part
         have = outgoing.copies
         placement = self._transfer.placement
@@ -343,7 +360,7 @@ class Upload:
                 if job := (yield from self._step(node, outgoing)):
                     jobs.append((job, outgoing))
             if any(self._transfer.via(node) is Via.RELAY for node in nodes):
-                break  # relayed by turns, each part would idle until its reservation had ended
+                break  # relay one part at a time, or the reservations of waiting parts would expire
         yield from self._transfer.run([job for job, _ in jobs], self._while_sending)
         for job, outgoing in jobs:
             self._note_moved(job.node, outgoing, job.moved_bytes)
@@ -355,8 +372,13 @@ class Upload:
         return self._renew_if_due()
 
     def _step(self, node: str, outgoing: _Outgoing) -> Procedure[Job | None]:
-        """Get the job that sends the part to this member, or else move its next bytes. The first
-        request only reserves the room."""
+        """Advance the upload of a part to one member by one request.
+
+        When relaying, the first request only reserves room, and each later one carries bytes.
+
+        Returns:
+            The job that sends the part over a channel, if the member has granted one.
+        """
         part = outgoing.part
         via = self._transfer.via(node)
         body = b""
@@ -369,7 +391,16 @@ class Upload:
             body = b"".join(outgoing.views(start, end))
         evicts = Evicts.IF_WORTH_IT if self._metadata.is_optional else Evicts.ALWAYS
         cost = self._metadata.cost_s / self.size_bytes
-        fields = MovePart(part.pack(), start, end, via, True, evicts, cost, self.size_bytes)
+        fields = MovePart(
+            part.pack(),
+            start,
+            end,
+            via,
+            is_write=True,
+            evicts=evicts,
+            cost=cost,
+            value_bytes=self.size_bytes,
+        )
         answer, _ = yield from self._transfer.move(node, fields, body)
         if answer.state == PartState.READY and via is Via.CHANNEL:
             return self._transfer.job(node, answer.ticket, outgoing.send)
@@ -383,7 +414,7 @@ class Upload:
             if is_first or written > outgoing.written.get(node, 0):
                 self._note_progress()
             outgoing.written[node] = written
-        elif state == PartState.ABSENT:  # its reservation has ended
+        elif state == PartState.ABSENT:  # the member's reservation has expired
             outgoing.written.pop(node, None)
         elif state in (PartState.NO_DISK, PartState.NO_ROOM, PartState.OVER_QUOTA):
             if state == PartState.OVER_QUOTA:
@@ -404,8 +435,11 @@ class Upload:
 
 
 class _Disks:
-    """What the cluster's disks could hold. Only as many members are asked as a value needs, most
-    often the one that has just answered ``first``."""
+    """An estimate of the largest value that the cluster's disks could hold.
+
+    Members are asked for their disk sizes only until the value is known to fit. Usually the member
+    that has just answered the operation ``first`` is enough.
+    """
 
     def __init__(self, first: Operation, known: DiskSizes) -> None:
         assert first.router is not None
@@ -425,12 +459,13 @@ class _Disks:
         return min(1 << smallest.bit_length() - 1, PART_PIECES) if smallest else PART_PIECES
 
     def require(self, size_bytes: int) -> Procedure[None]:
+        """Raise ValueTooLarge if the cluster's disks cannot hold a value of this size."""
         while size_bytes > self._room(0) and self._unasked:
             ask = NodeOp(Kind.STATUS, node := self._unasked.pop(), StatusQuery())
             with suppress(Unavailable, DeadlineExceeded):
                 yield ask
                 disk = decode_status(ask.result).tier("cold")
-                if disk.note != "shrunk":  # else its limit is low only until it has space again
+                if disk.note != "shrunk":  # a shrunk disk's limit is only temporarily low
                     size = disk.capacity_bytes
                     self._sizes.append(size if size >= bytes_of(MIN_DISK_PIECES) else 0)
                     self._known[node] = self._sizes[-1]
@@ -443,7 +478,11 @@ class _Disks:
             )
 
     def _room(self, silent: int) -> float:
-        """The largest value that fits, in bytes. ``silent`` members, whose disk size is unknown,
-        are assumed to match the largest known disk."""
+        """Return the size in bytes of the largest value that fits the disks.
+
+        Args:
+            silent: The number of members with an unknown disk size. Each is assumed to match the
+                largest known disk.
+        """
         total = sum(self._sizes) + silent * max(self._sizes, default=0)
         return total * DISK_SHARE / self._copies
