@@ -23,7 +23,7 @@ from tiercluster.store.interface import ABSENT
 from tiercluster.values.serialization import ENVELOPE, INT, RAW, Encoding
 
 MAX_COPY_BYTES = 256 * 1024  # a larger value is not kept
-MAX_DECODED_BYTES = 4096  # a larger one is decoded each time
+MAX_DECODED_BYTES = 4096  # a larger value is decoded at each hit
 MAX_SPARED = 8  # recently used copies skipped per eviction
 RECENT_KEYS = 4096  # invalidated or locally written keys that are tracked individually
 FOREVER = float("inf")
@@ -33,12 +33,18 @@ _IMMUTABLE = frozenset((bytes, str, int, float, bool, type(None)))
 
 
 class Decoder(Protocol):
+    """What the near cache needs of a `ValueCodec`."""
+
     def decode(self, data: bytes, flags: int, encoded_key: bytes) -> Any: ...
 
 
 class Read(NamedTuple):
-    """One value returned by a node. ``expires``: monotonic seconds, not after the entry's own
-    expiry; ``ticket``: from `begin_read`, taken before the request was sent."""
+    """One value that a node has returned, as a candidate for the near cache.
+
+    Attributes:
+        expires: In monotonic seconds; never later than the entry's own expiry.
+        ticket: The result of `Copies.begin_read`, taken before the request was sent.
+    """
 
     node: str
     subscription: int
@@ -52,8 +58,12 @@ class Read(NamedTuple):
 
 
 class NodeLease:
-    """One node's lease under one subscription. ``seq``: the last message received; ``until``: the
-    end of the lease, in monotonic seconds."""
+    """The permission to serve the copies from one node, under one subscription.
+
+    Attributes:
+        seq: The sequence number of the last message received from the node.
+        until: The end of the lease, in monotonic seconds.
+    """
 
     __slots__ = ("_forgotten", "_recent", "node", "seq", "subscription", "until")
 
@@ -62,7 +72,8 @@ class NodeLease:
         self.subscription = subscription
         self.seq = seq
         self.until = until
-        self._recent: OrderedDict[bytes, int] = OrderedDict()  # invalidated keys: last message
+        # The last message that invalidated each key.
+        self._recent: OrderedDict[bytes, int] = OrderedDict()
         self._forgotten = seq  # earlier reads are void; later invalidations are in `_recent`
 
     def note(self, key: bytes) -> None:
@@ -73,15 +84,19 @@ class NodeLease:
             self._forgotten = self._recent.popitem(last=False)[1]
 
     def vouches_for(self, key: bytes, seq: int) -> bool:
-        """True if no message after ``seq`` has invalidated the key; False if no longer known."""
+        """Return whether it is certain that no message after ``seq`` has invalidated the key."""
         if seq >= self.seq:
             return True
         return seq >= self._forgotten and self._recent.get(key, 0) <= seq
 
 
 class Copy:
-    """``value`` is what callers get if ``is_decoded``; otherwise it is the bytes, which are decoded
-    for each caller."""
+    """One value in the near cache.
+
+    Attributes:
+        value: The object that callers get if ``is_decoded``. Otherwise the encoded bytes, which are
+            decoded for each caller.
+    """
 
     __slots__ = ("expires", "flags", "is_decoded", "is_used", "lease", "seq", "value", "version")
 
@@ -97,8 +112,13 @@ class Copy:
 
 
 class Copies:
-    """At most ``limit`` copies. Counts ``hits``, ``invalidations`` (copies that their node
-    invalidated) and ``resets`` (all copies of a node dropped)."""
+    """The contents of a near cache: at most ``limit`` copies, and the leases of their nodes.
+
+    Attributes:
+        hits: The number of reads served from a copy.
+        invalidations: The number of copies that their node has invalidated.
+        resets: How often all copies from one node were dropped.
+    """
 
     def __init__(self, limit: int, decoder: Decoder) -> None:
         self._limit = limit
@@ -106,7 +126,8 @@ class Copies:
         self._copies: OrderedDict[bytes, Copy] = OrderedDict()
         self._leases: dict[str, NodeLease] = {}
         self._clock = 0  # counts our own writes
-        self._wrote: OrderedDict[bytes, int] = OrderedDict()  # keys written here: clock
+        # `_clock` at our last write of each key.
+        self._wrote: OrderedDict[bytes, int] = OrderedDict()
         self._forgotten = 0  # all later writes are in `_wrote`
         self.hits = self.invalidations = self.resets = 0
 
@@ -114,7 +135,7 @@ class Copies:
         return len(self._copies)
 
     def has(self, key: bytes, version: int, node: str, now: float) -> bool:
-        """True if the copy has this version and node, and may be served."""
+        """Return whether a servable copy of the key has this version and is from this node."""
         copy = self._copies.get(key)
         return (
             copy is not None
@@ -126,7 +147,7 @@ class Copies:
     # --- reads ----------------------------------------------------------------------------------
 
     def find(self, key: bytes, now: float) -> Any:
-        """The value, or ABSENT."""
+        """Return the key's value, or ABSENT if there is no copy that may be served now."""
         copy = self._copies.get(key)
         if copy is None or now >= copy.lease.until or now >= copy.expires:
             return ABSENT
@@ -145,7 +166,7 @@ class Copies:
         return value
 
     def begin_read(self) -> int:
-        """A ticket for a read that is about to be sent."""
+        """Return a ticket by which `keep` detects our own writes during the coming read."""
         return self._clock
 
     def keep(self, read: Read) -> bool:
@@ -181,8 +202,10 @@ class Copies:
         self._copies[read.key] = Copy(lease, read, value, is_decoded)
 
     def _kept_as(self, read: Read) -> tuple[Any, bool]:
-        """The value to keep, and whether it is decoded. Mutable objects stay encoded, because
-        callers must not share them."""
+        """Return the form in which to keep a value, and whether that form is decoded.
+
+        Mutable objects stay encoded, because callers must not share them.
+        """
         is_long = len(read.data) > MAX_DECODED_BYTES and read.flags != RAW
         if is_long or read.flags not in _DECODED_EARLY:
             return read.data, False
@@ -208,8 +231,10 @@ class Copies:
             self._copies.pop(key, None)
 
     def wrote(self, keys: Iterable[bytes]) -> None:
-        """Our own write was answered or abandoned: answers to reads sent before now are not
-        kept."""
+        """Record that our own write of these keys was answered or abandoned.
+
+        Their copies are dropped, and answers to reads sent before now will not be kept.
+        """
         self._clock += 1
         for key in keys:
             self._copies.pop(key, None)
@@ -226,7 +251,7 @@ class Copies:
         self._copies.clear()
 
     def saw(self, key: bytes, version: int) -> None:
-        """A node has answered a read that is not kept. Drop our copy if it has another version."""
+        """Drop the key's copy if a read that bypassed the near cache has seen another version."""
         copy = self._copies.get(key)
         if copy is not None and copy.version != version:
             del self._copies[key]
@@ -234,13 +259,16 @@ class Copies:
     # --- messages from nodes --------------------------------------------------------------------
 
     def subscription(self, node: str) -> int:
-        """The subscription under which the node reports changes to us; 0 if there is none."""
+        """Return the number of our subscription to the node's invalidations; 0 if none."""
         lease = self._leases.get(node)
         return 0 if lease is None else lease.subscription
 
     def granted(self, node: str, subscription: int, seq: int, until: float) -> bool:
-        """The node has granted a lease: its copies may be served ``until`` then. Returns False if
-        one of its messages was lost, so that a new subscription is needed."""
+        """Record a lease from the node, which allows serving its copies until ``until``.
+
+        Returns:
+            False if a message from the node was lost, so that a new subscription is needed.
+        """
         lease = self._leases.get(node)
         if lease is None or lease.subscription != subscription:
             self.lost(node)
@@ -282,8 +310,7 @@ class Copies:
             self.invalidations += 1
 
     def lost(self, node: str) -> None:
-        """The connection, a message or the subscription was lost: stop serving copies of this
-        node."""
+        """Stop serving a node's copies, after losing a connection, message or subscription."""
         lease = self._leases.pop(node, None)
         if lease is not None:
             lease.until = 0.0
@@ -296,7 +323,7 @@ class Copies:
     # --- inspection -----------------------------------------------------------------------------
 
     def copies(self, now: float) -> Iterator[tuple[bytes, int, str]]:
-        """Keys, versions and nodes of the copies that may be served now."""
+        """Yield the key, version and node of each copy that may be served now."""
         for key, copy in list(self._copies.items()):
             if now < copy.lease.until and now < copy.expires:
                 yield key, copy.version, copy.lease.node

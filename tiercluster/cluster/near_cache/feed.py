@@ -46,10 +46,10 @@ from tiercluster.tiermap import TierMap
 from .copies import Copies
 
 RENEW_S = 0.1
-OVERDUE_S = 1.0  # without an answer: the node is asked again
-IDLE_S = 5.0  # without a read: no more leases are requested; the copies stay
+OVERDUE_S = 1.0  # an unanswered lease request is repeated after this time
+IDLE_S = 5.0  # after this long without a read, leases are not renewed; the copies stay
 REFUSED_S = 30.0  # before retrying a node that refused a lease
-AGAIN_S = 1.0  # after a failure
+AGAIN_S = 1.0  # the pause before a retry after a failure
 AUDIT_S = 1.0
 AUDIT_KEYS = 16
 JOIN_S = 2.0
@@ -58,25 +58,38 @@ _log = logging.getLogger("tiercluster")
 
 
 class _Subscription:
-    """Our state at one node. ``has_granted``: it has granted a lease on this connection."""
+    """The state of our lease requests to one node.
+
+    Attributes:
+        has_granted: Whether the node has granted a lease on the current connection.
+    """
 
     __slots__ = ("has_granted", "link_epoch", "next_at", "pending")
 
     def __init__(self, link_epoch: int) -> None:
         self.link_epoch = link_epoch
-        self.pending: dict[int, float] = {}  # the pending request: when it was sent
+        self.pending: dict[int, float] = {}  # when the pending request was sent, by its id
         self.next_at = 0.0
         self.has_granted = False
 
     def due_at(self) -> float:
-        """When to send the next request. Only one at a time: each request without a subscription
-        would start a new one."""
+        """Return when to send the next lease request.
+
+        Only one request may be pending, because each request without a subscription number would
+        start a new subscription.
+        """
         return max([self.next_at, *(sent_at + OVERDUE_S for sent_at in self.pending.values())])
 
 
 class NearFeed:
-    """``client``: the id to which nodes send invalidations; ``may_watch``: every serving node can
-    do so. Only the thread writes here, except for `stop`."""
+    """The background thread that renews a near cache's leases and applies invalidations.
+
+    Other threads only call `stop` and increment ``reads``.
+
+    Attributes:
+        client: The client id to which the nodes send invalidations.
+        may_watch: Whether every serving node has granted a lease, and so can send invalidations.
+    """
 
     def __init__(
         self,
@@ -151,7 +164,7 @@ class NearFeed:
             context.destroy(0)
 
     def _new_context(self) -> Context | None:
-        """None, after a pause, if no context can be created yet."""
+        """Create a ZeroMQ context, or pause and return None if that is not possible yet."""
         try:
             return new_context()
         except Unavailable as error:
@@ -177,8 +190,7 @@ class NearFeed:
             self._copies.lost_all()
 
     def turn(self, members: Members, now: float) -> float:
-        """Process all received messages and send all due requests. Returns the seconds until the
-        next one."""
+        """Handle received messages, send due requests, and return the seconds to sleep."""
         if not members.links:
             members.open_more()
         for link in members:
@@ -196,7 +208,7 @@ class NearFeed:
     # --- the map --------------------------------------------------------------------------------
 
     def _subscribe_to_map(self, members: Members) -> None:
-        """A different ring means different owners: drop all copies."""
+        """Adopt the newest tier map, and drop all copies if the keys' owners may have changed."""
         before = self._router
         router = members.feed.router
         if router is before or router is None:
@@ -266,10 +278,13 @@ class NearFeed:
     # --- audits ---------------------------------------------------------------------------------
 
     def _audit(self, members: Members, now: float) -> None:
-        """Ask each node for the current versions of some of its copies here. Its invalidations use
-        the same connection and arrive before the answer. So a copy that is still here then, but
-        older than the answer, breaks the promise. Keys that the node lacks are not counted, because
-        it may have evicted them: a copy that outlives a delete goes unnoticed."""
+        """Spot-check some copies for staleness, by asking their nodes for the current versions.
+
+        A node's invalidations use the same connection, and arrive before its answer. So a copy that
+        survives until then, but is older than the answer, is wrongly stale. Keys that the node
+        lacks are not counted, because it may have evicted them: a copy that outlives a delete goes
+        unnoticed.
+        """
         self._audits.clear()
         with self._lock:
             copies = list(self._copies.copies(now))
@@ -289,7 +304,8 @@ class NearFeed:
             for (key, version), newest in zip(asked, peeked.versions, strict=False):
                 if self._copies.has(key, version, node, now):
                     self.audited += 1
-                    self.stale += version < newest
+                    if version < newest:
+                        self.stale += 1
 
     def _receive(self, members: Members, link: Link, now: float) -> None:
         while True:
@@ -343,7 +359,7 @@ class NearFeed:
     def _handle_refusal(
         self, node: str, subscription: _Subscription | None, reply: Reply, now: float
     ) -> None:
-        """The node does not allow near caches, so none of its keys are kept."""
+        """Stop caching the keys of a node that has refused a lease, and retry after REFUSED_S."""
         if subscription is None or (reply.rid and reply.rid not in subscription.pending):
             return
         _log.info("near cache: %s: %s: %s", node, Status(reply.status).name, reply.fields)
@@ -355,9 +371,9 @@ class NearFeed:
 
 
 def _serving(router: Router) -> list[str]:
-    """The members whose keys may be read."""
+    """Return the ids of the members that are serving keys."""
     return [m.id for m in router.tier_map.serving]
 
 
-def _is_same_ring(one: TierMap, other: TierMap) -> bool:
-    return one.identity == other.identity and one.ring_version == other.ring_version
+def _is_same_ring(first: TierMap, second: TierMap) -> bool:
+    return first.identity == second.identity and first.ring_version == second.ring_version

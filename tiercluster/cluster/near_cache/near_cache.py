@@ -28,14 +28,14 @@ from .feed import NearFeed
 
 
 class NearState:
-    """The state of one process, always replaced as a whole."""
+    """A near cache's copies, lock and thread in one process, always replaced as a whole."""
 
     def __init__(self, limit: int, decoder: Decoder) -> None:
         self.process = process()
         self.lock = threading.RLock()
         self.copies = Copies(limit, decoder)
         self.feed: NearFeed | None = None
-        self.detach_finalizer: Callable[[], object] = lambda: None  # that of the feed
+        self.detach_finalizer: Callable[[], object] = lambda: None  # cancels the feed's finalizer
 
     def stop_soon(self) -> None:
         """Tell the thread to end, without waiting for it."""
@@ -65,7 +65,7 @@ class NearState:
 
 
 class NearCache:
-    """Safe to share between threads, tasks and event loops."""
+    """A client's in-process cache of values. Threads, tasks and event loops may share it."""
 
     def __init__(
         self, limit: int, seeds: Iterable[str], keys: CurveKeys | None, decoder: Decoder
@@ -74,7 +74,8 @@ class NearCache:
         self._seeds = seeds
         self._keys = keys
         self._decoder = decoder
-        self._inherited: list[NearState] = []  # a child must not touch or collect its parent's
+        # After a fork: the parent's states, which must be neither used nor garbage-collected.
+        self._inherited: list[NearState] = []
         self._is_closed = False
         self.misses = 0
         self._own = NearState(limit, decoder)
@@ -88,8 +89,10 @@ class NearCache:
         return self._own
 
     def _ours(self) -> NearState:
-        """The state of this process. After a fork several threads may each create one; the last one
-        stays."""
+        """Return the state of this process, creating a new state after a fork.
+
+        Several threads may each create one; the last one stays.
+        """
         own = self._own
         return own if own.process == process() else self._restart()
 
@@ -126,7 +129,7 @@ class NearCache:
     # --- reads ----------------------------------------------------------------------------------
 
     def find(self, prefix: bytes, key: Key) -> Any:
-        """The value of a user's key; ABSENT if there is no copy or the key is invalid."""
+        """Return the cached value of a user's key; ABSENT if it is not cached or is invalid."""
         if isinstance(key, str):
             try:
                 encoded_key = prefix + key.encode()
@@ -142,8 +145,7 @@ class NearCache:
         return self.copies.find(encoded_key, monotonic())
 
     def new_read(self, keys: Sequence[bytes]) -> GetOp:
-        """The operation that reads the missing keys from their nodes and, if possible, keeps the
-        values."""
+        """Create the operation that reads missed keys, and caches their values if possible."""
         self.misses += len(keys)
         feed = self._own_feed()
         if feed is None or not feed.may_watch:
@@ -169,7 +171,7 @@ class NearCache:
     # --- around calls ---------------------------------------------------------------------------
 
     def around(self, operation: Operation) -> _Around:
-        """A context manager that spans the operation, from sending to answer or failure."""
+        """Return a context manager that updates the cache before and after the operation."""
         return _Around(self, operation)
 
     def begin(self, operation: Operation) -> None:
@@ -206,17 +208,17 @@ class NearCache:
         feed = self._own.feed
         audited, stale = (feed.audited, feed.stale) if feed is not None else (0, 0)
         return NearFigures(
-            copies.hits,
-            self.misses,
-            len(copies),
-            copies.invalidations,
-            copies.resets,
-            audited,
-            stale,
+            hits=copies.hits,
+            misses=self.misses,
+            entries=len(copies),
+            invalidations=copies.invalidations,
+            resets=copies.resets,
+            audited=audited,
+            stale=stale,
         )
 
     def sample(self, count: int) -> list[tuple[bytes, int, str]]:
-        """Some of the copies that may be served now: encoded keys, versions, nodes."""
+        """Return the encoded key, version and node of up to ``count`` random servable copies."""
         copies: list[tuple[bytes, int, str]] = []
         self._locked(lambda own: copies.extend(own.copies.copies(monotonic())))
         return chance.sample(copies, min(count, len(copies)))
