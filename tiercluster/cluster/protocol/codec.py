@@ -49,10 +49,11 @@ from .messages import (
     WireError,
 )
 
-_REQUEST_FIELDS, _REPLY_FIELDS = 8, 7  # of a header
+_REQUEST_FIELDS = 8  # the length of a request's header array
+_REPLY_FIELDS = 7
 _DEPTH = 3  # header, fields, list
 _MAX_ITEMS = 2 * MAX_KEYS + 100  # of a header: a key and a time to live for each, and the fields
-_SMALL_HEADER_BYTES = 2**17  # it is decoded in a few milliseconds, whatever it holds
+_SMALL_HEADER_BYTES = 2**17  # such a header decodes in milliseconds, whatever it holds
 
 _CLASSES: set[type] = {Refusal, *(k.reply for k in Kind), *(s.request for s in KINDS.values())}
 _FORMS = {cls: record(cls, omits_defaults=True) for cls in _CLASSES}
@@ -97,8 +98,8 @@ def decode_request(frames: Sequence[bytes]) -> Request:
 
 
 def _history(retry: Any) -> tuple[bool, int, int, Slow | None]:
-    """The fields of a `Request` from ``retry`` on, in one of their longer forms."""
-    if type(retry) is tuple and all(type(one) is int and not one >> 63 for one in retry):
+    """Parse the array forms of a header's ``retry`` into retry, prior, began_ms and slow."""
+    if type(retry) is tuple and all(type(item) is int and not item >> 63 for item in retry):
         match retry:
             case prior, began_ms if prior:
                 return True, prior, began_ms, None
@@ -140,7 +141,7 @@ def decode_plain(data: bytes) -> Any:
 
 
 def _header(frames: Sequence[bytes], length: int) -> tuple[Any, ...]:
-    """The header of a request or a reply, with its common fields checked."""
+    """Decode the header of a request or a reply, and validate the fields common to both."""
     if not 0 < len(frames) <= 2:
         raise WireError(f"{len(frames)} frames instead of 1 or 2")
     data = frames[0]

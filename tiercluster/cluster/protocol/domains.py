@@ -18,12 +18,12 @@ from typing import NamedTuple
 from tiercluster.tiermap import Places
 
 SPREAD = 9  # the first choices of a slot, in which domains take turns: three rounds of three
-EXTRA_HOLDERS = 2  # of a slot, beyond its copies, in order to reach another domain
-TIGHT = 0.35  # of all weight: a slot that cannot use more than this has little choice
+EXTRA_HOLDERS = 2  # how many more holders than copies a slot may have, to reach another domain
+TIGHT = 0.35  # a slot has little choice if it is barred from more than this share of all weight
 
 
 class _Crowded(NamedTuple):
-    """The zones, and the hosts in other zones, that have had their turn in a slot."""
+    """The zones, and the hosts in other zones, that a slot's next choice must avoid."""
 
     zones: frozenset[int]
     hosts: frozenset[int]
@@ -45,9 +45,17 @@ class Domains:
         self._host_weights = _sums(self._hosts, self._weights)
 
     def choose(self, ranked: list[list[int]], rank: int, room: list[int] | None) -> None:
-        """In every slot's order, move the best remaining node up to ``rank`` whose zone, and then
-        whose host, has had the fewest turns. ``room``: how many slots each node may take, unless
-        the domains leave no choice; None for any number."""
+        """Choose each slot's node at position ``rank``, so that failure domains alternate.
+
+        The choice is the best remaining node whose zone, and then whose host, the slot has used
+        least.
+
+        Args:
+            ranked: Each slot's nodes, best first. The lists are reordered in place.
+            rank: The position to fill. Earlier positions are final.
+            room: How many slots each node may take, unless the domains leave no choice; None for no
+                limit.
+        """
         taken = [tuple(sorted([self._hosts[node] for node in order[:rank]])) for order in ranked]
         known = {hosts: self._crowded(hosts) for hosts in set(taken)}
         slots = list(zip(map(known.__getitem__, taken), ranked, strict=True))
@@ -78,7 +86,7 @@ class Domains:
             left[crowded] -= 1
 
     def _best(self, order: list[int], rank: int, crowded: _Crowded, room: list[int]) -> int:
-        """The position of the first node from ``rank`` on that may be chosen; 0 if none may."""
+        """Return the position of the first eligible node from ``rank`` on; 0 if there is none."""
         zones, hosts = crowded
         for at in range(rank, len(order)):
             node = order[at]
@@ -87,7 +95,7 @@ class Domains:
         return 0
 
     def _share_out(self, slots: int, nodes: list[int], crowded: _Crowded, room: list[int]) -> None:
-        """Make room for so many slots, by weight, on those of the nodes whose turn it is."""
+        """Divide room for ``slots`` slots among the nodes outside ``crowded``, by weight."""
         zones, hosts = crowded
         nodes = [n for n in nodes if self._zones[n] not in zones and self._hosts[n] not in hosts]
         total = fsum(self._weights[node] for node in nodes)
@@ -95,7 +103,7 @@ class Domains:
             room[node] = ceil(slots * self._weights[node] / total)
 
     def _crowded(self, taken: tuple[int, ...]) -> _Crowded:
-        """``taken``: the hosts of the nodes that a slot has chosen so far."""
+        """Return the domains to avoid next, given the hosts that a slot has chosen so far."""
         zone_of = self._zone_of
         zones = _ahead([zone_of[host] for host in taken], self._zone_sizes, len(self._zone_sizes))
         elsewhere = [host for host in taken if zone_of[host] not in zones]
@@ -107,8 +115,11 @@ class Domains:
         return fsum(zones + [self._host_weights[host] for host in crowded.hosts])
 
     def needed(self, first: Sequence[str], copies: int) -> int:
-        """How many of the ``first`` nodes of a list it takes to have ``copies`` in as many zones,
-        and on as many hosts, as there are among them."""
+        """Return how many leading nodes of a preference list must hold a slot.
+
+        The holders must span ``copies`` zones and ``copies`` hosts, or as many as occur among the
+        nodes in ``first``.
+        """
         # The nodes in between cannot be left out:
         # 1. Of the list a1 b1 a2 b2, b1 is out. Only a1 and b2 would hold the slot.
         # 2. a1 dies. The owner is the first that serves: a2, which has nothing.
@@ -116,24 +127,29 @@ class Domains:
         ends = [copies]
         for domain_of in (self._zones, self._hosts):
             domains = [domain_of[node] for node in nodes]
-            ends += [domains.index(one) + 1 for one in list(dict.fromkeys(domains))[:copies]]
+            ends += [domains.index(domain) + 1 for domain in list(dict.fromkeys(domains))[:copies]]
         return max(ends)
 
 
 def _ahead(turns: list[int], sizes: Mapping[int, int], domains: int) -> frozenset[int]:
-    """The domains that have no nodes left, or have had more ``turns`` than another that has.
-    ``domains``: how many there are in all."""
+    """Return the domains that are out of nodes, or were chosen more often than one that is not.
+
+    Args:
+        turns: The domain of each node chosen so far.
+        sizes: The number of nodes in each domain.
+        domains: The total number of domains.
+    """
     had = set(turns)
     if len(had) < domains:
         return frozenset(had)
-    counts = {one: count for one in had if (count := turns.count(one)) < sizes[one]}
+    counts = {domain: count for domain in had if (count := turns.count(domain)) < sizes[domain]}
     least = min(counts.values())
-    return frozenset([one for one in had if counts.get(one) != least])
+    return frozenset([domain for domain in had if counts.get(domain) != least])
 
 
 def _sums(domains: list[int], weights: list[float]) -> dict[int, float]:
-    """By domain. Unlike `sum`, `fsum` gives the same in every version of Python."""
+    """Add up the weights by domain. Unlike `sum`, `fsum` agrees across Python versions."""
     grouped = defaultdict[int, list[float]](list)
     for domain, weight in zip(domains, weights, strict=True):
         grouped[domain].append(weight)
-    return {domain: fsum(its) for domain, its in grouped.items()}
+    return {domain: fsum(group) for domain, group in grouped.items()}

@@ -13,7 +13,7 @@ from io import BytesIO
 from .messages import MAX_BODY_BYTES, MAX_HEADER_BYTES, WireError
 
 LARGE_BYTES = 64 * 1024  # a body of this size is not worth copying
-BEGUN_BYTES = 8 * 1024  # of such a body have arrived before memory is set aside for it
+BEGUN_BYTES = 8 * 1024  # a large body's buffer is allocated once this much of it has arrived
 TOKEN_BYTES = 72
 
 _SIZES = struct.Struct("<II")
@@ -23,9 +23,15 @@ _TICKET = struct.Struct(f"<H32s{TOKEN_BYTES}s")
 
 @dataclass(frozen=True, slots=True)
 class Ticket:
-    """What a client with keys needs for a direct connection: the port, the SHA-256 of the
-    certificate there, and the token that stands for the client's key. It is the body of a Welcome,
-    which clients that know no tickets ignore."""
+    """The credentials for a direct connection with TLS.
+
+    A ticket is sent as the body of a Welcome. Clients that do not support tickets ignore it.
+
+    Attributes:
+        port: The member's direct port.
+        fingerprint: The SHA-256 of the certificate at that port.
+        token: Authenticates the client in place of its CURVE key.
+    """
 
     port: int
     fingerprint: bytes
@@ -36,12 +42,12 @@ class Ticket:
 
     @classmethod
     def decode(cls, body: bytes) -> Ticket | None:
-        """None if the body is anything else."""
+        """Parse the body of a Welcome; return None if it is not a ticket."""
         return cls(*_TICKET.unpack(body)) if len(body) == _TICKET.size else None
 
 
 def joined(frames: list[bytes]) -> bytes:
-    """A message as one string of bytes."""
+    """Encode a message as one byte string: the two sizes, the header and the body."""
     if len(frames) == 1:
         return _SIZES.pack(len(frames[0]), 0) + frames[0]
     header, body = frames
@@ -57,8 +63,10 @@ def pieces(frames: list[bytes]) -> tuple[bytes, ...]:
 
 
 class Body:
-    """A large body that is arriving. It is received straight into the memory of the `bytes` that it
-    becomes: write to `free`, and reduce ``missing``."""
+    """A large message body that is being received straight into its final `bytes` object.
+
+    The receiver writes into `free`, and subtracts the number of bytes from ``missing``.
+    """
 
     __slots__ = ("_buffer", "header", "missing", "size")
 
@@ -69,11 +77,11 @@ class Body:
         self._buffer = BytesIO(bytes(size))
 
     def free(self) -> memoryview:
-        """The part that is missing. Do not keep it."""
+        """Return a view of the unfilled end of the buffer. The caller must not keep the view."""
         return self._buffer.getbuffer()[self.size - self.missing :]
 
     def fill(self, data: bytes | memoryview) -> memoryview:
-        """Copy in what is missing, and return the rest."""
+        """Copy as much of ``data`` as the body still lacks, and return the surplus."""
         count = min(len(data), self.missing)
         view = memoryview(data)
         self.free()[:count] = view[:count]
@@ -85,8 +93,11 @@ class Body:
 
 
 class FrameReader:
-    """Splits a byte stream into messages; keeps at most one incomplete message. While there is a
-    ``body``, the caller may put the next bytes there itself, and `feed` only what follows."""
+    """Splits a byte stream into messages, buffering at most one incomplete message.
+
+    While ``body`` is set, the caller may receive straight into it, and `feed` only the bytes that
+    follow the body.
+    """
 
     __slots__ = ("_kept", "_needed", "body")
 
@@ -106,8 +117,11 @@ class FrameReader:
         return self.held_bytes - (self.body.missing if self.body else 0)
 
     def feed(self, data: bytes) -> list[list[bytes]]:
-        """The messages that are complete now, as frames. WireError if a size is above its limit:
-        the connection is then unusable."""
+        """Consume received bytes, and return the frames of each message that is now complete.
+
+        Raises:
+            WireError: A size exceeds its limit. The connection is then unusable.
+        """
         if (body := self.body) is not None:
             rest = body.fill(data)
             if body.missing:

@@ -49,8 +49,14 @@ def refuse_loss(command: Command, tier_map: TierMap, status_of: StatusOf) -> Non
 
 
 def loss_by(command: Command, tier_map: TierMap, status_of: StatusOf) -> str:
-    """What the command would lose, as a sentence; empty if nothing, or if the map would not take
-    it. ``status_of`` is called for as few members as possible."""
+    """Describe the costly values that a drain or a removal would lose.
+
+    ``status_of`` is called for as few members as possible.
+
+    Returns:
+        A sentence for the operator. It is empty if nothing would be lost, or if the map would
+        reject the command anyway.
+    """
     if not isinstance(command, Drain | RemoveNode):
         return ""
     after = apply(MapState(tier_map), command)
@@ -92,7 +98,7 @@ def costly_values(count: int) -> str:
 
 
 def _last_copies(leaving: Sequence[Member], count: _Count) -> str:
-    """The start of a sentence about them; empty if there are none."""
+    """Begin a warning that names the leaving members with last copies; empty if there are none."""
     found = {m.id: number for m in leaving if (number := count(m, "last_copies"))}
     if not found:
         return ""
@@ -105,7 +111,10 @@ def _unless_handed_over(leaving: Sequence[Member], count: _Count) -> str:
 
 
 def _of_last_replicas(before: TierMap, after: TierMap, count: _Count) -> str:
-    """A cluster that becomes too small for replicas drops them, even those that an owner lacks."""
+    """Describe the loss if the cluster becomes too small for replicas; empty if none.
+
+    Such a cluster drops its replicas, even of values that their owner lacks.
+    """
     if before.copies == 1 or len(after.present) >= MIN_MEMBERS_FOR_COPIES:
         return ""
     at_risk = sum(count(member, "values_at_risk") for member in after.present)
@@ -115,8 +124,11 @@ def _of_last_replicas(before: TierMap, after: TierMap, count: _Count) -> str:
 
 
 def _of_drain(leaving: Sequence[Member], after: TierMap, count: _Count) -> str:
-    """A drain hands the last copies over, whatever they evict. So it loses nothing only if there
-    are disks to take them, and those have enough room that no costly value is in."""
+    """Describe the loss that draining these members' disks would cause; empty if none.
+
+    A drain moves last copies to other disks, whatever they evict there. So it is safe only if those
+    disks have enough space that is free or taken by cheap values.
+    """
     if not (last := _last_copies(leaving, count)):
         return ""
     if not all(m.tier(Tier.COLD).is_readable and not m.tier(Tier.COLD).suspect for m in leaving):
@@ -129,10 +141,10 @@ def _of_drain(leaving: Sequence[Member], after: TierMap, count: _Count) -> str:
         return f"{last}, and no other disk can take over: add a node, or repair a disk, first"
     size_bytes = sum(count(member, "last_copy_bytes") for member in leaving)
     spare = [count(member, "spare_bytes") for member in takers]
-    if after.copies == 1:  # each gets its share
+    if after.copies == 1:  # each remaining member gets a share by its weight
         weight = sum(member.weight for member in takers)
         pairs = zip(takers, spare, strict=True)
-        has_room = all(size_bytes * m.weight / weight <= its for m, its in pairs)
+        has_room = all(size_bytes * m.weight / weight <= room for m, room in pairs)
     else:  # they go wherever there is room
         has_room = size_bytes <= sum(spare)
     if not has_room:

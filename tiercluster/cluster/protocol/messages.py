@@ -31,7 +31,7 @@ from tiercluster.values.limits import (
     MAX_VALUE_BYTES,
 )
 
-REPLY = 128
+REPLY = 128  # added to the number of a `Kind` in the header of a reply
 
 MAX_HEADER_BYTES = 4 * 2**20
 MAX_BODY_BYTES = 64 * 2**20
@@ -48,13 +48,13 @@ MAX_TRANSACTION_BYTES = 16 * 2**20  # of its commands; of the values that it wri
 MAX_KEPT_ANSWER_BYTES = 1024  # of a transaction; the retry of one with a longer answer is "unknown"
 CLIENT_ID_BYTES = 8
 TRUSTED = 0  # in place of an application: a node, the operator, or anybody without credentials
-PRIOR_S = 8.0  # a call that began longer ago names no `prior` request
+PRIOR_S = 8.0  # a call that began longer ago than this cannot use `Request.prior`
 IDEMPOTENCY_KEY_BYTES = 20  # in a Replicate: client, request id, ms for which the answer is kept
 QUERY_SEQ = 0  # in place of the number of a `Replicate`
 NO_BODY = "the value of the refused request is no longer kept"  # see `Slow`
 MISS = -1  # in place of a value's size
 LEFT_OUT = -2
-EVER = 2**62  # in place of a map version, or of ms: later, or longer, than any
+EVER = 2**62  # infinity, as a map version or as a duration in ms
 IN_DOUBT = -1  # in place of the version of a lock during its LOCK_GRACE_S
 
 
@@ -95,6 +95,8 @@ class Pressure:
 
 
 class Status(IntEnum):
+    """The outcome of a request, in the header of its reply."""
+
     OK = 0
     STALE_MAP = 1  # not applied; fields: MapUpdate
     RETRY = 2  # not applied: no lease, lease handoff, or not ready; try again in a moment
@@ -114,7 +116,7 @@ class Status(IntEnum):
 OK = Status.OK  # for the data path: on Python 3.11 the lookup of a member costs more than a call
 
 
-_CAS = int(Mode.CAS)  # like OK
+_CAS = int(Mode.CAS)  # avoids a slow enum lookup, like OK
 
 
 class PartState(IntEnum):
@@ -136,29 +138,29 @@ class PartState(IntEnum):
 
 
 class Via(IntEnum):
-    """The way of a part's bytes; see `cluster/large/transfer.py`."""
+    """How a part's bytes are transported; see `cluster/large/transfer.py`."""
 
     CHANNEL = 0
     RELAY = 1
 
 
 class RowState(IntEnum):
-    """What a holder says to the offer of a row."""
+    """A holder's answer when it is offered a row (a persistent entry) that it may lack."""
 
     HELD = 0
-    WANTED = 1  # it has asked the owner for it
+    WANTED = 1  # the holder has asked the owner for the row
     LACKING = 2
     FULL = 3  # its disk has nothing that the copy may evict
-    TOO_LARGE = 4  # for its disk, however much room that has
+    TOO_LARGE = 4  # the row is too large for the holder's disk, even if that were empty
 
 
 class Evicts(IntEnum):
     """Whether live values are evicted to make room for a part, or for the copy of an entry."""
 
     NEVER = 0
-    CHEAP = 1  # only those that are worth much less, and are not valuable
-    LESSER = 2  # only those that are worth much less
-    IF_WORTH_IT = 3  # not if its value is huge, and much cheaper to compute than they are
+    CHEAP = 1  # only values that are worth much less, and are neither costly nor much read
+    LESSER = 2  # only values that are worth much less
+    IF_WORTH_IT = 3  # unless the new value is huge, and much cheaper to compute than the victims
     ALWAYS = 4
 
 
@@ -180,8 +182,10 @@ _FIRST_BYTE = itemgetter(slice(1))
 
 
 def _joined_keys(most: int) -> Form:
-    """The form of up to ``most`` keys as one string of bytes, which costs a fifth of an array. If
-    one of them contains the separator, they are an array."""
+    """Return the wire form that joins up to ``most`` keys into one byte string.
+
+    That costs a fifth of a CBOR array. An array is used only if a key contains the separator.
+    """
 
     def pack(keys: tuple[bytes, ...]) -> bytes | tuple[bytes, ...]:
         if len(keys) == 1:
@@ -202,9 +206,10 @@ def _joined_keys(most: int) -> Form:
             raise WireError("invalid field of keys")
         if len(keys) > most:
             raise WireError(f"this message has at most {most} keys")
-        # Among keys whose namespaces are equally long, the shortest and the longest stand for all.
+        # If all namespaces are equally long, it is enough to check the shortest and longest key.
         by_size = sorted(keys, key=len)
-        for key in (by_size[0], by_size[-1]) if is_alike else keys:
+        to_check = (by_size[0], by_size[-1]) if is_alike else keys
+        for key in to_check:
             _unpack_key(key)
         return keys
 
@@ -212,8 +217,11 @@ def _joined_keys(most: int) -> Form:
 
 
 def _unpack_ttl(plain: Any) -> Any:
-    """A longer time is cut, not refused: what is left of the longest one may be rounded up on its
-    way to a replica."""
+    """Validate a received time to live, and clamp it to MAX_TTL_S.
+
+    A longer time is not refused, because the remainder of a maximal TTL may be rounded up on its
+    way to a replica.
+    """
     if type(plain) not in (float, int) or plain != plain:
         raise WireError("a time to live is not a number")
     return plain if -MAX_TTL_S <= plain <= MAX_TTL_S else copysign(MAX_TTL_S, plain)
@@ -235,8 +243,10 @@ _T = TypeVar("_T")
 
 @dataclass_transform(frozen_default=True)
 def message(cls: type[_T]) -> type[_T]:
-    """A dataclass that is frozen only for the type checker. Each call creates several messages, and
-    a truly frozen one takes three times as long to create."""
+    """Make the class a dataclass that is frozen only for the type checker.
+
+    Each call creates several messages, and a truly frozen one takes three times as long to create.
+    """
     return dataclass(slots=True, unsafe_hash=True)(cls)
 
 
@@ -245,7 +255,7 @@ def message(cls: type[_T]) -> type[_T]:
 
 @message
 class LedgerLag:
-    """What one end of a stream has applied, but its ledger may lack.
+    """The replicated changes that a node has applied, but may not have on disk (its ledger).
 
     Attributes:
         seq: The last message with such a change.
@@ -263,7 +273,7 @@ class Departure:
     """A node that has left the holders of a slot.
 
     Attributes:
-        left_in: The version of the first map without it.
+        left_in: The version of the first map in which the node is not a holder.
         commit: The last commit that it has reported of its ledger; 0 if none was heard.
         lag_since: If its ledger was last written under this version or a later one, the log also
             has the changes that the node had applied, but not committed.
@@ -287,7 +297,7 @@ class SlotHistory:
     is_partial: bool
 
 
-_LOG_ITEMS = 2**15  # of CBOR, in all logs of one message
+_LOG_ITEMS = 2**15  # the most CBOR items in all logs of one message
 SlotHistories = Annotated[
     tuple[SlotHistory, ...], nested(SlotHistory, MAX_HEADER_BYTES, _LOG_ITEMS)
 ]
@@ -304,11 +314,18 @@ class Result:
 
 @message
 class Values(Result):
-    """``sizes``: of the values in the body, in the order of the keys. MISS: absent; LEFT_OUT:
-    not read, for lack of room or time; ask again. ``versions``, ``ttls`` and ``places`` are empty
-    unless ``meta`` was requested, and only then do ``flags`` include the bits PERSISTENT and COST.
-    ttl None: never expires. ``claimed``: empty, or for each key the version of the placeholder that
-    this read has stored, 0 if none."""
+    """The answer to a read. Each field has one item per key, and the values are in the body.
+
+    ``versions``, ``ttls`` and ``places`` are empty unless `Get.meta` was set.
+
+    Attributes:
+        sizes: The size of each value. MISS means absent. LEFT_OUT means that the value was not
+            read, for lack of room or time, and must be requested again.
+        flags: Each value's flags, with the PERSISTENT and COST bits only if `Get.meta` was set.
+        ttls: The remaining seconds; None for an entry that never expires.
+        places: The `Place` where each value was found.
+        claimed: The version of the placeholder that this read has stored, or 0. May be empty.
+    """
 
     sizes: Int32s
     flags: bytes
@@ -320,9 +337,13 @@ class Values(Result):
 
 @message
 class Watched(Result):
-    """Like Values, for a near cache: later changes to the keys are reported under ``subscription``,
-    after message ``seq``. If ``subscription`` is 0 they are not, and the values must not be
-    kept."""
+    """The answer to a read for a near cache. The first four fields are as in `Values`.
+
+    Attributes:
+        subscription: The subscription under which changes to the keys will be reported. If it is 0,
+            they will not be, and the values must not be cached.
+        seq: Later changes are reported in messages with higher sequence numbers than this.
+    """
 
     sizes: Int32s
     flags: bytes
@@ -334,9 +355,14 @@ class Watched(Result):
 
 @message
 class NearGrant(Result):
-    """``seq``: the number of the newest INVALIDATE of this subscription; all up to it were sent
-    before this reply. Near copies may be served for ``valid_ms`` after the request was sent; 0: not
-    now. ``subscription`` 0: this node has too many watchers."""
+    """A node's grant of a lease, during which a near cache may serve that node's values.
+
+    Attributes:
+        subscription: The number of the subscription; 0 if the node has too many watchers.
+        seq: The number of the subscription's newest INVALIDATE. All messages up to it were sent
+            before this reply.
+        valid_ms: The length of the lease, from when the request was sent; 0 for no lease now.
+    """
 
     subscription: Unsigned
     seq: Unsigned
@@ -345,7 +371,7 @@ class NearGrant(Result):
 
 @message
 class Invalidated(Result):
-    """The keys may have changed. ``everything``: so may all keys read under the subscription."""
+    """Tells a near cache that these keys, or with ``everything`` all keys, may have changed."""
 
     subscription: Unsigned
     seq: Unsigned
@@ -355,8 +381,10 @@ class Invalidated(Result):
 
 @message
 class Stored(Result):
-    """The version now stored for each key, or 0 if it was not stored. UNSTORED: the condition of an
-    ADD, REPLACE or CAS held, but no tier took the value."""
+    """The answer to a `Store`: each key's new version, or 0 if the value was not stored.
+
+    UNSTORED means that the condition of an ADD, REPLACE or CAS held, but no tier took the value.
+    """
 
     versions: Annotated[Sequence[int], packed("q", MAX_KEYS)]
 
@@ -370,7 +398,12 @@ class Flags(Result):
 
 @message
 class Counter(Result):
-    """``found`` False: absent and no initial given; ``integer`` False: not an integer."""
+    """The answer to an `Incr`.
+
+    Attributes:
+        found: False if the key was absent, and no initial value was given.
+        integer: False if the stored value is not an integer.
+    """
 
     found: bool
     integer: bool
@@ -380,9 +413,14 @@ class Counter(Result):
 
 @message
 class Peeked(Result):
-    """The version of each key (0: absent), its seconds left (None: never expires), and the flags of
-    its value. ``heads`` and ``sizes``: empty unless heads were asked for. A size is 0 if the node
-    has read only the head."""
+    """The answer to a `Peek`: the metadata of each key, without its value.
+
+    Attributes:
+        versions: 0 for an absent key.
+        ttls: The remaining seconds; None for an entry that never expires.
+        heads: Each entry's envelope metadata (`head_of`); empty unless heads were requested.
+        sizes: Each entry's size, or 0 if the node has read only its head; empty like ``heads``.
+    """
 
     versions: Int64s
     ttls: Ttls
@@ -393,9 +431,16 @@ class Peeked(Result):
 
 @message
 class Transacted(Result):
-    """The body has the answer of each command, unless none has run: ``is_aborted``, as a watched
-    key has another stamp, or given up with this ``error`` of Redis. ``stamps``: the present ones,
-    for an aborted request without commands. ``hits``, ``misses``: of GET and MGET."""
+    """The result of a Redis transaction. If its commands have run, the body has their answers.
+
+    Attributes:
+        is_aborted: No command has run, because a watched key has changed.
+        stamps: The current change stamps of the watched keys, for an aborted request without
+            commands.
+        error: The Redis error with which the transaction was abandoned, if any.
+        hits: The number of keys that GET and MGET have found.
+        misses: The number of keys that they have not found.
+    """
 
     is_aborted: bool = False
     stamps: Int64s = ()
@@ -406,7 +451,7 @@ class Transacted(Result):
 
 @message
 class Page(Result):
-    """Keys of a scan; ``cursor`` -1: the end."""
+    """One page of a scan's keys, and the cursor of the next page, which is -1 at the end."""
 
     keys: ManyKeys
     cursor: int
@@ -414,8 +459,14 @@ class Page(Result):
 
 @message
 class ReplicaPage(Result):
-    """A replica's keys, the slots asked for in which it is ``lacking`` entries, and where its
-    next page begins; ``slot`` -1: the end. ``whole``: the slots asked for that are complete."""
+    """One page of a replica's keys, in answer to `ReplicaKeys`.
+
+    Attributes:
+        lacking: The requested slots in which the replica lacks entries.
+        slot: The slot in which the next page begins; -1 at the end.
+        word: The position in that slot at which the next page begins.
+        whole: The requested slots that are complete.
+    """
 
     keys: ManyKeys
     lacking: Int32s
@@ -426,8 +477,13 @@ class ReplicaPage(Result):
 
 @message
 class Offer(Result):
-    """The ``versions`` of the entries on a replica's disk, ``counts`` of them for each of the
-    ``slots``, and where its next page begins; ``slot`` -1: the end."""
+    """One page of the versions of the entries on a replica's disk; answers `ReplicaVersions`.
+
+    Attributes:
+        counts: How many of ``versions`` belong to each of ``slots``.
+        slot: The slot in which the next page begins; -1 at the end.
+        word: The position in that slot at which the next page begins.
+    """
 
     slots: Int32s
     counts: Int32s
@@ -438,6 +494,8 @@ class Offer(Result):
 
 @message
 class Count(Result):
+    """The answer to one step of a `DeletePrefix` or `Reclaim`, with the next step's cursor."""
+
     count: int
     cursor: int
 
@@ -452,17 +510,23 @@ class PartStates(Result):
 
 @message
 class RowStates(Result):
-    """A `RowState` for each key, or each slot."""
+    """A `RowState` for each key of an `OfferRows`, or for each slot of a `HadCustody`."""
 
     states: bytes
 
 
 @message
 class PartMoved(Result):
-    """``state``: a `PartState`. ``written``: the bytes that the node has of a part that is being
-    written. ``ticket``: for a channel (`large.tickets`); empty if the node offers none. A piece
-    that was read by RELAY is in the body. ``evicted``: the live values that have just made
-    way for the part; 0 if the request has also brought a piece. ``rest_ms``: as in `Confirmed`."""
+    """The answer to a `MovePart`. The pieces of a relayed read are in the body.
+
+    Attributes:
+        state: A `PartState`.
+        written: How many bytes the node has of a part that is being written.
+        ticket: A packed `ChannelTicket`; empty if the node offers no channel.
+        evicted: The number of live values just evicted to make room for the part; 0 if the request
+            has also brought a piece.
+        rest_ms: As in `Confirmed`.
+    """
 
     state: Unsigned
     written: Unsigned = 0
@@ -473,9 +537,14 @@ class PartMoved(Result):
 
 @message
 class Welcome(Result):
-    """``map`` is a snapshot (tiermap.encoding); ``direct_port`` takes the same messages over plain
-    TCP (`framing`), 0: there is none. With keys the body may hold a `framing.Ticket` instead.
-    ``incarnation`` is the one that ``map`` has for ``node`` only if this process has joined."""
+    """The answer to a `Hello`, with the node's identity and its tier map.
+
+    Attributes:
+        incarnation: Equals the incarnation of ``node`` in ``map`` only if this process has joined.
+        map: A snapshot of the tier map (`tiermap.encoding`).
+        direct_port: Accepts the same messages over plain TCP (`framing`); 0 if there is none. With
+            encryption, the body may hold a `framing.Ticket` instead.
+    """
 
     node: str
     incarnation: str
@@ -485,9 +554,14 @@ class Welcome(Result):
 
 @message
 class MapUpdate(Result):
-    """A snapshot, or the difference from ``base`` (0: snapshot). ``has_lost_quorum``, in the
-    answer to a Subscribe or in a push: the member reaches no majority, so others may have a newer
-    map. ``events``, only for a subscriber that asks for a replay: those that led to this map."""
+    """A tier map, as a full snapshot or as a delta.
+
+    Attributes:
+        base: The version to which the delta applies; 0 for a snapshot.
+        has_lost_quorum: The member reaches no majority, so others may have a newer map. Set only in
+            a push, or in the answer to a Subscribe.
+        events: The events that led to this map, if the subscriber has asked for a replay.
+    """
 
     base: int
     data: bytes
@@ -513,13 +587,20 @@ class Report(Result):
 
 @message
 class EventList(Result):
+    """The answer to an `EventsQuery`: the cluster's recent events, each encoded separately."""
+
     events: Annotated[tuple[bytes, ...], Size(MAX_KEYS)]
 
 
 @message
 class Pong(Result):
-    """``lease_ms``: how long the sender of the ping may serve, counted from when it sent the ping;
-    0: this answer grants no lease. ``awaits`` is as in Ping, ``founded`` as in the map."""
+    """The answer to a heartbeat (`Ping`), which may grant a serving lease.
+
+    Attributes:
+        lease_ms: How long the ping's sender may serve, from when it sent the ping; 0 for no lease.
+        awaits: As in `Ping`.
+        founded: As in `TierMap`.
+    """
 
     node: str
     incarnation: str
@@ -533,10 +614,18 @@ class Pong(Result):
 
 @message
 class Confirmed(Result):
-    """This incarnation of the node has applied the messages of this epoch up to ``applied``.
-    ``why``: the reason if it refused the message that this answers. ``pressure``: see
-    `Pressure`. ``is_of_query``: it answers a `Replicate` with QUERY_SEQ. ``rest_ms``: after a
-    message with copies, how long the next are to wait; 0 if the node has no clients."""
+    """A replica's acknowledgement of the `Replicate` messages that it has applied.
+
+    Attributes:
+        incarnation: The replica's incarnation.
+        epoch: The epoch of the replication stream.
+        applied: All messages up to this sequence number have been applied.
+        why: The reason, if the replica has refused the message that this answers.
+        pressure: The replica's `Pressure` bits.
+        is_of_query: This answers a `Replicate` with QUERY_SEQ.
+        rest_ms: After a message with background copies, how long the sender should pause before the
+            next copies; 0 if the replica has no clients.
+    """
 
     incarnation: str
     epoch: Unsigned
@@ -551,6 +640,8 @@ class Confirmed(Result):
 
 @message
 class Refusal(Result):
+    """The explanation in a reply whose status is neither OK nor STALE_MAP."""
+
     text: str
 
 
@@ -568,7 +659,7 @@ class Fields:
     __slots__ = ()
 
     def check(self, body_bytes: int) -> None:
-        """WireError unless the fields fit each other, and a body of this size."""
+        """Raise WireError unless the fields agree with each other and with the body's size."""
 
 
 def _add_up(sizes: tuple[int, ...], body_bytes: int) -> bool:
@@ -581,11 +672,16 @@ def _add_up(sizes: tuple[int, ...], body_bytes: int) -> bool:
 
 @message
 class Get(Fields):
-    """``at_once``: answer from memory only, leaving out values that would need a wait.
+    """A request for the values of some keys.
 
-    ``claims``: empty, or a token for each key. A key that misses, and whose token is not 0, gets a
-    `claim_placeholder` if the sender could write it now. The request still counts as a read: a
-    placeholder reads as a miss, so a repeated or late one changes nothing that a read can see."""
+    Attributes:
+        meta: Also return each entry's version, TTL and place.
+        at_once: Answer from memory only, leaving out values that would need a wait.
+        claims: Empty, or a token for each key. A missing key whose token is not 0 gets a
+            `claim_placeholder`, if the sender could write the key now. The request still counts as
+            a read: a placeholder reads as a miss, so a repeated or late request changes nothing
+            visible.
+    """
 
     keys: Keys
     meta: bool = False
@@ -599,13 +695,17 @@ class Get(Fields):
 
 @message
 class Store(Fields):
-    """The values are in the body. ``ttls`` has one element for all keys, or one per key; None:
-    never expires. ``versions`` is only for CAS. ``is_at``: ``ttls`` are Unix times, by the wall
-    clock of the keys' owner.
+    """A request to write the values in the body under some keys.
 
-    Any mode but SET may have an *attachment* for each key: an entry of raw bytes in the same slot,
-    which is stored if that key meets the condition, with the same cost and persistence. The answer
-    says nothing about it."""
+    In any mode but SET, each key may have an *attachment*: an entry of raw bytes in the same slot.
+    It is stored, with the same cost and persistence, if its key meets the mode's condition. The
+    answer says nothing about attachments.
+
+    Attributes:
+        ttls: One TTL for all keys, or one per key; None for no expiry.
+        versions: The expected version of each key; only for CAS.
+        is_at: ``ttls`` are Unix times, by the wall clock of the keys' owner.
+    """
 
     mode: Annotated[int, Range(0, len(Mode) - 1)]
     keys: Keys
@@ -637,13 +737,15 @@ class Store(Fields):
 
 @message
 class Delete(Fields):
+    """A request to delete keys; with a ``version``, only an entry that still has that version."""
+
     keys: Keys
     version: int | None = None
 
 
 @message
 class Incr(Fields):
-    """See `store.operations.Incr`."""
+    """A request to add ``delta`` to a counter; `store.operations.Incr` explains the fields."""
 
     key: EncodedKey
     delta: int
@@ -659,7 +761,12 @@ class Incr(Fields):
 
 @message
 class Touch(Fields):
-    """``ttls``: one for each key, in place of ``ttl``. ``is_at``: as in `Store`."""
+    """A request to change when some keys expire.
+
+    Attributes:
+        ttls: If given, a TTL for each key, which replaces ``ttl``.
+        is_at: As in `Store`.
+    """
 
     keys: Keys
     ttl: Ttl | None
@@ -673,9 +780,16 @@ class Touch(Fields):
 
 @message
 class Transact(Fields):
-    """Run Redis commands on these keys of one slot, in one step, if the first keys still have these
-    ``stamps`` (`node.entries.watches`). The body has their words (`node.redis.changes`), ``counts``
-    of them for each command. ``protocol``: the version of RESP for their answers."""
+    """A request to run Redis commands atomically on keys of one slot.
+
+    The body has the commands' names and arguments (`node.redis.changes`).
+
+    Attributes:
+        counts: How many of the body's strings belong to each command.
+        protocol: The version of RESP for the answers.
+        stamps: The change stamps that the first keys had at WATCH (`node.entries.watches`). The
+            commands run only if those are still current.
+    """
 
     keys: Keys
     counts: Annotated[tuple[Int32, ...], packed("i", MAX_TRANSACTION_COMMANDS)]
@@ -689,8 +803,12 @@ class Transact(Fields):
 
 @message
 class Peek(Fields):
-    """``is_at``: the ``ttls`` of the answer are Unix times, as in `Store`. ``with_heads``: the
-    answer has the `head_of` each value."""
+    """A request for the metadata of some keys, without their values.
+
+    Attributes:
+        is_at: Return the TTLs as Unix times, as in `Store`.
+        with_heads: Also return each entry's envelope metadata (`head_of`).
+    """
 
     keys: Keys
     is_at: bool = False
@@ -699,9 +817,14 @@ class Peek(Fields):
 
 @message
 class Inspect(Fields):
-    """A Get by which a node finds out whether a large value can still be read; it counts as no hit.
-    MISS is answered only if it is sure, else LEFT_OUT. Values above MAX_INSPECTED_BYTES come
-    empty. ``heads``: no value is read, and the flags say which entries are persistent."""
+    """A read by which a node finds out whether a large value is still referenced.
+
+    It does not count as a hit. The answer is MISS only if the key is certainly absent, and LEFT_OUT
+    in case of doubt. Values above MAX_INSPECTED_BYTES are returned empty.
+
+    Attributes:
+        heads: Read no values, and only report in the flags which entries are persistent.
+    """
 
     keys: Keys
     heads: bool = False
@@ -709,8 +832,11 @@ class Inspect(Fields):
 
 @message
 class Retire(Fields):
-    """Those of the entries that still have these ``versions`` cease to be persistent, and expire
-    within ``ttls``. They keep their values and versions. See `node/store/ledger/orphans.py`."""
+    """A request to make entries non-persistent, and to let them expire within ``ttls``.
+
+    It applies only to entries that still have these ``versions``. They keep their values and
+    versions. See `node/store/ledger/orphans.py`.
+    """
 
     keys: Keys
     versions: Int64s
@@ -723,8 +849,14 @@ class Retire(Fields):
 
 @message
 class FindParts(Fields):
-    """Which of these parts (`large.parts.Part.pack`) the node has. ``hits``, from another holder:
-    how often it has seen each part's value read, so that all holders value it alike."""
+    """Asks a node which of these parts of large values it has.
+
+    Attributes:
+        parts: The parts, each encoded by `Part.pack`.
+        use: A `Use`.
+        hits: Sent only by another holder: how often it has seen each part's value read, so that all
+            holders rank the value alike for eviction.
+    """
 
     parts: Annotated[tuple[bytes, ...], Size(MAX_FOUND_PARTS)]
     use: Annotated[int, Range(0, len(Use) - 1)] = 0
@@ -733,11 +865,17 @@ class FindParts(Fields):
 
 @message
 class MovePart(Fields):
-    """Read or write the pieces between ``start`` and ``end`` in a part. The first write reserves
-    the room for the whole part. By RELAY the pieces are in the body.
-    ``cost``: the seconds that each byte of the value took to compute.
-    ``value_bytes``: the size of the value, as far as its writer knows it. ``hits``, from a holder:
-    how often the value was read. ``is_copy``: a holder sends it, and no client waits."""
+    """A request to read or write the bytes from ``start`` to ``end`` in a large value's part.
+
+    The first write reserves room for the whole part. With `Via.RELAY` the bytes are in the body.
+
+    Attributes:
+        evicts: An `Evicts`, which says what may be evicted to make room.
+        cost: The seconds that each byte of the value took to compute.
+        value_bytes: The size of the whole value, as far as its writer knows it.
+        hits: How often the value was read, if the sender is a holder.
+        is_copy: A holder is copying the part in the background, and no client is waiting.
+    """
 
     part: bytes
     start: Unsigned
@@ -753,9 +891,14 @@ class MovePart(Fields):
 
 @message
 class DropValues(Fields):
-    """The sender has evicted its parts of the large values with these ids. ``is_final``: the others
-    must go, too. Otherwise the receiver decides, by the limit of the sender's disk, and by whether
-    that ``is_short`` of space."""
+    """Tells a node that the sender has evicted its parts of the large values with these ids.
+
+    Attributes:
+        is_final: The receiver must drop its parts, too. Otherwise it decides by the next two
+            fields.
+        limit_bytes: The size limit of the sender's disk.
+        is_short: The sender's disk is short of space.
+    """
 
     ids: Annotated[tuple[bytes, ...], Size(MAX_FOUND_PARTS)]
     is_final: bool = True
@@ -765,17 +908,25 @@ class DropValues(Fields):
 
 @message
 class Reclaim(Fields):
-    """Free the disk space of what was deleted before the request with cursor 0. Repeat it with the
-    cursor of its answer, until that is 0."""
+    """A request to free the disk space of deleted entries.
+
+    Begin with cursor 0, which covers all deletions so far. Repeat the request with the cursor of
+    each answer, until that is 0.
+    """
 
     cursor: Unsigned
 
 
 @message
 class Scan(Fields):
-    """A page of the keys with this encoded prefix, which begins with a namespace. ``cursor`` is the
-    same on all nodes: ``slot << 24 | hash``. ``to_delete``: also list keys that were evicted here,
-    if a replica still has them, and invalidate the near copies of all keys with the prefix."""
+    """A request for one page of the keys with a prefix.
+
+    Attributes:
+        prefix: An encoded prefix, which begins with a namespace.
+        cursor: Where to continue. It means the same on all nodes: ``(slot << 24) + hash``.
+        to_delete: Also list keys that were evicted here but that a replica still has, and
+            invalidate all keys with the prefix in near caches.
+    """
 
     prefix: Prefix
     cursor: int
@@ -785,7 +936,11 @@ class Scan(Fields):
 
 @message
 class DeletePrefix(Fields):
-    """Cursor 0 deletes the keys. The cursor of its answer only counts them, and may be ignored."""
+    """A request to delete all keys with a prefix from one node.
+
+    The request with cursor 0 deletes all the keys. Further requests with the answer's cursor only
+    count them, and are optional.
+    """
 
     prefix: Prefix
     cursor: int
@@ -793,11 +948,14 @@ class DeletePrefix(Fields):
 
 @message
 class WatchGet(Fields):
-    """A Get for a near cache, which keeps the values until they are invalidated. ``watcher``: the
-    client id of the connection to notify then. That connection has asked for a NearLease.
+    """A read for a near cache, which keeps the values until the node invalidates them.
 
-    ``is_peek``: leave out the values, and watch absent keys, too. A size is then 0, or MISS, or
-    LEFT_OUT for a key that is not found but may turn up without a write."""
+    Attributes:
+        watcher: The client id of the connection that gets the invalidations. That connection must
+            have sent a `NearLease`.
+        is_peek: Leave out the values, and watch absent keys, too. Each size is then 0, MISS, or
+            LEFT_OUT for a key that is not found but may turn up without a write.
+    """
 
     keys: Keys
     watcher: bytes
@@ -806,7 +964,7 @@ class WatchGet(Fields):
 
 @message
 class NearLease(Fields):
-    """Renew this connection's invalidations. ``subscription``: its number; 0 starts a new one."""
+    """A request to renew a near cache's lease. ``subscription`` 0 starts a new subscription."""
 
     subscription: Unsigned
 
@@ -818,10 +976,15 @@ class Hello(Fields):
 
 @message
 class Subscribe(Fields):
-    """Push map changes to this connection from ``version`` on; renewed every few seconds.
-    ``replay``, for a node that subscribes: first push each change since then, if the member still
-    has them, and send every map in full, with its events. ``digest``: of that version. If the
-    member has the same map, it answers with a `MapUpdate` without data."""
+    """A request to push tier map changes to this connection, renewed every few seconds.
+
+    Attributes:
+        version: The version of the subscriber's map.
+        replay: For subscribers that are nodes: first push each change since ``version``, if still
+            available, and send every map in full, with its events.
+        digest: The digest of the subscriber's map. A member with the same map answers with a
+            `MapUpdate` without data.
+    """
 
     version: int
     replay: bool = False
@@ -837,17 +1000,24 @@ class Propose(Fields):
 
 @message
 class StatusQuery(Fields):
-    """Answered with a `node_status.NodeStatus` in a Report. ``brief``: only with what a map
-    subscriber asks for every second: ``id``, ``leader`` and ``quorum``."""
+    """A request for the node's `NodeStatus`, which comes in a `Report`.
+
+    Attributes:
+        brief: Report only ``id``, ``leader`` and ``quorum``, which map subscribers poll every
+            second.
+    """
 
     brief: bool = False
 
 
 @message
 class UsageQuery(Fields):
-    """Answered at once, with the last `usage.NodeUsage` in a Report. ``recount``: also begin a new
-    count; ask again without it until that is over. ``if_quick``: count first, if that takes only a
-    few milliseconds."""
+    """A request for the node's last counted `NodeUsage`, which comes at once in a `Report`.
+
+    Attributes:
+        recount: Also begin a new count. Poll without this flag until the count is over.
+        if_quick: Count before answering, if that takes only a few milliseconds.
+    """
 
     recount: bool = False
     if_quick: bool = False
@@ -855,20 +1025,26 @@ class UsageQuery(Fields):
 
 @message
 class TopKeysQuery(Fields):
-    """Like UsageQuery, with the hot and the large keys. The latter are found by its recount."""
+    """Like `UsageQuery`, but also lists the most-read keys, and the largest found by a recount."""
 
     recount: bool = False
 
 
 @message
 class EventsQuery(Fields):
+    """A request for the cluster's events since a map version."""
+
     since: int
 
 
 @message
 class Fault(Fields):
-    """Inject a fault into a tier's own I/O path; ``kind`` "" clears it. It ends by itself after
-    ``for_ms``, unless that is 0."""
+    """A request to inject a fault into a tier's I/O path.
+
+    Attributes:
+        kind: The kind of fault; an empty string clears the fault.
+        for_ms: The fault ends by itself after this time, unless it is 0.
+    """
 
     tier: str
     kind: str
@@ -879,17 +1055,30 @@ class Fault(Fields):
 
 @message
 class Probe(Fields):
+    """A request to test one of the node's tiers through its real I/O path."""
+
     tier: str
 
 
 @message
 class Ping(Fields):
-    """A heartbeat. ``sent_ms``: on the sender's clock, returned in the Pong; ``map_version``: of
-    the map that the sender's shard has applied; ``fully_synced``: the sender has all entries that
-    this map assigns to it; ``awaits``: the sender is no grantor, or cannot yet confirm the lease
-    handoff for this map; ``hands_over``: it was asked to stop, and waits until the others are fully
-    synced; ``lacking``: how many of its slots are incomplete; ``asks``: it wants a ping in
-    return; ``sole_parts``: its parts of large values that may be on no member that stays."""
+    """A heartbeat between nodes. All fields describe the sender.
+
+    Attributes:
+        sent_ms: The time on the sender's clock, which the `Pong` echoes.
+        map_version: The version of the map that the sender's shard has applied.
+        fully_synced: The sender has all entries that this map assigns to it.
+        awaits: The sender grants no leases, or cannot yet confirm the lease handoff for this map.
+        hands_over: The sender was asked to stop, and waits until the others are fully synced.
+        lacking: How many of the sender's slots are incomplete.
+        asks: The sender wants a ping in return.
+        sole_parts: How many of the sender's parts of large values may be on no member that stays.
+        commit: The last commit of the sender's ledger.
+        has_suspended: The sender has persistent entries that it can restore only with the change
+            logs.
+        progress: A counter that rises while the sender's copying makes progress.
+        keeps_last_copies: The sender is stopping with last copies for which others have no room.
+    """
 
     node: str
     incarnation: str
@@ -903,16 +1092,19 @@ class Ping(Fields):
     lacking: Unsigned = 0
     asks: bool = False
     sole_parts: Unsigned = 0
-    commit: Unsigned = 0  # the last one of its ledger
-    has_suspended: bool = False  # rows, for which it needs the logs of changes
-    progress: Unsigned = 0  # rises while its copying gets anywhere
-    keeps_last_copies: bool = False  # it is stopping, and others have no room for them
+    commit: Unsigned = 0
+    has_suspended: bool = False
+    progress: Unsigned = 0
+    keeps_last_copies: bool = False
 
 
 @message
 class Paced(Fields):
-    """The recent speed of the sender's tier: the 95th percentiles of reads and writes in
-    microseconds, and how many there were. It needs no answer."""
+    """A report of the recent latency of one of the sender's tiers. It needs no answer.
+
+    ``read_us`` and ``write_us`` are 95th percentiles in microseconds, over ``reads`` and ``writes``
+    operations.
+    """
 
     node: str
     incarnation: str
@@ -925,11 +1117,16 @@ class Paced(Fields):
 
 @message
 class ClusterInfo(Fields, Result):
-    """Which cluster the node at ``address`` belongs to, and how far its map has come; the fields
-    are those of `TierMap`. A node sends it to the address of a member that it misses, and the
-    answer says the same of the receiver. ``is_member``: this process has joined the cluster.
-    ``has_quorum``: it also holds a lease, so its voters are alive. ``expects``: the member that the
-    sender knows to have the receiver's address, if any."""
+    """Says which cluster the node at ``address`` belongs to, and how recent its map is.
+
+    A node sends this to the address of a missing member, and the answer describes the receiver in
+    turn. Fields not listed here are those of `TierMap`.
+
+    Attributes:
+        is_member: The sending process has joined the cluster.
+        has_quorum: The sender also holds a lease, so its voters are alive.
+        expects: The member that the sender expects at the receiver's address, if any.
+    """
 
     address: Address
     founded: str
@@ -952,10 +1149,13 @@ class LocksQuery(Fields):
 
 @message
 class Locks(Fields, Result):
-    """A node's records of the locks in ``slots`` (`node/peers/locks.py`), as of the map
-    ``version``; EVER if it has stopped. ``exact``, ``through`` and ``clear_ms`` have a number for
-    each slot; the other tuples one for each lock. This answers LocksQuery. A node that has lost
-    slots, or stops, also sends it to all members."""
+    """A node's records of the locks in ``slots``; see `node/peers/locks.py`.
+
+    This answers a `LocksQuery`. A node that has lost slots, or stops, also sends it to all members.
+
+    ``version`` is the map version of the records, or EVER if the node has stopped. ``exact``,
+    ``through`` and ``clear_ms`` have one item per slot, and the later tuples one per lock.
+    """
 
     node: str
     incarnation: str
@@ -974,18 +1174,32 @@ class Locks(Fields, Result):
 
 @message
 class Replicate(Fields):
-    """Message ``seq``, from 1, in the stream of an owner's writes to a replica. The incarnations of
-    both nodes (``incarnation``, ``to``) and ``epoch`` identify the stream. ``kinds`` (OpKind),
-    ``keys``, ``versions``, ``sizes`` (of the values in the body), ``flags`` and ``ttls`` have one
-    element per op; ``idempotency_keys`` has 20 bytes per op (client, request id, ms left) or is
-    empty. After these ops, entries with ``prefix`` up to ``cleared_version`` are gone from the
-    ``cleared`` slots, and the ``backfilled`` slots have been sent completely, as asked for with
-    ``ticket``. ``kept``: versions of an `Offer` that are current after these ops, with their
-    ``kept_ttls``. ``kept_spans`` has four numbers for each run of them: slot, first and last word,
-    and count. ``sent_ms``: the
-    time of sending on the receiver's clock, from which ``ttls`` count; 0 if unknown. ``position``:
-    how many bytes the owner has queued for more than one replica so far; all replicas have those up
-    to ``replicated``. With QUERY_SEQ it is empty, and only asks for a `Confirmed`."""
+    """One message in the stream of an owner's writes to a replica.
+
+    ``incarnation``, ``to`` and ``epoch`` identify the stream. ``kinds`` (`OpKind`), ``keys``,
+    ``versions``, ``sizes``, ``flags`` and ``ttls`` have one item per operation. The values are in
+    the body.
+
+    Attributes:
+        incarnation: The owner's incarnation.
+        to: The replica's incarnation.
+        seq: The sequence number, from 1. With QUERY_SEQ the message is empty, and only asks for a
+            `Confirmed`.
+        idempotency_keys: Empty, or 20 bytes per operation: client id, request id, and ms to
+            remember.
+        sent_ms: The time of sending on the receiver's clock, from which ``ttls`` count; 0 if
+            unknown.
+        cleared: After the operations, delete the entries in these slots that have ``prefix`` and a
+            version up to ``cleared_version``.
+        backfilled: The slots that have now been sent completely, for the `StartBackfill` with
+            ``ticket``.
+        position: How many bytes the owner has queued for more than one replica so far.
+        replicated: The position up to which all replicas have those bytes.
+        kept: The versions from the replica's `Offer` that are current after these operations.
+        kept_ttls: The TTL for each of ``kept``.
+        kept_spans: Four numbers for each run in ``kept``: the slot, the first and last position in
+            that slot, and the count.
+    """
 
     node: str
     incarnation: str
@@ -1035,9 +1249,13 @@ class Replicate(Fields):
 
 @message
 class StartBackfill(Fields):
-    """Send all entries of these slots to ``node``, in the stream of your writes to it. ``ticket``
-    comes back with each slot that is complete. ``has_more`` asks the reverse: get backfilled
-    yourself, because ``node`` can read entries again that earlier backfills have passed over."""
+    """Asks the receiver to send all entries of these slots in its replication stream to ``node``.
+
+    Attributes:
+        ticket: Comes back with each slot that is complete.
+        has_more: Asks for the reverse: the receiver should start a backfill of its own, because
+            ``node`` can again read entries that earlier backfills have skipped.
+    """
 
     node: str
     incarnation: str
@@ -1049,15 +1267,22 @@ class StartBackfill(Fields):
 
 @message
 class HasFetched(Fields):
-    """From a guest of these slots: acknowledge if you need no more entries from it."""
+    """Asks a holder to acknowledge that it needs no more entries of these slots from the sender.
+
+    The sender is a guest: a member that has returned after these slots had moved away.
+    """
 
     slots: Int32s
 
 
 @message
 class HadCustody(Fields):
-    """Has your custody of these slots lasted through the map of this version? For each slot the
-    answer is HELD, LACKING, or WANTED while its rows may yet be restored."""
+    """Asks whether the receiver has had custody of these slots through this map version.
+
+    A node has custody of a slot while it has all the slot's persistent values, or knows which it
+    has lost. For each slot the answer is HELD, LACKING, or WANTED while its rows may yet be
+    restored.
+    """
 
     slots: Int32s
     version: Unsigned
@@ -1070,8 +1295,12 @@ def _check_worths(keys: tuple[bytes, ...], worths: tuple[int, ...]) -> None:
 
 @message
 class NoteReads(Fields):
-    """From the owner ``node``: clients have read these keys. ``worths``: of their rows in its
-    ledger (`node/store/tables/worths.py`); only the hits, for a key without a row."""
+    """Tells a replica that clients have read these keys at their owner ``node``.
+
+    Attributes:
+        worths: Each key's eviction priority in the owner's ledger (`node/store/tables/worths.py`).
+            For a key without a ledger row, it holds only the hits.
+    """
 
     node: str
     keys: OfferedKeys
@@ -1083,8 +1312,10 @@ class NoteReads(Fields):
 
 @message
 class RowsEvicted(Fields):
-    """From another holder: it has evicted these keys alone. The other fields are as in
-    `DropValues`."""
+    """Tells a holder that the sender has evicted its own copies of these keys.
+
+    The other fields are as in `DropValues`.
+    """
 
     keys: OfferedKeys
     limit_bytes: Unsigned
@@ -1093,9 +1324,13 @@ class RowsEvicted(Fields):
 
 @message
 class OfferRows(Fields):
-    """From another holder: its ledger has these keys, with these worths. ``is_last``: it is about
-    to leave, so the receiver's copy would be the only one. ``returns``: it is only stopping, so
-    what finds no room can wait on its disk."""
+    """Offers persistent entries from the sender's ledger to another holder that may lack them.
+
+    Attributes:
+        worths: Each key's eviction priority.
+        is_last: The sender is about to leave, so the receiver's copy would be the only one.
+        returns: The sender is only stopping, so entries that find no room can wait on its disk.
+    """
 
     keys: OfferedKeys
     worths: Int32s
@@ -1108,7 +1343,7 @@ class OfferRows(Fields):
 
 @message
 class WantRows(Fields):
-    """Send the entries of these keys to ``node``, in the stream of your writes to it."""
+    """Asks the owner to send the entries of these keys in its replication stream to ``node``."""
 
     node: str
     keys: OfferedKeys
@@ -1116,10 +1351,16 @@ class WantRows(Fields):
 
 @message
 class ReplicaGet(Fields):
-    """From an owner that lacks entries: the replica's entries of these keys, with all metadata.
-    ``heads``: without their values. ``is_backfill``: one in a tier that is out is not absent,
-    while backfills wait for that tier. ``must_be_sure``: nor at any later time.
-    ``step_bytes``: for background work, after how much to leave out the rest; 0: a client waits."""
+    """A read from a replica, with all metadata, by an owner that lacks entries.
+
+    Attributes:
+        heads: Leave out the values.
+        is_backfill: Do not report an entry as absent if it is in a tier that is out of service, as
+            long as backfills wait for that tier.
+        must_be_sure: Do not report such an entry as absent later, either.
+        step_bytes: For background work, leave out further values after this many bytes; 0 if a
+            client is waiting.
+    """
 
     keys: Keys
     heads: bool = False
@@ -1130,8 +1371,14 @@ class ReplicaGet(Fields):
 
 @message
 class ReplicaKeys(Fields):
-    """A page of a replica's keys with this prefix and slots, from ``slot`` and ``word`` on.
-    ``most``: keys in the page; 0 for the usual number. ``to_delete``: as in `Scan`."""
+    """A request for one page of a replica's keys with this prefix in these slots.
+
+    Attributes:
+        slot: The slot in which the page begins.
+        word: The position in that slot at which the page begins.
+        most: The most keys in the page; 0 for the default.
+        to_delete: As in `Scan`.
+    """
 
     prefix: bytes
     slots: Int32s
@@ -1143,7 +1390,7 @@ class ReplicaKeys(Fields):
 
 @message
 class ReplicaVersions(Fields):
-    """A page of the versions on a replica's disk in these slots, from ``slot`` and ``word`` on."""
+    """A request for one page of the versions on a replica's disk, paged like `ReplicaKeys`."""
 
     slots: Int32s
     slot: Unsigned
@@ -1177,7 +1424,7 @@ class Route(Enum):
 
 
 class Spec(NamedTuple):
-    """``role``: the lowest role that may send the request."""
+    """A request kind's message classes, the lowest role that may send it, and its handler."""
 
     request: type[Fields]
     reply: type[Result]
@@ -1186,8 +1433,12 @@ class Spec(NamedTuple):
 
 
 class Kind(IntEnum):
-    """Every kind of message: its number, its request and reply, the role that may send it, and the
-    node's component that answers. Those without a request are pushed by the node, with rid 0."""
+    """Every kind of message.
+
+    Each row has the number on the wire, the request and reply classes, the role that may send the
+    request, and the node's component that answers. Kinds without a request are pushed by the node,
+    with request id 0.
+    """
 
     GET = 1, Get, Values, Role.CLIENT, Route.READ
     STORE = 2, Store, Stored, Role.CLIENT, Route.WRITE
@@ -1251,13 +1502,13 @@ KINDS = {kind: kind.spec for kind in Kind if kind.spec}  # those that have reque
 
 
 def kinds_for(*routes: Route) -> frozenset[Kind]:
-    """The kinds of requests that take one of these routes."""
+    """Return the kinds of requests that any of these components answers."""
     return frozenset(kind for kind, spec in KINDS.items() if spec.route in routes)
 
 
 WRITES = kinds_for(Route.WRITE, Route.WRITE_ALL)
-# Applied twice, these do no more than applied once. Clients and nodes take any other write for one
-# that must not be repeated, except a plain SET, which has rules of its own (`node.shard.retries`).
+# These writes are idempotent. Clients and nodes never apply any other write twice, except a plain
+# SET, which has rules of its own (`node.shard.retries`).
 REPEATABLE_WRITES = frozenset((Kind.DELETE, Kind.TOUCH, Kind.DELETE_PREFIX, Kind.RETIRE))
 
 
@@ -1269,8 +1520,9 @@ class Sender:
     """What a node knows of a request's credential.
 
     Attributes:
-        application: A number for its name, which is the same on all nodes and outlasts a rotation.
-        public_key: The key that it has shown; empty without credentials.
+        application: A number for the credential's name. It is the same on all nodes, and
+            survives a key rotation.
+        public_key: The key that the sender has presented; empty without credentials.
         may_read: Whether the answer may name a namespace; None: it may name all.
     """
 
@@ -1283,11 +1535,11 @@ UNBOUND = Sender()
 
 
 class Slow(NamedTuple):
-    """What a write over a slow link needs, because its call may outlast the request's deadline.
+    """Extra header fields of a write over a slow link, whose call may outlast the request.
 
     Attributes:
-        kept_ms: For how long after that deadline the write is to be remembered for its retries.
-        body_of: The id of a refused STORE, whose body stands for this one's; 0: none.
+        kept_ms: How long after the request's deadline the node must still recognize a retry.
+        body_of: The id of a refused STORE whose body the node has kept and is to reuse; 0 for none.
         body_bytes: The size of that body.
     """
 
@@ -1298,16 +1550,20 @@ class Slow(NamedTuple):
 
 @message
 class Request:
-    """Times here and in a Reply are on the answering node's monotonic clock; deadline 0: none.
-    ``client`` identifies the sender for life (8 random bytes). With ``rid`` it identifies a write,
-    so that a retry (``retry``) is never applied twice.
+    """A whole request. Times here and in a `Reply` are on the answering node's monotonic clock.
 
-    ``prior``: the id of an earlier request for this SET, or other write of one key, which a node
-    may have applied. It is sent in place of ``retry``, together with ``began_ms``: when the first
-    such request was sent, on the receiver's clock, or earlier.
-
-    ``words`` is never sent: the body of a `Transact`, if the node has unpacked it already. Nor is
-    ``sender``, which the node fills in for the kinds that need it (`node/access/check.py`)."""
+    Attributes:
+        rid: The request id. With ``client`` it identifies a write, so that none is applied twice.
+        deadline_ms: When the request becomes void; 0 for never.
+        client: Eight random bytes that identify the sender for its lifetime.
+        retry: The request has been sent before.
+        prior: The id of an earlier request for the same SET, or other write of one key, which a
+            node may have applied. It is sent in place of ``retry``, together with ``began_ms``.
+        began_ms: No later than when the first such request was sent.
+        words: Never sent. The body of a `Transact`, if the node has unpacked it already.
+        sender: Never sent. The node fills it in for the kinds that need it
+            (`node/access/check.py`).
+    """
 
     kind: Kind
     rid: int
@@ -1326,8 +1582,12 @@ class Request:
 
 @message
 class Reply:
-    """``fields``: of the kind's class if the status is OK, MapUpdate for STALE_MAP, otherwise
-    Refusal."""
+    """A whole reply, or a message that a node pushes.
+
+    Attributes:
+        fields: The kind's reply class if the status is OK, `MapUpdate` for STALE_MAP, and otherwise
+            `Refusal`.
+    """
 
     kind: Kind
     rid: int

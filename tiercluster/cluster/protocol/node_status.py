@@ -24,8 +24,11 @@ AWAITS_DISK = "waiting for its disk"  # begins the reason of a node whose store 
 
 @dataclass(frozen=True, slots=True)
 class TierReport:
-    """One tier as its own node sees it. Hits and misses count from the start of the process. A pace
-    is the 95th percentile of the last seconds, None if nothing was measured."""
+    """The status of one tier, as its own node sees it.
+
+    Hits and misses count from the start of the process. The latencies are 95th percentiles over the
+    last few seconds, and None if nothing was measured.
+    """
 
     tier: str = ""
     entries: int = 0
@@ -35,21 +38,26 @@ class TierReport:
     misses: int = 0
     breaker: str = ""  # closed, open, half_open
     note: str = ""  # read-only, shrunk
-    latched: bool = False  # it relapsed so often that it is no longer probed
+    latched: bool = False  # the tier has failed so often that it is no longer probed
     reads_p95_s: float | None = None
     writes_p95_s: float | None = None
 
     @property
     def is_tripped(self) -> bool:
-        """Whether its node has stopped using it, whatever the map says."""
+        """Whether the node has stopped using the tier, whatever the map says."""
         return self.breaker in ("open", "half_open")
 
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
-    """``quorum`` is first-hand: this node's own replica is in touch with a majority, or the node
-    itself reaches etcd. ``hears_quorum`` is also true while it subscribes to the map at a member
-    that reports a quorum."""
+    """A node's report on its map, its consensus and its tiers.
+
+    Attributes:
+        quorum: The node's own Raft replica is in touch with a majority, or the node itself reaches
+            etcd.
+        hears_quorum: Like ``quorum``, but also true while the node subscribes to the map at a
+            member that reports a quorum.
+    """
 
     id: str = ""
     pid: int = 0
@@ -63,13 +71,13 @@ class NodeStatus:
     replicas: int = 0
     map_age_s: float = 0.0
     # The consensus.
-    raft: str = ""  # where it would vote
+    raft: str = ""  # the node's Raft address, whether or not it votes
     leader: str | None = None
     quorum: bool = False
     hears_quorum: bool = False
     voting: bool = False
     note: str = ""  # why it does not vote
-    other_voters: str = ""  # whom its replica counts, if that has long differed from its map
+    other_voters: str = ""  # the voters according to Raft, if they have long differed from the map
     strangers: tuple[str, ...] = ()  # members at whose address another cluster has answered
     digest_mismatches: int = 0  # how often another member's state differed
     failed_frames: int = 0  # committed commands that it could not apply
@@ -77,15 +85,16 @@ class NodeStatus:
     serving: bool = False
     serving_reason: str = ""
     is_in_minority: bool = False  # it has no lease, because too few grantors answer
-    too_far: Mapping[str, int] = field(default_factory=dict)  # for its lease; round trips in ms
+    # The members that are too distant for this node's lease, with round trips in ms.
+    too_far: Mapping[str, int] = field(default_factory=dict)
     tiers: tuple[Annotated[TierReport, by_name(TierReport)], ...] = ()
     counters: Mapping[str, int] = field(default_factory=dict)
     # Its settings.
     allows_faults: bool = False
 
     def tier(self, name: str) -> TierReport:
-        """The report of this tier; all zeros if there is none."""
-        return next((one for one in self.tiers if one.tier == name), TierReport())
+        """Return the report of the named tier; all zeros if there is none."""
+        return next((report for report in self.tiers if report.tier == name), TierReport())
 
     def count(self, counter: str) -> int:
         return self.counters.get(counter, 0)
@@ -103,7 +112,7 @@ def encode_brief_status(node: str, leader: str | None, quorum: bool) -> Report:
 
 
 def decode_status(result: object) -> NodeStatus:
-    """ProtocolError unless ``result`` is a Report whose fields have the right types."""
+    """Decode the answer to a `StatusQuery`, raising ProtocolError if it is malformed."""
     if not isinstance(result, Report):
         raise ProtocolError("the answer is not a status")
     try:

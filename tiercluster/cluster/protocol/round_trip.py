@@ -14,12 +14,12 @@ K: Final = 4
 RESENDS: Final = 5  # round trips in which TCP replaces a packet that is lost twice
 LAN_S: Final = 0.1  # every wait has this much room for the network already
 GRANULARITY_S: Final = 0.002
-RECEIVING_S: Final = 0.05  # a message that takes longer is reported to its sender this often
+RECEIVING_S: Final = 0.05  # how often a node tells a sender that its long message is still arriving
 MAX_S: Final = 2.0  # a longer round trip counts as this
 
 
 class RoundTrip:
-    """Times are seconds, and 0 while nothing is known.
+    """An estimate of the round-trip time to one member, in seconds; 0 while unknown.
 
     Attributes:
         smoothed_s: The RFC's SRTT.
@@ -33,16 +33,17 @@ class RoundTrip:
         self._is_measured = False
 
     def guess(self, seconds: float) -> None:
-        """Use this until the first measurement, unless there is a guess already."""
+        """Set a provisional estimate until the first measurement, unless there already is one."""
         if not self.smoothed_s:
             self._update(seconds, seconds / 2)
 
     def measure(self, seconds: float) -> None:
-        """Take the time from a small request to its answer.
+        """Update the estimate with the time from a small request to its answer.
 
         Unlike TCP's samples, these include the pauses of both processes. So that a pause does not
         make a near member seem far, a long sample counts only as twice the timeout, and a very
-        short one restarts the estimate."""
+        short one restarts the estimate.
+        """
         if not self._is_measured or seconds < self.smoothed_s / 2:
             self._is_measured = True
             self._update(seconds, seconds / 2)

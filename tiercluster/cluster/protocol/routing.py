@@ -47,7 +47,7 @@ POSITION_BITS = 24  # a scan's cursor is a slot, then a position in it, the same
 LEVELLED = 3  # choices per slot with bounded loads: the maximum number of copies of a key
 CATCHING_UP = 8  # the first choices of a slot that may take copies at once after a partition
 SPARE = 1.05  # maximum load of a node, as a multiple of its fair share
-CACHED = 64  # tables: if members keep leaving and returning, the same few are needed again
+CACHED = 64  # the number of cached tables; members that leave and return need the same few
 CACHED_RINGS = 4  # each with the order of all slots; 8 MiB with 1,000 nodes
 _FIRST_KEYS = 4  # usually enough to detect that a batch has several owners
 
@@ -69,13 +69,20 @@ class Ring:
     zones or hosts, the first choice is the same, and the next ones are in other domains.
 
     Equal rings give equal answers in every process. They also share their computed tables, in all
-    threads."""
+    threads.
+    """
 
     __slots__ = ("nodes",)
 
     def __init__(self, nodes: Iterable[tuple[str, float] | tuple[str, float, int, int]]) -> None:
-        """``nodes``: (id, weight) or as in `TierMap.ring`, in any order; ValueError for a duplicate
-        id or a weight <= 0."""
+        """Create the ring of these nodes.
+
+        Args:
+            nodes: Pairs of id and weight, or tuples as in `TierMap.ring`, in any order.
+
+        Raises:
+            ValueError: An id is repeated, or a weight is not positive.
+        """
         self.nodes: Places = tuple(sorted([(*n, 0, 0) if len(n) == 2 else n for n in nodes]))
         if len({node for node, _, _, _ in self.nodes}) < len(self.nodes):
             raise ValueError("a node appears twice in the ring")
@@ -92,18 +99,20 @@ class Ring:
         return hash(self.nodes)
 
     def preference(self, slot: int) -> tuple[str, ...]:
-        """All nodes, best first."""
+        """Return all nodes in the order in which the slot prefers them."""
         return _choices(self.nodes)[slot]
 
     def owners(self, serving: Iterable[str]) -> tuple[str | None, ...]:
-        """For every slot the best of the ``serving`` nodes; None if there is none."""
+        """Return each slot's most preferred node among ``serving``; None if there is none."""
         return _owners(self.nodes, frozenset(serving))
 
     def best(self, among: Iterable[str], count: int, unplaced: Iterable[str] = ()) -> Choices:
-        """For every slot, the first ``count`` nodes of its preference list that are in ``among``.
+        """Return the first ``count`` nodes of each slot's preference list that are in ``among``.
+
         If these nodes share a failure domain, the result is extended by up to EXTRA_HOLDERS nodes,
-        provided that this reaches another domain. ``unplaced`` nodes keep their places but do not
-        count, so the next nodes stand in for them."""
+        provided that this reaches another domain. ``unplaced`` nodes, whose disks are out of
+        service, keep their positions but do not count, so the next nodes stand in for them.
+        """
         among = frozenset(among)
         if uncounted := among.intersection(unplaced):
             return _with_stand_ins(self.nodes, among, count, uncounted)
@@ -111,14 +120,17 @@ class Ring:
 
 
 def ring_of(tier_map: TierMap) -> Ring:
-    """The ring by which this map places keys."""
+    """Return the ring by which this map places keys."""
     return Ring(tier_map.ring)
 
 
 @lru_cache(CACHED_RINGS)
 def _choices(nodes: Places) -> Choices:
-    """Compute every slot's preference list: rank the nodes by score, then adjust the first ranks to
-    bound each node's load and to alternate failure domains."""
+    """Compute every slot's preference list.
+
+    The nodes are ranked by score. The first ranks are then adjusted to bound each node's load and
+    to alternate failure domains.
+    """
     if not nodes:
         return ((),) * SLOTS
     names = [n[0] for n in nodes]
@@ -138,12 +150,12 @@ def _choices(nodes: Places) -> Choices:
 
 @lru_cache(CACHED_RINGS)
 def _domains(nodes: Places) -> Domains | None:
-    """The ring's failure domains; None if they make no difference to placement."""
+    """Return the ring's failure domains; None if they make no difference to placement."""
     return Domains(nodes) if any(host for _, _, _, host in nodes) else None
 
 
 def _columns(nodes: Places) -> Iterable[Sequence[float]]:
-    """Each node's scores for all slots."""
+    """Yield each node's rendezvous scores for all slots."""
     has_equal_weights = len({weight for _, weight, _, _ in nodes}) == 1
     for node, weight, _, _ in nodes:
         drawn = _drawn(node, SLOTS)
@@ -155,7 +167,7 @@ def _columns(nodes: Places) -> Iterable[Sequence[float]]:
 
 @lru_cache(MAX_MEMBERS)
 def _drawn(node: str, slots: int) -> Sequence[float]:
-    """The node's hash for each slot, of 52 bits, so that u is exact and neither 0 nor 1."""
+    """Return the node's hash for each slot. With 52 bits, `Ring`'s u is exact and never 0 or 1."""
     prefix = f"{node}/".encode()  # node ids contain no slash, so each (node, slot) is unique
     return array(
         "d", [xxh3_64_intdigest(prefix + s.to_bytes(2, "big")) >> 12 for s in range(slots)]
@@ -168,15 +180,18 @@ def _least_choice_first(
     """Move the slots whose earlier choices have much of the weight to the front.
 
     The slots of a large node have to go to the small ones, and use up their room. So the other
-    slots go to the large node, as in `Domains`."""
+    slots go to the large node, as in `Domains`.
+    """
     tight = TIGHT * fsum(weights)
     return sorted(ranked, key=lambda order: -max(tight, fsum([weights[n] for n in order[:rank]])))
 
 
 def _choose(ranked: list[list[int]], rank: int, room: list[int]) -> None:
-    """Bound the load at one rank: in each slot's list, move the best remaining node with room up to
-    ``rank``. ``room`` counts the slots that each node may still take. If no node has room, which
-    needs very unequal weights, the list is unchanged."""
+    """Bound the load at one rank, by moving each slot's best node with room up to ``rank``.
+
+    ``room`` counts the slots that each node may still take. If no node has room, which needs very
+    unequal weights, the slot's list is unchanged.
+    """
     for order in ranked:
         if room[order[rank]] <= 0:
             best = next((at for at in range(rank, len(order)) if room[order[at]] > 0), rank)
@@ -191,7 +206,10 @@ def _best(nodes: Places, among: frozenset[str], count: int) -> Choices:
     most = count + EXTRA_HOLDERS if domains else count
     found = [tuple(islice(filter(among.__contains__, best), most)) for best in _choices(nodes)]
     # Many slots have the same nodes, so trim each distinct tuple only once.
-    same = {one: one[: domains.needed(one, count)] if domains else one for one in set(found)}
+    same = {
+        chosen: chosen[: domains.needed(chosen, count)] if domains else chosen
+        for chosen in set(found)
+    }
     return tuple(map(same.__getitem__, found))
 
 
@@ -199,8 +217,10 @@ def _best(nodes: Places, among: frozenset[str], count: int) -> Choices:
 def _with_stand_ins(
     nodes: Places, among: frozenset[str], count: int, unplaced: frozenset[str]
 ) -> Choices:
-    """`_best`, with each list that has an unplaced node continued as far as the best of the placed
-    nodes reach, or to its end if those are too few."""
+    """Extend the lists of `_best` that include a node whose disk is out of service (unplaced).
+
+    Such a list continues until it has enough placed nodes, or to its end if there are too few.
+    """
     # No node in between is left out, because it may become the owner: see `Domains.needed`.
 
     def extended(
@@ -226,12 +246,12 @@ def _owners(nodes: Places, serving: frozenset[str]) -> tuple[str | None, ...]:
 
 
 def serving_nodes(tier_map: TierMap) -> frozenset[str]:
-    """The members that may own keys."""
+    """Return the ids of the members that may own keys."""
     return frozenset(m.id for m in tier_map.serving)
 
 
 def backfilling_nodes(tier_map: TierMap) -> frozenset[str]:
-    """The members that are copying the entries they will own."""
+    """Return the ids of the members that are still copying the entries they will own."""
     return frozenset(m.id for m in tier_map.members if m.is_backfilling)
 
 
@@ -241,7 +261,7 @@ def is_newcomer(tier_map: TierMap, member: Member) -> bool:
 
 
 def holders(tier_map: TierMap) -> Choices:
-    """For every slot its owner, then its replicas; () if no member serves.
+    """Return each slot's owner followed by its replicas; () for a slot if no member serves.
 
     The holders are the first `TierMap.copies` serving members on the slot's preference list, and up
     to EXTRA_HOLDERS more if needed to reach another failure domain. A member whose disk has left
@@ -255,7 +275,8 @@ def holders(tier_map: TierMap) -> Choices:
 
     A member that is out of sync with the owner is left out, and the next member on the list becomes
     a temporary replica. The temporary replica stays while a member ahead of it is catching up with
-    the slot's current owner or an earlier owner."""
+    the slot's current owner or an earlier owner.
+    """
     ring = ring_of(tier_map)
     serving = serving_nodes(tier_map)
     copies = tier_map.copies
@@ -271,7 +292,10 @@ def holders(tier_map: TierMap) -> Choices:
 
 
 def holders_and_guests(tier_map: TierMap) -> Choices:
-    """For every slot the nodes that get its writes: its `holders`, and then its guests."""
+    """Return the nodes that get each slot's writes: its `holders`, and then its guests.
+
+    A guest is a returned member that has persistent values of a slot that has moved away.
+    """
     table = holders(tier_map)
     if not tier_map.guests:
         return table
@@ -295,8 +319,11 @@ def _holders(
     catching_up: OutOfSync,
     copies: int,
 ) -> Choices:
-    """Compute `holders` while slots are moving or replicas lag. The arguments are the fields of the
-    map that matter, so that maps which agree in them share a cached table."""
+    """Compute `holders` while slots are moving or replicas lag.
+
+    The arguments are the fields of the map that matter, so that maps which agree in them share a
+    cached table.
+    """
     among = serving | backfilling
     returning = backfilling & {node for node, *_ in ring.nodes}  # new members all serve in one step
     passing = backfilling | leaving | unplaced
@@ -334,8 +361,11 @@ def _holders(
 
 @lru_cache(CACHED_RINGS)
 def _in_line(ring: Ring, among: frozenset[str], passing: frozenset[str]) -> Choices:
-    """For every slot its possible next owners: the nodes of ``among`` in order of preference, up to
-    and including the first that is not ``passing`` (backfilling, leaving or unplaced)."""
+    """Return each slot's possible next owners.
+
+    These are the nodes of ``among`` in order of preference, up to and including the first that is
+    not ``passing`` (backfilling, leaving or unplaced).
+    """
     # Each needs the entries in advance, because no source may remain later. With one copy:
     # 1. A and B backfill, both ahead of the owner C. Only A, the first, gets the slot's entries.
     # 2. B finishes first, and owns the slot without them. C gives up the only complete copy.
@@ -354,8 +384,10 @@ def _in_line(ring: Ring, among: frozenset[str], passing: frozenset[str]) -> Choi
 def _with_temporary_replicas(
     reached: Iterable[str], behind: set[str], copies: int
 ) -> Iterator[str]:
-    """Choose holders from the ``reached`` nodes, in order, until ``copies`` of them have missed no
-    writes. ``behind`` names the nodes that are out of sync, catching up or unplaced."""
+    """Yield holders from ``reached``, in order, until ``copies`` of them have missed no writes.
+
+    ``behind`` names the nodes that are out of sync, catching up or unplaced.
+    """
     # Each node that is behind takes copies, not only the first:
     # 1. B and C are catching up with the owner A, and D is the temporary replica.
     # 2. C, which would hold nothing of this slot, says that it has caught up.
@@ -363,7 +395,8 @@ def _with_temporary_replicas(
     for rank, node in enumerate(reached):
         if node not in behind or rank < CATCHING_UP:
             yield node
-        copies -= node not in behind
+        if node not in behind:
+            copies -= 1
         if not copies:
             return
 
@@ -378,8 +411,10 @@ def _by_owner(out_of_sync: OutOfSync) -> dict[str, set[str]]:
 
 
 def prepare(tier_map: TierMap) -> None:
-    """Compute the tables of all slots now, so that the next thread to use them is not blocked: a
-    new ring takes 0.05 s with 100 members."""
+    """Compute and cache the map's routing tables, so that the next thread need not wait for them.
+
+    A new ring takes 0.05 s with 100 members.
+    """
     ring_of(tier_map).owners(serving_nodes(tier_map))
     holders(tier_map)
 
@@ -404,8 +439,7 @@ class SlotRoute:
 
 
 class Router:
-    """The routing of one map, prepared for many keys. Immutable, so safe to share between
-    threads."""
+    """The routing table of one tier map. It is immutable, so threads may share it."""
 
     __slots__ = ("_owners", "_serving", "ring", "tier_map", "version")
 
@@ -421,16 +455,19 @@ class Router:
 
     @property
     def members(self) -> tuple[Member, ...]:
-        """The members that a client may contact: those that are not LEFT. If all are LEFT, all are
-        returned, because an operator must reach one in order to restore it."""
+        """The members that a client may contact: those that are not LEFT.
+
+        If all are LEFT, all are returned, because an operator must reach one in order to restore
+        it.
+        """
         return self.tier_map.present or self.tier_map.members
 
     def owner_of(self, key: bytes) -> str | None:
-        """The node that owns the key; None if no member serves."""
+        """Return the id of the node that owns the encoded key; None if no member serves."""
         return self._owners[slot_of(key)]
 
     def sole_owner(self, keys: Sequence[bytes]) -> str | None:
-        """The node that owns all these keys; None if there are several, or none."""
+        """Return the node that owns all these keys; None if they have several owners, or none."""
         if len(keys) == 1:
             return self._owners[slot_of(keys[0])]
         if len(self._serving) == 1:
@@ -450,11 +487,11 @@ class Router:
         return dict(found)
 
     def owner(self, slot: int) -> str | None:
-        """The node that owns the slot; None if no member serves."""
+        """Return the id of the node that owns the slot; None if no member serves."""
         return self._owners[slot]
 
     def route(self, slot: int) -> SlotRoute:
-        """The complete routing of one slot, with the reasons."""
+        """Explain which node and tiers serve a slot, and why others were passed over."""
         tier_map = self.tier_map
         node = self.owner(slot)
         preference = self.ring.preference(slot)
@@ -471,8 +508,7 @@ class Router:
 
 
 def _open_tiers(member: Member) -> tuple[Tier, ...]:
-    """The tiers of a serving member that take new work: the usable ones or, if there are none,
-    those that are draining."""
+    """Return the member's tiers that take new work: the usable ones, or else the draining ones."""
     usable = tuple(r.tier for r in member.tiers if r.is_usable)
     return usable or tuple(r.tier for r in member.tiers if r.is_readable)
 

@@ -13,18 +13,23 @@ from tiercluster.values.limits import MAX_NAMESPACE_BYTES
 
 from .messages import MAX_HEADER_BYTES, EncodedKey, Report
 
-MAX_NAMESPACES = 100  # that a node names by their size, and as many by their reads
-MAX_REPORTED_KEYS = 50  # hot ones, and as many large ones
+MAX_NAMESPACES = 100  # a node reports this many largest and this many most-read namespaces
+MAX_REPORTED_KEYS = 50  # a node reports this many most-read and this many largest keys
 
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """One namespace; None stands for all that are not named. Sizes are those of keys and values,
-    before compression. ``hottest_per_s``: the recent reads of its most read key. ``expiring``: the
-    entries that have a time to live.
+    """The usage figures of one namespace. Sizes count keys and values before compression.
 
-    Only with a quota: ``charged_bytes`` count against ``limit_bytes``, and ``evicted`` entries and
-    ``refused`` writes are those that the limit has caused."""
+    Attributes:
+        namespace: None for the total of all namespaces that are not listed separately.
+        hottest_per_s: The recent reads per second of the most-read key.
+        expiring: The number of entries that have a time to live.
+        limit_bytes: The quota. This and the next three fields are set only if there is one.
+        charged_bytes: The bytes that count against the quota.
+        evicted: The number of entries evicted because of the quota.
+        refused: The number of writes refused because of the quota.
+    """
 
     namespace: Annotated[bytes, Size(MAX_NAMESPACE_BYTES)] | None
     entries: Unsigned = 0
@@ -38,33 +43,40 @@ class Usage:
     charged_bytes: Unsigned = 0
     evicted: Unsigned = 0
     refused: Unsigned = 0
-    denied: Unsigned = 0  # requests that lacked the right to it
+    denied: Unsigned = 0  # requests that lacked the right to the namespace
 
     def __add__(self, other: Usage) -> Usage:
         return Usage(
-            self.namespace,
-            self.entries + other.entries,
-            self.size_bytes + other.size_bytes,
-            max(self.largest_bytes, other.largest_bytes),
-            self.hits + other.hits,
-            self.misses + other.misses,
-            max(self.hottest_per_s, other.hottest_per_s),
-            self.expiring + other.expiring,
-            max(self.limit_bytes, other.limit_bytes),
-            self.charged_bytes + other.charged_bytes,
-            self.evicted + other.evicted,
-            self.refused + other.refused,
-            self.denied + other.denied,
+            namespace=self.namespace,
+            entries=self.entries + other.entries,
+            size_bytes=self.size_bytes + other.size_bytes,
+            largest_bytes=max(self.largest_bytes, other.largest_bytes),
+            hits=self.hits + other.hits,
+            misses=self.misses + other.misses,
+            hottest_per_s=max(self.hottest_per_s, other.hottest_per_s),
+            expiring=self.expiring + other.expiring,
+            limit_bytes=max(self.limit_bytes, other.limit_bytes),
+            charged_bytes=self.charged_bytes + other.charged_bytes,
+            evicted=self.evicted + other.evicted,
+            refused=self.refused + other.refused,
+            denied=self.denied + other.denied,
         )
 
 
 @dataclass(frozen=True, slots=True)
 class NodeUsage:
-    """``held``: the entries of the slots that the node owns under ``ring_version``, as they were
-    ``age_s`` ago; None if it has not counted them yet. ``is_lacking``: some were in a tier that
-    is out, or only on a replica. ``is_counting``: a count that somebody has asked for is not over.
-    ``read``: the reads that it has answered. ``hot`` (reads a second) and ``big`` (bytes of the
-    value) are empty in the answer to USAGE. ``limited``: the namespaces that have a quota."""
+    """One node's usage figures, by namespace.
+
+    Attributes:
+        age_s: How long ago ``held`` was counted; None before the first count.
+        is_counting: A requested count is still running.
+        is_lacking: The count has missed entries in a tier that is out, or only on a replica.
+        held: The entries in the slots that the node owns under ``ring_version``.
+        read: The reads that the node has answered.
+        hot: The most-read keys, with their reads per second. Empty in the answer to USAGE.
+        big: The keys of the largest values, with their bytes. Empty in the answer to USAGE.
+        limited: The namespaces that have a quota.
+    """
 
     ring_version: Unsigned = 0
     age_s: float | None = None
@@ -79,18 +91,18 @@ class NodeUsage:
     denied: Annotated[tuple[Usage, ...], Size(MAX_NAMESPACES + 1)] = ()
 
     def only(self, may_read: Callable[[bytes | None], bool]) -> NodeUsage:
-        """With the figures of the namespaces that somebody may read, and without keys."""
+        """Return a copy with only the namespaces that ``may_read`` allows, and without keys."""
         lists: dict[str, Any] = {
-            name: tuple(one for one in rows if type(one) is Usage and may_read(one.namespace))
+            name: tuple(row for row in rows if type(row) is Usage and may_read(row.namespace))
             for name in self.__match_args__
             if type(rows := getattr(self, name)) is tuple
         }
         return replace(self, **lists)
 
     def without_names(self) -> NodeUsage:
-        """With only the totals of all namespaces."""
+        """Return a copy that has only totals, and reveals no namespace or key."""
         held, read, denied = (
-            (sum(one, Usage(None)),) for one in (self.held, self.read, self.denied)
+            (sum(rows, Usage(None)),) for rows in (self.held, self.read, self.denied)
         )
         return replace(self.only(lambda _: False), held=held, read=read, denied=denied)
 
@@ -100,7 +112,7 @@ def encode_usage(usage: NodeUsage) -> Report:
 
 
 def decode_usage(result: object) -> NodeUsage:
-    """ProtocolError unless ``result`` is a Report with valid figures."""
+    """Decode the answer to a `UsageQuery`, raising ProtocolError if it is malformed."""
     if not isinstance(result, Report):
         raise ProtocolError("the answer is not a report of usage")
     try:
