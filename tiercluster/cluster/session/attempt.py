@@ -54,28 +54,35 @@ from .operations import KeyIndices, MapOp, read_reply, split
 MAX_SHED = 3  # SHED answers to one subcall, after which the call fails
 MAX_UNKNOWN = 2  # UNKNOWN_OUTCOME answers of one node to one subcall of a SET, after which it fails
 MAX_ASKED = 64  # subcalls of a call that one node has not answered; the others wait
-MAX_RESTARTS = 3  # of a subcall's long messages; after that their progress counts no more
-MAX_SLOW_TRIES = 16  # of any subcall; the same
+MAX_RESTARTS = 3  # after more restarts of a subcall, its progress no longer extends the deadline
+MAX_SLOW_TRIES = 16  # the same limit, for all requests of a subcall
 BACKOFF_S = 0.004
 MAX_BACKOFF_S = 0.06
 SILENCE_S = 0.15  # the shortest wait before a request is repeated; doubles each time
 MAX_SILENCE_S = 1.0
 
-RETRY_SHARE = 0.1  # of all calls
+RETRY_SHARE = 0.1  # the share of all calls that may be retried
 RESERVE = 10.0  # retries at the start, so that a client with few calls may retry, too
 RESERVE_PER_S = 0.5  # refills the reserve, however few calls there are
 MAX_SAVED = 100.0  # the most retries saved up: those of a thousand calls
 POLL_S = 0.02
 
-_NUMBERS = count(1)  # unlike an `id`, a number does not pass to a later call
-# By the node asked last.
+_NUMBERS = count(1)  # numbers the calls; unlike an `id`, a number is never reused
+# These statuses mean that the node asked last has not applied the request.
 _NOT_APPLIED = frozenset({Status.STALE_MAP, Status.RETRY, Status.FENCED, Status.SHED})
 
 Reach = Callable[[str], int | None]  # epoch of the connection to a node, None: not usable now
 
 
 class Attempt:
-    """``subcalls``: those that are not done; ``error``: why the call failed, once it has."""
+    """The state machine of one call, which decides what to send, resend and reroute.
+
+    Attributes:
+        subcalls: The groups of keys that are not answered yet. The call succeeds when none is left.
+        error: Why the call has failed; None until then. The first error stays.
+        deadline: When the call times out. It moves only forward, for slow links (`allow`).
+        number: Unique in this process, and higher for later calls.
+    """
 
     __slots__ = (
         "_budget",
@@ -108,9 +115,17 @@ class Attempt:
         budget: RetryBudget | None = None,
         calls: int = 0,
     ) -> None:
-        """``jitter`` draws from 0 to 1; ``subsets``: the keys to ask for, None: all; ``budget``:
-        that of the session, None: one for this call alone; ``calls``: how many the session has made
-        so far."""
+        """Begin a call, without sending anything yet.
+
+        Args:
+            operation: What to carry out. The results are written into it.
+            began: When the call began.
+            deadline: When the call times out.
+            jitter: Returns a random number from 0 to 1.
+            subsets: The indices of the keys to request; None for all keys.
+            budget: The session's retry budget; None for a budget of this call alone.
+            calls: How many calls the session has made so far.
+        """
         self.number = next(_NUMBERS)
         self.operation = operation
         self.began = began
@@ -119,7 +134,7 @@ class Attempt:
         self._timeout_s = deadline - began
         self._slack_s = 0.0
         self._quiet_at = 0.0  # until then an answer may be behind a long message
-        self.rids: list[int] = []  # of all requests sent
+        self.rids: list[int] = []  # the ids of all requests sent
         if subsets is None:
             subsets = [tuple(range(len(operation.keys)))] if operation.keys else []
         self.subcalls = list(map(Subcall, subsets))
@@ -146,7 +161,7 @@ class Attempt:
             self.error = error
 
     def succeed(self) -> None:
-        """The shell has completed the operation by other means."""
+        """Mark the call as done, because the session has completed it by other means."""
         self.subcalls.clear()
 
     def allow(self, pace: Pace, now: float) -> None:
@@ -163,7 +178,7 @@ class Attempt:
     # --- what was sent before the attempt began ---------------------------------------------------
 
     def resume(self, subset: KeyIndices, member: Member | None, sent: Sent, now: float) -> Subcall:
-        """Add a subcall that is waiting for its reply. ``member``: its node's record in the map."""
+        """Adopt a request that the fast path has sent to ``member``, and await its reply."""
         subcall = Subcall(subset)
         subcall.set_horizon(self.deadline)
         self.subcalls.append(subcall)
@@ -173,9 +188,16 @@ class Attempt:
         return subcall
 
     def follow_up(self, node: str, member: Member | None, rid: int, sent_at: float) -> None:
-        """Before the first step: the whole operation was already sent to ``node``, as request
-        ``rid``, and may have been applied there before its key moved. ``member``: that node's
-        record in the map."""
+        """Record, before the first step, that the whole operation was already sent to a node.
+
+        That node may have applied the request before its key moved.
+
+        Args:
+            node: The id of that node.
+            member: The node's record in the map.
+            rid: The id of the earlier request.
+            sent_at: When that request was sent.
+        """
         if len(self.operation.keys) == 1 or self.operation.is_set:
             self.subcalls[0].follow_up(node, member, rid, sent_at)
             self.subcalls[0].set_horizon(self.deadline)
@@ -183,7 +205,7 @@ class Attempt:
     # --- what to send -----------------------------------------------------------------------------
 
     def step(self, now: float, router: Router | None, reach: Reach) -> list[Subcall]:
-        """The subcalls to send now. Those with ``rid`` 0 need a new id, the others are retries."""
+        """Return the subcalls to send now. Those with ``rid`` 0 need a new request id."""
         if self.is_done:
             return []
         if now >= self.deadline:
@@ -204,28 +226,34 @@ class Attempt:
         return [subcall for subcall in allowed if self._is_due(subcall, now, router, reach)]
 
     def deadline_for(self, subcall: Subcall, kept_s: float) -> float:
-        """The deadline of the subcall's next new request. ``kept_s``: how much longer the nodes are
-        to remember it, if it is the first that may be applied."""
+        """Return the deadline for the subcall's next new request.
+
+        If no earlier request may have been applied, this also fixes how long the nodes must
+        recognize retries: until ``kept_s`` after the call's deadline.
+        """
         if not subcall.prior:
             subcall.set_horizon(self.deadline + kept_s)
         return min(self.deadline, subcall.horizon)
 
     def note_sent(self, subcall: Subcall, sent: Sent, now: float) -> None:
-        """The shell has sent this subcall."""
+        """Record that the subcall's request was sent, and schedule its repetition."""
         subcall.note_sent(sent, now, now + self._silence * 2 ** min(subcall.tries, 5))
         self.rids.append(sent.rid)
         if subcall.tries > 1:
             self.retries += 1
 
     def target(self, subcall: Subcall, router: Router) -> str | None:
-        """The node to ask."""
+        """Return the node to which the subcall's request goes; None if no member serves."""
         if subcall.node is not None:
             return subcall.node
         return self.operation.node or router.owner_of(self.operation.keys[subcall.subset[0]])
 
     def wake_at(self, now: float) -> float:
-        """When to step again if nothing happens. A subcall that was due at the step of ``now`` and
-        is still unsent waits for its connection, perhaps for the whole timeout."""
+        """Return when `step` must be called again if nothing arrives.
+
+        A subcall that is overdue and still unsent is waiting for its connection, perhaps for the
+        whole timeout. It is checked every POLL_S.
+        """
         times = [self._repeat_at(s) if s.node is not None else s.not_before for s in self.subcalls]
         return min([self.deadline, *[t if t > now else now + POLL_S for t in times if t > 0]])
 
@@ -233,7 +261,7 @@ class Attempt:
         return max(subcall.repeat_at + self._slack_s, self._quiet_at)
 
     def _is_lost(self, subcall: Subcall, router: Router) -> bool:
-        """True if the map says that the node asked will not answer."""
+        """Return whether the subcall's node is gone or, for a read, no longer owns the key."""
         if subcall.is_gone(router.tier_map.member(subcall.node or "")):
             return True
         if self.operation.is_write or self.operation.node is not None:
@@ -241,7 +269,7 @@ class Attempt:
         return router.owner_of(self.operation.keys[subcall.subset[0]]) != subcall.node
 
     def _check_serves(self, router: Router) -> None:
-        """Its slots are with others now, so the caller must ask these."""
+        """Fail the call if the node that it addresses has handed its slots to other nodes."""
         member = router.tier_map.member(self.operation.node or "")
         if member is None or not member.serves:
             self.fail(Unavailable(f"{self.operation.node} is no longer serving keys"))
@@ -266,7 +294,8 @@ class Attempt:
 
     def _plan(self, router: Router) -> None:
         """Split the waiting subcalls by owner, each small enough for one message."""
-        self._unplanned, operation = False, self.operation
+        self._unplanned = False
+        operation = self.operation
         if operation.node is not None:
             return
         waiting = [subcall for subcall in self.subcalls if subcall.node is None]
@@ -276,7 +305,7 @@ class Attempt:
                 self.subcalls += map(subcall.narrowed, split(operation, tuple(indices)))
 
     def _within_window(self, router: Router) -> list[Subcall]:
-        """The subcalls that were sent, and those for which their node has room."""
+        """Return the subcalls in flight, and waiting ones up to MAX_ASKED in all for each node."""
         allowed = [subcall for subcall in self.subcalls if subcall.node is not None]
         asked = Counter[str | None](subcall.node for subcall in allowed)
         for subcall in self.subcalls:
@@ -306,7 +335,10 @@ class Attempt:
         return self._may_send_anew(subcall, node, router.tier_map.member(node), now)
 
     def _may_repeat(self, subcall: Subcall, link_epoch: int, now: float) -> bool:
-        """The first retry on a new connection is free, because the original request was lost."""
+        """Return whether to resend an unanswered request now, and charge the retry budget if so.
+
+        The first retry on a new connection is free, because the original request was lost.
+        """
         if link_epoch != subcall.link_epoch and not subcall.repeats:
             return True
         if now < (
@@ -346,7 +378,8 @@ class Attempt:
         status = reply.status
         node = subcall.node
         text = reply.fields.text if isinstance(reply.fields, Refusal) else ""
-        # The node forgets a write at its horizon: the first of several may have been in time.
+        # A late repetition proves a refusal only while the node would still remember the write.
+        # After that, an earlier copy of the request may have been applied and forgotten.
         is_remembered = reply.clock_ms <= subcall.stamp + subcall.kept_ms
         is_refused = status in _NOT_APPLIED or (
             status is Status.DEADLINE and is_remembered and bool(subcall.kept_ms)
@@ -420,17 +453,21 @@ class Attempt:
         if subcall.reason and self.deadline - now < self._timeout_s / 4:
             why = subcall.reason  # the last of many retries is often late, which explains nothing
         if subcall.repeats and self.operation.is_write and not is_refused:
-            self._unknown(subcall, now, "the retry reached the node after its deadline", True)
-        elif (
-            subcall.tries < 2 or now < self._quiet_at
-        ):  # its clock is known now, or the link is full
+            self._unknown(
+                subcall, now, "the retry reached the node after its deadline", is_last_try=True
+            )
+        elif subcall.tries < 2 or now < self._quiet_at:
+            # This retry is free: we now know the node's clock, or a long message was ahead.
             self._replan(subcall, why, now + BACKOFF_S)
         else:
             self._retry(subcall, now, why, BACKOFF_S)
 
     def _unknown(self, subcall: Subcall, now: float, why: str, is_last_try: bool) -> None:
-        """The node cannot tell whether the request was applied. A SET may try again, because the
-        reply has improved our estimate of the node's clock, by which the node decides."""
+        """Retry or fail when the node cannot tell whether the request was applied.
+
+        A SET may try again, because the reply has improved our estimate of the node's clock, by
+        which the node decides.
+        """
         if self.operation.is_set:
             self._name_prior(subcall)
         if not self.operation.is_repeatable or (self.operation.is_set and is_last_try):
@@ -475,7 +512,7 @@ class Attempt:
 
 
 def lost_quorum_error(node: str, tier_map: TierMap) -> NoQuorum:
-    """The error of a call that has failed because ``node`` has lost its quorum."""
+    """Build the error for a call that has failed because ``node`` has lost its quorum."""
     needed = (
         "etcd, or a majority of the nodes" if tier_map.is_on_etcd else "a majority of the voters"
     )
@@ -486,7 +523,7 @@ def lost_quorum_error(node: str, tier_map: TierMap) -> NoQuorum:
 
 
 class Pace(NamedTuple):
-    """What the links that a call needs have shown.
+    """The observed progress and latency of a call's links, by which its deadline is extended.
 
     Attributes:
         progress_at: When a long message or a slow handshake last went on.
@@ -500,9 +537,14 @@ class Pace(NamedTuple):
 
 
 class Sent(NamedTuple):
-    """A request as it was sent. ``link_epoch``: that of the connection; ``stamp``: its deadline, in
-    ms on the node's clock; ``kept_ms``: see `Slow`; ``large_bytes``: the size of its body if that
-    is large, also if the node had it already."""
+    """The record of a request that was sent.
+
+    Attributes:
+        link_epoch: The epoch of the connection that carried the request.
+        stamp: The request's deadline, in ms on the node's clock.
+        kept_ms: See `Slow`.
+        large_bytes: The size of a large body, even if the node had that body already; else 0.
+    """
 
     node: str
     rid: int
@@ -551,31 +593,33 @@ class Subcall:
         self.node: str | None = None  # None: there is none, the subcall is waiting
         self.rid = self.link_epoch = self.stamp = self.kept_ms = self.large_bytes = 0
         self.sent_at = 0.0
-        self.repeats = 0  # how often it was sent again
-        self.hopped = False  # it was sent on more than one connection
+        self.repeats = 0  # how often the request was resent with the same id
+        self.hopped = False  # the request was sent on more than one connection
         self.repeat_at = 0.0
-        # Its node, as the map showed it then.
+        # The request's node, as the map showed it at the time of sending.
         self._incarnation = ""
         self._was_up = True
         self._cold = 0  # the generation of its cold tier
         # Earlier requests that may have been applied.
-        self._doubt: tuple[str, str, int] | None = None  # by this node, incarnation and cold tier
-        self.prior = 0  # the id of one, for the next owner to look up
+        # The node that may have applied one, with its incarnation and its cold tier's generation.
+        self._doubt: tuple[str, str, int] | None = None
+        self.prior = 0  # the id of such a request, for the next owner to look up
         self.began = 0.0  # when the first of them was sent
         self.horizon = math.inf  # until when the nodes remember them
         # All requests so far.
-        self.body_at: tuple[str | None, int] = None, 0  # node and id of a refused one, if large
-        self.restarts = 0  # how often one was repeated, or its large body sent again
+        # The node and id of a refused request whose large body that node has kept.
+        self.body_at: tuple[str | None, int] = None, 0
+        self.restarts = 0  # how often a request was repeated, or its large body sent again
         self.tries = 0
-        self.shed = 0
+        self.shed = 0  # the number of SHED answers
         self.unknown_at: tuple[str | None, ...] = ()  # the node of each UNKNOWN_OUTCOME
         self.polls = False  # a node was not ready
         self.fenced_by: str | None = None  # the node whose last answer was FENCED
-        self.reason = ""  # why the last one was not applied
-        self.not_before = 0.0
+        self.reason = ""  # why the last request was not applied
+        self.not_before = 0.0  # the earliest time for the next request
 
     def narrowed(self, subset: KeyIndices) -> Subcall:
-        """Some of the keys of a waiting subcall, with what is known of its earlier requests."""
+        """Return a subcall for some of this waiting subcall's keys, with its retry history."""
         other = Subcall(subset)
         other._doubt = self._doubt
         other.prior = self.prior
@@ -595,13 +639,13 @@ class Subcall:
         return other
 
     def note_incarnation(self, member: Member | None) -> None:
-        """``member``: the record of the node that is about to be asked."""
+        """Remember the state of the member about to be asked, to detect a restart later."""
         self._incarnation = member.incarnation if member else ""
         self._was_up = member is None or member.state is NodeState.UP
         self._cold = member.tier(Tier.COLD).generation if member else 0
 
     def note_sent(self, sent: Sent, at: float, repeat_at: float) -> None:
-        """With the same id as before, the request was repeated."""
+        """Record a sent request. It counts as a repetition if it has the previous request's id."""
         is_repeated = sent.rid == self.rid
         if not is_repeated and not self.prior:
             self.began = at
@@ -642,8 +686,11 @@ class Subcall:
         self.not_before = not_before
 
     def is_gone(self, member: Member | None) -> bool:
-        """Whether the process that was asked has ended; ``member``: its node's record in the map. A
-        node that was not UP when asked (by an operator restoring it, say) can still answer."""
+        """Return whether the process that was asked has ended, judging by its record in the map.
+
+        A node that was not UP when asked, for example by an operator restoring it, can still
+        answer.
+        """
         if not self._was_up:
             return False
         if member is None or member.state is not NodeState.UP:
@@ -663,17 +710,25 @@ class Subcall:
         self.began = sent_at
 
     def may_be_copied(self, operation: Operation, router: Router | None) -> bool:
-        """Whether another node may know of the request. Without replicas none could vouch for a
-        SET, unless the node asked has handed over its keys, or has left."""
+        """Return whether the request may have been replicated or handed over to another node.
+
+        Without replicas, no other node could recognize a SET, unless the node asked has handed over
+        its keys or has left.
+        """
         if router is None or not router.tier_map.may_have_copies:
             return False
         has_left = all(m.id != self.node or m.handed_over for m in router.tier_map.present)
         return not operation.is_set or router.tier_map.copies > 1 or has_left
 
     def name_prior(self, operation: Operation) -> bool:
-        """Make the next request refer to this one, because the new owner may have replicated the
-        write under this id. All attempts of a SET use the first id. Other writes can refer to only
-        one earlier request; returns False if a second one leaves the outcome unknown."""
+        """Make the next request refer to the current one, so that a new owner can deduplicate it.
+
+        The new owner may have received the write under the current id. All attempts of a SET refer
+        to the first id. Other writes can refer to only one earlier request.
+
+        Returns:
+            False if a second earlier request leaves the outcome unknown.
+        """
         if operation.is_set:
             self.prior = self.prior or self.rid
         elif operation.is_write and len(self.subset) == 1:
@@ -682,8 +737,10 @@ class Subcall:
         return True
 
     def is_in_doubt(self, node: str, member: Member | None) -> bool:
-        """Whether the node may hold the effect of an earlier request for this subset without
-        remembering the request: it restarted, and its cold tier was kept."""
+        """Return whether the node may have applied an earlier request and forgotten its id.
+
+        That happens if the node has restarted, and has kept its cold tier.
+        """
         if self._doubt is None or member is None:
             return False
         doubted, incarnation, cold = self._doubt
@@ -692,14 +749,17 @@ class Subcall:
 
 
 class RetryBudget:
-    """The budget for the retries of one session, and one poller at a time for a node that is not
-    ready. ``denied`` counts the retries refused for lack of budget.
+    """Limits one session's retries, and how often it polls a node that is not ready.
 
     A retry repeats the same work after silence, a lost connection, or an answer that the node is
     overloaded. Retries are at most RETRY_SHARE of all calls, beyond a small reserve, so a failing
     cluster is not hit with a multiple of its load. Corrections of the route (a newer map, a node
     that went down) are not retries. Nor is waiting for a node that is not ready yet: one call per
-    node asks again every POLL_S, and the others wait for its answer."""
+    node asks again every POLL_S, and the others wait for its answer.
+
+    Attributes:
+        denied: The number of retries refused for lack of budget.
+    """
 
     def __init__(self) -> None:
         self._saved = RESERVE
@@ -709,8 +769,7 @@ class RetryBudget:
         self.denied = 0
 
     def spend(self, calls: int, now: float) -> bool:
-        """Take one retry from the budget; False if it is spent. ``calls``: all calls made so
-        far."""
+        """Take one retry from the budget, or return False. ``calls`` counts all calls so far."""
         self._save(calls, now)
         if self._saved < 1.0:
             self.denied += 1
@@ -734,9 +793,9 @@ class RetryBudget:
         return True
 
     def poll_at(self, node: str) -> float:
-        """When the next call may ask it."""
+        """Return when the next call may poll this node."""
         return self._poll_at.get(node, 0.0)
 
     def note_ready(self, node: str) -> None:
-        """A call that had to wait was answered: the others may go at once."""
+        """Record that the node has answered a poll, so that other calls may go ahead at once."""
         self._poll_at.pop(node, None)

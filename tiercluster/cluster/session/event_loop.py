@@ -43,8 +43,12 @@ MAX_FILE_THREADS = 32  # of one client
 
 
 class _Call:
-    """An operation that a task waits for. ``done`` gets its error, if any; ``attempt`` carries it
-    out, perhaps with others."""
+    """An operation that an asyncio task is waiting for.
+
+    Attributes:
+        done: Resolves to the operation's error, or to None on success.
+        attempt: Carries out the operation, possibly merged with other reads.
+    """
 
     __slots__ = ("attempt", "done", "operation", "timeout")
 
@@ -98,16 +102,17 @@ class LoopSession:
             raise error
 
     def _abandon(self, call: _Call) -> None:
-        """Abandon a cancelled call, unless it has ended in the same turn. Reads that were merged
-        with it continue."""
+        """Abandon a cancelled call, unless it has just ended. Reads merged with it continue."""
         attempt = call.attempt
         if attempt in self._waiting and attempt.operation is call.operation:
             self._end(attempt)
 
     def known_version(self) -> int:
-        """The version of the newest map. A caller that waits for a newer one must poll this:
-        without waiting calls nothing else renews the subscription, and the member drops it after a
-        while."""
+        """Return the version of the newest known tier map, and renew the subscription if due.
+
+        A caller that waits for a newer map must poll this. While no call is pending, nothing else
+        renews the subscription, and the member drops it after a while.
+        """
         if monotonic() >= self.session.wake_at() or not watches_descriptors(self.loop):
             self._pump_all_soon()
         return self.session.feed.version
@@ -150,7 +155,7 @@ class LoopSession:
     # --- the pump -------------------------------------------------------------------------------
 
     def _pump_all_soon(self) -> None:
-        """Something has arrived over ZeroMQ, or is due."""
+        """Schedule a pump that also checks the ZeroMQ sockets, not only direct connections."""
         self._is_all_due = True
         self._pump_soon()
 
@@ -194,7 +199,7 @@ class LoopSession:
         fresh, self._fresh = self._fresh, []
         router = self.session.feed.router
         calls = [call for call in fresh if not call.done.done()]
-        for call in calls:  # only now: other tasks of this turn may have taken long to encode
+        for call in calls:  # start the timeouts now, as other tasks may have taken long to encode
             call.operation.until = min(now + call.timeout, call.operation.until)
         if len(calls) > 1 and router is not None:
             reads = [call for call in calls if may_merge(call.operation)]
@@ -277,9 +282,11 @@ class SharedLoopSession:
 
 
 class Loops:
-    """One session per loop; loops beyond MAX_SESSIONS share one more. Sessions of closed loops are
-    closed; those inherited by a fork are left alone. Safe to share between threads that run their
-    own loops."""
+    """An async client's sessions, one for each event loop.
+
+    Loops beyond MAX_SESSIONS share one more session. Sessions of closed loops are closed, and those
+    inherited through a fork are left alone. Threads that run their own loops may share this object.
+    """
 
     def __init__(self, seeds: Iterable[str], keys: CurveKeys | None) -> None:
         self.seeds = seeds
@@ -311,7 +318,7 @@ class Loops:
         return max(routers, key=lambda router: router.version, default=self._overflow.router)
 
     def own(self) -> LoopSession:
-        """The session of the running loop, whatever the limit. Unavailable once closed."""
+        """Return the running loop's session, even beyond MAX_SESSIONS; ClientClosed if closed."""
         if self.is_closed:
             raise ClientClosed("the client is closed")
         own = self._session_of(asyncio.get_running_loop(), math.inf)
@@ -319,8 +326,11 @@ class Loops:
         return own
 
     def file_threads(self) -> ThreadPoolExecutor:
-        """What does `FileWork`. Not the loop's default executor: the application may keep its few
-        threads busy for any time, or wait in them for this very call. Unavailable once closed."""
+        """Return the thread pool that runs `FileWork`; ClientClosed if the client is closed.
+
+        The loop's default executor would not do: the application may keep its few threads busy
+        indefinitely, or wait in them for this very call.
+        """
         if self.is_closed:
             raise ClientClosed("the client is closed")
         return self._file_threads.get(process()) or self._file_threads.setdefault(
@@ -336,8 +346,10 @@ class Loops:
 
     def _close_ended(self) -> None:
         self._overflow.router = self.router
-        # A loop that only is not running has not ended: its thread may be starting it again.
-        for other in self._pop(lambda one: one.pid != os.getpid() or one.loop.is_closed()):
+        # A loop that is stopped but not closed has not ended: its thread may run it again.
+        for other in self._pop(
+            lambda session: session.pid != os.getpid() or session.loop.is_closed()
+        ):
             self._close(other)
 
     def _pop(self, is_over: Callable[[LoopSession], bool]) -> list[LoopSession]:
@@ -349,7 +361,7 @@ class Loops:
         return taken
 
     def sessions(self) -> list[Session]:
-        own = [one.session for one in list(self._sessions.values())]
+        own = [of_loop.session for of_loop in list(self._sessions.values())]
         return [*own, *self._overflow.sessions()]
 
     def counts(self) -> Counts:
@@ -361,9 +373,12 @@ class Loops:
         return self._retired + self._overflow.retired
 
     def leave_loop(self) -> None:
-        """Close the session of the running loop once its calls have ended, and those of closed
-        loops. A later call opens another."""
-        self._current, loop = None, asyncio.get_running_loop()
+        """Close the running loop's session once it is idle, and the sessions of closed loops.
+
+        A later call opens a new session.
+        """
+        loop = asyncio.get_running_loop()
+        self._current = None
         self._close_ended()
         for session in self._pop(lambda session: session.loop is loop):
             self._retire(session)
@@ -401,6 +416,8 @@ def _running_loop() -> asyncio.AbstractEventLoop | None:
 
 
 class PendingCall(Protocol):
+    """A waiting call, as far as `groups` needs to know it."""
+
     operation: Operation
 
 
@@ -408,11 +425,14 @@ C = TypeVar("C", bound=PendingCall)
 
 
 class MergedRead(ClusterOp):
-    """Concurrent reads of single keys, as one request to their owner. ``answered``: whether each
-    read has been answered.
+    """Concurrent reads of single keys, merged into one request to their owner.
 
     The node answers at once, from memory. Keys that it leaves out (on disk, or only at a replica)
-    are requested separately, so no read waits for another read's slow tier."""
+    are requested separately, so no read waits for another read's slow tier.
+
+    Attributes:
+        answered: Whether each read has been answered.
+    """
 
     kind = Kind.GET
 
@@ -456,7 +476,7 @@ def may_merge(operation: Operation) -> bool:
 
 
 def groups(calls: Iterable[C], router: Router) -> list[list[C]]:
-    """The calls in groups whose reads may be merged."""
+    """Group reads for merging: up to MAX_MERGED with the same owner and similar deadlines."""
     by_owner: defaultdict[str | None, list[list[C]]] = defaultdict(list)
     for call in calls:
         operation = call.operation

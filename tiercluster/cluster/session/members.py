@@ -53,22 +53,25 @@ from .attempt import MAX_RESTARTS, MAX_SLOW_TRIES, SILENCE_S, Attempt, Pace, los
 from .operations import MapOp
 
 RENEW_S = 2.0  # between renewals of the subscription to map changes
-HURRIED_RENEW_S = 0.1  # while an answer is overdue
-ELSEWHERE_S = 0.5  # between questions to other members, while one refuses calls
-GREETING_S = 0.3  # until a greeting is repeated
-MAX_SEEDS_S = 0.25  # after the first seed's answer, for the others to name their cluster
+HURRIED_RENEW_S = 0.1  # replaces RENEW_S while an answer is overdue
+ELSEWHERE_S = 0.5  # how often other members are asked for the map while one refuses calls
+GREETING_S = 0.3  # an unanswered HELLO is repeated after this time
+MAX_SEEDS_S = 0.25  # how long to wait for the other seeds after the first has answered
 BEHIND_S = 1.0  # between greetings to a member whose map stays older than ours
 SEARCH_S = 0.005  # between checks whether a name has resolved
 KEYS_S = 5.0  # between checks of the key directory for new keys
 KEYS_HURRIED_S = 0.1  # the same, when a member has rejected our key
 OLD_KEYS_S = 0.3  # after new keys were read, a failure may still be that of the old ones
 NO_CLUSTER = TierMap().identity  # reported by a member that has not caught up
-MAX_SPARE_LINKS = 8  # opened at once in search of one that is alive: to members, and to seeds
+# The most pending links in a search for a live node, counted for members and for seeds.
+MAX_SPARE_LINKS = 8
 
 PROBE_EVERY_S = 1.0
 PROBE_S = 0.6  # a little longer than the pause between two attempts to connect
 ANYBODY = ""  # instead of a node: the whole cluster
-NODE_TIMEOUT_S = 5.0  # for one node: the others may need this long to take over its keys
+# How long a node must be unreachable before calls fail fast. The others may need this long to take
+# over its keys.
+NODE_TIMEOUT_S = 5.0
 
 REMEDIES = (
     "list for each node an address that can be reached, such as a tunnel (`ssh -L`), or pass "
@@ -83,8 +86,16 @@ class DifferentClusters(Unavailable):
 
 
 class Members:
-    """``feed`` holds the newest map; ``has_changed`` is set when a connection or the map changes;
-    ``last_rid`` is the id of the last request of the session."""
+    """A session's links to the cluster's members, and its subscription to the tier map.
+
+    Attributes:
+        feed: Holds the newest map.
+        has_changed: Set when a connection or the map changes. The session clears it when it has
+            reconsidered all waiting calls.
+        last_rid: The id of the session's latest request.
+        by_node: The link in use for each member id; a subset of ``links``.
+        renew_at: When the subscription is to be renewed.
+    """
 
     def __init__(
         self,
@@ -97,12 +108,14 @@ class Members:
         closing: Callable[[Link], None] | None = None,
         connect: ConnectDirect = connect_direct,
     ) -> None:
-        """See `Session`."""
+        """Set up the state, without connecting yet. `Session` describes the arguments."""
         self._context = context
         self._seeds = seeds
         self._keys = keys and renewed(keys)  # the client may be older than the last rotation
-        self._keys_at = 0.0  # when they were read last
-        self._trusted_at = 0.0  # calls that began earlier do not give up before their deadline
+        self._keys_at = 0.0  # when the keys were last reloaded
+        # Calls that began before this do not give up early, because their connections may have
+        # failed only with the old keys.
+        self._trusted_at = 0.0
         self._client = client
         self._opened = opened or _ignore
         self._closing = closing or _ignore
@@ -112,17 +125,19 @@ class Members:
         self.last_rid = 0
         self.links: dict[str, Link] = {}  # by address
         self.by_node: dict[str, Link] = {}
-        self.routed: Router | None = None  # the one that by_node was made for
+        self.routed: Router | None = None  # the router for which `by_node` was built
         self._dialled_in = 0  # the version of the last map that `route` has seen
         self._own: dict[int, Link] = {}  # our own pending requests: greetings, subscriptions
-        self._sent_at: dict[Link, tuple[int, float]] = {}  # the last of them, to be timed
+        # By link, the id and send time of the request that is measuring the round trip.
+        self._sent_at: dict[Link, tuple[int, float]] = {}
         self._strangers: set[str] = set()  # addresses where another cluster answered last
         self._offers: dict[Link, TierMap] = {}  # the seeds' maps, until one of them is chosen
-        self._choose_by = math.inf
+        self._choose_by = math.inf  # when to stop waiting for further seeds
         self._needed_by = math.inf  # when a waiting call has used half of its time
         self.conflict: TierclusterError | None = None  # the seeds are of different clusters
         self._subscribed: Link | None = None
-        self._without_quorum: Link | None = None  # if the last member to speak of it has none
+        # The link of the last member to report on its quorum, if it reported none.
+        self._without_quorum: Link | None = None
         self.renew_at = 0.0
         self._elsewhere_at = 0.0
         self._elsewhere_turn = 0
@@ -133,8 +148,11 @@ class Members:
     # --- the state of links ---------------------------------------------------------------------
 
     def maintain(self, link: Link, now: float) -> None:
-        """Process the link's monitor events. Greet the member if it is new, or had no map at the
-        last greeting: it may turn out to belong to another cluster."""
+        """Process the link's monitor events, and greet the member (HELLO) if that is due.
+
+        A member is greeted if it is newly connected, or had no map at the last greeting: it may
+        turn out to belong to another cluster.
+        """
         if link.read_monitor(now):
             self.has_changed = True
             self._reroute_if_alias(link)
@@ -150,8 +168,7 @@ class Members:
             self._greet(link, now)
 
     def maintain_direct(self, link: Link, now: float) -> None:
-        """Open a direct connection where the member offers one, and close one that is broken, or
-        whose offer has ended."""
+        """Open, advance or close the link's direct TCP connection, as its state requires."""
         direct = link.direct
         if direct is None:
             if link.open_direct(self._connect_direct, self._client, now):
@@ -170,8 +187,11 @@ class Members:
             self.has_changed = True
 
     def watch_directs(self, now: float) -> None:
-        """After all is sent: the wait for answers begins, and the caller is to wait for room in
-        exactly those sockets that have more to send."""
+        """Prepare the direct connections for waiting, after all due requests were sent.
+
+        This starts their silence timers, and has the caller poll exactly those sockets for writing
+        that have unsent bytes.
+        """
         for link in self.links.values():
             if (direct := link.direct) is None:
                 continue
@@ -182,8 +202,7 @@ class Members:
                 self._opened(link)
 
     def _reload_keys(self, now: float, period_s: float = KEYS_S) -> None:
-        """Reconnect all links with the new keys if the keys were rotated. Pending requests are sent
-        again on the new connections."""
+        """Reconnect all links if the keys on disk were rotated. Pending requests are resent."""
         if self._keys is None or now < self._keys_at + period_s:
             return
         self._keys_at = now
@@ -199,15 +218,17 @@ class Members:
             link.use_keys(keys)
 
     def _greet_others(self, now: float) -> None:
-        """One member rejects our key. Send the others a request, which shows whether they still
-        accept it."""
+        """Greet all connected members, to see whether they accept a key that one has rejected."""
         for link in self:
             if link.is_up and link not in self._own.values():
                 self._greet(link, now)
 
     def pop_own(self, rid: int, now: float, waited_since: float = -math.inf) -> bool:
-        """Whether this was a greeting or a subscription; it is no longer pending. It measures the
-        round trip, unless it was sent before ``waited_since``, or with a long message under way."""
+        """Settle a pending greeting or subscription, and return whether ``rid`` was one.
+
+        The reply also measures the round trip, unless the request was sent before ``waited_since``,
+        or a long message has been under way since.
+        """
         if (link := self._own.pop(rid, None)) is None:
             return False
         link.pulse.answered()
@@ -233,9 +254,11 @@ class Members:
             self.has_changed = True
 
     def _apply_welcome(self, link: Link, welcome: Welcome) -> None:
-        """Apply a member's map. One that does not continue ours is accepted only if none of our
-        members is left, which means that the whole cluster, not just this member, was recreated or
-        put back from a copy."""
+        """Apply the tier map in a member's answer to a greeting.
+
+        A map that does not continue ours is accepted only if none of our members is left. The whole
+        cluster, not just this member, has then been recreated or restored from a backup.
+        """
         tier_map = _read_map(welcome.map)
         link.node = welcome.node
         link.cluster = tier_map.identity
@@ -256,8 +279,11 @@ class Members:
         self._check_node(link)
 
     def _may_switch(self, link: Link, tier_map: TierMap) -> bool:
-        """Whether no node of our cluster is left. Another cluster must also answer at a seed: any
-        other address comes from our map, and may have changed hands."""
+        """Return whether to adopt an unrelated map, which requires that all our nodes are gone.
+
+        A different cluster must also answer at a seed. Any other address comes from our old map,
+        and may have been reassigned.
+        """
         ours = self.feed.cluster
         if any(other.cluster == ours for other in self if other.address not in self._strangers):
             return False
@@ -271,7 +297,7 @@ class Members:
             link.reconnect_later(link.greeted_at)
 
     def limit_seed_wait(self, now: float, deadline: float) -> None:
-        """A call waits for the first map. A silent seed may take only half of the call's time."""
+        """Limit the wait for silent seeds to half the time of a call that needs the first map."""
         earlier = self._needed_by if self._needed_by > now else math.inf
         self._needed_by = min(earlier, (now + deadline) / 2)
 
@@ -280,9 +306,11 @@ class Members:
         self._offers[link] = tier_map
 
     def _choose_cluster(self, now: float) -> None:
-        """Take the first map once every seed has answered or failed, or the time for that is over.
-        If the seeds are of different clusters, take none: clients that chose differently would
-        miss each other's writes."""
+        """Adopt the first map once every seed has answered or failed, or the wait is over.
+
+        If the seeds belong to different clusters, no map is adopted: clients that chose differently
+        would miss each other's writes.
+        """
         self._offers = {
             link: tier_map
             for link, tier_map in self._offers.items()
@@ -297,7 +325,8 @@ class Members:
         is_open = any(not (link.cluster or link.failed_at or link.refusal) for link in self)
         if is_open and now < self._choose_by:
             return
-        offers, self._offers, self.has_changed = self._offers, {}, True
+        offers, self._offers = self._offers, {}
+        self.has_changed = True
         self._choose_by = math.inf
         self.renew_at = now
         self.feed.use(max(offers.values(), key=attrgetter("version")))
@@ -305,7 +334,7 @@ class Members:
             self._check_node(link)
         if any(link.path.slack_s for link in offers):
             self.route()
-            self.open_more()  # at once: one after the other, each would take six round trips
+            self.open_more()  # connect in parallel, as each connection takes six round trips
 
     @property
     def due(self) -> float:
@@ -313,13 +342,12 @@ class Members:
         return min(self.renew_at, self._choose_by)
 
     def note_behind(self, link: Link, now: float) -> None:
-        """This member's map is older than ours. Its welcome shows whether it only lags."""
+        """Greet a member with an older map again, to learn whether it lags or was rolled back."""
         if now >= link.greeted_at + BEHIND_S:
             self._greet(link, now)
 
     def _is_gone(self, address: str) -> bool:
-        """Whether our member at this address is gone: nobody answers there, or another cluster
-        does."""
+        """Return whether nobody answers at a member's address, or another cluster does."""
         link = self.links.get(address)
         return address in self._strangers or (link is not None and link.failed_at > 0)
 
@@ -328,7 +356,15 @@ class Members:
     def send(self, link: Link, kind: Kind, fields: Fields) -> int:
         """Send a request without a deadline, over ZeroMQ. Returns its id; 0 if it was not sent."""
         self.last_rid += 1
-        request = Request(kind, self.last_rid, self.feed.version, 0, self._client, False, fields)
+        request = Request(
+            kind,
+            self.last_rid,
+            self.feed.version,
+            deadline_ms=0,
+            client=self._client,
+            retry=False,
+            fields=fields,
+        )
         return request.rid if link.send(encode_request(request)) else 0
 
     def _send_own(self, link: Link, kind: Kind, fields: Fields) -> int:
@@ -343,18 +379,21 @@ class Members:
             self._time(link, rid, now)
 
     def _time(self, link: Link, rid: int, now: float) -> None:
-        """One request is timed at once, so that a repetition does not replace it."""
+        """Measure the round trip with this request, unless an earlier one is being timed."""
         if self._sent_at.get(link, (0, now))[0] not in self._own:
             self._sent_at[link] = rid, now
 
     def ask_for_map(self, link: Link) -> None:
-        """Ask this member for its newer map, unless a request of ours to it is pending. Before
-        the first map is chosen, every member seems to have a newer one."""
+        """Ask this member for its newer map, unless a greeting or subscription is pending there.
+
+        This does nothing before the first map is chosen, when every member seems to have a newer
+        one.
+        """
         if self.feed.router is not None and link not in self._own.values():
             self._send_own(link, Kind.SUBSCRIBE, Subscribe(self.feed.version))
 
     def note_quorum(self, link: Link, reply: Reply, now: float) -> None:
-        """Take a member's word on its quorum, from a push or the answer to a subscription."""
+        """Record whether a member's map update reports a lost quorum, and if so ask the others."""
         if not isinstance(reply.fields, MapUpdate):
             return
         self._without_quorum = link if reply.fields.has_lost_quorum else None
@@ -362,20 +401,22 @@ class Members:
             self.ask_others_for_map(link, now)
 
     def ask_others_for_map(self, refusing: Link, now: float) -> None:
-        """Ask the other members for the map, in turn. One that refuses calls, or has no quorum,
-        may be cut off, as may the member that we subscribe to: then neither learns of its keys' new
-        owners."""
+        """Ask another member than ``refusing`` for the map, taking the members in rotation.
+
+        A member that refuses calls or has no quorum may be partitioned, and so may the member that
+        we subscribe to. Neither would then learn of the keys' new owners.
+        """
         if now < self._elsewhere_at:
             return
-        self._elsewhere_at, self._elsewhere_turn = now + ELSEWHERE_S, self._elsewhere_turn + 1
+        self._elsewhere_at = now + ELSEWHERE_S
+        self._elsewhere_turn += 1
         others = [member.id for member in _spread(self._up()) if member.id != refusing.node]
         link = self._connect(others[self._elsewhere_turn % len(others)]) if others else None
         if link is not None and link.is_ready:  # else its welcome brings the map
             self.ask_for_map(link)
 
     def keep_subscription(self, now: float, is_awaited: Callable[[], bool]) -> None:
-        """Keep a subscription at a member that answers; renew it sooner if a call waits for the
-        map."""
+        """Keep a map subscription at a responsive member; renew sooner if a call needs a map."""
         self._reload_keys(now)
         if self._offers:
             self._choose_cluster(now)
@@ -419,7 +460,7 @@ class Members:
         for node, link in advertised.items():
             link.node = node
         aliases = self._aliases({m.address for m in members})
-        # Whichever has answered first stays, so that no request is sent twice for a change.
+        # The link that has answered first stays, because switching would resend requests.
         kept = {
             node: k for node, k in advertised.items() if k.is_ready and self.by_node.get(node) is k
         }
@@ -432,15 +473,20 @@ class Members:
                     self._close(link)
 
     def _aliases(self, advertised: set[str]) -> dict[str, Link]:
-        """By member, the link to a seed at which it has answered, though the map has another
-        address. The one that is in use comes last, and so wins."""
+        """Return, by member id, the links that reach members at seed addresses not in the map.
+
+        If several such links reach one member, the link already in use wins.
+        """
         links = [self.links.get(seed) for seed in self._seeds if seed not in advertised]
         ours = [k for k in links if k is not None and k.is_ready and k.cluster == self.feed.cluster]
         ours.sort(key=lambda link: self.by_node.get(link.node) is link)
         return {link.node: link for link in ours}
 
     def _reroute_if_alias(self, link: Link) -> None:
-        """Who answers at such an address is known only from the welcome on each connection."""
+        """Have `route` run again, unless the link has its member's address from the map.
+
+        At any other address, only the welcome on each new connection shows which member answers.
+        """
         router = self.feed.router
         member = router.tier_map.member(link.node) if router else None
         if member is None or member.address != link.address:
@@ -499,6 +545,7 @@ class Members:
         return [m for m in members if m.state is NodeState.UP]
 
     def reach(self, node: str) -> int | None:
+        """Return the epoch of the ready link to a node, or None. A missing link is opened."""
         link = self.by_node.get(node) or self._connect(node)
         return link.epoch if link is not None and link.is_ready else None
 
@@ -514,7 +561,7 @@ class Members:
         return link
 
     def stop_forwarders(self) -> None:
-        """For an owner that closes the sockets through their context."""
+        """Stop the proxy threads, for a caller that closes the sockets without calling `close`."""
         for link in self:
             if link.forwarder is not None:
                 link.forwarder.stop_soon()
@@ -527,15 +574,18 @@ class Members:
 
     @property
     def is_watched(self) -> bool:
-        """Whether a link shows progress only to somebody who looks (`Pulse.look`)."""
+        """Whether any link must be checked periodically (`Pulse.look`) to notice its progress."""
         return any(link.pulse.phase is not Phase.IDLE for link in self.links.values())
 
     def is_any_slow(self, now: float) -> bool:
         return any(link.path.slack_s or link.pulse.is_loaded(now) for link in self.links.values())
 
     def pace(self, attempt: Attempt) -> Pace:
-        """What the links of a call have shown. One that waits for a connection may be served by any
-        handshake, because it is not known beforehand who answers at a seed."""
+        """Summarize the progress and the latency of the links that a call needs.
+
+        If the call is waiting for a connection, every handshake counts as progress, because it is
+        not known beforehand which member answers at a seed.
+        """
         router = self.feed.router
         subcalls = attempt.subcalls
         if router is None or isinstance(attempt.operation, MapOp) or not subcalls:
@@ -546,7 +596,7 @@ class Members:
         awaited = [link for link in self if not link.is_ready] if len(ready) < len(needed) else []
         times = [link.pulse.shaken_at for link in (*ready, *awaited)]
         quiet = [link.pulse.quiet_at for link in ready]
-        if all(one.restarts <= MAX_RESTARTS and one.tries <= MAX_SLOW_TRIES for one in subcalls):
+        if all(sub.restarts <= MAX_RESTARTS and sub.tries <= MAX_SLOW_TRIES for sub in subcalls):
             times += [link.pulse.progress_at for link in ready]
         for number, at in (link.pulse.served for link in ready):
             if number <= attempt.number:  # the queue in front of this call has become shorter
@@ -561,8 +611,11 @@ class Members:
     # --- members that a call cannot reach -------------------------------------------------------
 
     def refusal(self, attempt: Attempt) -> TierclusterError | None:
-        """A better reason for a timeout: the refusal from a member that the call needs, a lost
-        quorum, or why there is no map yet."""
+        """Return a more specific error for a call that has timed out, or None.
+
+        The error may be a refusal by a member that the call needs, a lost quorum, an unreachable
+        address, or the reason why there is no map yet.
+        """
         if self.feed.router is None:
             return _first_refusal(self) or self._no_map_error()
         links = self._needed(attempt).values()
@@ -578,7 +631,7 @@ class Members:
         return error
 
     def _remedies(self, links: Iterable[Link | None]) -> str:
-        """What to do about addresses from the map that have never been reached from here."""
+        """Return advice for an error message if addresses from the map have never been reached."""
         seeds = list(self._seeds)
         unreached = [k.address for k in links if k and not k.epoch and k.address not in seeds]
         if not unreached:
@@ -589,8 +642,7 @@ class Members:
         return f". If {where} cannot be reached from here, {REMEDIES}"
 
     def _no_quorum(self) -> TierclusterError | None:
-        """The error for a member that does not answer, if a lost quorum keeps the others from
-        taking over its keys."""
+        """Return a NoQuorum error if a lost quorum prevents the failover of a silent member."""
         link = self._without_quorum
         router = self.feed.router
         if link is None or router is None or not link.is_ready:
@@ -598,8 +650,10 @@ class Members:
         return lost_quorum_error(link.node, router.tier_map)
 
     def absent(self, attempt: Attempt) -> list[str]:
-        """The members that the call needs, if none of them is connected; ANYBODY if no member
-        is."""
+        """Return the members that the call needs if all of them are disconnected, or else [].
+
+        The result is [ANYBODY] if no member at all is connected.
+        """
         if not any(link.is_up for link in self.links.values()):
             return [ANYBODY]
         needed = self._needed(attempt)
@@ -614,8 +668,10 @@ class Members:
         return {node: self.by_node.get(node) for node in nodes}
 
     def all_failed_since(self, since: float) -> bool:
-        """Whether every known address has failed or refused since then. If only those that were
-        tried have, more are tried."""
+        """Return whether every known address has failed or refused since this time.
+
+        If all addresses tried so far have failed but others remain, this connects to more.
+        """
         if since < self._trusted_at or not all(_has_failed(k, since) for k in self.links.values()):
             return False
         if all(address in self.links for address in self._addresses()):
@@ -625,14 +681,16 @@ class Members:
 
     @property
     def may_return(self) -> bool:
-        """Whether members that have all failed may only be restarting. Not if none has ever
-        answered, or all refuse this client."""
+        """Whether the unreachable members may only be restarting, so that waiting is worthwhile.
+
+        This is false if no member has ever answered, or if all refuse this client.
+        """
         if self.feed.router is None:
             return False
         return any(link.refusal is None for link in self)
 
     def unreachable_error(self, absent: list[str]) -> TierclusterError:
-        """The error of a call that does not wait for these members."""
+        """Build the error for a call that gives up on these disconnected members."""
         if absent != [ANYBODY]:
             text = f"no connection to {', '.join(absent)}, which the map says is up"
             remedies = self._remedies(map(self.by_node.get, absent))
@@ -646,7 +704,7 @@ class Members:
         return _first_refusal(self) or Unavailable(f"no member reachable at {where}{self._hint()}")
 
     def _hint(self) -> str:
-        """What may help if no address answers."""
+        """Return advice to append to the error message when no address answers."""
         if proxy := proxy_of(self._seeds):
             errors = (link.forwarder.error for link in self if link.forwarder)
             return f" through the proxy at {proxy}: {max(errors, default='') or 'it hangs up'}"
@@ -716,7 +774,7 @@ def _conflict_among(offers: dict[Link, TierMap]) -> TierclusterError | None:
 
 
 def _spread(members: list[Member]) -> list[Member]:
-    """Zones take turns, and so do hosts: the members of one fail together."""
+    """Order the members so that zones and hosts alternate, because neighbours fail together."""
     for level in attrgetter("machine"), attrgetter("domain"):
         turns = defaultdict[str, Iterator[int]](count)
         turn_of = {member.id: next(turns[level(member)]) for member in members}
@@ -737,7 +795,7 @@ def _has_failed(link: Link, since: float) -> bool:
 
 
 class MapFeed:
-    """Holds a Router. Accepts snapshots and deltas if they are newer and of the same cluster."""
+    """A session's newest tier map, updated from newer snapshots and deltas of the same cluster."""
 
     __slots__ = ("cluster", "router", "version")
 
@@ -747,8 +805,15 @@ class MapFeed:
         self.cluster = router.tier_map.identity if router else None
 
     def apply(self, update: MapUpdate, version: int) -> bool:
-        """Apply an update. True if the map is now at ``version`` or newer; False: ask for a
-        snapshot. ProtocolError for an invalid map."""
+        """Apply a snapshot or a delta.
+
+        Returns:
+            True if the map is now at ``version`` or newer; False if the caller must request a
+            snapshot.
+
+        Raises:
+            ProtocolError: The update cannot be decoded.
+        """
         if self.router is not None and version <= self.router.version:
             return True
         try:
@@ -767,8 +832,13 @@ class MapFeed:
             raise ProtocolError(f"cannot decode the tier map: {error}") from None
 
     def use(self, tier_map: TierMap, *, another_cluster: bool = False) -> bool:
-        """Replace the map if this one is newer and of the same cluster. A map without members is
-        ignored: its node has not caught up."""
+        """Adopt the map if it is newer and of the same cluster, or if ``another_cluster`` is set.
+
+        A map without members is ignored, because its node has not caught up.
+
+        Returns:
+            Whether our map is now at least as new as the given one.
+        """
         if not tier_map.members:
             return False
         known = self.router
@@ -791,8 +861,9 @@ class _Outage:
 
 
 class Outages:
-    """Outages of members, as seen by all calls of one client. Its threads share it without a lock:
-    each step is atomic. ``current`` is empty while all is well.
+    """The members that one client's calls have found unreachable: a circuit breaker for each.
+
+    Threads share it without a lock, as each step is atomic. ``current`` is empty while all is well.
 
         answers --a call waited for it in vain--> suspected --still so after NODE_TIMEOUT_S--> away
            ^                                                                                |
@@ -800,7 +871,8 @@ class Outages:
 
     A call that needs a member that is away fails at once, unless it is `Patience.ALWAYS`.
     Reconnecting continues meanwhile, and every PROBE_EVERY_S one call waits for the member, up to
-    PROBE_S. So clients that call rarely also notice its return."""
+    PROBE_S. So clients that call rarely also notice its return.
+    """
 
     def __init__(self) -> None:
         self.current: dict[str, _Outage] = {}

@@ -64,8 +64,10 @@ _CAS = Mode.CAS
 
 
 class ClusterOp(Operation):
-    """An operation that makes its own messages. ``is_write`` and ``is_repeatable`` follow from
-    ``kind``, unless the class says otherwise."""
+    """An operation that builds its own requests and reads its own replies.
+
+    ``is_write`` and ``is_repeatable`` follow from ``kind``, unless the subclass sets them.
+    """
 
     kind: ClassVar[Kind]
 
@@ -81,8 +83,11 @@ class ClusterOp(Operation):
         raise NotImplementedError
 
     def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
-        """Read the answer and return the keys that must be asked for again. ProtocolError if it
-        does not answer this subset."""
+        """Store the reply's results, and return the indices of the keys to request again.
+
+        Raises:
+            ProtocolError: The reply does not match this subset.
+        """
         raise NotImplementedError
 
 
@@ -97,7 +102,7 @@ def build_request(operation: Operation, subset: KeyIndices) -> tuple[Fields, byt
 
 
 def read_reply(operation: Operation, subset: KeyIndices, reply: Reply) -> KeyIndices:
-    """Do for any operation what `ClusterOp.read_reply` describes."""
+    """Store a reply's results in any operation; see `ClusterOp.read_reply`."""
     return WIRE_FORMS[type(operation)].read(operation, subset, reply)
 
 
@@ -127,7 +132,8 @@ def split(operation: Operation, subset: KeyIndices) -> Iterator[KeyIndices]:
 
 def _build_get(operation: GetOp, subset: KeyIndices) -> tuple[Fields, bytes]:
     claims = (operation.claim,) if operation.claim else ()
-    return Get(picked(operation.keys, subset), operation.meta, False, claims), b""
+    # Every read passes here, and keyword arguments would slow it down.
+    return Get(picked(operation.keys, subset), operation.meta, False, claims), b""  # noqa: FBT003
 
 
 def _read_get(operation: GetOp, subset: KeyIndices, reply: Reply) -> KeyIndices:
@@ -137,7 +143,8 @@ def _read_get(operation: GetOp, subset: KeyIndices, reply: Reply) -> KeyIndices:
         operation.claimed = fields.claimed[0]
     if len(operation.keys) == len(fields.flags) == 1 and not operation.meta:
         if fields.sizes == (len(reply.body),):
-            operation.datas[0], operation.flags[0] = reply.body, fields.flags[0]
+            operation.datas[0] = reply.body
+            operation.flags[0] = fields.flags[0]
             return ()
         if fields.sizes == (MISS,) and not reply.body:
             return ()
@@ -150,7 +157,8 @@ def _read_get(operation: GetOp, subset: KeyIndices, reply: Reply) -> KeyIndices:
     if not is_whole:
         check(max(fields.sizes) > LEFT_OUT, "nothing")
     if n == len(operation.keys):
-        operation.datas, operation.flags = datas, bytearray(fields.flags)
+        operation.datas = datas
+        operation.flags = bytearray(fields.flags)
     else:
         for i, data, flag in zip(subset, datas, fields.flags, strict=True):
             operation.datas[i] = data
@@ -274,7 +282,10 @@ def _read_flags(operation: DeleteOp | TouchOp, subset: KeyIndices, reply: Reply)
 
 
 class WireForm(NamedTuple):
-    """How a type of operation travels. Without a ``kind``, each operation names its own."""
+    """The message kind, request builder and reply reader for one type of operation.
+
+    If ``kind`` is None, each operation has its own.
+    """
 
     kind: Kind | None
     build: Callable[[Any, KeyIndices], tuple[Fields, bytes]]
@@ -309,8 +320,11 @@ WIRE_FORMS = _WireForms(
 
 
 class MapOp(ClusterOp):
-    """Asks any member for the newest tier map; ``router`` is the answer. Only requests with an id
-    above ``asked_after`` count: the answer to an earlier one may be older than the call."""
+    """Asks any member for the newest tier map, and leaves the answer in ``router``.
+
+    Only requests with an id above ``asked_after`` count, because the answer to an earlier request
+    may be older than the call.
+    """
 
     kind = Kind.SUBSCRIBE
     keys = (b"",)
@@ -329,8 +343,10 @@ class Kept(NamedTuple):
 
 
 class WatchOp(ClusterOp, GetOp):
-    """A read whose values go into the near cache: the nodes tell ``watcher`` when they change.
-    ``began`` and ``ticket`` date from just before it is sent."""
+    """A read whose values go into the near cache. The nodes tell ``watcher`` when they change.
+
+    ``began`` and ``ticket`` (see `Copies.begin_read`) are taken just before the read is sent.
+    """
 
     kind = Kind.WATCH_GET
 
@@ -412,7 +428,7 @@ class DeletePrefixOp(NodeOp):
 
 
 def picked(items: Sequence[T], subset: KeyIndices) -> tuple[T, ...]:
-    """The items of a subset. Subsets are in order, so one of full length is all of them."""
+    """Return the items at these indices, which must be distinct and ascending."""
     return tuple(items if len(subset) == len(items) else map(items.__getitem__, subset))
 
 
@@ -423,8 +439,11 @@ def check(good: bool, what: str) -> None:
 
 
 def cut(body: bytes, sizes: Sequence[int]) -> list[bytes | None]:
-    """Split a body into its values; None where a size is MISS or LEFT_OUT. ProtocolError if the
-    sizes do not add up to the body."""
+    """Split a body into its values, with None where a size is MISS or LEFT_OUT.
+
+    Raises:
+        ProtocolError: The sizes do not add up to the body.
+    """
     least = min(sizes, default=0)
     total = sum(sizes) if least >= 0 else sum([size for size in sizes if size > 0])
     check(least >= LEFT_OUT and total == len(body), "sizes")
@@ -435,7 +454,7 @@ def cut(body: bytes, sizes: Sequence[int]) -> list[bytes | None]:
 
 
 def fetch_map(until: float = inf) -> Procedure[Router]:
-    """The newest map, from any member."""
+    """Fetch the newest tier map from any member, by the monotonic deadline ``until``."""
     operation = MapOp()
     operation.until = until
     yield operation

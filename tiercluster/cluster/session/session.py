@@ -63,14 +63,14 @@ from .attempt import Attempt, RetryBudget, Sent, Subcall
 from .members import ANYBODY, HURRIED_RENEW_S, PROBE_S, RENEW_S, Members, Outages
 from .operations import WIRE_FORMS, KeyIndices, MapOp, build_request, fits_one_message, kind_of
 
-MAX_SESSIONS = 10  # of a pool; each takes five file descriptors for each node
+MAX_SESSIONS = 10  # per pool; each session takes five file descriptors per node
 CHORES_S = 0.05  # between checks of all connections while the fast path succeeds
 STEP_S = 0.005  # between checks of all waiting calls, unless something happened
-IDLE_S = 5.0  # without a call: the thread of the shared session ends, and closes that session
-LATE_S = 1.0  # after its deadline a caller stops waiting for that thread
+IDLE_S = 5.0  # after this long without a call, the shared session and its thread end
+LATE_S = 1.0  # how long past its deadline a caller waits for that thread
 # Time to allow for each owner, so that the fast path can be left before the deadline.
 _MIN_TIME_S = 2 * QUICK_WAIT_MS / 1000
-# Of large writes that one member has not accepted yet. Other requests queue up behind these.
+# The limit on large writes that one member has not accepted yet. Other requests queue behind them.
 WINDOW_BYTES = 16 * 2**20
 # The nodes remember a write over a slow link for longer than its deadline: for a failover, and for
 # as long as its body takes at this rate.
@@ -80,15 +80,17 @@ _ONE: KeyIndices = (0,)
 
 
 class Pool:
-    """The sessions of one client: one for each concurrent call, each used by one thread at a time.
-    Calls beyond MAX_SESSIONS share one more.
+    """The sessions of one blocking client, one for each concurrent call.
+
+    Each session is used by one thread at a time. Calls beyond MAX_SESSIONS share one more.
 
     A thread takes the idle session that was used last, and gives it back. Nothing here can
     deadlock: signal handlers and finalizers may call the client while their thread is in this code.
     An exception may end a call anywhere; a session that is not given back is closed with its last
     reference. After a fork the child leaves everything it inherited alone and starts with nothing.
 
-    ``router``: the map that new sessions begin with, because the seeds may be gone by then."""
+    ``router``: the map that new sessions begin with, because the seeds may be gone by then.
+    """
 
     def __init__(
         self, seeds: Iterable[str], keys: CurveKeys | None, router: Router | None = None
@@ -119,8 +121,11 @@ class Pool:
             raise error
 
     def _acquire(self) -> Session | SharedSession:
-        """A session for one call: an idle one, a new one, or the shared one, which is not released.
-        Unavailable once closed."""
+        """Return an idle session, a new one, or the shared one, which must not be released.
+
+        Raises:
+            ClientClosed: The pool is closed.
+        """
         own = self._ours()
         try:
             return own.idle.pop()
@@ -149,7 +154,7 @@ class Pool:
         return own
 
     def wait_for_map(self, version: int, until: float) -> Router | None:
-        """The newest map, once it is newer than ``version`` or ``until`` has come."""
+        """Wait until a map newer than ``version`` or the time ``until``; return the newest map."""
         session = self.open()
         try:
             session.wait_for_map(version, until)
@@ -158,7 +163,7 @@ class Pool:
             self.release(session)
 
     def open(self) -> Session:
-        """A session for longer than a call, whatever the limit. Unavailable once closed."""
+        """Take a session for extended use, even beyond MAX_SESSIONS; ClientClosed if closed."""
         own = self._ours()
         try:
             return own.idle.pop()
@@ -166,7 +171,7 @@ class Pool:
             return self._make(own)
 
     def shared(self) -> SharedSession:
-        """Unavailable once closed."""
+        """Return this process's shared session, creating it if needed; ClientClosed if closed."""
         if self.is_closed:
             raise ClientClosed("the client is closed")
         known = self._ours().shared
@@ -222,7 +227,10 @@ class Pool:
 
 
 class Session:
-    """Not thread-safe, but one thread may hand it over to another."""
+    """A set of connections to the cluster, and the calls in progress on them.
+
+    It is not thread-safe, but one thread may hand it over to another.
+    """
 
     def __init__(
         self,
@@ -235,12 +243,30 @@ class Session:
         outages: Outages | None = None,
         connect: ConnectDirect = connect_direct,
     ) -> None:
-        """``opened`` and ``closing`` are called when the sockets of a link change, for a caller
-        that waits on them; ``router``: a map to start with; ``outages``: shared by all sessions of
-        a client; ``connect``: makes the socket of a direct connection."""
+        """Create a session, which connects on first use.
+
+        Args:
+            context: The ZeroMQ context for the sockets.
+            seeds: The addresses at which to look for the cluster.
+            keys: The client's credentials; None without encryption.
+            router: A map to start with.
+            opened: Called when a link has new sockets, for a caller that polls them.
+            closing: Called before a link's sockets are closed or changed.
+            outages: The record of unreachable members that all of a client's sessions share.
+            connect: Creates the socket of a direct connection.
+        """
         self.context = context
         self.client = os.urandom(CLIENT_ID_BYTES)
-        self.members = Members(context, seeds, keys, self.client, router, opened, closing, connect)
+        self.members = Members(
+            context,
+            seeds,
+            keys,
+            self.client,
+            router,
+            opened=opened,
+            closing=closing,
+            connect=connect,
+        )
         self.feed = self.members.feed
         self.counts = Counts()
         self.keeps_finished = opened is not None  # see `pop_finished`
@@ -251,16 +277,19 @@ class Session:
         self._pending: dict[int, tuple[Attempt, Subcall]] = {}  # by request id
         self._fresh: list[Attempt] = []  # to be stepped by the next pump
         self._finished: list[Attempt] = []
-        self._chores_at = 0.0
-        self._step_at = 0.0
-        self._windows: Counter[str | None] | None = None  # bytes by node, during one step
+        self._chores_at = 0.0  # when all connections must be checked again
+        self._step_at = 0.0  # when all waiting calls must be stepped again
+        # The bytes of large writes in flight by node, computed on demand in each step.
+        self._windows: Counter[str | None] | None = None
         self._small_windows: Counter[str | None] | None = None  # the same for small writes
 
     # --- blocking calls ---------------------------------------------------------------------------
 
     def run(self, operation: Operation, timeout: float) -> TierclusterError | None:
-        """Carry out the operation within ``timeout`` seconds, and return its error, if any. If this
-        raises, the state of the session is unknown."""
+        """Carry out the operation within ``timeout`` seconds, and return its error, if any.
+
+        If this raises instead, the session's state is unknown and it must be discarded.
+        """
         now = monotonic()
         if now + timeout < operation.until:
             operation.until = now + timeout
@@ -306,7 +335,8 @@ class Session:
 
         Nothing is polled, planned or repeated here, so it costs a quarter of an `Attempt`. Anything
         unusual (no connection, a newer map, a reply that is not OK or does not come at once) ends
-        the path. The attempt that is returned then is continued with `pump`."""
+        the path. The attempt that is returned then is continued with `pump`.
+        """
         if now >= self._chores_at and not self._attempts:
             self.pump(now)
         members = self.members
@@ -348,12 +378,13 @@ class Session:
         asked, body = build(operation, subset)
         kind = kind or kind_of(operation)
         version = self.feed.version
-        return encode_request(Request(kind, rid, version, stamp, self.client, False, asked, body))
+        # Every request passes here, and keyword arguments would slow it down.
+        return encode_request(Request(kind, rid, version, stamp, self.client, False, asked, body))  # noqa: FBT003
 
     def _await_reply(
         self, request: _InFlight, operation: Operation, clock: Callable[[], float]
     ) -> _Detour | None:
-        """None if the reply was OK, and has been read."""
+        """Read one reply on the fast path. Return None on success, or why the path must end."""
         frames = request.way.frames()
         link = request.link
         if frames is None:  # timed out
@@ -394,7 +425,8 @@ class Session:
             self._expect_reply(link, attempt, subcall, now)
         self._add(attempt)
         if detour.reply is not None:
-            waiting[0].link.silent_since = 0.0  # it has replied; else it is never asked for the map
+            # The member has replied; a link that seems silent is never asked for the map.
+            waiting[0].link.silent_since = 0.0
             self._dispatch(waiting[0].link, detour.reply, now)
         if detour.invalid:
             self._bad_answer(waiting[0].link, detour.invalid)
@@ -463,8 +495,10 @@ class Session:
             raise
 
     def pop_finished(self) -> list[Attempt]:
-        """The calls that are done and were not returned before, if ``keeps_finished``. One may be
-        listed twice, or may have been ended already."""
+        """Return the calls that have finished since the last pop, if ``keeps_finished`` is set.
+
+        A call may be listed twice, or may have been ended already.
+        """
         finished, self._finished = self._finished, []
         return finished
 
@@ -486,8 +520,13 @@ class Session:
     # --- the pump ---------------------------------------------------------------------------------
 
     def pump(self, now: float, *, only_directly: bool = False) -> None:
-        """Process all that has arrived and send all that is due. Never waits. ``only_directly``:
-        nothing has arrived over ZeroMQ, so it is checked only every CHORES_S."""
+        """Process all received messages and send all due requests, without blocking.
+
+        Args:
+            now: The monotonic time.
+            only_directly: Nothing has arrived over ZeroMQ, so check its sockets only every
+                CHORES_S.
+        """
         members = self.members
         if only_directly and now < self._chores_at:
             for link in members:
@@ -558,7 +597,7 @@ class Session:
             self.members.note_behind(link, now)
 
     def _waited_since(self, now: float) -> float:
-        """Since when this session has been reading replies as soon as they came."""
+        """Return when the oldest waiting call began. Since then, replies were read promptly."""
         return next((attempt.began for attempt in self._attempts.values()), now)
 
     def _handle_answer(
@@ -580,7 +619,7 @@ class Session:
         self._fresh.append(attempt)
 
     def _note_large_write(self, link: Link, subcall: Subcall, now: float) -> None:
-        if subcall.tries == 1:  # a later one may have had no body
+        if subcall.tries == 1:  # a retry may have been sent without its body
             link.note_write(subcall.large_bytes, now - subcall.sent_at)
         self.members.has_changed = True  # there is room in the window
 
@@ -609,8 +648,7 @@ class Session:
             self._bad_answer(link, str(error))
 
     def _complete_map_calls(self, link: Link, rid: int) -> None:
-        """A member answered a greeting or a subscription. That completes each `MapOp` that began
-        before the request was sent."""
+        """Complete each `MapOp` that began before the answered map request ``rid`` was sent."""
         if self.feed.router is None:
             return
         for attempt in self._attempts.values():
@@ -622,8 +660,7 @@ class Session:
         self.members.has_changed = True
 
     def _bad_answer(self, link: Link, text: str) -> None:
-        """Fail all calls that wait for this member: an unreadable answer may belong to any of
-        them."""
+        """Fail all calls waiting for this member: its unreadable answer may belong to any."""
         self.counts.bad_answers += 1
         link.refusal = ProtocolError(
             f"this client cannot read a message from {link.address}: {text}"
@@ -684,8 +721,7 @@ class Session:
                 self._outages.note(who, now)
 
     def _outage_error(self, attempt: Attempt, now: float) -> TierclusterError | None:
-        """The error to fail with at once, if earlier calls have waited in vain for all members that
-        this one needs."""
+        """Return an error to fail fast with if all members that the call needs are in an outage."""
         absent = self.members.absent(attempt)
         call = attempt.number
         self._step_at = min(self._step_at, now + PROBE_S)
@@ -695,7 +731,7 @@ class Session:
         return self.members.unreachable_error(absent)
 
     def _send(self, attempt: Attempt, subcall: Subcall, now: float) -> bool:
-        """False if the link has no room for it."""
+        """Send or resend a subcall's request; return False if the link has no room for it."""
         router = self.feed.router
         members = self.members
         operation = attempt.operation
@@ -727,12 +763,17 @@ class Session:
         return True
 
     def _enter_window(self, node: str, size_bytes: int) -> bool:
-        """Whether another large write may begin. Those whose bodies wait at the node count, too:
-        their second headers must not be late behind further bodies."""
+        """Reserve room for a large write within WINDOW_BYTES, and return whether there was any.
+
+        Refused writes whose bodies the node has kept count, too. Their retries must not be delayed
+        behind further bodies.
+        """
         if self._windows is None:
             self._windows = Counter()
             for attempt in self._attempts.values():
-                for subcall in () if attempt.is_done else attempt.subcalls:
+                if attempt.is_done:
+                    continue
+                for subcall in attempt.subcalls:
                     self._windows[subcall.node or subcall.body_at[0]] += subcall.large_bytes
         has_room = self._windows[node] < WINDOW_BYTES
         self._windows[node] += size_bytes if has_room else 0
@@ -744,8 +785,8 @@ class Session:
             return True
         if self._small_windows is None:
             self._small_windows = Counter()
-            for attempt, one in self._pending.values():
-                self._small_windows[one.node] += _small_bytes(attempt.operation, one.subset)
+            for attempt, sent in self._pending.values():
+                self._small_windows[sent.node] += _small_bytes(attempt.operation, sent.subset)
         has_room = self._small_windows[link.node] < link.window.size_bytes
         self._small_windows[link.node] += size_bytes if has_room else 0
         return has_room
@@ -767,7 +808,7 @@ class Session:
     # --- the whole session ------------------------------------------------------------------------
 
     def forget_outages(self) -> None:
-        """The members are known to be back, so calls wait for them again. From any thread."""
+        """Let calls wait for members again that are known to be back. Any thread may call this."""
         self._outages.current.clear()
 
     def use_keys(self, keys: CurveKeys) -> None:
@@ -786,7 +827,7 @@ class Session:
 
 
 def _large_bytes(operation: Operation, subset: KeyIndices) -> int:
-    """The size of the values in a request, if they are large; else 0."""
+    """Return the size of a write's values if it is at least LARGE_BYTES, or else 0."""
     if not operation.is_write or operation.total_size() < LARGE_BYTES:
         return 0
     size_bytes = sum(map(operation.size, subset))
@@ -794,7 +835,7 @@ def _large_bytes(operation: Operation, subset: KeyIndices) -> int:
 
 
 def _small_bytes(operation: Operation, subset: KeyIndices) -> int:
-    """The size of the values in a request, if they count for a `Window`; else 0."""
+    """Return the size of a write's values if the link's `Window` applies to it, or else 0."""
     size_bytes = sum(map(operation.size, subset)) if operation.is_write else 0
     return size_bytes if TINY_BYTES <= size_bytes < LARGE_BYTES else 0
 
@@ -810,7 +851,7 @@ def _new_request(attempt: Attempt, subcall: Subcall, link: Link, rid: int, size_
 
 
 def _repetition(attempt: Attempt, subcall: Subcall, link: Link, size_bytes: int) -> Sent:
-    """The same request again. Its deadline moves only as far as the node remembers it."""
+    """Prepare a resend, extending its deadline only while the node still remembers the request."""
     # That limit stays, even if our estimate of the node's clock has changed:
     # 1. We read a reply two seconds late, and take the node's clock to be that far behind.
     # 2. We send an INCR, whose deadline is therefore two seconds early.
@@ -832,8 +873,11 @@ def _give_up(attempt: Attempt, error: TierclusterError) -> None:
 def _subsets_by_link(
     operation: Operation, router: Router, links: Mapping[str, Link]
 ) -> Sequence[tuple[Link, KeyIndices]]:
-    """The subset of each owner with the connection to it. Empty if the fast path cannot be tried: a
-    connection is missing or slow, or the keys do not fit in one message."""
+    """Pair the link to each owner with the indices of that owner's keys, for the fast path.
+
+    The result is empty if the fast path cannot be used: a connection is missing or slow, or the
+    keys do not fit in one message.
+    """
     keys = operation.keys
     size_bytes = operation.total_size()
     if len(keys) == 1:
@@ -861,8 +905,7 @@ def _subsets_by_link(
 
 @dataclass(slots=True)
 class _InFlight:
-    """A request of the fast path. ``way``: the connection that delivers its reply. For the other
-    fields see `Sent`."""
+    """An unanswered request of the fast path, whose reply will come on ``way``. See `Sent`."""
 
     way: Direct | Link
     link: Link
@@ -873,8 +916,13 @@ class _InFlight:
 
 
 class _Detour(NamedTuple):
-    """Why the fast path ends: an unexpected ``reply``, a message that is ``invalid``, keys that are
-    ``left`` to request again, or, if none of these, silence."""
+    """Why a call leaves the fast path. If no field is set, the reply did not come in time.
+
+    Attributes:
+        reply: An unexpected reply.
+        invalid: Why a received message could not be decoded.
+        left: The indices of keys that must be requested again.
+    """
 
     reply: Reply | None = None
     invalid: str = ""
@@ -895,10 +943,11 @@ class SharedSession:
 
     Connections are bounded this way, and yet no call waits for another: a queue for the pool's
     sessions would make calls to healthy nodes wait behind those to a node that hangs. It belongs to
-    one process. Its inbox holds at most one call of each thread or task."""
+    one process. Its inbox holds at most one call of each thread or task.
+    """
 
     def __init__(self, pool: Pool) -> None:
-        """Unavailable if the process has run out of file descriptors."""
+        """Create the wake-up pipe, raising Unavailable if no file descriptors are left."""
         try:
             self._woken, self._waker = pollable_pipe()
         except OSError as error:
@@ -926,7 +975,8 @@ class SharedSession:
         try:
             self.submit(call, timeout)
             while not done.acquire(timeout=max(operation.until - monotonic(), 0.0) + LATE_S):
-                if monotonic() >= operation.until:  # else that thread has postponed it
+                # Otherwise the session's thread has extended the deadline.
+                if monotonic() >= operation.until:
                     raise DeadlineExceeded(
                         "no response in time: the client's background thread did not run"
                     )
@@ -948,7 +998,7 @@ class SharedSession:
         self._wake()
 
     def withdraw(self, call: SharedCall) -> None:
-        """The caller has stopped waiting: nothing more is sent for it."""
+        """Cancel a call whose caller has stopped waiting, so that nothing more is sent for it."""
         call.is_withdrawn = True
         with suppress(ValueError):  # the thread has taken it
             self._inbox.remove(call)
@@ -957,7 +1007,7 @@ class SharedSession:
         self._wake()
 
     def close(self) -> None:
-        """The pool is closed: the thread ends with its last call."""
+        """Wait briefly for the thread, which ends with its last call once the pool is closed."""
         self._wake()
         self.thread.join(LATE_S)
 
@@ -1021,7 +1071,11 @@ class SharedSession:
 
 
 class SharedCall:
-    """``finish`` is called in the session's thread, with the error of the operation or None."""
+    """A call that is submitted to a `SharedSession`.
+
+    Attributes:
+        finish: Called in the session's thread, with the operation's error or None.
+    """
 
     __slots__ = ("attempt", "finish", "is_withdrawn", "operation")
 
@@ -1040,26 +1094,28 @@ class _ProcessSessions:
     def __init__(self) -> None:
         self.process = process()
         self.idle: deque[Session] = deque()
-        self.shared: dict[str, SharedSession] = {}  # one or none
+        self.shared: dict[str, SharedSession] = {}  # at most one; a dict, as `setdefault` is atomic
         self.sockets = _ProcessSockets()
         # Runs when this object is collected, whether or not the client was closed.
         weakref.finalize(self, self.sockets.end, everything=True).atexit = False
 
 
 class _ProcessSockets:
-    """The ZeroMQ context of one process, and the sockets of each session in it. It refers to
-    sessions only weakly, because it outlives them."""
+    """The ZeroMQ context of one process, and the sockets of each session in it.
+
+    It refers to the sessions only weakly, because it outlives them.
+    """
 
     def __init__(self) -> None:
         self._pid = os.getpid()
-        self._contexts: dict[str, Context] = {}  # one or none
+        self._contexts: dict[str, Context] = {}  # at most one; a dict, as `setdefault` is atomic
         self._outages = Outages()
         self._shadows: dict[Context, weakref.ref[Session]] = {}
 
     def session(
         self, seeds: Iterable[str], keys: CurveKeys | None, router: Router | None
     ) -> Session:
-        """A new session, closed when it is collected. It opens nothing before it is used."""
+        """Create a session that connects on first use, and is closed when garbage-collected."""
         context = self._contexts.get("ours") or self._first(new_context(has_many=True))
         shadow = share(context)
         session = Session(shadow, seeds, keys, router, outages=self._outages)
@@ -1089,8 +1145,7 @@ class _ProcessSockets:
             self._shadows.pop(shadow, None)
 
     def end(self, *, everything: bool = False) -> None:
-        """End the context unless a session uses it. ``everything``: close the sockets of all
-        sessions first."""
+        """Terminate the context unless a session uses it; ``everything`` first closes them all."""
         if os.getpid() != self._pid:
             return
         for shadow, known in list(self._shadows.items()):
