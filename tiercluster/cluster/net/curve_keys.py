@@ -48,9 +48,14 @@ KEY_CHARACTERS = 40
 
 @dataclass(frozen=True, slots=True)
 class CurveKeys:
-    """A client's key pair and the cluster's public key (Z85 text). ``others``: further public keys
-    that a member may present during a rotation; ``directory``: where the keys were read, unless
-    from a line; ``reload`` reads them again, or raises ValueError."""
+    """A client's key pair and the cluster's public key, all in Z85 encoding.
+
+    Attributes:
+        server: The cluster's current public key.
+        others: Further public keys that a member may present during a key rotation.
+        directory: Where the keys were read; empty if they came from a credential string.
+        reload: Reads the keys from that directory again, or raises ValueError.
+    """
 
     public: bytes
     secret: bytes = field(repr=False)
@@ -61,15 +66,21 @@ class CurveKeys:
 
 
 def make_keys(directory: str | os.PathLike[str], name: str) -> Path:
-    """Make one key pair, ``name.key`` and ``name.key_secret`` (mode 0600), and return the public
-    key's file. FileExistsError if the pair exists."""
+    """Create a key pair in the files ``name.key`` and ``name.key_secret``, with mode 0600.
+
+    Returns:
+        The path of the public key's file.
+
+    Raises:
+        FileExistsError: The pair exists already.
+    """
     folder = Path(directory)
     folder.mkdir(parents=True, exist_ok=True)
     secret = folder / f"{name}.key_secret"
     if secret.exists():
         raise FileExistsError(f"{secret} exists; remove it first to create a new key")
     files = secret, folder / f"{name}.key"
-    for file in files:  # not by the umask, which all threads of the process share
+    for file in files:  # set the mode without changing the umask, which all threads share
         file.touch(0o600)
     try:
         zmq.auth.create_certificates(str(folder), name)
@@ -84,8 +95,10 @@ def make_keys(directory: str | os.PathLike[str], name: str) -> Path:
 
 
 def check_directory(directory: str | os.PathLike[str]) -> None:
-    """ValueError if a key or a line was given instead of a directory of keys; the message does not
-    quote it."""
+    """Raise ValueError if a key or a credential string was given instead of a directory.
+
+    The message does not quote the argument, which may be a secret.
+    """
     text = os.fspath(directory)
     if is_line(text):
         raise ValueError("a node needs a credentials directory, but this is a client's line")
@@ -94,8 +107,15 @@ def check_directory(directory: str | os.PathLike[str]) -> None:
 
 
 def load_client_keys(credentials: str | os.PathLike[str], name: str = CLIENT) -> CurveKeys:
-    """A client's key pair and the cluster's public keys, from a directory or a line. ValueError
-    names a missing or invalid file."""
+    """Load a client's key pair and the cluster's public keys.
+
+    Args:
+        credentials: A key directory, or a one-line credential string.
+        name: The name of the client's key files in the directory.
+
+    Raises:
+        ValueError: The string is invalid, or a file is missing or invalid.
+    """
     if is_line(text := os.fspath(credentials)):
         return _keys_of(parse_line(text))
     check_directory(text)
@@ -118,14 +138,18 @@ def _keys_of(line: Line) -> CurveKeys:
 
 
 def line_of(keys: CurveKeys, hmac_key: bytes = b"") -> str:
-    """These keys as one line, which is a secret."""
+    """Encode the keys as a one-line credential string, which must be kept secret."""
     secret, *servers = map(z85.decode, (keys.secret, keys.server, *keys.others))
     return format_line(Line(secret, tuple(servers), hmac_key))
 
 
 def renewed(keys: CurveKeys) -> CurveKeys:
-    """Reload the keys from their directory. Returns the same object if they are unchanged,
-    unreadable (a rotation may be under way), or did not come from a directory."""
+    """Reload the keys from their directory.
+
+    Returns:
+        The new keys. ``keys`` itself if they are unchanged, are unreadable (a rotation may be under
+        way), or did not come from a directory.
+    """
     if keys.reload is None:
         return keys
     try:
@@ -136,19 +160,24 @@ def renewed(keys: CurveKeys) -> CurveKeys:
 
 
 def server_keys(directory: Path) -> tuple[bytes, ...]:
-    """The public keys that members may present, the current one first."""
+    """Return the public keys that members may present, the current key first."""
     return read_generations(directory / f"{SERVER}.key")
 
 
 def read_generations(file: Path) -> tuple[bytes, ...]:
-    """The public key in this file, then those that follow or precede it in a rotation."""
+    """Read the public key in this file, and then its next and previous keys in a rotation."""
     others = (file.parent / generation / file.name for generation in (NEXT, OLD))
     return tuple(map(read_public, (file, *filter(is_in_rotation, others))))
 
 
 def is_in_rotation(file: Path) -> bool:
-    """Whether this public file in ``next/`` or ``old/`` exists, and belongs to the current key of
-    its name. ValueError if either is unreadable."""
+    """Return whether this public key file in ``next/`` or ``old/`` exists and is valid.
+
+    The file is valid only if it was written for the current key of the same name.
+
+    Raises:
+        ValueError: This file or the current key's file is unreadable.
+    """
     current = file.parents[1] / file.name
     if not (is_present(file) and is_present(current)):
         return False
@@ -168,7 +197,11 @@ def _rotation_text(public: bytes, current: bytes) -> bytes:
 
 
 def is_present(path: Path) -> bool:
-    """ValueError if there is no telling, as in a folder of another user."""
+    """Return whether the path exists.
+
+    Raises:
+        ValueError: Its directory is unreadable, for example because another user owns it.
+    """
     with _unless_absent(path):
         path.stat()
         return True
@@ -176,8 +209,11 @@ def is_present(path: Path) -> bool:
 
 
 def files_in(folder: Path) -> list[Path]:
-    """Sorted; none if there is no such folder. ValueError if it is unreadable, which `glob` would
-    take for empty."""
+    """List a folder's files in sorted order. A missing folder counts as empty.
+
+    Raises:
+        ValueError: The folder is unreadable, which `glob` would mistake for empty.
+    """
     with _unless_absent(folder):
         return sorted(folder.iterdir())
     return []
@@ -201,7 +237,7 @@ def _unreadable(path: Path, error: OSError) -> ValueError:
 
 
 def read_pair(path: Path) -> tuple[bytes, bytes]:
-    """(public, secret); ValueError if one is missing or they do not match."""
+    """Read the public and the secret key; ValueError if one is missing or they do not match."""
     public, secret = _read(path)
     if secret is None:
         raise ValueError(f"{path} holds no secret key")
@@ -211,13 +247,15 @@ def read_pair(path: Path) -> tuple[bytes, bytes]:
 
 
 def read_public(path: Path) -> bytes:
-    """The public key in a file; ValueError says what is wrong with the file."""
+    """Read the public key in a file; ValueError if the file is unreadable or invalid."""
     return _read(path)[0]
 
 
 def _read(path: Path) -> tuple[bytes, bytes | None]:
-    """Read a certificate. Error texts of other libraries are not passed on: they may quote the
-    file."""
+    """Read a certificate, and return its public key and its secret key, if it has one.
+
+    Error messages of other libraries are not passed on, because they may quote the file.
+    """
     try:
         is_small = path.stat().st_size <= MAX_FILE_BYTES and path.is_file()  # devices never end
         public, secret = zmq.auth.load_certificate(path) if is_small else (b"", None)
@@ -233,5 +271,5 @@ def _read(path: Path) -> tuple[bytes, bytes | None]:
 def _is_key(text: bytes) -> bool:
     try:
         return len(text) == KEY_CHARACTERS and len(z85.decode(text)) == KEY_BYTES
-    except (KeyError, struct.error):  # not a Z85 character; five that exceed 32 bits
+    except (KeyError, struct.error):  # not a Z85 character, or a group of five exceeds 32 bits
         return False

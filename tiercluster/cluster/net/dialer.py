@@ -1,4 +1,4 @@
-"""A DEALER to one peer, which it may reach in several ways.
+"""A ZeroMQ DEALER connection to one peer, whose key and address may change.
 
 A `Way` is a server key and an IP address. A peer has several keys during a rotation. It may have
 moved, and a host name may resolve to several addresses, or to a new one.
@@ -21,8 +21,12 @@ from .sockets import Socket, try_send
 
 
 class Way(NamedTuple):
-    """``server``: the key that the peer must present, None without keys. ``endpoint``: an IP
-    address and port."""
+    """One combination of key and address at which a peer may be reachable.
+
+    Attributes:
+        server: The public key that the peer must present; None without encryption.
+        endpoint: An IP address and port.
+    """
 
     server: bytes | None
     endpoint: str
@@ -30,7 +34,7 @@ class Way(NamedTuple):
 
 Open = Callable[[Way], Socket]
 
-REPLACED_S = 1.0  # messages on the old connection may still arrive
+REPLACED_S = 1.0  # a replaced socket stays open this long, because messages may still arrive
 REDIAL_S = 1.0  # minimum time between reconnects while the wrong node answers
 
 
@@ -39,9 +43,16 @@ def _nothing(socket: Socket) -> None:
 
 
 class Dialer:
-    """``open_`` creates a socket for one `Way` to ``address``, whose server has one of ``keys``.
-    The socket must be IMMEDIATE, so that it accepts messages only while connected. ``opened`` and
-    ``closing`` are called for each socket, so that the caller can poll it."""
+    """A connection to one peer, which tries all of the peer's possible keys and IP addresses.
+
+    Args:
+        open_: Creates the socket for one `Way`. The socket must be IMMEDIATE, so that it accepts
+            messages only while connected.
+        address: The peer's host and port.
+        keys: The public keys that the peer may present.
+        opened: Called with each new socket, so that the caller can poll it.
+        closing: Called with each socket before it is closed.
+    """
 
     def __init__(
         self,
@@ -58,7 +69,7 @@ class Dialer:
         self._closing = closing
         self._way: Way | None = None
         self._socket: Socket | None = None  # in use
-        self._peer_key: bytes | None = None  # that the peer has presented on it
+        self._peer_key: bytes | None = None  # the key that the peer has presented on `_socket`
         self._candidates: dict[Way, Socket] = {}
         self._replaced: Socket | None = None
         self._replaced_closes_at = self._reconnect_at = 0.0
@@ -71,16 +82,21 @@ class Dialer:
         return (*candidates,) if self._socket is None else (*candidates, self._socket)
 
     def renew(self, open_: Open, keys: Sequence[bytes | None]) -> None:
-        """Connect with these keys from now on. The socket in use stays until a new one has
-        connected, unless the key that its peer has presented is no longer among them."""
-        self._open, self._keys, self._way = open_, tuple(keys), None
+        """Connect with these keys from now on.
+
+        The socket in use stays until a new one has connected, unless its peer's key is no longer
+        among ``keys``.
+        """
+        self._open = open_
+        self._keys = tuple(keys)
+        self._way = None
         self._close_candidates()
         if self._peer_key not in self._keys:
             self.close()
         self._search()
 
     def use_addresses(self, addresses: Sequence[str]) -> None:
-        """Try all of these whenever there is no connection."""
+        """Set the addresses to try whenever there is no connection."""
         self._addresses = deque(dict.fromkeys(addresses))
 
     def reconnect(self) -> None:
@@ -88,7 +104,7 @@ class Dialer:
         now = monotonic()
         if self._socket is not None and now >= self._reconnect_at:
             self._reconnect_at = now + REDIAL_S
-            self._addresses.rotate()  # of those that connect at once, the first is used
+            self._addresses.rotate()  # if several addresses connect at once, the first wins
             self.renew(self._open, self._keys)
 
     def send(self, frames: Sequence[bytes]) -> bool:
@@ -113,7 +129,7 @@ class Dialer:
 
     def _search(self) -> None:
         """Try every currently known `Way` except the one in use."""
-        endpoints = [one for address in self._addresses for one in NAMES.endpoints(address)]
+        endpoints = [found for address in self._addresses for found in NAMES.endpoints(address)]
         ways = [Way(key, endpoint) for endpoint in endpoints for key in self._keys]
         for way in [way for way in self._candidates if way not in ways]:
             self._close(self._candidates.pop(way))
@@ -124,8 +140,10 @@ class Dialer:
 
     def _use(self, way: Way) -> None:
         self._close_replaced()
-        self._replaced, self._replaced_closes_at = self._socket, monotonic() + REPLACED_S
-        self._way, self._socket = way, self._candidates.pop(way)
+        self._replaced = self._socket
+        self._replaced_closes_at = monotonic() + REPLACED_S
+        self._way = way
+        self._socket = self._candidates.pop(way)
         self._peer_key = way.server
         self._close_candidates()
 

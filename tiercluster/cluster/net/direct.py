@@ -33,20 +33,24 @@ from tiercluster.tiermap import process_of
 from .stream import Stream
 
 QUICK_WAIT_MS = 5  # how long the fast path waits on one socket before the session polls all
-GREETING_S = 3.0  # for each step of the greeting
-MAX_UNSENT_BYTES = 128 * 2**20  # of large requests that wait for room in the socket
+GREETING_S = 3.0  # the timeout of each step of the handshake
+MAX_UNSENT_BYTES = 128 * 2**20  # the limit on large requests waiting for room in the socket
 # A firewall may forget an idle connection without telling either end. ZeroMQ's is never idle.
 # So after DOUBT_S without an answer the member is greeted again, and requests take ZeroMQ until
 # anything arrives. That includes the first repetition of a request (`attempt.SILENCE_S`).
 DOUBT_S = 0.1
-SILENT_S = 3.0  # without an answer: the connection is broken
+SILENT_S = 3.0  # after this long without an answer, the connection counts as broken
 
 ConnectDirect = Callable[[str, int], _socket.socket]
 
 
 class Offer(NamedTuple):
-    """A member's offer of a direct connection. ``process``: the one to expect at ``port``;
-    ``ticket``: None for plain TCP."""
+    """A member's offer of a direct connection.
+
+    Attributes:
+        process: The id of the process that must answer at ``port``.
+        ticket: The credentials for TLS; None for plain TCP.
+    """
 
     process: str
     port: int
@@ -54,7 +58,7 @@ class Offer(NamedTuple):
 
 
 def offer_in(welcome: Welcome, body: bytes, *, has_keys: bool) -> Offer | None:
-    """The offer in the answer to a greeting. With keys, one of plain TCP does not count."""
+    """Extract the offer from a member's `Welcome`. A client with keys ignores plain TCP offers."""
     process = process_of(welcome.incarnation)
     if has_keys:
         ticket = Ticket.decode(body)
@@ -63,8 +67,14 @@ def offer_in(welcome: Welcome, body: bytes, *, has_keys: bool) -> Offer | None:
 
 
 class Direct:
-    """``client``: our id. ``is_used``: it has been ready. ``is_watched``: whoever waits for this
-    connection was told that it `is_writing`."""
+    """A TCP connection to one member, which bypasses ZeroMQ's threads.
+
+    Attributes:
+        is_ready: The handshake has succeeded, and the connection has not broken since.
+        is_broken: The connection has failed for good, and must be closed.
+        is_used: The connection was ready at some time, so requests may have been sent on it.
+        is_watched: The poller has been told to wait until the socket is writable; see `is_writing`.
+    """
 
     __slots__ = (
         "__weakref__",
@@ -100,11 +110,21 @@ class Direct:
         self._unsent: deque[bytes | memoryview] = deque()
         self._unsent_bytes = 0
         self._is_expecting = False  # a request was sent, and nothing has arrived since
-        self._is_in_doubt = False
+        self._is_in_doubt = False  # silent for DOUBT_S, so requests take ZeroMQ for now
         self._silent_since = 0.0
-        self._begun_at, self._begun_bytes = 0.0, 0  # of an incomplete reply, at the last look
+        self._begun_at = 0.0  # when the incomplete reply was first seen
+        self._begun_bytes = 0  # how much of that reply had arrived at the last check
         self._stepped_at = now  # when the greeting last made progress
-        hello = joined(encode_request(Request(Kind.HELLO, 0, 0, 0, client, False, Hello())))
+        request = Request(
+            Kind.HELLO,
+            rid=0,
+            map_version=0,
+            deadline_ms=0,
+            client=client,
+            retry=False,
+            fields=Hello(),
+        )
+        hello = joined(encode_request(request))
         self._hello = hello
         self._greeting = offer.ticket.token + hello if offer.ticket else hello
         self.greet(now)
@@ -117,8 +137,10 @@ class Direct:
     # --- the greeting -----------------------------------------------------------------------------
 
     def greet(self, now: float, slack_s: float = 0.0) -> None:
-        """Advance the handshake. Its time counts from the last step, as a client takes steps only
-        while it makes calls."""
+        """Advance the handshake without blocking.
+
+        The timeout counts from the last step, because a client takes steps only during its calls.
+        """
         before = self._greeting, self.is_writing
         try:
             self._step()
@@ -131,7 +153,7 @@ class Direct:
 
     def _step(self) -> None:
         if self._greeting:
-            if self._stream.open():  # only now is it known who would get the token
+            if self._stream.open():  # send the token only once the peer is authenticated
                 greeting, self._greeting = self._greeting, b""
                 self._enqueue(greeting)
         elif self._unsent:
@@ -156,9 +178,14 @@ class Direct:
         return bool(self._unsent) or self._stream.has_unsent
 
     def send(self, frames: list[bytes]) -> bool:
-        """Send what the socket takes now, and leave the rest to `proceed`. A large body is not
-        copied, so it must not change. False if the message must be sent over ZeroMQ instead: a
-        small one never waits behind others."""
+        """Send as much of a message as the socket takes now, and leave the rest to `proceed`.
+
+        A large body is not copied, so it must not change.
+
+        Returns:
+            False if the message must go over ZeroMQ instead. A small message never queues here
+            behind others.
+        """
         is_large = len(frames[-1]) >= LARGE_BYTES
         if self._is_in_doubt or self._unsent_bytes > (MAX_UNSENT_BYTES if is_large else 0):
             return False
@@ -175,12 +202,12 @@ class Direct:
         return not self.is_broken
 
     def begin_wait(self, now: float) -> None:
-        """A silence counts from now, unless one has begun or no answer is expected."""
+        """Start timing the member's silence, if an answer is expected and no timer is running."""
         if not self._silent_since and (self._is_expecting or self._unsent):
             self._silent_since = now
 
     def proceed(self, now: float, slack_s: float = 0.0) -> None:
-        """Send more of what waits, and notice a silence. ``slack_s``: see `RoundTrip`."""
+        """Send more queued bytes, and check for a silent member. ``slack_s``: see `RoundTrip`."""
         if self._unsent and self._flush():
             self._is_expecting = True
             self._is_in_doubt = False
@@ -201,7 +228,7 @@ class Direct:
         self._flush()
 
     def _flush(self) -> bool:
-        """True if the socket has taken something."""
+        """Write queued bytes to the socket, and return whether it has accepted any."""
         unsent = self._unsent
         before = self._unsent_bytes
         try:
@@ -226,8 +253,10 @@ class Direct:
         return self._begun_bytes not in (0, before) and now >= self._begun_at + RECEIVING_S
 
     def frames(self, waits: bool = True) -> list[bytes] | None:
-        """The next message; None if there is none, or none is complete after about QUICK_WAIT_MS.
-        It does not wait while a request is only partly sent."""
+        """Receive the next message, or return None if none is complete.
+
+        With ``waits``, this blocks for about QUICK_WAIT_MS, unless a request is only partly sent.
+        """
         arrived = self._arrived
         reader = self._reader
         until = 0.0
@@ -257,7 +286,7 @@ class Direct:
 def _stream_of(connection: _socket.socket, ticket: Ticket | None) -> Stream:
     if ticket is None:
         return Stream(connection)
-    # Not earlier: `ssl` is slow to import, and gevent must be able to patch it first.
+    # Imported late: `ssl` is slow to import, and gevent must be able to patch it first.
     from .tls import PinnedStream  # noqa: PLC0415
 
     return PinnedStream(connection, ticket.fingerprint)

@@ -1,5 +1,7 @@
-"""The link to one member: a DEALER socket, its monitor, the member's clock, and a direct
-connection (`direct`) if the member offers one.
+"""The link from a client to one member.
+
+A link has a DEALER socket, its monitor, an estimate of the member's clock, and a direct connection
+(`direct`) if the member offers one.
 
     DOWN --connected--> UP --answered the greeting--> READY
       ^------------------+-------lost-------------------+
@@ -55,17 +57,17 @@ if TYPE_CHECKING:
 SWITCH_S = 0.5  # how long one IP address of a host name is tried, if it does not answer
 RETRY_S = 1.0
 DIRECT_AGAIN_S = 10.0  # between two attempts to open a direct connection
-EVENTS_LOST_S = 0.5  # the longest wait for links, whatever their session says
+EVENTS_LOST_S = 0.5  # the longest single wait on links, in case a wake-up event was lost
 QUICK_S = 0.25  # a write that arrives within this time needs no special care
 _DAY_S = 86_400.0
-_EPOCHS = count(1)  # of all links: a member may be reached by one, and then by another
+_EPOCHS = count(1)  # shared by all links, because a member may move from one link to another
 
 # The ZeroMQ socket.
 SEND_QUEUE = 100  # messages
 HEARTBEAT_MS = 100
 LONGEST_MESSAGE_MS = 300_000  # either side hangs up if no whole message has come for so long
 HANDSHAKE_MS = 10_000
-FRAME_BYTES = 48  # on the wire around a frame, with encryption, at most
+FRAME_BYTES = 48  # the most overhead per frame on the wire, including encryption
 RECONNECT_MS = 20
 MAX_RECONNECT_MS = 600_000  # if nobody reads the monitor; otherwise we retry every RETRY_S
 
@@ -92,11 +94,14 @@ class Link:
     """The connection to one member.
 
     Attributes:
-        forwarder: Carries it through the SOCKS5 proxy at ``proxy``, if one is given.
+        forwarder: Tunnels the connection through the SOCKS5 proxy at ``proxy``, if one is given.
+        node: The member's id; empty while unknown.
+        cluster: The identity of the cluster that has answered on this connection; None before that.
         epoch: Changes with each new connection; 0 before the first.
-        failed_at: When the last attempt to connect failed, 0 after a success.
+        is_up: ZeroMQ's handshake has succeeded. The link `is_ready` once the member has answered.
+        failed_at: When the last attempt to connect failed; 0 after a success.
         refusal: Why the member cannot be used, judging by its answers.
-        quick_bytes: A smaller write is expected to arrive within QUICK_S.
+        quick_bytes: A write smaller than this is expected to arrive within QUICK_S.
     """
 
     __slots__ = (
@@ -163,12 +168,12 @@ class Link:
         self.is_key_refused = False  # the latest events show a key mismatch
         self.failed_at = 0.0
         self.refusal: TierclusterError | None = None
-        self.greeted_at = 0.0  # 0: not since it came up
+        self.greeted_at = 0.0  # when we last sent a HELLO; 0 if none on this connection
         self.offset_ms: float | None = None  # the member's clock minus ours, None: unknown
         self.silent_since = 0.0  # time of the first unanswered request, 0: none
-        self.offer: Offer | None = None  # ends with the connection that brought it
+        self.offer: Offer | None = None  # of a direct connection; void after a disconnect
         self.direct: Direct | None = None
-        self._direct_at = 0.0  # when one may be opened
+        self._direct_at = 0.0  # the earliest time for the next direct connection
         self.has_sent = False  # over ZeroMQ, since `is_readable` was last checked
         self.socket: Socket = context.socket(zmq.DEALER)
         self.monitor: Socket = context.socket(zmq.PAIR)
@@ -195,7 +200,7 @@ class Link:
         self.socket.connect(f"tcp://{self.endpoint}")
 
     def _endpoints(self) -> tuple[str, ...]:
-        """A proxy resolves the name itself."""
+        """Return the IP endpoints to dial: only the local forwarder's if there is a proxy."""
         return (self.forwarder.endpoint,) if self.forwarder else NAMES.endpoints(self.address)
 
     def _disconnect(self) -> None:
@@ -236,8 +241,12 @@ class Link:
         self._reconnect()
 
     def _try_other_key(self) -> bool:
-        """Expect another key of the cluster: a member may present one during a rotation. False once
-        all were tried twice, because a failure may belong to the connection just closed."""
+        """Reconnect expecting another of the cluster's keys, as is needed during a rotation.
+
+        Returns:
+            False once all keys were tried twice. Once is not enough, because a reported failure may
+            belong to the connection that was just closed.
+        """
         if self._keys is None or not self._keys.others:
             return False
         self._server_key += 1
@@ -246,8 +255,11 @@ class Link:
         return self._wrong_keys <= 2 * len(self._keys.others)
 
     def _try_other_address(self, now: float) -> bool:
-        """Switch to another IP address, if the name has several, or has moved. False if that was
-        tried less than SWITCH_S ago."""
+        """Switch to another IP address, if the host name has several or has moved.
+
+        Returns:
+            False if there is no other address, or the last switch was less than SWITCH_S ago.
+        """
         known = self._endpoints()
         if self.endpoint in known:
             if len(known) < 2 or now < self._switch_at:
@@ -259,13 +271,13 @@ class Link:
         return True
 
     def reconnect_later(self, now: float) -> None:
-        """The wrong node answers here: resolve the name again and reconnect after RETRY_S."""
+        """Disconnect from a wrong node, then resolve the name and reconnect after RETRY_S."""
         self._disconnect()
         self.failed_at = now
         self._retry_at = now + RETRY_S
 
     def redial(self) -> None:
-        """The member is known to be back: do not wait for the next attempt, up to RETRY_S away."""
+        """Reconnect at once to a member that is known to be back, without waiting for RETRY_S."""
         if not self.is_up and self.refusal is None:
             self.failed_at = self._retry_at = 0.0
             self._reconnect()
@@ -298,7 +310,7 @@ class Link:
         seen = [event for event, _ in events]
         keys_in_doubt = not self.is_up and not DOUBTFUL.isdisjoint(seen)
         self.is_key_refused = keys_in_doubt and self._keys is not None
-        # Once for all these events: the older failures belong to the same key.
+        # Switch keys only once per batch of events: all its failures belong to the same key.
         if not self.is_up and not OTHER_KEY.isdisjoint(seen) and self._try_other_key():
             self.failed_at = 0.0
         if not self.endpoint:
@@ -309,7 +321,7 @@ class Link:
         return self._feel_pulse(now) or bool(seen)
 
     def _feel_pulse(self, now: float) -> bool:
-        """Connect anew if the connection is dead; True if so."""
+        """Reconnect if `Pulse` finds the connection dead, and return whether it was dead."""
         pulse = self.pulse
         is_due = pulse.phase is not Phase.IDLE and pulse.is_look_due(now)
         is_dead = is_due and pulse.look(now, has_message=is_readable(self.socket))
@@ -324,12 +336,12 @@ class Link:
             self.path = Path(endpoint, self.round_trip.slack_s)
 
     def measure(self, seconds: float) -> None:
-        """A small request has taken so long."""
+        """Update the round-trip estimate with the duration of a small request."""
         self.round_trip.measure(seconds)
         self._update_path()
 
     def note_write(self, size_bytes: int, seconds: float) -> None:
-        """A large write has been answered after so long."""
+        """Update ``quick_bytes`` from the size and the duration of an answered large write."""
         if seconds < QUICK_S:
             self.quick_bytes = max(self.quick_bytes, size_bytes * QUICK_S / max(seconds, 0.001))
         else:
@@ -342,9 +354,11 @@ class Link:
             self.failed_at = now
 
     def _retry(self, now: float) -> None:
-        """Reconnect every RETRY_S while the connection is down. ZeroMQ itself retries less and less
-        often, because its monitor queues the events of every attempt until they are read, perhaps
-        days later. Failures that old are ignored."""
+        """Reconnect every RETRY_S while the connection is down.
+
+        ZeroMQ's own retries are set to back off, because its monitor queues the events of every
+        attempt until they are read, perhaps days later. Failures that old are ignored.
+        """
         is_old = now - self._monitor_read_at > RETRY_S
         self._monitor_read_at = now
         if self.is_up or not self.failed_at:
@@ -406,8 +420,10 @@ class Link:
     # --- the direct connection --------------------------------------------------------------------
 
     def open_direct(self, connect: ConnectDirect, client: bytes, now: float) -> bool:
-        """Begin to open one, if the member offers it and it is time to try; True if so. Behind a
-        proxy there is none: the time that it would save is nothing beside the proxy's own."""
+        """Start a direct connection if one is offered and due, and return whether it started.
+
+        None is opened behind a proxy, whose latency dwarfs the time that would be saved.
+        """
         if self.offer is None or self.forwarder or now < self._direct_at:
             return False
         self._direct_at = now + DIRECT_AGAIN_S
@@ -418,7 +434,7 @@ class Link:
         return True
 
     def close_direct(self) -> None:
-        """If it was in use, pending requests are resent, as after any lost connection."""
+        """Close the direct connection. If it was in use, pending requests will be resent."""
         direct, self.direct = self.direct, None
         if direct is not None:
             self.epoch = next(_EPOCHS) if direct.is_used else self.epoch
@@ -432,16 +448,18 @@ class Link:
         return not self.is_closed and try_send(self.socket, frames)
 
     def send_request(self, frames: list[bytes]) -> Direct | Link | None:
-        """Send a request, directly if possible. Returns the connection whose `frames` will deliver
-        the answer; None if it could not be sent."""
+        """Send a request, over the direct connection if possible.
+
+        Returns:
+            The connection whose `frames` will deliver the answer; None if nothing could be sent.
+        """
         direct = self.direct
         if direct is not None and direct.is_ready and direct.send(frames):
             return direct
         return self if self.send(frames) else None
 
     def frames(self, waits: bool = True) -> list[bytes] | None:
-        """The next message over ZeroMQ; None if there is none, or none comes within
-        QUICK_WAIT_MS."""
+        """Receive a ZeroMQ message, or return None. ``waits`` blocks for up to QUICK_WAIT_MS."""
         if not waits and not is_readable(self.socket):
             return None
         try:
@@ -452,7 +470,7 @@ class Link:
         return frames
 
     def receive(self, now: float, *, only_directly: bool = False) -> Reply | None:
-        """The next reply, or None; WireError if it is invalid."""
+        """Return the next reply without blocking, or None; WireError if the reply is invalid."""
         if self.is_closed:
             return None
         direct = self.direct
@@ -467,13 +485,17 @@ class Link:
             self.pulse.progressed(now)
             self.quick_bytes = LARGE_BYTES
         elif before_ms is not None and now < self.pulse.progress_at + QUICK_S:
-            # It was long under way, or behind one that was, so the member's clock has moved on.
+            # A long message has delayed this reply, so its timestamp understates the member's
+            # clock.
             self.offset_ms = max(before_ms, self.offset_ms or before_ms)
         return reply
 
     def decode(self, frames: list[bytes], now: float) -> Reply:
-        """Decode a message that has arrived; WireError if it is invalid. Updates the clock offset:
-        the newest reply gives the best estimate."""
+        """Decode a received message, and update the estimate of the member's clock from it.
+
+        Raises:
+            WireError: The message is invalid.
+        """
         reply = decode_reply(frames)
         self.silent_since = 0.0
         self.refusal = None
@@ -482,24 +504,27 @@ class Link:
         return reply
 
     def stamp(self, deadline: float) -> int:
-        """Our deadline on the member's clock, early by the travel time of its last answer."""
+        """Convert our monotonic deadline to milliseconds on the member's clock.
+
+        The result is early by the travel time of the member's last answer.
+        """
         assert self.offset_ms is not None
         return max(int(self.offset_ms + deadline * 1000), 1)
 
     # --- for those who wait -----------------------------------------------------------------------
 
     def pollables(self) -> list[Socket | int]:
-        """What to register with a `zmq.Poller`, in the form in which it reports them."""
+        """Return the sockets to register with a `zmq.Poller`, in the form that it reports."""
         direct = [self.direct.socket.fileno()] if self.direct is not None else []
         return [self.socket, self.monitor, *direct]
 
     def descriptors(self) -> list[int]:
-        """The file descriptors to wait on. ZeroMQ's are edge-triggered."""
+        """Return the file descriptors to poll for reading. ZeroMQ's are edge-triggered."""
         direct = [self.direct.socket.fileno()] if self.direct is not None else []
         return [int(self.socket.get(zmq.FD)), int(self.monitor.get(zmq.FD)), *direct]
 
     def writers(self) -> list[int]:
-        """Those of the descriptors that also wait for room to write."""
+        """Return the file descriptors that must also be polled for writing."""
         direct = self.direct
         return [direct.socket.fileno()] if direct is not None and direct.is_watched else []
 
@@ -554,8 +579,11 @@ def _tune(dealer: Socket) -> None:
 
 
 def _events(monitor: Socket) -> Iterator[tuple[int, int]]:
-    """The pending events with their values. A handshake that takes too long is SLOW, not a rejected
-    key: the host may be busy."""
+    """Yield the monitor's pending events with their values.
+
+    A handshake timeout is reported as SLOW instead of a rejected key, because the host may only be
+    busy.
+    """
     for event, value in monitor_events(monitor):
         is_slow = event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL and value not in _CLOSED
         yield SLOW if is_slow else event, value
@@ -567,8 +595,10 @@ def _events(monitor: Socket) -> Iterator[tuple[int, int]]:
 
 
 def wait_for(links: Iterable[Link], seconds: float, *others: int) -> None:
-    """Wait until a link or one of ``others`` has something to read, a link can send more, or the
-    time is up. May return early."""
+    """Wait up to ``seconds`` until a link can read or write, or one of ``others`` is readable.
+
+    ``others`` are file descriptors. The wait may end early.
+    """
     watched = list(links)
     pid = os.getpid()
     descriptors = [fd for link in watched for fd in link.descriptors()]

@@ -26,10 +26,11 @@ _WATCHED = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CLOSED
 
 
 class Listener:
-    """Binds a server socket and changes its CURVE key. Not thread-safe.
+    """A server socket's bound port and its replaceable CURVE key. Not thread-safe.
 
     A bound socket uses a new key only from its next bind on. So the port is released and bound
-    again: connections are lost, and made again within tenths of a second."""
+    again: connections are lost, and made again within tenths of a second.
+    """
 
     def __init__(self, socket: Socket, address: str) -> None:
         self._socket = socket
@@ -61,15 +62,14 @@ class Listener:
             self.mend()
 
     def mend(self) -> None:
-        """Bind the port if `show` could not; call this now and then."""
+        """Bind the port again if that failed after a key change (`show`). Call it periodically."""
         if self._must_rebind:
             with contextlib.suppress(zmq.ZMQError):
                 self.bind()
 
 
 def _resolved(address: str) -> str:
-    """The address to bind. Names are resolved here, as ZeroMQ would always take the IPv4
-    address."""
+    """Resolve the address to bind, because ZeroMQ would always pick a name's IPv4 address."""
     if len(versions(address)) == 1:
         return address
     try:
@@ -80,9 +80,14 @@ def _resolved(address: str) -> str:
 
 
 class Places:
-    """The descriptors of open connections, oldest first. Up to ``limit`` are served; ``surplus``
-    more are accepted, only to be told that the node is full. ``keys``: the public key of each that
-    has shown one in a message."""
+    """The descriptors of a socket's open connections, oldest first, with a limit on their number.
+
+    Up to ``limit`` connections are served. ``surplus`` more are accepted, only to be told that the
+    node is full.
+
+    Attributes:
+        keys: The peer's public key by descriptor, known once the peer has sent a message.
+    """
 
     def __init__(self, limit: int, surplus: int = 0) -> None:
         self._limit = limit
@@ -107,7 +112,7 @@ class Places:
         self.keys.pop(fd, None)
 
     def hand_over(self, old: int, new: int) -> None:
-        """Give the place of one connection to another, and forget the first."""
+        """Move the connection ``new`` to the position of ``old``, and forget ``old``."""
         del self._open[new]
         self._open = {new if fd == old else fd: None for fd in self._open}
         self.keys.pop(old, None)
@@ -117,7 +122,7 @@ class Places:
         self.keys.clear()
 
     def without_room(self) -> frozenset[int]:
-        """The connections that are over the limit until others close."""
+        """Return the connections that are over the limit, and not served until others close."""
         return frozenset(self._beyond())
 
     def _beyond(self) -> tuple[int, ...]:
@@ -125,12 +130,17 @@ class Places:
 
 
 class Connections:
-    """The connections of one socket; for its owning thread only. ``hung_up`` counts the connections
-    closed by this object; ``without_room`` has the descriptors of those over the limit. The
-    owner notes in ``keys`` whose messages it reads; see `Places`."""
+    """Tracks and limits the connections of one socket. Only the socket's thread may use it.
+
+    Attributes:
+        keys: The peer's public key by descriptor. The socket's owner fills it in as it reads
+            messages.
+        hung_up: The number of connections that were closed to enforce the limit.
+        without_room: The descriptors of the connections over the limit.
+    """
 
     def __init__(self, socket: Socket, places: Places) -> None:
-        """Call this before the socket is bound."""
+        """Attach a monitor to the socket, which must not be bound yet."""
         self._socket = socket
         self._places = places
         self.keys = places.keys
@@ -162,8 +172,11 @@ class Connections:
         self.without_room = self._places.without_room()
 
     def keep_only(self, keys: Container[bytes]) -> None:
-        """Close the connections that are not known to have one of these keys. That includes those
-        that have sent nothing yet; their peers connect again, if they still may."""
+        """Close all connections that are not known to use one of these public keys.
+
+        That includes connections that have sent nothing yet. Their peers reconnect if they are
+        still authorized.
+        """
         self.read_monitor()
         for fd in self._places:
             if self.keys.get(fd, b"") not in keys:
@@ -177,11 +190,14 @@ class Connections:
         self.shut(old)
 
     def shut(self, fd: int) -> None:
-        """Close a connection. ZeroMQ cannot do it, so the system shuts it down, and ZeroMQ's thread
+        """Close the connection with this descriptor.
+
+        ZeroMQ cannot close a single connection, so the kernel shuts it down, and ZeroMQ's thread
         sees the end of the stream.
 
         The descriptor may have been reused by now. Anything but a connection to this port is left
-        alone; the peer of a newer connection to this port connects again."""
+        alone; the peer of a newer connection to this port connects again.
+        """
         port = self._socket.getsockopt_string(zmq.LAST_ENDPOINT).rpartition(":")[2]
         with contextlib.suppress(OSError, ValueError):  # it may be closed already, or unknown (-1)
             connection = os_socket.socket(fileno=fd)
@@ -197,7 +213,7 @@ class Connections:
 
 
 def source_of(frame: zmq.Frame) -> int:
-    """The descriptor of the connection that this frame came from; -1 if there is none."""
+    """Return the descriptor of the connection that delivered the frame; -1 if there is none."""
     try:
         return int(frame.get(zmq.SRCFD))
     except zmq.ZMQError:

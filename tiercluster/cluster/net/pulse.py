@@ -17,21 +17,23 @@ from weakref import WeakValueDictionary
 from tiercluster.cluster.protocol.round_trip import RECEIVING_S, RoundTrip
 from tiercluster.platforms.traffic import Traffic, traffic_of
 
-LOOK_S = RECEIVING_S  # between two looks, while a call waits
-UNWATCHED_S = 0.25  # after a longer gap between two looks, it is not known when an event came
+LOOK_S = RECEIVING_S  # how often `Pulse.look` checks the connection while a call waits
+UNWATCHED_S = 0.25  # after a longer gap between two checks, the times of events are unreliable
 # The kernel repeats a lost SYN only after a second, which is the whole default timeout.
 REDIAL_S = 0.5
 MIN_STEP_S = 0.02  # a quicker step of a handshake is not worth counting
 NEAR_S = 0.005  # the round trip that is assumed if all steps were quicker
-MAX_HANDSHAKES = 3  # in a row without an answer from the member; further ones are no progress
-SILENT_S = 0.3  # without a byte, not even of a heartbeat: the connection is dead
+MAX_HANDSHAKES = 3  # further handshakes without an answer in between do not count as progress
+SILENT_S = 0.3  # a connection is dead after this long without a byte, not even a heartbeat
 LOADED_SILENT_S = 3.0  # the same during a long message, behind which the heartbeats queue up
 QUEUED_SILENT_S = 5.0  # the same during long messages on other connections of its route
-HEARTBEAT_BYTES_PER_S = 1024  # at most
-MIN_UNREAD_BYTES = 1024  # of a long message
+HEARTBEAT_BYTES_PER_S = 1024  # an upper bound on the traffic that heartbeats cause
+MIN_UNREAD_BYTES = 1024  # this many received but unread bytes indicate a long message
 
 
 class Phase(Enum):
+    """How far a connection has been established; see the module's diagram."""
+
     IDLE = auto()
     DIALLING = auto()
     SHAKING = auto()
@@ -39,8 +41,11 @@ class Phase(Enum):
 
 
 class Route:
-    """The way to a far member or to a proxy. All connections that take it wait in the same queues,
-    so progress on one explains the delay of the others. Threads share it without a lock."""
+    """The network path to a distant member or a proxy, which several connections share.
+
+    These connections wait in the same network queues, so progress on one explains a delay on the
+    others. Threads share a route without a lock.
+    """
 
     progress_at = -math.inf
 
@@ -49,19 +54,19 @@ _routes = WeakValueDictionary[str, Route]()
 
 
 def route_to(address: str) -> Route:
-    """The same for all connections of this process."""
+    """Return the `Route` that all of this process's connections to the address share."""
     return _routes.setdefault(address, Route())
 
 
 class Pulse:
-    """The signs of life of one link's connections.
+    """Detects whether a link's connection is making progress or is dead.
 
     Attributes:
         shaken_at: When a slow handshake last took a step.
         progress_at: When more of a long message last arrived, here or at the member.
-        loaded_at: The same, or when a long message was sent.
+        loaded_at: When a long message last made progress or was sent.
         served: The number of the call that was last answered over a slow link, and when.
-        read_bytes: The owner adds the size of each message that it reads.
+        read_bytes: The size of the messages read since the last `look`. The link adds to it.
     """
 
     def __init__(
@@ -104,7 +109,7 @@ class Pulse:
             self._unread_bytes = self.read_bytes = 0
 
     def answered(self) -> None:
-        """The member has answered a request, so its next connection deserves patience again."""
+        """Reset the limits on handshakes and redials, because the member has answered."""
         self._handshakes = 0
         self._may_redial = True
 
@@ -117,12 +122,16 @@ class Pulse:
             self._route.progress_at = now
 
     def sent_long(self, now: float) -> None:
-        """Only once in a silence, or the retries of a caller would keep a dead connection."""
+        """Record that a long message was sent, which allows the member a longer silence.
+
+        This counts once per silence. Otherwise a caller's retries would keep a dead connection
+        open.
+        """
         if self._heard_at > self.loaded_at:
             self.loaded_at = now
 
     def _step(self, at: float, now: float) -> None:
-        """Each step of a handshake takes about one round trip."""
+        """Record a handshake step, and use its duration as a first guess of the round trip."""
         took_s = at - self._stepped_at
         self._stepped_at = max(self._stepped_at, at)
         is_timed = MIN_STEP_S <= took_s < math.inf and now < self._looked_at + UNWATCHED_S
@@ -144,8 +153,13 @@ class Pulse:
         return now >= self._looked_at + LOOK_S / 2
 
     def look(self, now: float, *, has_message: bool) -> bool:
-        """Take the kernel's figures. True if the connection is to be made anew. ``has_message``:
-        one is complete and unread, so unread bytes say nothing."""
+        """Check the kernel's traffic counters, and return whether the link should reconnect.
+
+        Args:
+            now: The monotonic time.
+            has_message: A complete message is waiting, so unread bytes do not indicate a long
+                message.
+        """
         elapsed_s = now - self._looked_at
         match self.phase:
             case Phase.IDLE:
@@ -180,7 +194,10 @@ class Pulse:
         return fresh_bytes
 
     def _count_unread(self, now: float, elapsed_s: float, has_message: bool) -> None:
-        """A message is long if parts of it have arrived between each of two pairs of looks."""
+        """Update the count of received but unread bytes, to detect a long incoming message.
+
+        A message counts as progress once its bytes have arrived in two intervals between checks.
+        """
         news_bytes = self._fresh_bytes(now) - HEARTBEAT_BYTES_PER_S * elapsed_s
         had_begun = self._unread_bytes >= MIN_UNREAD_BYTES
         self._unread_bytes = max(self._unread_bytes + news_bytes - self.read_bytes, 0.0)
@@ -196,7 +213,11 @@ class Pulse:
             self.loaded_at = max(self.loaded_at, self.progress_at)
 
     def _is_silent(self, now: float) -> bool:
-        """Never where the kernel has no figures. The map still tells of a dead member there."""
+        """Return whether nothing has arrived for so long that the connection must be dead.
+
+        This is never true where the kernel has no traffic counters. The tier map still reports dead
+        members there.
+        """
         limit_s = SILENT_S + self._round_trip.slack_s
         return (
             bool(self._received_bytes)

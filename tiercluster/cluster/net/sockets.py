@@ -16,8 +16,8 @@ Socket = zmq.Socket[bytes]
 Context = zmq.Context[Socket]
 
 SPARE_DESCRIPTORS = 16  # twice what the threads of a context take
-# Then a new attempt begins. The kernel would repeat an unanswered one less and less often, and so
-# notice the end of a partition up to a minute late.
+# After this timeout a new attempt to connect begins. The kernel would retry less and less often,
+# and so notice the end of a partition up to a minute late.
 CONNECT_TIMEOUT_MS = 1000
 
 # As plain integers: combining pyzmq's enums costs as much as sending a frame.
@@ -32,8 +32,14 @@ _EVENT = struct.Struct("=Hi")
 
 
 def new_context(*, has_many: bool = False) -> Context:
-    """``has_many``: allow more than ZeroMQ's default of 1,023 sockets, which takes 0.8 MB.
-    Unavailable if the process has run out of file descriptors."""
+    """Create a ZeroMQ context that can safely be garbage-collected together with its sockets.
+
+    Args:
+        has_many: Allow more than ZeroMQ's default of 1,023 sockets, which costs 0.8 MB.
+
+    Raises:
+        Unavailable: The process has run out of file descriptors.
+    """
     try:
         _check_descriptors()
         context: Context = zmq.Context()
@@ -49,22 +55,25 @@ def new_context(*, has_many: bool = False) -> Context:
 
 
 def _check_descriptors() -> None:
-    """OSError unless some are free. The first socket of a context starts its threads, and ZeroMQ
-    aborts the whole process if there are no descriptors for them."""
+    """Raise OSError unless SPARE_DESCRIPTORS file descriptors are free.
+
+    The first socket of a context starts its threads, and ZeroMQ aborts the whole process if there
+    are no descriptors for them.
+    """
     with ExitStack() as opened:
         for _ in range(SPARE_DESCRIPTORS):
             opened.enter_context(open(os.devnull, "rb", buffering=0))
 
 
 def share(context: Context) -> Context:
-    """The same context, with its own list of the sockets made through it."""
+    """Return another handle to the context, which tracks only the sockets made through it."""
     shadow: Context = zmq.Context(shadow=context)
     shadow._sockets = set()  # type: ignore[assignment]
     return shadow
 
 
 def close_all(context: Context) -> None:
-    """Close its sockets, including any whose creation was interrupted."""
+    """Close all sockets of the context, including any whose creation was interrupted."""
     sockets = list(context._sockets)
     for socket in sockets:  # first: an unread monitor blocks ZeroMQ's I/O thread
         socket.disable_monitor()
@@ -73,8 +82,10 @@ def close_all(context: Context) -> None:
 
 
 def end_with(owner: object, context: Context) -> None:
-    """Destroy the context and its sockets when ``owner`` is collected, whether or not it was
-    closed. Does nothing in the child of a fork."""
+    """Destroy the context and its sockets when ``owner`` is garbage-collected.
+
+    This happens whether or not the owner was closed, but not in the child of a fork.
+    """
     weakref.finalize(owner, _end, os.getpid(), context).atexit = False
 
 
@@ -94,7 +105,7 @@ def send_frames(socket: Socket, frames: Sequence[bytes]) -> None:
 
 
 def try_send(socket: Socket, frames: Sequence[bytes]) -> bool:
-    """False if there is no connection, or its queue is full."""
+    """Send a message without blocking; return False if disconnected or if the queue is full."""
     try:
         send_frames(socket, frames)
     except zmq.Again:
@@ -116,8 +127,7 @@ def receive_frames(socket: Socket, flags: int = 0) -> list[bytes]:
 
 
 def receive_message(socket: Socket) -> list[zmq.Frame]:
-    """The frames of a waiting message, with the metadata of their connection; zmq.Again if there is
-    none."""
+    """Receive a message as frames with connection metadata; zmq.Again if none is waiting."""
     frames = [socket.recv(NOBLOCK, copy=False)]
     while frames[-1].more:
         frames.append(socket.recv(NOBLOCK, copy=False))
@@ -125,7 +135,7 @@ def receive_message(socket: Socket) -> list[zmq.Frame]:
 
 
 def user_of(frame: zmq.Frame) -> bytes:
-    """The public key that ZAP verified for the connection this frame came from."""
+    """Return the authenticated (ZAP) public key of the frame's sender; empty if there is none."""
     try:
         return str(frame.get("User-Id")).encode()
     except zmq.ZMQError:
@@ -147,8 +157,10 @@ def attach_monitor(socket: Socket, monitor: Socket, events: int) -> None:
 
 
 def monitor_events(monitor: Socket) -> Iterator[tuple[int, int]]:
-    """The pending events, each with its value: a descriptor, an errno or a code.
-    `zmq.utils.monitor` parses them too, but imports asyncio."""
+    """Yield each pending event with its value: a descriptor, an errno or a code.
+
+    `zmq.utils.monitor` could parse the events too, but imports asyncio.
+    """
     while is_readable(monitor):
         event, value = _EVENT.unpack(monitor.recv_multipart(NOBLOCK)[0])
         yield event, value

@@ -22,18 +22,20 @@ from tiercluster.platforms.polling import light_selector
 
 from .stream import READ_BYTES
 
-CONNECT_S = 10.0  # for each step, until the proxy has reached the member
-STOP_S = 0.5  # between two checks whether to end
+CONNECT_S = 10.0  # the timeout of each step until the proxy has reached the member
+STOP_S = 0.5  # how often the thread checks whether it should stop
 
 
 class Forwarder:
-    """Leads one connection at a time from ``endpoint`` to ``address``; a new one replaces it.
+    """A local port whose connections are forwarded to ``address`` through a SOCKS5 proxy.
 
-    Only its thread touches its sockets, so the child of a fork can drop it unharmed. OSError or
-    RuntimeError if the process has no descriptor or thread left.
+    A new connection replaces the previous one. Only the forwarder's thread touches the sockets, so
+    the child of a fork can safely drop this object. The constructor raises OSError or RuntimeError
+    if the process is out of descriptors or threads.
 
     Attributes:
-        error: Why the last attempt failed; empty after a success.
+        endpoint: The loopback address and port to connect to.
+        error: Why the last attempt to connect failed; empty after a success.
     """
 
     def __init__(self, proxy: str, address: str) -> None:
@@ -43,12 +45,12 @@ class Forwarder:
         self.endpoint = join(*self._listener.getsockname())
         self.error = ""
         self._is_stopped = False
-        self._peers: dict[socket.socket, socket.socket] = {}  # each end of the connection's other
-        self._unsent: dict[socket.socket, bytes] = {}  # by the end that is to take it
+        self._peers: dict[socket.socket, socket.socket] = {}  # maps each end to the opposite end
+        self._unsent: dict[socket.socket, bytes] = {}  # pending bytes, by destination
         threading.Thread(target=self._run, name="tiercluster-proxy", daemon=True).start()
 
     def stop_soon(self) -> None:
-        """Does not wait, so a finalizer may call it."""
+        """Tell the thread to end, without waiting for it, so that a finalizer may call this."""
         self._is_stopped = True
 
     def _run(self) -> None:
@@ -74,7 +76,7 @@ class Forwarder:
                 self._unsent[self._peers[end]] = data
 
     def _wait(self) -> list[tuple[socket.socket, int]]:
-        """An end is read only when the other has taken all that came before."""
+        """Wait for ready sockets. An end is read only once its earlier bytes are forwarded."""
         with light_selector() as selector:
             selector.register(self._listener, selectors.EVENT_READ, self._listener)
             for end, peer in self._peers.items():
@@ -87,7 +89,7 @@ class Forwarder:
     def _open(self, near: socket.socket) -> None:
         try:
             far = self._proxy.connect(*split(self._address), timeout=CONNECT_S)
-        except (OSError, ProxyError, ValueError) as error:  # the last for an impossible name
+        except (OSError, ProxyError, ValueError) as error:  # ValueError: a malformed host name
             self.error = getattr(error, "strerror", None) or str(error)
             near.close()
             return
@@ -95,7 +97,7 @@ class Forwarder:
         self._peers = {near: far, far: near}
         self._unsent = {near: b"", far: b""}
         for end in near, far:
-            end.setblocking(False)
+            end.setblocking(False)  # noqa: FBT003 - positional only
             end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     def _hang_up(self) -> None:

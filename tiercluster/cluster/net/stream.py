@@ -14,8 +14,11 @@ _LATER = {errno.EAGAIN, errno.EWOULDBLOCK, errno.ENOTCONN}
 
 
 class Stream:
-    """Plain TCP. All methods raise OSError if the connection is broken. ``is_over``: the other side
-    will send no more."""
+    """An unencrypted TCP byte stream. All methods raise OSError if the connection is broken.
+
+    Attributes:
+        is_over: Whether the peer has closed its sending side.
+    """
 
     __slots__ = ("is_over", "socket")
 
@@ -33,8 +36,11 @@ class Stream:
         return True
 
     def receive(self, body: Body | None, flags: int = AT_ONCE, most: int = READ_BYTES) -> bytes:
-        """Read from the socket once. What arrives fills ``body`` first, and the rest is returned.
-        BlockingIOError if nothing has arrived."""
+        """Read from the socket once, fill ``body`` first, and return the remaining bytes.
+
+        Raises:
+            BlockingIOError: Nothing has arrived.
+        """
         if body is None:
             data = self.socket.recv(most, flags)
             self.is_over = not data
@@ -45,8 +51,10 @@ class Stream:
         return b""
 
     def send(self, data: bytes | memoryview) -> int:
-        """How many of these bytes the socket has taken, without waiting. The next call must begin
-        with the rest."""
+        """Send without blocking, and return how many bytes the socket has accepted.
+
+        The next call must begin with the remaining bytes.
+        """
         try:
             return self.socket.send(data, _SEND)
         except OSError as error:

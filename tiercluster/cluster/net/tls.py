@@ -24,24 +24,28 @@ CURVE = "prime256v1"  # of the key exchange
 RECORD_BYTES = 16 * 1024  # TLS encrypts at most this much in one piece
 FEED_BYTES = 2 * RECORD_BYTES  # given to OpenSSL at once: its buffers never shrink
 SEND_BYTES = 7 * RECORD_BYTES  # encrypted for one system call; see READ_BYTES
-MAX_UNSENT_BYTES = 2 * SEND_BYTES  # with the messages of TLS itself, which a peer can provoke
+MAX_UNSENT_BYTES = 2 * SEND_BYTES  # includes TLS control messages, which a peer can provoke
 
 
 def fingerprint_of(certificate: bytes) -> bytes:
-    """The SHA-256 of a certificate in DER."""
+    """Return the SHA-256 of a DER-encoded certificate."""
     return hashlib.sha256(certificate).digest()
 
 
 def check_pinned(tls: ssl.SSLObject | ssl.SSLSocket, fingerprint: bytes) -> None:
-    """OSError unless the peer has shown the certificate with this fingerprint. The handshake has
-    proved that it holds the certificate's key, also with CERT_NONE."""
+    """Raise OSError unless the peer has presented the certificate with this fingerprint.
+
+    Even with CERT_NONE, the handshake has proved that the peer holds the certificate's key.
+    """
     if fingerprint_of(tls.getpeercert(binary_form=True) or b"") != fingerprint:
         raise ConnectionAbortedError("not the certificate that was announced")
 
 
 class TlsStream(Stream):
-    """The side that accepts; `receive` does its part of the handshake. After any call OpenSSL holds
-    nothing that could be read, so it is enough to poll the socket."""
+    """The server side of a TLS stream, on which `receive` also performs the handshake.
+
+    No call leaves readable data inside OpenSSL, so it is enough to poll the socket.
+    """
 
     __slots__ = ("_encrypted", "_incoming", "_outgoing", "_tls", "_unsent")
 
@@ -51,8 +55,8 @@ class TlsStream(Stream):
         self._outgoing = ssl.MemoryBIO()
         is_server = context.protocol == ssl.PROTOCOL_TLS_SERVER
         self._tls = context.wrap_bio(self._incoming, self._outgoing, is_server)
-        self._unsent: bytes | memoryview = b""  # encrypted
-        self._encrypted = 0  # how many of the caller's bytes that stands for
+        self._unsent: bytes | memoryview = b""  # ciphertext that the socket has not accepted yet
+        self._encrypted = 0  # how many plaintext bytes are encrypted, but not yet reported as sent
 
     @property
     def has_unsent(self) -> bool:
@@ -71,7 +75,8 @@ class TlsStream(Stream):
                     self._decrypt(view[at : at + FEED_BYTES], body, rest)
         finally:
             if self._outgoing.pending:
-                with suppress(BrokenPipeError, ConnectionResetError):  # what it has sent counts
+                # Still deliver what the peer has sent.
+                with suppress(BrokenPipeError, ConnectionResetError):
                     self._send_own()
         return b"".join(rest)
 
@@ -102,8 +107,11 @@ class TlsStream(Stream):
             self.is_over = not count
 
     def send(self, data: bytes | memoryview) -> int:
-        """Bytes count as taken only when all of their records are: so nothing waits here unless the
-        caller has more to send."""
+        """Encrypt and send without blocking, and return how many plaintext bytes were sent.
+
+        Bytes count as sent only when the socket has accepted all their TLS records. So nothing
+        stays buffered here unless the caller knows that it has more to send.
+        """
         taken = 0
         size = len(data)
         while taken < size:
@@ -117,7 +125,8 @@ class TlsStream(Stream):
 
     def _encrypt(self, data: bytes | memoryview) -> None:
         if len(data) <= RECORD_BYTES:
-            self._encrypted, self._unsent = self._tls.write(data), self._outgoing.read()
+            self._encrypted = self._tls.write(data)
+            self._unsent = self._outgoing.read()
             return
         view = memoryview(data)[:SEND_BYTES]
         records = []
@@ -134,7 +143,7 @@ class TlsStream(Stream):
             raise ConnectionAbortedError("the peer is not reading")
 
     def _flush(self) -> bool:
-        """True if all is sent."""
+        """Write buffered ciphertext to the socket, and return whether all of it was sent."""
         unsent = self._unsent
         sent = Stream.send(self, unsent)
         self._unsent = memoryview(unsent)[sent:] if sent < len(unsent) else b""
@@ -142,8 +151,10 @@ class TlsStream(Stream):
 
 
 class PinnedStream(TlsStream):
-    """The side that connects. It trusts no authority and no name, only the certificate with this
-    ``fingerprint``. Send nothing before `open` has returned True."""
+    """The client side of a TLS stream, which trusts only the certificate with ``fingerprint``.
+
+    Authorities and host names are ignored. Send nothing before `open` has returned True.
+    """
 
     __slots__ = ("_fingerprint",)
 
@@ -160,7 +171,7 @@ class PinnedStream(TlsStream):
         return True
 
     def _shake_hands(self) -> bool:
-        """True once the handshake is complete."""
+        """Advance the TLS handshake without blocking, and return whether it is complete."""
         with suppress(ssl.SSLWantReadError):
             self._tls.do_handshake()
         if self._outgoing.pending:  # our first message
@@ -176,8 +187,10 @@ class PinnedStream(TlsStream):
 
 
 def restrict(context: ssl.SSLContext) -> ssl.SSLContext:
-    """Allow only what the direct connection uses. With OpenSSL's defaults a stranger could ask for
-    a costlier key exchange."""
+    """Limit the context to TLS 1.3 and one curve, and return it.
+
+    With OpenSSL's defaults, an unauthenticated peer could ask for a costlier key exchange.
+    """
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.set_ecdh_curve(CURVE)
     return context
@@ -185,7 +198,7 @@ def restrict(context: ssl.SSLContext) -> ssl.SSLContext:
 
 @cache
 def client_context() -> ssl.SSLContext:
-    """It accepts any certificate: the caller must use `check_pinned`."""
+    """Return a TLS context that accepts any certificate. The caller must use `check_pinned`."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -193,8 +206,14 @@ def client_context() -> ssl.SSLContext:
 
 
 def server_context(identity: bytes) -> ssl.SSLContext:
-    """``identity``: a certificate and its key, in PEM. OSError if the process is out of file
-    descriptors, or there is no /dev/fd."""
+    """Create the TLS context for a node's direct port.
+
+    Args:
+        identity: A certificate and its private key, in PEM.
+
+    Raises:
+        OSError: The process is out of file descriptors, or there is no /dev/fd.
+    """
     context = restrict(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
     context.num_tickets = 0  # no session is ever resumed
     with _as_file(identity) as public, _as_file(identity) as secret:
@@ -204,7 +223,7 @@ def server_context(identity: bytes) -> ssl.SSLContext:
 
 @contextmanager
 def _as_file(content: bytes) -> Iterator[str]:
-    """The path of a pipe that holds these few bytes: `ssl` loads keys only from files."""
+    """Yield the path of a pipe with this short content, as `ssl` loads keys only from files."""
     reading, writing = os.pipe()
     try:
         with open(writing, "wb") as pipe:

@@ -14,15 +14,19 @@ from tiercluster.cluster.protocol.framing import LARGE_BYTES
 TINY_BYTES: Final = 1024  # a smaller write never waits
 MIN_BYTES: Final = LARGE_BYTES
 MAX_BYTES: Final = 16 * 2**20
-TARGET_S: Final = 0.25  # in queues
+TARGET_S: Final = 0.25  # the acceptable queueing delay
 
 
 class Window:
+    """The congestion window for small writes on one link."""
+
     def __init__(self) -> None:
         self.size_bytes = 2 * MIN_BYTES
 
     def note_answer(self, size_bytes: int, queued_s: float) -> None:
-        """A write has taken ``queued_s`` longer than a round trip. Within one round trip, the
-        window at most doubles or halves."""
+        """Resize the window after a write that took ``queued_s`` longer than a round trip.
+
+        Within one round trip, the window at most doubles or halves.
+        """
         change_bytes = size_bytes if queued_s < TARGET_S else -size_bytes // 2
         self.size_bytes = min(max(self.size_bytes + change_bytes, MIN_BYTES), MAX_BYTES)
