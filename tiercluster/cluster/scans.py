@@ -1,4 +1,4 @@
-"""What asks each member in turn: scans, prefix deletes, and the list of namespaces."""
+"""Procedures that ask each member in turn: scans, prefix deletes, and listing namespaces."""
 
 from __future__ import annotations
 
@@ -23,12 +23,15 @@ _END = SLOTS << POSITION_BITS
 
 
 class SlotCursor:
-    """A `Cursor` with a position for each slot, not for each node, so a slot that changes its owner
-    meanwhile goes on at the new one."""
+    """The `Cursor` of a scan over a cluster.
+
+    It keeps a position for each slot, not for each node, so a slot that moves during the scan
+    continues at its new owner.
+    """
 
     def __init__(self, prefix: bytes) -> None:
         self._prefix = prefix
-        # Those of the unfinished slots.
+        # The position in each slot that is not finished yet.
         self._cursors = {slot: slot << POSITION_BITS for slot in slots_with(prefix)}
         self._router: Router | None = None
 
@@ -51,7 +54,7 @@ class SlotCursor:
         self._router = yield from _ask_owner(router, operation)
         if not _has_same_owners(self._router, router):
             return []  # it is not known which slots this page covers
-        # Another slot that was begun at its former owner waits: this page would repeat its keys.
+        # Skip other slots that were begun at a former owner: this page would repeat their keys.
         unbegun = (slot for slot, at in self._cursors.items() if at == slot << POSITION_BITS)
         own = {first, *(slot for slot in unbegun if router.owner(slot) == node)}
         found = [
@@ -63,14 +66,14 @@ class SlotCursor:
         return found
 
     def _first_map(self) -> Procedure[Router]:
-        """A scan of one slot needs no other member than its owner, whom any request finds."""
+        """Get a routing table. A scan of a single slot asks only that slot's owner for it."""
         if len(self._cursors) > 1:
             return (yield from fetch_map())
         yield (peek := PeekOp((self._prefix,)))
         return peek.router or (yield from fetch_map())
 
     def _advance(self, slots: set[int], cursor: int) -> None:
-        """The owner of these slots has listed their keys below ``cursor``; -1: all."""
+        """Record that the keys of these slots were listed up to ``cursor``; -1 means all keys."""
         reached = cursor if cursor >= 0 else _END
         for slot in slots:
             if slot < reached >> POSITION_BITS:
@@ -84,7 +87,8 @@ def _ask_owner(router: Router, operation: NodeOp) -> Procedure[Router]:
 
     A member refuses a request whose map has other owners than its own. So the operation has an
     answer only if the returned map has the same owners as ``router``, and the answer then covers
-    the slots that ``router`` assigns to the member."""
+    the slots that ``router`` assigns to the member.
+    """
     operation.ring_version = router.tier_map.ring_version
     try:
         yield operation
@@ -98,11 +102,12 @@ def _ask_owner(router: Router, operation: NodeOp) -> Procedure[Router]:
     return operation.router
 
 
-def _has_same_owners(one: Router, other: Router) -> bool:
-    return one.tier_map.ring_version == other.tier_map.ring_version
+def _has_same_owners(first: Router, second: Router) -> bool:
+    return first.tier_map.ring_version == second.tier_map.ring_version
 
 
 def clear_at_owners(encoded_key: bytes) -> Procedure[list[DeletePrefixOp]]:
+    """Delete the keys with this encoded prefix at every owner; return the answered operations."""
     router = yield from fetch_map()
     done: list[DeletePrefixOp] = []
     left = _owners(router)
@@ -142,8 +147,11 @@ def count_deleted(
 
 
 def free_space(until: float) -> Procedure[list[str]]:
-    """Have all members give the disk space of deleted entries back, and wait for that. Returns
-    those that have not finished by ``until``."""
+    """Have all members free the disk space of deleted entries, and wait for that.
+
+    Returns:
+        The ids of the members that have not finished by the monotonic time ``until``.
+    """
     router = yield from fetch_map()
     cursors = {member.id: 0 for member in router.tier_map.up}
     while True:
@@ -159,21 +167,21 @@ def free_space(until: float) -> Procedure[list[str]]:
 
 # --- namespaces -----------------------------------------------------------------------------------
 
-MAX_COUNT_S = 300.0  # for a node to find its namespaces
+MAX_COUNT_S = 300.0  # the longest wait for a node to count its namespaces
 COUNT_PAUSE_S = 0.05
 COUNT_TRIES = 4
 
 
 def namespaces() -> Procedure[Namespaces]:
-    """The users' namespaces that have entries, by the nodes' counts: no scan goes across them."""
-    held = [one for usage in (yield from _usages()) for one in usage.held]
-    names = {one.namespace for one in held if one.namespace is not None}
-    unnamed = sum(one.entries for one in held if one.namespace is None)
+    """List the user namespaces with entries, from the nodes' counts: no scan spans namespaces."""
+    held = [row for usage in (yield from _usages()) for row in usage.held]
+    names = {row.namespace for row in held if row.namespace is not None}
+    unnamed = sum(row.entries for row in held if row.namespace is None)
     return Namespaces({name for name in names if not name.startswith(b"\0")}, unnamed)
 
 
 def _usages() -> Procedure[list[NodeUsage]]:
-    """A new count of each member's namespaces."""
+    """Have each serving member count its namespaces afresh, and return the results."""
     for _ in range(COUNT_TRIES):  # a failover voids the counts
         before = (yield from fetch_map()).tier_map
         for member in before.serving:

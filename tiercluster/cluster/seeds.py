@@ -25,7 +25,7 @@ class ProxiedSeeds(Iterable[str]):
 
 
 def proxy_of(seeds: Iterable[str]) -> str:
-    """The address of their proxy; empty for none."""
+    """Return the address of the proxy through which the seeds are reached; empty for none."""
     return seeds.proxy if isinstance(seeds, ProxiedSeeds) else ""
 
 
@@ -36,8 +36,11 @@ def seeds_of(nodes: str | Iterable[str], proxy: str | None) -> Iterable[str]:
 
 
 def parse_proxy(url: object) -> str:
-    """The address in ``socks5://HOST:PORT``. The error does not quote a URL, which may contain a
-    password."""
+    """Extract the address from ``socks5://HOST:PORT``.
+
+    Raises:
+        ValueError: The URL is invalid. The message does not quote it, as it may contain a password.
+    """
     scheme, _, address = url.partition("://") if isinstance(url, str) else ("", "", "")
     if scheme not in PROXY_SCHEMES:
         raise ValueError(

@@ -32,9 +32,10 @@ from .session.session import Pool
 T = TypeVar("T")
 
 CLUSTER_FILE_BYTES: Final = 4 * 2**20  # above this, a file is quicker than an entry
-PERSIST_FROM_S = 1.0  # of computing; beside that, the fsync for a change of the value is cheap
-PROBE_KEYS: Final = SLOTS  # among which one of each owner is sought
-CHECKED_PARTS: Final = 4  # of a large result, for a listing
+# Results that took this long to compute are persistent, since an fsync is cheap in comparison.
+PERSIST_FROM_S = 1.0
+PROBE_KEYS: Final = SLOTS  # the number of candidates among which `probe` picks a key per owner
+CHECKED_PARTS: Final = 4  # how many parts of each large result a listing checks
 MAX_PAUSE_S = 3600.0  # between two writes to a file; a dead writer's parts stay this long
 
 
@@ -82,8 +83,11 @@ class ClusterStore(Store):
         return Loops(self.seeds, self.keys)
 
     def probe(self, space: Space) -> Procedure[Hashable]:
-        """Read from each member that owns keys. A map alone would prove too little, since a member
-        without a quorum has one, too. A dead member passes once others have its keys."""
+        """Check that every owner answers a read, and return the cluster's identity.
+
+        Fetching the map would prove too little, since a member without a quorum has a map, too. A
+        dead member stops failing the check once others have taken over its keys.
+        """
         router = yield from fetch_map()
         keys = space.encode_keys([f"probe {number}" for number in range(PROBE_KEYS)])
         by_owner = router.by_owner(keys, range(len(keys)))
