@@ -87,10 +87,11 @@ T = TypeVar("T")
 Fetch = Callable[[GetOp], Procedure[dict[int, Metadata]]]
 
 QUIET_S = 10.0  # a burst of errors ends after this long without one
-TAG_TRIES = 4  # to read or create an entry's tokens while others invalidate them
-ADD_TRIES = 3  # to add a key while others write and delete it
-READ_TRIES = 4  # to read a large value while others overwrite it
-UNCHECKED_PIECES = 2  # see `Api.store_large_once`
+TAG_TRIES = 4  # attempts to read or create tag tokens while others invalidate them
+ADD_TRIES = 3  # attempts to add a key while others write and delete it
+READ_TRIES = 4  # attempts to read a large value while others overwrite it
+# A CAS uploads a value of up to this many pieces without checking its version first.
+UNCHECKED_PIECES = 2
 NOT_CACHED = "the value was returned but not cached"
 NOT_PERSISTENT = "the value may not survive a crash"
 NO_ROOM = "no tier could store the value: they are full, failing or too small"
@@ -106,7 +107,7 @@ _log = logging.getLogger("tiercluster")
 
 
 class Description(NamedTuple):
-    """Where a value was found, and its serialized size. ``is_large``: it is in parts."""
+    """Where a value was found, its serialized size, and whether it is stored as files (parts)."""
 
     node: str
     tier: str
@@ -115,7 +116,7 @@ class Description(NamedTuple):
 
 
 class TraceCheck(Protocol):
-    """Decides about the traces that are stored with the results of a cached function."""
+    """Validates traces: the records of the inputs that a cached function read while it ran."""
 
     def accepts(self, encoded_key: bytes, data: bytes) -> Procedure[bool]:
         """Return whether a value with this trace is a hit, before a large one is downloaded."""
@@ -125,7 +126,20 @@ class TraceCheck(Protocol):
 
 
 class Api:
-    """The calls for one namespace."""
+    """The cache calls for one namespace, as procedures: generators that yield their I/O.
+
+    Attributes:
+        options: The client's validated settings.
+        space: Converts between users' keys and encoded keys, which begin with the namespace.
+        values: Serializes and deserializes values.
+        swallowed: Counts and logs the errors that callers do not see.
+        near: The in-process cache of values, if the client has one.
+        holds: The locks that a background thread has to renew or release.
+        store: The cluster or the local directory.
+        unconfirmed: The failed invalidations that are being retried.
+        gate: The circuit breaker of cached functions.
+        tags: Creates, checks and invalidates the tokens of tags.
+    """
 
     _trace_check: TraceCheck | None = None
     # Gets the seconds that a large value took to download, and those that it took to compute.
@@ -150,41 +164,52 @@ class Api:
         self.unconfirmed = swallowed.unconfirmed
         self.gate = swallowed.gate
         self.tags = Tags(space, self.unconfirmed)
-        self._plain_flags = self.mark(0, NO_METADATA)  # of a small value, for the fast path
+        self._plain_flags = self.mark(0, NO_METADATA)  # precomputed for plain small values
 
     @property
     def is_closed(self) -> bool:
         return self.unconfirmed.is_closed
 
     def with_serializer(self, serializer: str | Serializer) -> Api:
-        """The same calls for other values. They bypass the near cache, which decodes by itself."""
+        """Return a copy with another serializer, and without the near cache.
+
+        The near cache would decode values with the original serializer.
+        """
         return self.with_codec(self.values.with_serializer(serializer), None)
 
     def with_codec(self, values: ValueCodec, near: NearCache | None) -> Api:
-        """The same calls with another codec, which takes over the limit on an entry's size."""
+        """Return a copy with another codec and near cache, but the same limit on entry size."""
         other = copy(self)
         other.values = values.with_limit(self.values.max_entry_bytes)
         other.near = near
         return other
 
     def with_trace_check(self, check: TraceCheck) -> Api:
-        """Return the same calls, for which a value is absent unless its trace is accepted."""
+        """Return a copy whose reads miss if ``check`` rejects the inputs recorded with a value."""
         other = copy(self)
         other._trace_check = check
         return other
 
     def ttl_of(self, ttl: TTL | Default) -> float | None:
+        """Return a TTL argument in seconds, applying the default. None means no expiry."""
         return self.options.default_ttl if ttl is DEFAULT else seconds(ttl)
 
     # --- persistence ----------------------------------------------------------------------------
 
     def persists(self, persist: bool | None, cost_s: float = 0.0, is_large: bool = False) -> bool:
-        """Whether a value is to survive a crash. ``persist``: that of the call or the function."""
+        """Return whether a value must be stored so that it survives a crash.
+
+        Args:
+            persist: The caller's choice. None defers to the client's setting, and then to the
+                store.
+            cost_s: How long the value took to compute.
+            is_large: Whether the value is stored as files.
+        """
         chosen = self.options.persist if persist is None else checked_persist(persist)
         return self.store.persists(cost_s, is_large=is_large) if chosen is None else chosen
 
     def mark(self, flags: int, metadata: Metadata, is_large: bool = False) -> int:
-        """The flags of an entry, with its cost, and with PERSISTENT if it `persists`."""
+        """Return ``flags`` plus the bits for the value's cost and, if it applies, PERSISTENT."""
         flags |= cost_flags(metadata.cost_s)
         persists = self.persists(metadata.persist, metadata.cost_s, is_large)
         return flags | PERSISTENT if persists else flags
@@ -192,13 +217,13 @@ class Api:
     def metadata(
         self, tags: Iterable[Key], given: Metadata = NO_METADATA
     ) -> Procedure[Metadata | None]:
-        """``given`` with the tokens of these tags, as in `Tags.metadata`."""
+        """Return ``given`` plus the current tokens of these tags. See `Tags.metadata`."""
         return self.tags.metadata(tags, given, self.persists(given.persist, given.cost_s))
 
     def encode(
         self, value: Any, encoded_key: bytes, metadata: Metadata
     ) -> tuple[bytes | Large, int]:
-        """The bytes and flags of a value that is written by itself, not in bulk."""
+        """Serialize the value of a single-key write, and return its bytes and flags."""
         encoded = self.values.encode(value, encoded_key)
         if self._file_bytes == inf:
             return encoded
@@ -207,7 +232,10 @@ class Api:
     def quickest_form(
         self, data: bytes | Large, flags: int, metadata: Metadata, *, is_result: bool = True
     ) -> tuple[bytes | Large, int]:
-        """`as_file_if_quicker`, unless a near cache or ``persist=False`` asks for memory."""
+        """Turn an encoded value into a file if a file of that size is read faster.
+
+        The value is unchanged if a near cache or ``persist=False`` asks to keep it in memory.
+        """
         if self.near is not None or not self.persists(metadata.persist, inf, is_large=True):
             return data, flags
         return as_file_if_quicker(self.store.file_threshold(is_result=is_result), data, flags)
@@ -215,21 +243,27 @@ class Api:
     def entry(
         self, data: bytes | Large, flags: int, metadata: Metadata
     ) -> tuple[bytes | Large, int]:
-        """The entry for an encoded value. With tags, use `prepare` instead."""
+        """Combine an encoded value with its metadata, and return the bytes and flags to store.
+
+        For a value with tags, use `prepare` instead.
+        """
         data, flags = seal(data, flags, metadata)
         return data, self.mark(flags, metadata, isinstance(data, Large))
 
     def prepare(
         self, data: bytes | Large, flags: int, metadata: Metadata
     ) -> Procedure[tuple[bytes | Large, int]]:
-        """`entry` and `persist_tokens`."""
+        """Build an entry like `entry`, and make its tags' tokens persistent if the entry is."""
         data, flags = self.entry(data, flags, metadata)
         yield from self.persist_tokens(flags, metadata)
         return data, flags
 
     def persist_tokens(self, flags: int, metadata: Metadata) -> Procedure[None]:
-        """Precedes the write of an entry: if it is persistent, its tokens must be, too. Whether it
-        is may not have been known when they were fetched."""
+        """Make the tokens of an entry's tags persistent, if the entry is persistent.
+
+        Call this before writing the entry. When the tokens were fetched, the entry's persistence
+        may not have been known yet.
+        """
         if flags & PERSISTENT and metadata.tokens and not metadata.has_persistent_tokens:
             upgrade = with_one_timeout(self.tags.persist(metadata.tokens))
             if metadata.is_optional:  # a costly result is better cached until a crash than never
@@ -242,8 +276,13 @@ class Api:
         return GetOp(encoded_keys) if self.near is None else self.near.new_read(encoded_keys)
 
     def fetch(self, operation: GetOp) -> Procedure[dict[int, Metadata]]:
-        """Perform a read, treating values with an invalidated tag as absent. Returns the metadata
-        of the values that have any, by index. Large values are downloaded in full."""
+        """Perform a read, treating values with an invalidated tag as absent.
+
+        The values are left in ``operation``. Large values are downloaded in full.
+
+        Returns:
+            The metadata of the values that have any, by the index of their key.
+        """
         sealed: dict[int, bytes] = {}
         try:
             yield operation
@@ -253,8 +292,11 @@ class Api:
         return (yield from self._restore(operation, sealed)) if sealed else {}
 
     def valid_entries(self, read: GetOp, until: float) -> Procedure[dict[int, Envelope]]:
-        """By index, the entries of an answered read that are no claims and have no invalid tag.
-        Their traces are not checked, and large values are not downloaded."""
+        """Return the entries of a completed read whose tags are valid, by the index of their key.
+
+        Claims (placeholders for results that are being computed) are left out. Traces are not
+        checked, and large values are not downloaded.
+        """
         datas = {at: data for at, data in enumerate(read.datas) if data is not None}
         sealed = {at: data for at, data in datas.items() if read.flags[at] == ENVELOPE}
         plain = {
@@ -263,7 +305,10 @@ class Api:
         return plain | (yield from self.tags.valid(sealed, until))
 
     def load(self, entry: Envelope, read: GetOp, index: int) -> Procedure[Just | None]:
-        """Return the value of one of the `valid_entries`; None if its trace fails, or it is gone.
+        """Download and decode one of the `valid_entries`.
+
+        Returns:
+            The wrapped value, or None if its recorded inputs have changed or its files are gone.
 
         Raises:
             SerializationError: This client cannot decode the value.
@@ -276,11 +321,11 @@ class Api:
         return Just(self.values.decode(data, read.flags[index], read.keys[index]))
 
     def end_of_call(self) -> float:
-        """The deadline for a multi-operation call that starts now."""
+        """Return the monotonic deadline for a call of several operations that starts now."""
         return monotonic() + self.options.timeout
 
     def get(self, key: Key, default: Any) -> Procedure[Any]:
-        """Ask the owner: the clients have already looked in the near cache."""
+        """Read a value from the store. The caller has already looked in the near cache."""
         operation = self.new_read((self.space.encode_key(key),))
         yield operation
         if operation.flags[0] == ENVELOPE:
@@ -301,6 +346,10 @@ class Api:
     def _put_back(
         self, read: GetOp, sealed: Mapping[int, bytes], valid: dict[int, Envelope], tries: int
     ) -> Procedure[dict[int, Metadata]]:
+        """Unwrap the ``valid`` envelopes into ``read``, and return their metadata by index.
+
+        Values whose trace is rejected stay absent. Large values are downloaded.
+        """
         lasting = set[bytes]()  # the items of a batch mostly have the same trace
         if (check := self._trace_check) is not None:
             for index, entry in list(valid.items()):
@@ -310,7 +359,11 @@ class Api:
                     del valid[index]
                 elif check.is_lasting(trace):
                     lasting.add(trace)
-        metadata = {index: one.metadata for index, one in valid.items() if one.flags != MANIFEST}
+        metadata = {
+            index: envelope.metadata
+            for index, envelope in valid.items()
+            if envelope.flags != MANIFEST
+        }
         for index in metadata:
             _, data, flags = valid[index]
             read.put(index, self.values.with_trace(data, flags, metadata[index].trace), flags)
@@ -331,7 +384,7 @@ class Api:
         """Replace a manifest in ``read`` by its large value; False if a part is gone."""
         try:
             manifest = read_manifest(entry.data)
-        except SerializationError:  # it is raised on decoding, and spoils no other value
+        except SerializationError:  # decoding raises it again, for this value only
             read.put(index, entry.data, MANIFEST)
             return True
         download = self.store.download(read, read.keys[index], manifest)
@@ -349,9 +402,11 @@ class Api:
     def _read_again(
         self, read: GetOp, index: int, sealed: bytes, tries: int
     ) -> Procedure[dict[int, Metadata]]:
-        """Read a key again after a part of its value was missing. That is a miss only if the same
-        manifest is still there. Otherwise a key that is overwritten while it is read would seem
-        absent, though it has always had a value."""
+        """Read a key again after a part of its large value was missing.
+
+        The result is a miss only if the same manifest is still there. Otherwise a key that is
+        overwritten while it is read would seem absent, though it has always had a value.
+        """
         again = GetOp((read.keys[index],), read.meta)
         again.is_transfer = True
         yield again
@@ -364,8 +419,19 @@ class Api:
         return {index: metadata[0]} if metadata else {}
 
     def head(self, read: GetOp, use: Use = Use.NONE) -> Procedure[Envelope | None]:
-        """Perform a read of one key with its ``meta``, and return the entry if it is valid: of a
-        large value only the manifest."""
+        """Read the entry of one key, without downloading a large value.
+
+        Args:
+            read: A read of one key, created with ``meta=True``.
+            use: Whether to keep a large value readable for a moment, and to count a hit.
+
+        Returns:
+            The entry, which for a large value holds only the manifest. None if the key is absent, a
+            tag was invalidated, or a part is missing.
+
+        Raises:
+            Unavailable: The value was overwritten during each of READ_TRIES attempts.
+        """
         for _ in range(READ_TRIES):
             yield read
             data = read.datas[0]
@@ -382,13 +448,13 @@ class Api:
         raise Unavailable(OUTRUN)
 
     def _has_parts(self, entry: Envelope, read: GetOp | PeekOp, use: Use) -> Procedure[bool]:
-        """False if what was read of one key is a manifest, and a part of its value is missing."""
+        """Return False if the entry stands for a large value that lacks one of its parts."""
         if entry.flags != MANIFEST:
             return True
         try:
             manifests = {read.keys[0]: read_manifest(entry.data)}
             return not (yield from self.store.incomplete(read, manifests, use))
-        except SerializationError:  # it is there, like any value that cannot be decoded
+        except SerializationError:  # an undecodable value still counts as present
             return True
 
     def gets(self, key: Key) -> Procedure[Item[Any] | None]:
@@ -404,7 +470,7 @@ class Api:
         return Item(value, found.version, found.ttl, place, found.node, is_degraded)
 
     def describe(self, key: Key) -> Procedure[Description | None]:
-        """Neither decodes the value nor downloads a large one. None if it is absent."""
+        """Return a value's location and size, or None, without decoding or downloading it."""
         read = GetOp((self.space.encode_key(key),), meta=True)
         entry = yield from self.head(read)
         if entry is None or (found := read.found(0)) is None:
@@ -416,7 +482,7 @@ class Api:
         return described(len(entry.data), is_large=False)
 
     def get_many(self, keys: Iterable[Key], partial: dict[Any, Any]) -> Procedure[dict[Any, Any]]:
-        """``partial`` receives the values that were found, even if the call fails."""
+        """Read keys into ``partial`` and return it. If the call fails, it has the hits so far."""
         asked = tuple(keys)
         encoded_keys = self.space.encode_keys(asked)
         if self.near is not None:
@@ -437,8 +503,7 @@ class Api:
         near: NearCache,
         partial: dict[Any, Any],
     ) -> Procedure[dict[Any, Any]]:
-        """Ask for the keys that are not in the near cache. At the end ``partial`` is in the order
-        of the keys."""
+        """Fill ``partial`` in key order, asking the store only for what the near cache lacks."""
         found = list(map(near.find_encoded, encoded_keys))
         missing = [index for index, value in enumerate(found) if value is ABSENT]
         operation = near.new_read([encoded_keys[index] for index in missing])
@@ -459,7 +524,10 @@ class Api:
         return (yield from self.ttl(key)) is not None
 
     def ttl(self, key: Key) -> Procedure[float | None]:
-        """Reads no value: the head of an envelope tells whether the entry is still valid."""
+        """Return the seconds until a key expires: infinite for never, None if it is absent.
+
+        No value is read: the metadata in front of it tells whether the entry is still valid.
+        """
         peek = PeekOp((self.space.encode_key(key),), with_heads=True)
         yield peek
         if peek.flags[0] == ENVELOPE:
@@ -469,7 +537,11 @@ class Api:
         return inf if peek.ttls[0] is None else float(peek.ttls[0])
 
     def _validated(self, peek: PeekOp) -> Procedure[PeekOp]:
-        """This peek of one key or a later one, as a miss if its entry would read as absent."""
+        """Turn the peek of one key into a miss if a tag is invalid or a part is missing.
+
+        Returns:
+            The given peek, or a newer peek if the key was overwritten during the check.
+        """
         for _ in range(READ_TRIES):
             if peek.flags[0] != ENVELOPE:
                 return peek
@@ -522,8 +594,11 @@ class Api:
         tags: Iterable[Key],
         given: Metadata,
     ) -> Procedure[list[tuple[bytes | Large, int]] | None]:
-        """`prepare` encoded values that share their tags. If the tokens cannot be stored, delete
-        the keys and return None, so that no stale value survives the failed write."""
+        """Build the entries for encoded values that share their tags.
+
+        If the tags' tokens cannot be stored, delete the keys and return None, so that no stale
+        value survives the failed write.
+        """
         try:
             if (metadata := (yield from self.metadata(tags, given))) is not None:
                 entries = [self.entry(*value, metadata) for value in values]
@@ -540,8 +615,11 @@ class Api:
     def put(
         self, key: Key, value: Any, ttl: TTL | Default, metadata: Metadata, *, is_fill: bool = False
     ) -> Procedure[bool]:
-        """Store a value. ``is_fill``: the write follows a miss, so a failure leaves no old value to
-        invalidate."""
+        """Serialize and store a value, and return whether it was stored.
+
+        Pass ``is_fill`` if the write follows a miss: a failure then leaves no old value to
+        invalidate.
+        """
         encoded_key = self.space.encode_key(key)
         data, flags = self.encode(value, encoded_key, metadata)
         if metadata is NO_METADATA and flags != ENVELOPE:
@@ -567,7 +645,7 @@ class Api:
             ttl_s = self.ttl_of(ttl)
             return (yield from self.put_large(encoded_key, data, flags, ttl_s, is_fill=is_fill))
         operation = StoreOp(Mode.SET, (encoded_key,), (data,), bytes((flags,)), self.ttl_of(ttl))
-        try:  # `Unconfirmed.invalidating` without its generator
+        try:  # `Unconfirmed.invalidating`, inlined to save a generator
             yield operation
         except TierclusterError as error:
             if not is_fill:
@@ -584,14 +662,23 @@ class Api:
         *,
         is_fill: bool = False,
     ) -> Procedure[bool]:
-        """``flags``: those of its manifest, from `entry`."""
+        """Upload a large value, store its manifest, and return whether the store has kept both.
+
+        Args:
+            encoded_key: The key to write.
+            value: The serialized value.
+            flags: The flags for the manifest's entry, as returned by `entry`.
+            ttl_s: The time to live, or None for no expiry.
+            is_fill: The write follows a miss, so a failure need not invalidate an old value.
+        """
         commit = functools.partial(self.put_entry, encoded_key, ttl_s, flags)
         try:
             try:
                 return bool((yield from self.store.store_large(encoded_key, value, commit)))
             except NotKept as error:  # delete the old value, as a node does when it cannot store
                 self.swallowed.note(error, "the value was not stored")
-                if not is_fill:  # whose miss may be of a sound value, on a disk that is out
+                # A fill may have missed only because the disk with a valid value is offline.
+                if not is_fill:
                     yield DeleteOp((encoded_key,))
                 return False
         except TierclusterError as error:
@@ -602,7 +689,7 @@ class Api:
     def put_entry(
         self, encoded_key: bytes, ttl_s: float | None, flags: int, data: bytes
     ) -> Procedure[int]:
-        """Returns the version now stored, 0 if no tier took it."""
+        """Store an entry unconditionally, and return its version; 0 if no tier had room."""
         operation = StoreOp(Mode.SET, (encoded_key,), (data,), bytes((flags,)), ttl_s)
         yield operation
         return operation.versions[0]
@@ -634,7 +721,7 @@ class Api:
             flags = bytes([kind for _, kind in entries])
             ttl_s = self.ttl_of(ttl)
             stored = yield from self._set_mixed(encoded_keys, datas, flags, ttl_s)
-            return [key for key, one in zip(keys, stored, strict=True) if not one]
+            return [key for key, is_stored in zip(keys, stored, strict=True) if not is_stored]
         if self.persists(metadata.persist):
             flags = bytes([kind | PERSISTENT for kind in flags])
         small = cast(Sequence[bytes], datas)
@@ -679,8 +766,14 @@ class Api:
         expected: int = 0,
         metadata: Metadata = NO_METADATA,
     ) -> Procedure[int]:
-        """Add, replace or compare-and-set. Returns the version now stored, 0 if the condition did
-        not hold. Unavailable if it held but the value could not be stored."""
+        """Perform a conditional write: add, replace or compare-and-set.
+
+        Returns:
+            The version now stored, or 0 if the condition did not hold.
+
+        Raises:
+            Unavailable: The condition held, but the value could not be stored.
+        """
         encoded_key = self.space.encode_key(key)
         data, flags = yield from self.prepare(*self.encode(value, encoded_key, metadata), metadata)
         return (yield from self.store_encoded_once(mode, encoded_key, data, flags, ttl, expected))
@@ -694,7 +787,7 @@ class Api:
         ttl: TTL | Default,
         expected: int = 0,
     ) -> Procedure[int]:
-        """`store_once` for a value that is prepared already."""
+        """Perform a conditional write like `store_once`, of an entry that `prepare` has built."""
         ttl_s = self.ttl_of(ttl)
         expected = integer("version", expected)
         if isinstance(data, Large):
@@ -725,7 +818,11 @@ class Api:
     def encode_with_tags(
         self, encoded_key: bytes, value: Any, tags: Iterable[Key], persist: bool | None = None
     ) -> Procedure[tuple[bytes | Large, int]]:
-        """The bytes and flags of an entry. Unavailable if the tags' tokens cannot be stored."""
+        """Serialize a value with its tags' tokens, and return the bytes and flags to store.
+
+        Raises:
+            Unavailable: The tokens cannot be stored.
+        """
         given = Metadata(persist=persist)
         data, flags = self.encode(value, encoded_key, given)
         if (metadata := (yield from self.metadata(tags, given))) is None:
@@ -740,10 +837,12 @@ class Api:
         data: bytes,
         attachment: Attachment | None = None,
     ) -> Procedure[int]:
-        """Store an entry unless a read would find one. Returns its version, or 0.
+        """Store an entry unless the key has a readable value. Return the new version, or 0.
 
-        The owner cannot tell that a tag was invalidated, or a part lost, so it refuses an ADD. If
-        we left it at that, `get` would miss and `add` fail until the entry expires."""
+        The key's owner cannot tell that a tag was invalidated, or a part lost, so it refuses a
+        plain ADD. Such a dead entry is replaced by a compare-and-set. Otherwise `get` would miss
+        and `add` would fail until the entry expires.
+        """
         return with_one_timeout(self._add_entry(encoded_key, ttl_s, flags, data, attachment))
 
     def _add_entry(
@@ -754,19 +853,26 @@ class Api:
         data: bytes,
         attachment: Attachment | None,
     ) -> Procedure[int]:
-        version = yield from _store_if(Mode.ADD, encoded_key, ttl_s, 0, flags, data, attachment)
-        for _ in range(0 if version else ADD_TRIES):
+        version = yield from _store_if(
+            Mode.ADD, encoded_key, ttl_s, expected=0, flags=flags, data=data, attachment=attachment
+        )
+        if version:
+            return version
+        for _ in range(ADD_TRIES):
             dead = yield from self._dead_version(encoded_key)
             if dead is None:
                 break
             mode = Mode.CAS if dead else Mode.ADD
-            store = _store_if(mode, encoded_key, ttl_s, dead, flags, data, attachment)
+            store = _store_if(mode, encoded_key, ttl_s, dead, flags, data, attachment=attachment)
             if version := (yield from store):
                 break
         return version
 
     def _dead_version(self, encoded_key: bytes) -> Procedure[int | None]:
-        """The version of an entry that reads as absent; 0 if there is none, None if it is valid."""
+        """Return the version of an entry that is stored but reads as absent.
+
+        The result is 0 if the key has no entry, and None if its entry is valid.
+        """
         peek = PeekOp((encoded_key,))
         yield peek
         if peek.flags[0] != ENVELOPE:
@@ -786,9 +892,12 @@ class Api:
         expected: int = 0,
         attachment: Attachment | None = None,
     ) -> Procedure[int]:
-        """`store_once` for a large value. Nothing is uploaded if the present entry already fails
-        the condition, unless it is a CAS whose upload takes hardly longer than that check. An ADD
-        takes the place of an entry that reads as absent, as in `add_entry`."""
+        """Perform a conditional write like `store_once`, of a large value.
+
+        Nothing is uploaded if the present entry already fails the condition. That check is skipped
+        for a CAS whose upload takes hardly longer. An ADD replaces an entry that reads as absent,
+        as in `add_entry`.
+        """
         found = None
         if mode is not Mode.CAS or value.size_bytes > bytes_of(UNCHECKED_PIECES):
             read = GetOp((encoded_key,), meta=True)
@@ -804,11 +913,17 @@ class Api:
             version = 0
             if mode is Mode.ADD and found is not None:
                 version = yield from _store_if(
-                    Mode.CAS, encoded_key, ttl_s, found.version, flags, manifest, attachment
+                    Mode.CAS,
+                    encoded_key,
+                    ttl_s,
+                    found.version,
+                    flags,
+                    manifest,
+                    attachment=attachment,
                 )
             return version or (
                 yield from _store_if(
-                    mode, encoded_key, ttl_s, expected, flags, manifest, attachment
+                    mode, encoded_key, ttl_s, expected, flags, manifest, attachment=attachment
                 )
             )
 
@@ -823,6 +938,7 @@ class Api:
         expected: int = 0,
         persist: bool | None = None,
     ) -> Procedure[bool]:
+        """Perform a conditional write, and return whether its condition held."""
         metadata = Metadata(persist=persist)
         return bool((yield from self.store_once(mode, key, value, ttl, expected, metadata)))
 
@@ -885,8 +1001,15 @@ class Api:
     # --- built from the others ------------------------------------------------------------------
 
     def lookup(self, encoded_key: bytes, fetch: Fetch | None = None) -> Procedure[Just | None]:
-        """The value, wrapped because it may be None; None on a miss. ``fetch``: performs the read,
-        in place of `Api.fetch`."""
+        """Read and decode one value, trying the near cache first.
+
+        Args:
+            encoded_key: The key to read.
+            fetch: Performs the read, in place of `Api.fetch`.
+
+        Returns:
+            The value, wrapped because it may itself be None; None on a miss.
+        """
         near = ABSENT if self.near is None else self.near.find_encoded(encoded_key)
         if near is not ABSENT:
             return Just(near)
@@ -900,19 +1023,21 @@ class Api:
         )
 
     def cached(self, encoded_key: bytes, fetch: Fetch | None = None) -> Procedure[Just | None]:
-        """`lookup` for a value that can be recomputed."""
+        """Look up a value that can be recomputed, treating failures as `or_recompute` does."""
         return self.or_recompute(self.lookup(encoded_key, fetch))
 
     def fill(self, key: Key, value: Any, ttl: TTL | Default, metadata: Metadata) -> Procedure[bool]:
         """Cache a value that was computed after a miss; True if it was stored."""
         put = self.put(key, value, ttl, metadata, is_fill=True)
-        return self.best_effort(put, False)
+        return self.best_effort(put, fallback=False)
 
     # --- errors that the caller does not see ------------------------------------------------------
 
     def or_miss(self, procedure: Procedure[T], fallback: T) -> Procedure[T]:
-        """With ``on_error="miss"``, return ``fallback`` if the cluster fails. Mistakes of the
-        caller (InvalidKey, ValueTooLarge, CannotWrite) are still raised."""
+        """Run a procedure. With ``on_error="miss"``, return ``fallback`` if the cluster fails.
+
+        Mistakes of the caller (InvalidKey, ValueTooLarge, CannotWrite) are still raised.
+        """
         try:
             return (yield from procedure)
         except TierclusterError as error:
@@ -949,8 +1074,10 @@ class Api:
     def best_effort(
         self, procedure: Procedure[T], fallback: T, consequence: str = NOT_CACHED, subject: str = ""
     ) -> Procedure[T]:
-        """For work without which the caller gets a value anyway: whatever ``on_error`` is, return
-        ``fallback`` if it fails."""
+        """Run optional work, and return ``fallback`` if it fails, whatever ``on_error`` is.
+
+        ``consequence`` and ``subject`` go into the log, as in `Swallowed.note`.
+        """
         try:
             return (yield from procedure)
         except TierclusterError as error:
@@ -959,7 +1086,7 @@ class Api:
             return fallback
 
     def computes_despite(self, error: TierclusterError) -> bool:
-        """Whether a call that can compute its value does so, instead of raising this."""
+        """Return whether to compute the value instead of raising this error; if so, record it."""
         if not self.options.computes or isinstance(error, NEVER_A_MISS):
             return False
         self.gate.note(error)
@@ -967,7 +1094,7 @@ class Api:
         return True
 
     def swallows(self, error: TierclusterError) -> bool:
-        """Whether a call returns its fallback instead of raising this."""
+        """Return whether to treat this error as a miss instead of raising it; if so, record it."""
         is_miss = self.options.computes if isinstance(error, NotSigned) else self.options.swallows
         if not is_miss or isinstance(error, NEVER_A_MISS):
             return False
@@ -1003,15 +1130,18 @@ def _version(version: int | None) -> int | None:
 
 
 class Tags:
-    """The tags of one namespace: an entry is valid while each of its tags has the token that was
-    stored with the entry.
+    """Invalidation by tag, for one namespace.
+
+    Each tag has a random token. An entry is stored with the tokens of its tags, and is valid while
+    all of them are current.
 
     The token of a tag is an entry of its own. Whatever removes it (`invalidate`, an eviction, a
     failure) invalidates all entries that name it, because the next token is a new one. Why this
     suffices is in docs/decisions/0015-tags.md.
 
     So an owner refuses to replace a token that an absent disk may bring back. Writers then use the
-    tag's *spare* token, and `invalidate` removes both."""
+    tag's *spare* token, and `invalidate` removes both.
+    """
 
     def __init__(self, space: Space, unconfirmed: Unconfirmed) -> None:
         self._unconfirmed = unconfirmed
@@ -1020,15 +1150,26 @@ class Tags:
     def metadata(
         self, tags: Iterable[Key], given: Metadata = NO_METADATA, persist: bool = False
     ) -> Procedure[Metadata | None]:
-        """The metadata to store with an entry that has these tags; call this before computing the
-        value. None if no tier can store the tokens, or the tags keep being invalidated.
-        ``persist``: the entry is sure to be persistent, so new tokens are made so."""
+        """Read or create the tokens of these tags. Call this before computing the value.
+
+        Args:
+            tags: The tags of the entry that will be stored.
+            given: The entry's other metadata.
+            persist: The entry is sure to be persistent, so new tokens are made persistent too.
+
+        Returns:
+            ``given`` with the tokens. None if no tier can store them, or the tags keep being
+            invalidated.
+        """
         return with_one_timeout(self.metadata_of_ids(tag_ids(tags), given, persist))
 
     def metadata_of_ids(
         self, ids: Sequence[bytes], given: Metadata, persist: bool
     ) -> Procedure[Metadata | None]:
-        """Like `metadata`. The tokens are in the order of ``ids``, but some may be spares."""
+        """Read or create tokens like `metadata`, for tags that are given by their ids.
+
+        The tokens are in the order of ``ids``, but some may be spare tokens.
+        """
         known = yield from self._tokens(ids, meta=persist)
         for _ in range(TAG_TRIES):
             missing = dict.fromkeys(tag for tag in ids if tag not in known)
@@ -1037,7 +1178,7 @@ class Tags:
                     tokens=tuple((tag, known[tag].data) for tag in ids),
                     has_persistent_tokens=all(token.is_persistent for token in known.values()),
                 )
-            yield from self._make(missing, RAW | PERSISTENT * persist)
+            yield from self._make(missing, (RAW | PERSISTENT) if persist else RAW)
             known.update((yield from self._tokens(missing, meta=persist)))
             ids = [tag if tag in known else spare_id(tag) for tag in ids]
         return None
@@ -1056,35 +1197,35 @@ class Tags:
         # removal, or because another writer has made it persistent.
         ours = set(tokens)
         known = yield from self._tokens(dict(tokens), meta=True)
-        weak = {
+        volatile = {
             tag: found
             for tag, found in known.items()
             if (tag, found.data) in ours and not found.is_persistent
         }
-        if not weak:
+        if not volatile:
             return
-        datas = [found.data for found in weak.values()]
-        flags = bytes((RAW | PERSISTENT,)) * len(weak)
-        write = OnceStoreOp(Mode.CAS, self.encode_keys(weak), datas, flags, None)
-        write.each_expected = [found.version for found in weak.values()]
-        write.ttls = [found.ttl for found in weak.values()]
+        datas = [found.data for found in volatile.values()]
+        flags = bytes((RAW | PERSISTENT,)) * len(volatile)
+        write = OnceStoreOp(Mode.CAS, self.encode_keys(volatile), datas, flags, None)
+        write.each_expected = [found.version for found in volatile.values()]
+        write.ttls = [found.ttl for found in volatile.values()]
         yield write
         if UNSTORED in write.versions:
             raise Unavailable(NO_ROOM)
 
     def encode_keys(self, ids: Iterable[bytes]) -> tuple[bytes, ...]:
-        return tuple(self._prefix + one for one in ids)
+        return tuple(self._prefix + tag for tag in ids)
 
     def _tokens(
         self, ids: Collection[bytes], until: float = inf, *, meta: bool = False
     ) -> Procedure[dict[bytes, Fetched]]:
-        """The existing tokens, always read from their owners: a near cache may lag."""
+        """Read the existing tokens by tag id, bypassing the near cache, which may lag."""
         if not ids:
             return {}
         get = GetOp(self.encode_keys(ids), meta)
         get.until = until
         yield get
-        return {one: found for at, one in enumerate(ids) if (found := get.found(at))}
+        return {tag: found for at, tag in enumerate(ids) if (found := get.found(at))}
 
     def invalidate(self, tag: Key) -> Procedure[int]:
         (usual,) = tag_ids((tag,))
@@ -1095,10 +1236,14 @@ class Tags:
     # --- reads ----------------------------------------------------------------------------------
 
     def valid(self, sealed: Mapping[int, bytes], until: float) -> Procedure[dict[int, Envelope]]:
-        """Open the envelopes, and return those whose tags are valid. ``until``: a deadline in
-        monotonic seconds."""
+        """Parse the envelopes, and return those whose tags have not been invalidated.
+
+        Args:
+            sealed: The stored bytes of values with metadata, by index.
+            until: The deadline, in monotonic seconds.
+        """
         opened = {index: _opened(data) for index, data in sealed.items()}
-        ids = {one for envelope in opened.values() for one, _ in envelope.metadata.tokens}
+        ids = {tag for envelope in opened.values() for tag, _ in envelope.metadata.tokens}
         if not ids:
             return opened
         known = yield from self._tokens(ids, until)
@@ -1106,7 +1251,7 @@ class Tags:
             index: envelope
             for index, envelope in opened.items()
             if all(
-                one in known and known[one].data == token for one, token in envelope.metadata.tokens
+                tag in known and known[tag].data == token for tag, token in envelope.metadata.tokens
             )
         }
 
@@ -1122,7 +1267,7 @@ def _take_sealed(read: GetOp) -> dict[int, bytes]:
 
 
 def _opened(sealed: bytes) -> Envelope:
-    """An invalid envelope is restored unchanged, so that the error is raised on decoding."""
+    """Parse an envelope. If it is malformed, keep its bytes, so that decoding raises the error."""
     try:
         return unseal(sealed)
     except SerializationError:
@@ -1130,19 +1275,25 @@ def _opened(sealed: bytes) -> Envelope:
 
 
 class NotSigned(SerializationError):
-    """A value lacks this client's signature, as all do after a change of the secret. Unless
-    ``on_error`` is "raise", that is a miss."""
+    """A value lacks this client's signature, as all values do after a change of the secret.
+
+    Unless ``on_error`` is "raise", the read counts as a miss.
+    """
 
 
 class Unlogged(SerializationError):
-    """`Swallowed` only counts this: it is no fault, or the user is told in another way."""
+    """An error that is counted but not logged, because it is harmless or reported elsewhere."""
 
 
 class Swallowed:
-    """Counts the errors hidden from the caller, and logs the first of each kind in a burst. Shared
-    by all threads of a client; only failing calls use it. ``unconfirmed``: the invalidations that
-    are pending because of such errors. ``gate``: it warns of an outage, whose errors are therefore
-    only counted here."""
+    """Counts the errors hidden from the caller, and logs the first of each kind in a burst.
+
+    All threads of a client share this object. Only failing calls use it.
+
+    Attributes:
+        unconfirmed: The invalidations that are pending because of such errors.
+        gate: The circuit breaker. It logs an outage itself, so those errors are only counted here.
+    """
 
     def __init__(self, unconfirmed: Unconfirmed | None = None, gate: Gate | None = None) -> None:
         self.gate = gate or Gate()
@@ -1153,9 +1304,15 @@ class Swallowed:
     def note(
         self, error: TierclusterError, consequence: str = "returned as a miss", subject: str = ""
     ) -> None:
-        """``consequence``: the fallback used instead of raising, for the log. ``subject``: the
-        cached function that is affected; each has bursts of its own."""
-        error.__traceback__ = None  # its frames hold the error: a cycle, with the arguments in it
+        """Count a hidden error, and log it if it is the first of its kind in a burst.
+
+        Args:
+            error: The error that the caller will not see.
+            consequence: What happened instead of raising, for the log.
+            subject: The affected cached function, if any. Each function has its own bursts.
+        """
+        # Break the reference cycle that would keep the call's arguments alive.
+        error.__traceback__ = None
         now = monotonic()
         name = public_name(error)
         what = f"{subject}: {name}" if subject else name

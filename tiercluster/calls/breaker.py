@@ -22,6 +22,8 @@ MAX_RELAPSE_COOLDOWN_S: Final = 300.0
 
 
 class State(Enum):
+    """Whether calls use the cluster (CLOSED), bypass it (OPEN), or bypass it during a probe."""
+
     CLOSED = auto()
     OPEN = auto()
     HALF_OPEN = auto()
@@ -45,10 +47,11 @@ class Breaker:
     first_cooldown_s: float = COOLDOWN_S
 
     def call_failed(self, began: float, now: float) -> Breaker:
-        """A request that was sent at ``began`` has failed.
+        """Return the next breaker after the failure of a request that was sent at ``began``.
 
         A cluster may pass every probe and still fail the calls, as when its writes hang. Each round
-        would then cost a timeout, so the cooldown doubles with each."""
+        would then cost a timeout, so the cooldown doubles with each.
+        """
         if self.state is not State.CLOSED or began < self.closed_at:  # that outage is known
             return self
         cooldown_s = COOLDOWN_S

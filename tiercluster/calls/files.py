@@ -1,5 +1,7 @@
-"""A value as a binary file: the procedures behind `open`, for both clients. Neither kind of file
-holds more than BUFFERED_PIECES of its value."""
+"""A value as a binary file: the procedures behind `open`, for both clients.
+
+Neither a reader nor a writer buffers more than BUFFERED_PIECES of its value.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,7 @@ from tiercluster.common.threads import process
 from tiercluster.errors import SerializationError, Unavailable
 from tiercluster.store.interface import Download, PartGone, Upload
 from tiercluster.store.operations import GetOp, Use
-from tiercluster.store.parts import bytes_of, read_manifest
+from tiercluster.store.parts import bytes_of, pieces, read_manifest
 from tiercluster.store.steps import Procedure
 from tiercluster.values.keys import Key
 from tiercluster.values.limits import MAX_VALUE_BYTES
@@ -37,8 +39,11 @@ ADRIFT = "an earlier read of this file failed, and bytes may have been skipped: 
 
 
 class NotBytes(SerializationError):
-    """The value to open is not bytes. ``encoded``: the data and flags of a small value, which has
-    been read all the same."""
+    """The value cannot be opened as a file, because it was not stored as bytes.
+
+    Attributes:
+        encoded: The data and flags of a small value, which has already been read; otherwise None.
+    """
 
     encoded: tuple[bytes, int] | None = None
 
@@ -52,6 +57,7 @@ def open_file(
     size: int,
     persist: bool | None = None,
 ) -> Procedure[Reading | Writing]:
+    """Open a value for reading or writing. `Client.open` describes the arguments and errors."""
     if mode not in ("rb", "wb"):
         raise ValueError(f"mode must be 'rb' or 'wb', not {mode!r}")
     if api.values.signs:
@@ -86,16 +92,17 @@ def _open_to_read(api: Api, key: Key) -> Procedure[Reading]:
     download = api.store.download(read, encoded_key, manifest)
     try:
         return Reading((yield from api.or_miss(download.open(), None)) or download)
-    except PartGone:  # the file's reads will say so, as they do without a disk cache
+    except PartGone:  # reading the file raises this again, as it does without a disk cache
         return Reading(download)
 
 
 class Reading:
-    """The value that a key had when it was opened: its bytes, or the way to its parts."""
+    """A seekable reader of the value that a key had when it was opened."""
 
     def __init__(self, source: bytes | memoryview | Download) -> None:
-        self.position = self._start = 0  # of the buffer, in the value
-        self._is_adrift = False
+        self.position = 0
+        self._start = 0  # the offset in the value at which the buffer begins
+        self._needs_seek = False
         if not isinstance(source, bytes | memoryview):
             self._download: Download | None = source
             self.size_bytes = source.manifest.size_bytes
@@ -110,11 +117,12 @@ class Reading:
         if whence not in starts:
             raise ValueError(f"whence must be 0, 1 or 2, not {whence!r}")
         self.position = integer("a position", starts[whence] + offset, 0)
-        self._is_adrift &= whence == os.SEEK_CUR
+        if whence != os.SEEK_CUR:
+            self._needs_seek = False
         return self.position
 
     def read(self, size: int) -> Procedure[bytes]:
-        """``size``: negative for all that is left."""
+        """Return up to ``size`` bytes, or all remaining bytes if ``size`` is negative."""
         left = max(self.size_bytes - self.position, 0)
         found = BytesIO()
         size = left if size < 0 else min(size, left)
@@ -123,29 +131,30 @@ class Reading:
         return found.getvalue()
 
     def read_some(self, most: int) -> Procedure[memoryview]:
-        """Some of the next bytes; empty at the end."""
+        """Return between 1 and ``most`` of the next bytes, or none at the end of the value."""
         if self.position >= self.size_bytes or not most:
             return memoryview(b"")
         if self._download is not None:
             # A failed or cancelled read has advanced the position, and has lost the bytes it read.
-            if self._is_adrift:
+            if self._needs_seek:
                 raise Unavailable(ADRIFT)
-            self._is_adrift = True
+            self._needs_seek = True
             yield from self._download.keep()
             if not 0 <= self.position - self._start < len(self._buffer):
                 yield from self._fetch(self._download, most)
-            self._is_adrift = False
+            self._needs_seek = False
         some = self._buffer[self.position - self._start :][:most]
         self.position += len(some)
         return some
 
     def _fetch(self, download: Download, size: int) -> Procedure[None]:
-        """Fetch the pieces with the next ``size`` bytes, and read further ahead for as long as
-        reads are sequential."""
+        """Buffer the next ``size`` bytes, doubling the read-ahead while reads are sequential."""
         start = self.position - self.position % bytes_of(1)
         end = self.position + size
-        is_straight_on = start == self._start + len(self._buffer)
-        wanted = max(end + -end % bytes_of(1) - start, 2 * len(self._buffer) * is_straight_on)
+        wanted = bytes_of(len(pieces(start, end)))  # rounded up to whole pieces
+        is_sequential = start == self._start + len(self._buffer)
+        if is_sequential:
+            wanted = max(wanted, 2 * len(self._buffer))
         self.close()
         size_bytes = min(wanted, bytes_of(BUFFERED_PIECES), self.size_bytes - start)
         yield from download.read(start, buffer := memoryview(bytearray(size_bytes)))
@@ -177,14 +186,17 @@ class Writing:
         rest = memoryview(flat)
         while len(rest) >= (room := bytes_of(BUFFERED_PIECES) - len(self._unsent)):
             yield from upload.send((self._unsent, rest[:room]))
-            self._unsent, rest = bytearray(), rest[room:]
+            self._unsent = bytearray()
+            rest = rest[room:]
         self._unsent += rest
         yield from upload.send(())
-        self._upload, self.position = upload, self.position + len(flat)
+        self.position += len(flat)
+        self._upload = upload
         return len(flat)
 
     def commit(self) -> Procedure[None]:
-        upload, unsent, self._unsent = self._take(), self._unsent, bytearray()
+        upload = self._take()
+        unsent, self._unsent = self._unsent, bytearray()
         is_small = self.position <= MAX_VALUE_BYTES
         data, flags = seal(bytes(unsent), RAW, self._metadata) if is_small else (None, ENVELOPE)
         flags = self._api.mark(flags, self._metadata, is_large=not isinstance(data, bytes))
@@ -203,6 +215,7 @@ class Writing:
             yield from self._take().abandon()
 
     def _take(self) -> Upload:
+        """Detach the upload, so that the file stays unusable if the caller's next step fails."""
         # A child has the same value id, so nodes would keep its parts in place of the parent's.
         if self._process != process():
             raise Unavailable(INHERITED)

@@ -1,4 +1,4 @@
-"""The gate between cached functions and the cluster, by which an outage costs time only once.
+"""Lets cached functions bypass a failed cluster, so that an outage costs only one timeout.
 
 All requests of a cached call pass `Gate.guarded`. One that the cluster fails opens the `Breaker`.
 From then on they fail at once, so the calls compute without the cache. A thread (`Prober` in
@@ -38,8 +38,10 @@ T = TypeVar("T")
 
 MAX_KEPT: Final = 10_000  # results; as many as the largest batch has
 MAX_KEPT_BYTES: Final = 2**30
-STORE_TRIES: Final = 3  # for a kept result, so that one cannot hold the breaker open
-FAIR_SHARE: Final = 0.5  # of the timeout; a request that was given less may fail for that reason
+# Attempts per queued result, so that no result can prolong an outage for ever.
+STORE_TRIES: Final = 3
+# A request with less than this share of the timeout proves no outage by failing.
+FAIR_SHARE: Final = 0.5
 
 # The errors by which an outage shows. Others, such as a value that cannot be encoded, have causes
 # of their own.
@@ -50,12 +52,13 @@ _log = logging.getLogger("tiercluster")
 
 @dataclass(slots=True)
 class Kept:
-    """A result that waits for the cluster.
+    """A computed result that is held in memory until the cluster can store it.
 
     Attributes:
-        store_id: The identity of the store in which its key was claimed.
-        store: Stores it if that claim is intact, and returns whether it was.
-        end: Called when it has been stored or given up.
+        store_id: The identity of the store in which the result's key was claimed.
+        store: Stores the result if that claim is intact, and returns whether it was.
+        end: Called when the result has been stored or given up.
+        tries: The number of attempts to store the result so far.
     """
 
     size_bytes: int
@@ -67,27 +70,31 @@ class Kept:
 
 
 class Gate:
-    """Shared by all threads of a client. ``timeout_s``: the client's; None for a gate that is never
-    shut, as with ``on_error="raise"``."""
+    """Fails requests at once during an outage. All threads of a client share one gate.
+
+    Args:
+        timeout_s: The client's timeout. None makes a gate that is never shut, as with
+            ``on_error="raise"``.
+    """
 
     def __init__(self, timeout_s: float | None = None) -> None:
         self.breaker = Breaker()
         self.kept = deque[Kept]()
         self._kept_bytes = 0
         self._timeout_s = timeout_s
-        self._reason = ""  # for the outage
+        self._reason = ""  # the error message for requests during the outage
 
     @property
     def is_shut(self) -> bool:
         return self.breaker.state is not State.CLOSED
 
     def recover_soon(self) -> None:
-        """Have `recover` run while this is shut, or keeps a result. `Prober` implements this."""
+        """Schedule `recover` while the gate is shut or holds results. `Prober` implements this."""
 
     # --- in the callers' threads ------------------------------------------------------------------
 
     def guarded(self, procedure: Procedure[T]) -> Procedure[T]:
-        """Run a procedure that can do without the cluster."""
+        """Wrap a procedure so that its requests detect an outage, and fail at once during it."""
         if self._timeout_s is None:
             return procedure
         return intercepted(procedure, Operation, partial(self._pass, self._timeout_s))
@@ -109,13 +116,16 @@ class Gate:
             raise
 
     def note(self, error: TierclusterError) -> None:
-        """A call goes on without the cache after this error. It may be that of no single request:
-        the transfer of a large value tries several members before its time is up."""
+        """Begin an outage if this error, which a call has hidden, is a stall or a lost quorum.
+
+        `guarded` sees only single requests, but the transfer of a large value tries several members
+        before its time is up.
+        """
         if self._timeout_s is not None and isinstance(error, Stalled | NoQuorum):
             self.shut(error, monotonic() - self._timeout_s)
 
     def shut(self, error: TierclusterError, began: float) -> None:
-        """Begin an outage, unless this is one. ``began``: when the failed request was made."""
+        """Begin an outage, unless one is under way, for a failed request sent at ``began``."""
         if isinstance(error, ClientClosed):  # its copies may share this gate
             return
         with fork_lock():
@@ -132,7 +142,7 @@ class Gate:
         return len(self.kept) < MAX_KEPT and self._kept_bytes + size_bytes <= MAX_KEPT_BYTES
 
     def keep(self, result: Kept) -> bool:
-        """False if there is no room for it."""
+        """Queue a result to be stored after the outage. Return False if the queue is full."""
         with fork_lock():
             if not self.has_room(result.size_bytes):
                 return False

@@ -91,7 +91,8 @@ class Hold:
 
         A held lock needs renewals while it lasts beyond ``safe_until``. A lock that was given up
         needs releasing until it has surely expired, or until the owner has answered a release that
-        no delayed request can undo."""
+        no delayed request can undo.
+        """
         if self.is_wanted:
             return not self._is_refused and max(now, self.safe_until) < self.ends
         return self._released_at <= self._in_flight_until and now < self._expired_by
@@ -99,8 +100,10 @@ class Hold:
     # --- calls ----------------------------------------------------------------------------------
 
     def acquire(self, ttl: float) -> Procedure[int]:
-        """Ask for the lock once. Returns the fence, or 0 if it was not granted. After any outcome
-        but a grant, the hold is given up."""
+        """Ask for the lock once, and return its fencing token, or 0 if it was not granted.
+
+        After any outcome but a grant, the hold is given up.
+        """
         try:
             return (yield from self._request_lock(Mode.ADD, ttl))
         except BaseException as error:
@@ -114,7 +117,8 @@ class Hold:
         """Make the lock last ``ttl`` seconds from now; False if it is no longer ours.
 
         An extension is a compare-and-set on the fence. It also fails if the lock is ours under a
-        fence that we do not know yet, so a renewal fetches the current fence for another try."""
+        fence that we do not know yet, so a renewal fetches the current fence for another try.
+        """
         for _ in range(EXTEND_TRIES):
             if not self.fence:
                 break
@@ -128,8 +132,10 @@ class Hold:
         return False
 
     def release(self) -> Procedure[bool]:
-        """Release the lock, and return whether it was ours until now. If this raises, the
-        background thread retries the release."""
+        """Release the lock, and return whether it was ours until now.
+
+        If this raises, the background thread retries the release.
+        """
         self._mark_unwanted()
         try:
             yield from renew([self], inf)
@@ -141,14 +147,19 @@ class Hold:
         return self._was_held and not self.is_lost
 
     def give_up(self) -> None:
-        """Stop using the lock, without any I/O. The background thread releases it if it may have
-        been granted."""
+        """Stop using the lock, without any I/O.
+
+        The background thread releases the lock if it may have been granted.
+        """
         self._mark_unwanted()
         self._holds.note(self)
 
     def let_expire(self) -> None:
-        """Stop prolonging the lock, but do not release it. Only a `RollingHold` has anything to
-        stop."""
+        """Stop prolonging the lock without releasing it. This affects only a `RollingHold`."""
+
+    def _claim(self, fence: int, *, may_put_back: bool = False) -> bytes:
+        """Return the value of a lock request, which identifies this holder."""
+        return CLAIM.pack(self._holder_id, fence, may_put_back)
 
     def _mark_unwanted(self) -> None:
         if self.is_wanted:
@@ -156,9 +167,11 @@ class Hold:
             self.is_wanted = False
 
     def _release_if_cancelled(self, error: BaseException) -> Procedure[None]:
-        """After a cancellation or an interrupt, try briefly to release the lock right away: the
-        process may exit before the background thread can. After a cluster error the release is left
-        to that thread, and after GeneratorExit no more I/O is possible."""
+        """Try briefly to release the lock right away, after a cancellation or an interrupt.
+
+        The process may exit before the background thread can release it. After a cluster error the
+        release is left to that thread, and after GeneratorExit no more I/O is possible.
+        """
         self._mark_unwanted()
         if not isinstance(error, TierclusterError | GeneratorExit) and self.needs_upkeep(
             monotonic()
@@ -170,12 +183,11 @@ class Hold:
         """Send one request to take (ADD) or extend (CAS) the lock. Returns the new fence, or 0.
 
         A request that was not answered may still be applied. This records until when, so that
-        `needs_upkeep` keeps releasing the lock for long enough."""
+        `needs_upkeep` keeps releasing the lock for long enough.
+        """
         began = monotonic()
         fence = self._fence_and_end[0]
-        asked = LockOp(
-            mode, [self.encoded_key], [CLAIM.pack(self._holder_id, fence, False)], [ttl], fence
-        )
+        asked = LockOp(mode, [self.encoded_key], [self._claim(fence)], [ttl], fence)
         asked.is_punctual = is_punctual
         # An extension that shortens the lock may be applied without our knowledge.
         self._fence_and_end = fence, min(self.ends, began + ttl)
@@ -184,14 +196,15 @@ class Hold:
         try:
             yield asked
         except AccessDenied:
-            is_denied = True  # as a release would be
+            is_denied = True  # a release would be denied too, so none is scheduled
             raise
         except BaseException as error:
             # The caller was cancelled, but a shared session's thread may still send the request.
             may_go_out = not isinstance(error, TierclusterError) and asked.until < inf
             raise
         finally:
-            is_unknown = may_go_out or asked.sends > (asked.answers[0] is not None)
+            answered = 0 if asked.answers[0] is None else 1
+            is_unknown = may_go_out or asked.sends > answered
             if is_unknown:
                 self._in_flight_until = max(self._in_flight_until, asked.until)
             if (is_unknown and not is_denied) or asked.answers[0]:
@@ -203,22 +216,26 @@ class Hold:
         return fence
 
     def _confirmed(self, at: float, ends: float) -> None:
-        """Record that the owner has confirmed a request sent ``at``. Even if the owner crashes now,
-        its successor grants nothing for LOCK_GRACE_S."""
+        """Record that the lock's owner has confirmed a request that was sent at the time ``at``.
+
+        Even if the owner crashes now, its successor grants nothing for LOCK_GRACE_S.
+        """
         self.confirmed_at = at
         self.safe_until = min(at + LOCK_GRACE_S, ends, self.ends)
 
     # --- this hold's part in `renew` --------------------------------------------------------------
 
     def prepare_renewal(self, now: float, until: float) -> tuple[bytes, float]:
-        """Return this lock's value and TTL for a renewal with the deadline ``until``, and record
-        that the request is in flight. A TTL of 0 releases the lock.
+        """Return the value and TTL to send in a renewal. A TTL of 0 releases the lock.
+
+        This also records that the request is in flight until the deadline ``until``.
 
         The owner is asked to restore even a lost lock, because the caller goes on working until it
-        notices the loss."""
+        notices the loss.
+        """
         fence = self._fence_and_end[0]
         if not self.is_wanted:
-            return CLAIM.pack(self._holder_id, fence, False), 0.0
+            return self._claim(fence), 0.0
         ends = self._renewed_end(until)
         self._in_flight_until = max(self._in_flight_until, until)
         self._expired_by = max(self._expired_by, until + ends - now)
@@ -228,22 +245,28 @@ class Hold:
         # 3. The third owner knows neither grant, and takes our lock back.
         # We would never learn that another client has had it meanwhile.
         may_put_back = self.is_lost or until <= self.safe_until
-        return CLAIM.pack(self._holder_id, fence, may_put_back), max(ends - now, MIN_RENEWAL_S)
+        return self._claim(fence, may_put_back=may_put_back), max(ends - now, MIN_RENEWAL_S)
 
     def _renewed_end(self, until: float) -> float:
         """When the lock is to expire after a renewal with the deadline ``until``."""
         return self.ends
 
     def note_answer(self, fence: int | None, at: float, left_s: float) -> None:
-        """Record the owner's answer to a renewal that was sent ``at`` with the TTL ``left_s`` (0
-        for a release). ``fence`` is 0 if the lock was not ours, and None if no answer came."""
+        """Record the owner's answer to a renewal or a release.
+
+        Args:
+            fence: The lock's fencing token; 0 if the lock was not ours, None if no answer came.
+            at: When the request was sent.
+            left_s: The TTL in the request; 0 for a release.
+        """
         if fence is not None and not left_s:
             self._released_at = max(self._released_at, at)
             self._was_held |= fence != 0
         elif fence:
             self._confirmed(at, at + left_s)
         elif fence is not None and self.is_wanted:  # if unwanted, our own release came first
-            self._is_refused, self.is_lost = self.is_lost, True
+            self._is_refused = self.is_lost
+            self.is_lost = True
 
 
 class RollingHold(Hold):
@@ -279,9 +302,12 @@ class RollingHold(Hold):
         self._rolls_until = -inf
 
     def regain(self, until: float) -> Procedure[None]:
-        """Take a lost lock again if it is free, so that no other caller starts the work that is
-        still running here. ``until`` is the deadline of the round that found the lock lost; a
-        concurrent release is repeated until then, so it also covers this request."""
+        """Retake a lost lock if it is free, so that nobody duplicates the work that runs here.
+
+        Args:
+            until: The deadline of the round that found the lock lost. A concurrent release is
+                repeated until then, so it also covers this request.
+        """
         if self.is_wanted and self.is_lost:
             self.has_lapsed = True
             request = self._request_lock(Mode.ADD, self._ttl, is_punctual=True)
@@ -298,11 +324,15 @@ class RollingHold(Hold):
 
 def renew(holds: Sequence[Hold], until: float) -> Procedure[list[int]]:
     """Renew the locks that are wanted and release the others, with one message to each owner.
-    Returns each lock's fence at its owner, or 0 if it is not ours."""
+
+    Returns:
+        Each lock's fencing token at its owner, or 0 if the lock is not ours.
+    """
     now = monotonic()
     claims, ttls = zip(*(hold.prepare_renewal(now, until) for hold in holds), strict=True)
     asked = LockOp(Mode.REPLACE, [hold.encoded_key for hold in holds], claims, ttls)
-    asked.until, asked.is_punctual = until, any(ttls)  # each hold has recorded that deadline
+    asked.until = until
+    asked.is_punctual = any(ttls)  # the holds rely on this deadline, so it must not move
     try:
         yield asked
     finally:  # the other owners' answers count even if one is dead
@@ -312,8 +342,11 @@ def renew(holds: Sequence[Hold], until: float) -> Procedure[list[int]]:
 
 
 def _renew_rolling(holds: Sequence[RollingHold], until: float) -> Procedure[None]:
-    """Renew rolling locks, and regain those that were lost. Also read the entries that their work
-    relies on, because a full cache evicts entries that nobody reads."""
+    """Renew rolling locks, and regain those that were lost.
+
+    Also read the entries that their work relies on, because a full cache evicts entries that nobody
+    reads.
+    """
     yield from renew(holds, until)
     for hold in holds:
         yield from hold.regain(until)
@@ -328,31 +361,41 @@ def _renew_rolling(holds: Sequence[RollingHold], until: float) -> Procedure[None
 def _where_allowed(
     renewal: Callable[[Sequence[H], float], Procedure[object]], holds: Sequence[H], until: float
 ) -> Procedure[None]:
-    """Run a renewal, and ignore cluster errors. A request is denied as a whole, so after the loss
-    of one right each namespace gets its own."""
+    """Run a renewal, and ignore cluster errors.
+
+    One forbidden namespace makes a node deny the whole request, so a denied request is repeated for
+    each namespace separately.
+    """
     with suppress(TierclusterError):
         try:
             yield from renewal(holds, until)
         except AccessDenied:
             for name in dict.fromkeys(namespace_of(hold.encoded_key) for hold in holds):
                 with suppress(AccessDenied):
-                    its = [hold for hold in holds if namespace_of(hold.encoded_key) == name]
-                    yield from renewal(its, until)
+                    in_namespace = [
+                        hold for hold in holds if namespace_of(hold.encoded_key) == name
+                    ]
+                    yield from renewal(in_namespace, until)
 
 
 class Holds:
     """The holds of one client that need renewing or releasing in the background.
 
     While there are any, the client must run `tend` every RENEW_S. This class uses no mutex, so that
-    signal handlers may call it. The child of a fork ignores its parent's holds."""
+    signal handlers may call it. The child of a fork ignores its parent's holds.
+    """
 
     def __init__(
         self,
         wake: Callable[[bool], object] = lambda _: None,
         report: Callable[[TierclusterError, str], object] = lambda *_: None,
     ) -> None:
-        """``wake`` is called when a hold needs upkeep, with True if a round should run at once.
-        ``report`` gets an error and its consequence for each release beyond MAX_GIVEN_UP."""
+        """Start without any holds.
+
+        Args:
+            wake: Called when a hold needs upkeep, with True if a round should run at once.
+            report: Gets an error and its consequence for each release beyond MAX_GIVEN_UP.
+        """
         self._wake = wake
         self._report = report
         self._dropped = WeakSet[Hold]()
@@ -370,13 +413,12 @@ class Holds:
             return
         if hold.is_wanted:
             self._wanted[hold] = process()
-            self._wake(False)
+            self._wake(False)  # noqa: FBT003 - a callback without parameter names; not urgent
         elif hold not in self._given_up:
             self._release_later(hold)
 
     def _release_later(self, hold: Hold) -> None:
-        """Queue a release for the background thread. If the queue is full, report once that the
-        lock is left to expire."""
+        """Queue a release. If the queue is full, report once that the lock is left to expire."""
         if len(self._given_up) < MAX_GIVEN_UP:
             self._given_up[hold] = process()
             self._wake(not hold.was_released)
@@ -387,11 +429,13 @@ class Holds:
 
     def tend(self, stall_s: float = 0.0) -> Procedure[None]:
         """Run one round: renew the locks that are due, and release those that were given up.
+
         Cluster errors are ignored, since the next round repeats whatever was not answered.
 
         ``stall_s`` is how long this thread has just waited for the GIL. While a cached function
         makes one long C call after another, this thread waits that long after each system call, and
-        could never send a request within ROUND_S. So rolling locks get a longer deadline."""
+        could never send a request within ROUND_S. So rolling locks get a longer deadline.
+        """
         now = monotonic()
         due = [h for h in self._prune(self._wanted, now) if now - h.confirmed_at >= RENEW_S]
         fixed = [hold for hold in due if not isinstance(hold, RollingHold)]
@@ -404,17 +448,19 @@ class Holds:
             self.note(hold)  # if it was released meanwhile, this round may have restored the lock
 
     def last_round(self) -> Procedure[None]:
-        """Try briefly to release the locks that were given up, because the client is closing. Locks
-        that are still held stay until their TTL ends."""
+        """Try briefly to release the locks that were given up, because the client is closing.
+
+        Locks that are still held stay until their TTL ends.
+        """
         if holds := self._prune(self._given_up, monotonic()):
             yield from _where_allowed(renew, holds, monotonic() + QUICK_RELEASE_S)
 
     def _prune(self, holds: dict[Hold, tuple[int, int]], now: float) -> list[Hold]:
         """Remove the holds that need no upkeep or were inherited by a fork; return the rest."""
         ours = process()
-        for hold, whose in holds.copy().items():
-            if whose != ours or not hold.needs_upkeep(now):
+        for hold, holder in holds.copy().items():
+            if holder != ours or not hold.needs_upkeep(now):
                 holds.pop(hold, None)
-                if whose == ours:
+                if holder == ours:
                     self.note(hold)  # another thread may have extended it since the check
         return list(holds.copy())

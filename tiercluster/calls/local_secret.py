@@ -23,11 +23,11 @@ from tiercluster.values.signed import Secret, checked_secrets
 SECRET_BYTES: Final = 32  # stored in hexadecimal, so that it can be copied into a variable
 MAX_FILE_BYTES: Final = 4096
 
-_FOR_PICKLES = "hmac_key"  # the name of its file
+_FOR_PICKLES = "hmac_key"  # the file name of the secret that signs pickles
 
 
 class LocalSecret(Secret):
-    """Reads or creates the file when the first pickle is stored or found."""
+    """The user's signing secret, whose file is read or created when it is first needed."""
 
     def __init__(self, directory: LocalDirectory, name: str = _FOR_PICKLES) -> None:
         super().__init__()
@@ -50,7 +50,11 @@ class LocalSecret(Secret):
 
 
 def existing_keys(directory: LocalDirectory | None) -> tuple[bytes, ...]:
-    """This user's secret, if there is a usable one. ``directory``: a cache that is in use."""
+    """Return the user's signing keys if a usable secret exists, without creating one.
+
+    Args:
+        directory: A cache that is in use. A secret inside it is not usable.
+    """
     with suppress(SerializationError):
         if os.path.lexists(secret_path()):
             return LocalSecret(directory or LocalDirectory(default_parent())).keys()
@@ -58,14 +62,17 @@ def existing_keys(directory: LocalDirectory | None) -> tuple[bytes, ...]:
 
 
 def secret_path() -> Path:
-    """Not in ``~/.config``, which people publish with their other settings."""
+    """Return the secret's path. It avoids ``~/.config``, which people often publish."""
     state = os.environ.get("XDG_STATE_HOME", "")
     parent = state if os.path.isabs(state) else os.path.expanduser("~/.local/state")
     return Path(parent, "tiercluster", _FOR_PICKLES)
 
 
 def _check_place(path: Path, directory: LocalDirectory) -> None:
-    """A directory that holds the whole home is not one that is taken from strangers."""
+    """Raise ValueError if the secret would be inside a cache directory.
+
+    A directory that contains the whole home is exempt: nobody restores that from a stranger.
+    """
     if not path.is_absolute():
         raise ValueError("this user has no home directory")
     home = _real("~")
@@ -91,8 +98,11 @@ def read_or_create(path: Path) -> bytes:
 
 
 def _create(path: Path) -> None:
-    """Of several processes that do this at once, the first one's link stays, and all read that. The
-    file is complete before it has its name."""
+    """Write a new random secret, unless another process does so first.
+
+    The file is complete before it is linked to its name. Only the first link succeeds, so all
+    processes read the same secret.
+    """
     path.parent.mkdir(0o700, parents=True, exist_ok=True)
     with tempfile.NamedTemporaryFile("w", dir=path.parent) as file:  # with the mode 0600
         file.write(f"{os.urandom(SECRET_BYTES).hex()}\n")

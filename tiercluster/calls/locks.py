@@ -33,15 +33,18 @@ MIN_LOCK_S = 0.01
 
 
 def lock_s(ttl: TTL) -> float:
-    """The lock's TTL in seconds. ValueError if it is missing or too short for a round trip."""
+    """Return a lock's TTL in seconds.
+
+    Raises:
+        ValueError: The TTL is missing, infinite, or too short for a round trip.
+    """
     if ttl is None or ttl == math.inf:
         raise ValueError("a lock must expire: give it a TTL in seconds")
     return number("a lock's TTL", seconds(ttl) or 0.0, MIN_LOCK_S, MAX_TTL_S)
 
 
 def wait_s(blocking: bool, timeout: float, usual_s: float | None) -> float | None:
-    """The seconds to wait, from the arguments of `threading.Lock.acquire`; ``usual_s`` is the
-    default."""
+    """Convert the arguments of `threading.Lock.acquire` to seconds, by default ``usual_s``."""
     if timeout == -1:
         return usual_s if blocking else 0.0
     if not blocking:
@@ -50,11 +53,14 @@ def wait_s(blocking: bool, timeout: float, usual_s: float | None) -> float | Non
 
 
 class LockState:
-    """The state of a lock: its key and its hold. ``is_lost``: the last lock ended before it was
-    released."""
+    """The state and the procedures behind `Lock` and `AsyncLock`.
+
+    Attributes:
+        is_lost: The last acquisition expired or was lost before it was released.
+    """
 
     def __init__(self, api: Api, name: Key, ttl: TTL) -> None:
-        """InvalidKey for an invalid name; ValueError for a TTL that `lock_s` rejects."""
+        """Validate the arguments. Raise InvalidKey for a bad name, ValueError for a bad TTL."""
         # A hash, so that every key is a name, and nodes need the same room for each lock.
         digest = blake2b(encode_key(name), digest_size=NAME_BYTES).digest()
         self.encoded_key = api.space.locks().prefix + NAME_MARK + digest
@@ -66,7 +72,7 @@ class LockState:
 
     @property
     def version(self) -> int:
-        """The fence; 0 unless the lock is held."""
+        """The fencing token; 0 unless the lock is held."""
         return 0 if self._hold is None else self._hold.fence
 
     def try_acquire(self) -> Procedure[bool]:
@@ -87,8 +93,11 @@ class LockState:
         return False
 
     def acquire(self, wait_s: float | None) -> Procedure[bool]:
-        """Try until the lock is ours or ``wait_s`` seconds of pauses have passed; None: no
-        limit."""
+        """Poll for the lock, and return whether it was acquired.
+
+        Args:
+            wait_s: The limit on the sum of the pauses between attempts, or None for no limit.
+        """
         if wait_s is not None:
             wait_s = number("wait", wait_s)
         waited = 0.0
@@ -110,8 +119,13 @@ class LockState:
             raise DeadlineExceeded(f"lock {name!r} is {held} by another client")
 
     def leave(self, error: BaseException | None, name: Key) -> Procedure[None]:
-        """End a ``with`` block. LockLost if the lock ended inside it. An ``error`` that the block
-        raised takes precedence over all errors here."""
+        """Release the lock at the end of a ``with`` block.
+
+        An ``error`` that the block has raised takes precedence over all errors here.
+
+        Raises:
+            LockLost: The lock ended inside the block.
+        """
         if error is None:
             yield from self.release()
             if self.is_lost:

@@ -43,6 +43,8 @@ MAX_CALLS = 100_000  # in one pipeline
 
 
 class Verb(Enum):
+    """The kinds of calls that a pipeline can queue."""
+
     GET = auto()
     SET = auto()
     ADD = auto()
@@ -53,8 +55,12 @@ class Verb(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """One call of a pipeline. ``default``: the result of a read that finds nothing; ``procedure``:
-    set for a call that needs a message of its own."""
+    """One queued call of a pipeline.
+
+    Attributes:
+        default: The result of a read that finds nothing.
+        procedure: Performs a call that needs a message of its own; None for other calls.
+    """
 
     verb: Verb
     encoded_key: bytes
@@ -166,8 +172,11 @@ class Failed:
 
 
 def execute(api: Api, calls: Sequence[Call], raises: bool) -> Procedure[list[Any]]:
-    """The results in the order of the calls; a call that failed gives its exception. ``raises``:
-    raise the first of these instead, when all calls are done."""
+    """Run all calls, and return their results in order.
+
+    A failed call has its exception as its result. With ``raises``, the first exception is raised
+    instead, once all calls are done.
+    """
     results: list[Any] = [None] * len(calls)
     for indices in messages(calls):
         subset = [calls[index] for index in indices]
@@ -181,7 +190,7 @@ def execute(api: Api, calls: Sequence[Call], raises: bool) -> Procedure[list[Any
 
 
 def messages(calls: Sequence[Call]) -> list[list[int]]:
-    """The indices of the calls that are sent together, in the order of sending."""
+    """Group the calls into batches, and return each batch's indices in the order of sending."""
     readable: dict[bytes, int] = {}  # the first stage in which a key may be read
     writable: dict[bytes, int] = {}
     stages: list[dict[object, list[int]]] = [{} for _ in calls]
@@ -220,7 +229,9 @@ def _store_large(
     api: Api, verb: Verb, encoded_key: bytes, value: Large, flags: int, ttl_s: float | None
 ) -> Procedure[bool]:
     if verb is Verb.SET:
-        return (yield from api.or_miss(api.put_large(encoded_key, value, flags, ttl_s), False))
+        return (
+            yield from api.or_miss(api.put_large(encoded_key, value, flags, ttl_s), fallback=False)
+        )
     return bool((yield from api.store_large_once(Mode.ADD, encoded_key, value, flags, ttl_s)))
 
 
@@ -252,7 +263,7 @@ def _write(api: Api, calls: Sequence[Call]) -> Procedure[list[Any]]:
 
 
 def _add(api: Api, calls: Sequence[Call]) -> Procedure[list[Any]]:
-    """An add that was refused is repeated alone if its key may read as absent."""
+    """Send a batch of adds, and retry singly those refused by an entry that may be invalid."""
     results = yield from _write(api, calls)
     refused = [index for index, result in enumerate(results) if result is False]
     if not refused:
@@ -294,8 +305,11 @@ def _write_of(calls: Sequence[Call]) -> StoreOp | TouchOp | DeleteOp:
 def _failure_of(
     api: Api, procedure: Procedure[Any], always: bool = False
 ) -> Procedure[Failed | None]:
-    """Run a procedure. Returns the failure to report for its unanswered calls, or None if it
-    succeeded or the failure counts as a miss. With ``always`` it never counts as a miss."""
+    """Run a procedure, and return the failure to report for its unanswered calls.
+
+    The result is None after a success, or if the failure counts as a miss. With ``always``, no
+    failure counts as a miss.
+    """
     try:
         yield from procedure
     except TierclusterError as error:

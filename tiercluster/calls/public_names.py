@@ -10,8 +10,11 @@ C = TypeVar("C", bound=type)
 
 
 def shown_as(public: str) -> Callable[[C], C]:
-    """Rename the public methods of a base class. Python names a method by the class that defines
-    it, as in "Handle.__init__() got an unexpected keyword argument"."""
+    """Return a class decorator that makes error messages show the class name ``public``.
+
+    Python names a method by the class that defines it, as in "Handle.__init__() got an unexpected
+    keyword argument". Users do not know the internal base classes.
+    """
 
     def rename(base: C) -> C:
         for name, member in vars(base).items():

@@ -27,11 +27,11 @@ from .api import Api
 from .results import Allowance
 
 MIN_WINDOW_S = 0.01
-MAX_WINDOW_S = MAX_TTL_S / 2  # a counter lives for two
+MAX_WINDOW_S = MAX_TTL_S / 2  # a counter lives for two windows
 
 
 class WindowCount(NamedTuple):
-    """``left_s``: time until it expires."""
+    """The counter of one window: its key, its count, and the seconds until it expires."""
 
     encoded_key: bytes
     calls: int
@@ -39,8 +39,10 @@ class WindowCount(NamedTuple):
 
 
 def rate_limit(api: Api, name: Key, limit: int, per: TTL, cost: int) -> Procedure[Allowance]:
-    """Count a call and return whether it is within the limit. With ``on_error="miss"`` a cluster
-    failure allows the call, as an empty cache would."""
+    """Count a call, and return whether it is within the limit.
+
+    With ``on_error="miss"`` a cluster failure allows the call, as an empty cache would.
+    """
     limit = integer("limit", limit, 1)
     cost = integer("cost", cost, 1)
     per_s = number("per", seconds(per) or 0.0, MIN_WINDOW_S, MAX_WINDOW_S)
@@ -48,13 +50,15 @@ def rate_limit(api: Api, name: Key, limit: int, per: TTL, cost: int) -> Procedur
     digest = xxh3_128_hexdigest(b"%r:%s" % (float(per_s), encode_key(name)))
     tagged = api.space.rates().prefix + b"{%s}" % digest.encode()
     counting = count_call(api, (tagged + b"0", tagged + b"1"), limit, per_s, cost)
-    return (yield from api.or_miss(counting, Allowance(True, limit, 0)))
+    return (
+        yield from api.or_miss(counting, Allowance(is_allowed=True, remaining=limit, retry_after=0))
+    )
 
 
 def count_call(
     api: Api, encoded_keys: tuple[bytes, bytes], limit: int, per_s: float, cost: int
 ) -> Procedure[Allowance]:
-    """As `rate_limit`, with the counters at these keys."""
+    """Count a call in the two counters at these keys, unless it would exceed the limit."""
     until = api.end_of_call()
     earlier, this = yield from windows(encoded_keys, per_s, until)
     before = _still_counting(earlier, limit, per_s)
@@ -64,15 +68,17 @@ def count_call(
         yield incr
         assert incr.counter is not None
         if incr.counter.version:
-            return Allowance(True, limit - before - incr.counter.value, 0.0)
+            remaining = limit - before - incr.counter.value
+            return Allowance(is_allowed=True, remaining=remaining, retry_after=0.0)
         this = this._replace(calls=incr.counter.value - cost)  # others were faster
-    return Allowance(False, 0, _wait_s(earlier, this, limit, cost, per_s))
+    wait_s = _wait_s(earlier, this, limit, cost, per_s)
+    return Allowance(is_allowed=False, remaining=0, retry_after=wait_s)
 
 
 def windows(
     encoded_keys: tuple[bytes, bytes], per_s: float, until: float
 ) -> Procedure[tuple[WindowCount, WindowCount]]:
-    """The counters of the earlier window and of this one."""
+    """Read the counters of the previous window and of the current window, in that order."""
     get = GetOp(encoded_keys, meta=True)
     get.until = until
     yield get
@@ -93,13 +99,15 @@ def _counter(encoded_key: bytes, found: Fetched | None) -> WindowCount:
 
 
 def _still_counting(earlier: WindowCount, limit: int, per_s: float) -> int:
-    """The calls of the earlier window that count now. No more than ``limit`` were allowed."""
+    """Estimate how many calls of the previous window lie within the last ``per_s`` seconds.
+
+    That window has allowed at most ``limit`` calls, whatever its counter says.
+    """
     return max(0, ceil(min(earlier.calls, limit) * earlier.left_s / per_s) - 1)
 
 
 def _wait_s(earlier: WindowCount, this: WindowCount, limit: int, cost: int, per_s: float) -> float:
-    """Seconds until enough calls have slid out of the window to allow one of this cost, assuming no
-    other calls."""
+    """Return the seconds until a call of this cost would be allowed, if no other calls come."""
     free = limit - cost - this.calls
     full, free = (earlier, free) if free >= 0 else (this, limit - cost)
     share = (free + 1) / max(1, min(full.calls, limit))

@@ -48,7 +48,7 @@ class KeyScan:
         self._cursor = api.store.scan(encoded_key)
 
     def branch(self) -> KeyScan:
-        """A scan that goes on from here, and leaves this one where it is."""
+        """Return an independent copy of the scan at its current position."""
         other = copy(self)
         other._cursor = self._cursor.branch()
         return other
@@ -58,14 +58,18 @@ class KeyScan:
         return self._cursor.is_done or self._left <= 0
 
     def page(self) -> Procedure[list[str]]:
-        """The next keys; there may be none though the scan is not done."""
+        """Return the next keys. A page may be empty although the scan is not done."""
         encoded_keys = yield from self.encoded_keys()
         if self._api.unconfirmed.pending:
             encoded_keys = list(filterfalse(self._api.unconfirmed.hides, encoded_keys))
         return [self._api.space.text(encoded_key) for encoded_key in encoded_keys]
 
     def encoded_keys(self, *, to_delete: bool = False) -> Procedure[list[bytes]]:
-        """Like `page`, as encoded keys. ``to_delete``: also those that only a replica still has."""
+        """Return the next page as encoded keys.
+
+        Args:
+            to_delete: Include the keys that only a replica still has.
+        """
         most = PAGE_KEYS if self._pattern is not None else min(self._left, PAGE_KEYS)
         listed = yield from self._cursor.page(int(most), to_delete=to_delete)
         found = listed if self._pattern is None else list(filter(self._wants, listed))
@@ -80,7 +84,7 @@ class KeyScan:
 
 
 def all_keys(api: Api, prefix: Key, most: int | None = None) -> Procedure[list[bytes]]:
-    """The encoded keys with this prefix."""
+    """Return the encoded keys with this prefix, up to ``most`` of them."""
     scan = KeyScan(api, prefix, None, most)
     found = []
     while not scan.is_done:
@@ -89,8 +93,11 @@ def all_keys(api: Api, prefix: Key, most: int | None = None) -> Procedure[list[b
 
 
 def delete_prefix(api: Api, prefix: Key, on_keys: OnKeys = ignore_keys) -> Procedure[int]:
-    """Delete the keys with this prefix, and count them in the time that the store allows. For a
-    caller that follows the progress, count to the end."""
+    """Delete the keys with this prefix, and return how many there were.
+
+    The store may cut the counting short at the client's timeout, unless the caller follows the
+    progress with ``on_keys``.
+    """
     delete = _delete_prefix(api, prefix, on_keys)
     return api.store.in_time(api.end_of_call(), delete) if on_keys is ignore_keys else delete
 
@@ -130,7 +137,8 @@ def delete_matching(
     """Delete the keys with this prefix that match as a whole. Each message has its own timeout."""
     began = monotonic()
     start = api.space.starting_with(prefix)
-    reached = KeyScan(api, prefix, None, None)  # all that it has listed is deleted
+    # The matches before this scan's position are deleted.
+    reached = KeyScan(api, prefix, None, None)
 
     def covers(encoded_key: bytes) -> bool:
         return (
@@ -139,8 +147,10 @@ def delete_matching(
         )
 
     def delete(on_keys: OnKeys = ignore_keys) -> Procedure[int]:
-        """Delete from ``reached`` on. A retry resumes there, even if an earlier run has only
-        stalled and is still active."""
+        """Delete the matches from the position ``reached`` on, and return their number.
+
+        A retry resumes there, even if an earlier run has only stalled and is still active.
+        """
         nonlocal reached
         deleted = 0
         scan = reached.branch()
@@ -162,9 +172,11 @@ def delete_matching(
 
 
 def delete_group(api: Api, group: str, kept: Key = "") -> Procedure[list[str]]:
-    """Delete the keys with a prefix that ends with their ``{tag}``, apart from ``kept``. Only their
-    slot is scanned. This is no prefix delete, of which a node allows only a few at a time.
-    Returns the keys that were deleted."""
+    """Delete the keys that start with ``group``, apart from ``kept``, and return them.
+
+    The prefix ends with a ``{tag}``, so only one slot is scanned. The keys are deleted by name,
+    because a node allows only a few prefix deletes at a time.
+    """
     start = api.space.starting_with(group)
 
     def delete(spared: bytes = b"") -> Procedure[list[str]]:
@@ -185,11 +197,16 @@ def delete_group(api: Api, group: str, kept: Key = "") -> Procedure[list[str]]:
 
 
 class Pattern:
-    """A glob pattern for keys, with the rules of Redis: ``*`` matches any text, ``?`` one
-    character, ``[a-c]`` one of these, ``[^a-c]`` one of the others; a backslash escapes the next
-    character.
+    """A glob pattern for keys, with the rules of Redis.
 
-    ``prefix``: the literal start of every match. ``is_prefix``: the pattern is ``prefix*``."""
+    ``*`` matches any text, ``?`` one character, ``[a-c]`` one of these characters, and ``[^a-c]``
+    any other. A backslash escapes the next character.
+
+    Attributes:
+        prefix: The literal start of every match.
+        is_prefix: The whole pattern is ``prefix*``.
+        expression: The equivalent regular expression.
+    """
 
     def __init__(self, pattern: Key) -> None:
         """InvalidKey if the pattern is not a valid key, or has an unclosed ``[``."""
@@ -223,13 +240,16 @@ def _one_of(token: re.Match[str]) -> str:
 
 
 def _range(first: str, last: str) -> str:
-    """Redis takes the ends of a range in any order."""
+    """Return a range for a regex character class. Like Redis, accept its ends in any order."""
     return "-".join(re.escape(end) for end in sorted((first, last or first)))
 
 
 def _joined(segments: list[str]) -> str:
-    """Every star but the last matches lazily and never backtracks. This still finds every match,
-    and avoids a polynomial blow-up on long keys."""
+    """Join the segments between a glob's stars into one regular expression.
+
+    Every star but the last matches lazily and never backtracks. This still finds every match, and
+    avoids a polynomial blow-up on long keys.
+    """
     first, *others = segments
     if not others:
         return first

@@ -17,8 +17,13 @@ SAMPLE_BYTES: Final = 4096
 def as_file_if_quicker(
     least_bytes: float, data: bytes | Large, flags: int
 ) -> tuple[bytes | Large, int]:
-    """Takes and returns what `ValueCodec.encode` does. Files are not compressed, so text and
-    records stay entries if a disk holds at least twice as many of those."""
+    """Mark an encoded value to be stored as a file if it is larger than ``least_bytes``.
+
+    Files are not compressed, so text and records that compress to less than half stay entries.
+
+    Returns:
+        The data and flags, in the form of `ValueCodec.encode`.
+    """
     if isinstance(data, Large) or len(data) <= least_bytes:
         return data, flags
     if flags not in IN_SECTIONS and _compresses_well(data):

@@ -33,7 +33,7 @@ from tiercluster.values.keys import namespace_of
 
 N = TypeVar("N", bound=Hashable)
 
-MAX_KEYS = 100_000  # with tags, whose tokens are keys
+MAX_KEYS = 100_000  # including tags, whose tokens are stored under keys
 MAX_SWEEPS = 100  # every key that is read or written is compared with each
 RETRIED_KEYS = 1000  # in one request
 PAUSE_S = 0.002  # between checks whether another caller's delete has ended
@@ -72,14 +72,16 @@ class Unconfirmed:
     """The pending invalidations of a client, shared by all its threads.
 
     ``pending`` is empty while the cluster is healthy, and calls then skip `guarded`. Without
-    ``remembers`` it stays empty, because the callers get the errors."""
+    ``remembers`` it stays empty, because the callers get the errors.
+    """
 
     def __init__(self, near: NearCache | None = None, *, remembers: bool = False) -> None:
         # By encoded key, or by the name of a sweep.
         self.pending: dict[Hashable, _PendingInvalidation] = {}
         self.is_closed = False
         self._sweeps: dict[Hashable, Sweep] = {}
-        self._groups: dict[Any, Sweep] = {}  # found by a lookup, so they count as keys
+        # Groups are found by a dict lookup, so they count against MAX_KEYS.
+        self._groups: dict[Any, Sweep] = {}
         self._near = near
         self._remembers = remembers
 
@@ -89,8 +91,7 @@ class Unconfirmed:
     # --- failures -------------------------------------------------------------------------------
 
     def invalidating(self, write: StoreOp | DeleteOp | TouchOp) -> Procedure[None]:
-        """Carry out a write. If it fails, record a pending delete of each value that it should have
-        replaced or removed."""
+        """Perform a write. If it fails, queue a delete of each value it should have ended."""
         try:
             yield write
         except TierclusterError as error:
@@ -102,8 +103,11 @@ class Unconfirmed:
     def add_pending(
         self, error: TierclusterError, keys: Sequence[bytes], version: int | None = None
     ) -> None:
-        """Record pending deletes for the keys of a failed write or delete. NotRemembered if there
-        is no room for them all."""
+        """Record pending deletes for the keys of a failed write or delete.
+
+        Raises:
+            NotRemembered: There is no room for all keys, or the client is closed.
+        """
         if not self._remembers or not keys or isinstance(error, NEVER_A_MISS):
             return
         with fork_lock():
@@ -113,7 +117,7 @@ class Unconfirmed:
         self._hide_near(keys)
 
     def add_pending_sweep(self, error: TierclusterError, name: Hashable, sweep: Sweep) -> None:
-        """Like `add_pending`, for all keys that the sweep covers."""
+        """Record a failed delete by prefix or pattern, to be retried. Raises as `add_pending`."""
         if not self._remembers or isinstance(error, NEVER_A_MISS):
             return
         with fork_lock():
@@ -123,7 +127,7 @@ class Unconfirmed:
         self._hide_near(None)
 
     def add_pending_group(self, error: TierclusterError, prefix: bytes, sweep: Sweep) -> None:
-        """Like `add_pending_sweep`, for a prefix that ends with the ``{tag}`` of its keys."""
+        """Record a failed delete of the keys that share a prefix ending in a ``{tag}``."""
         if not self._remembers or isinstance(error, NEVER_A_MISS):
             return
         with fork_lock():
@@ -155,8 +159,11 @@ class Unconfirmed:
         invalidation.noted += 1
 
     def _hide_near(self, keys: Sequence[bytes] | None) -> None:
-        """Drop the keys from the near cache, and start the retries. Call this after recording the
-        invalidation: a read that began earlier may be about to keep a copy."""
+        """Drop the keys (None: all) from the near cache, and start the retries.
+
+        Call this after recording the invalidation: a read that began earlier may be about to keep a
+        copy.
+        """
         if self._near is not None:
             self._near.forget(keys)
         self.retry_soon()
@@ -164,10 +171,10 @@ class Unconfirmed:
     # --- calls while invalidations are pending ----------------------------------------------------
 
     def hides(self, key: bytes) -> bool:
-        """Whether the key reads as a miss."""
+        """Return whether a pending delete covers the key, which must then read as a miss."""
         if key in self.pending or _group_of(key) in self._groups:
             return True
-        return any(one.covers(key) for one in list(self._sweeps.values()))
+        return any(sweep.covers(key) for sweep in list(self._sweeps.values()))
 
     def guarded(self, operation: Operation, timeout: float) -> Procedure[None]:
         """Carry out an operation, within ``timeout`` seconds, as if the deletes had been done."""
@@ -190,8 +197,7 @@ class Unconfirmed:
                     operation.hide(index)
 
     def _flush_pending(self, keys: Sequence[bytes], until: float) -> Procedure[None]:
-        """Carry out the pending deletes of these keys, or wait for the callers that are doing
-        so."""
+        """Perform the pending deletes of these keys, or wait for the callers that are doing so."""
         # Only one caller deletes a key at a time (`_claimed`). Otherwise:
         # 1. The thread sends the pending delete, and it is delayed.
         # 2. A caller that wants to write the key sends that delete too, and it is confirmed.
@@ -213,8 +219,10 @@ class Unconfirmed:
     # --- retries --------------------------------------------------------------------------------
 
     def retry_all(self, store: Store, timeout: float) -> Procedure[None]:
-        """Try all deletes once, with ``timeout`` seconds for each message or sweep. An owner that
-        fails does not keep the others from theirs."""
+        """Try all pending deletes once, with ``timeout`` seconds for each message or sweep.
+
+        The failure of one node does not prevent the deletes on other nodes.
+        """
 
         def delete_keys(keys: list[bytes]) -> Procedure[None]:
             for at in range(0, len(keys), RETRIED_KEYS):
@@ -233,8 +241,11 @@ class Unconfirmed:
                 yield from self._sweep(name, monotonic() + timeout)
 
     def _delete(self, keys: Iterable[bytes], until: float) -> Procedure[None]:
-        """A delete that is denied is given up: no retry would succeed, and the node has logged it.
-        Each namespace has its own request, which is denied as a whole."""
+        """Send the pending deletes of these keys, unless another caller is sending them.
+
+        A denied delete is given up: no retry would succeed, and the node has logged it. Each
+        namespace gets its own request, because a request is denied as a whole.
+        """
         with self._claimed(keys, until) as claims:
             batches = defaultdict[tuple[bytes, int | None], dict[bytes, int]](dict)
             for key, noted in claims.items():
@@ -256,12 +267,12 @@ class Unconfirmed:
 
     @contextmanager
     def _claimed(self, names: Iterable[N], until: float) -> Iterator[dict[N, int]]:
-        """Claim the pending invalidations that no other caller is carrying out, and yield them with
-        their ``noted`` counts.
+        """Reserve the invalidations that nobody is sending, and yield their ``noted`` counts.
 
         A claim expires at ``until``, because its holder may not exist in the child of a fork. The
         claim of a cancelled holder is left to expire: its delete may be in flight, and could arrive
-        after a later write."""
+        after a later write.
+        """
         with fork_lock():
             now = monotonic()
             found = ((name, self.pending.get(name)) for name in names)
@@ -281,8 +292,11 @@ class Unconfirmed:
         _unclaim(free.values(), until)
 
     def _confirm(self, claims: dict[N, int]) -> None:
-        """Forget the invalidations whose deletes were confirmed. One that was recorded again stays
-        pending, because that failed call may have begun after our delete was applied."""
+        """Forget the invalidations whose deletes were confirmed.
+
+        An invalidation that was recorded again meanwhile stays pending, because that failed call
+        may have begun after our delete was applied.
+        """
         with fork_lock():
             for name, noted in claims.items():
                 if name in self.pending and self.pending[name].noted == noted:
@@ -292,7 +306,7 @@ class Unconfirmed:
 
 
 def _group_of(key: bytes) -> tuple[bytes]:
-    """The name of the pending delete of this key's group: the key up to its first closing brace."""
+    """Return the name of the key's group in ``pending``: the key up to its first closing brace."""
     return (key[: key.find(b"}", 1 + key[0]) + 1] if key else b"",)
 
 
@@ -305,7 +319,7 @@ def _unclaim(pending: Iterable[_PendingInvalidation], until: float) -> None:
 
 
 def _not_ended(write: StoreOp | DeleteOp | TouchOp) -> list[bytes]:
-    """The keys whose old values may have survived a failed write, delete or expiry."""
+    """Return the keys whose old values may have survived a failed write, delete or expiry."""
     if isinstance(write, StoreOp):
         left = [write.is_set and not version for version in write.versions]
     elif isinstance(write, DeleteOp):
