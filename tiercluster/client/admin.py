@@ -44,7 +44,7 @@ from tiercluster.tiermap import (
 from .cluster import fetch_events, report_of
 
 STATUS_TIMEOUT_S = 1.0
-MAP_KEPT_S = 1.0  # for `status_of`: each of a thousand members must not cost another map
+MAP_KEPT_S = 1.0  # how long `status_of` reuses a map, so that it does not fetch one per member
 MAX_MEMBERS_TRIED = 5  # for one proposal
 
 
@@ -91,7 +91,7 @@ class Admin:
         return self._fetch_map()[0]
 
     def _fetch_map(self) -> tuple[TierMap, str]:
-        """The map, and the member that sent it."""
+        """Return the current tier map, and the id of the member that sent it."""
         newest = MapOp()
         self._pool.call(newest, self._timeout)
         assert newest.router is not None

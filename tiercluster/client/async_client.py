@@ -78,7 +78,8 @@ class AsyncClient(Handle[AsyncConnection]):
 
     It takes the same arguments as `Client` and has the same methods, except for `Client.mapping`.
     Calls made in the same iteration of the event loop are sent together. Close the client with
-    `aclose`, or use it in an ``async with`` block."""
+    `aclose`, or use it in an ``async with`` block.
+    """
 
     _event_tasks: tuple[asyncio.Task[None], ...] = ()
 
@@ -91,7 +92,8 @@ class AsyncClient(Handle[AsyncConnection]):
     async def aclose(self) -> None:
         """Close all connections. Calls that are still waiting raise `Unavailable`.
 
-        Unconfirmed invalidations (see `Stats`) are retried for up to 2 more seconds."""
+        Unconfirmed invalidations (see `Stats`) are retried for up to 2 more seconds.
+        """
         event_tasks, self._event_tasks = self._event_tasks, ()
         for task in event_tasks:
             task.cancel()
@@ -99,7 +101,7 @@ class AsyncClient(Handle[AsyncConnection]):
         await self._run(self._close())
 
     async def close(self) -> None:
-        """An alias for `aclose`."""
+        """Close all connections. This is an alias for `aclose`."""
         await self.aclose()
 
     async def __aenter__(self) -> Self:
@@ -121,7 +123,8 @@ class AsyncClient(Handle[AsyncConnection]):
     async def gets(self, key: Key) -> Item[Any] | None:
         """Return the value of a key with its version, remaining TTL and location.
 
-        See `Client.gets`."""
+        See `Client.gets`.
+        """
         return await self._run_or_miss(self._api.gets(key), None)
 
     async def get_many(self, keys: Iterable[Key]) -> dict[Any, Any]:
@@ -131,7 +134,7 @@ class AsyncClient(Handle[AsyncConnection]):
 
     async def exists(self, key: Key) -> bool:
         """Return whether a key exists. See `Client.exists`."""
-        return await self._run_or_miss(self._api.exists(key), False)
+        return await self._run_or_miss(self._api.exists(key), fallback=False)
 
     def __contains__(self, key: Never) -> Never:
         raise TypeError("`in` cannot be awaited: use `await client.exists(key)`")
@@ -153,7 +156,7 @@ class AsyncClient(Handle[AsyncConnection]):
         persist: bool | None = None,
     ) -> bool:
         """Store a value, replacing any previous value of the key. See `Client.set`."""
-        return await self._run_or_miss(self._api.set(key, value, ttl, tags, cost, persist), False)
+        return await self._run_or_miss(self._api.set(key, value, ttl, tags, cost, persist), False)  # noqa: FBT003 - hot path
 
     async def set_many(
         self,
@@ -170,7 +173,7 @@ class AsyncClient(Handle[AsyncConnection]):
 
     async def delete(self, key: Key, *, version: int | None = None) -> bool:
         """Delete a key. See `Client.delete`."""
-        return await self._run_or_miss(self._api.delete(key, version), False)
+        return await self._run_or_miss(self._api.delete(key, version), fallback=False)
 
     async def delete_many(self, keys: Iterable[Key]) -> int:
         """Delete several keys. See `Client.delete_many`."""
@@ -182,7 +185,7 @@ class AsyncClient(Handle[AsyncConnection]):
 
     async def touch(self, key: Key, ttl: TTL | Default = DEFAULT) -> bool:
         """Set a new time to live for a key, without changing its value. See `Client.touch`."""
-        return await self._run_or_miss(self._api.touch(key, ttl), False)
+        return await self._run_or_miss(self._api.touch(key, ttl), fallback=False)
 
     async def open(
         self,
@@ -196,8 +199,11 @@ class AsyncClient(Handle[AsyncConnection]):
     ) -> AsyncFile:
         """Open a ``bytes`` value as a binary file, to stream it in a bounded amount of memory.
 
-        Use it as ``async with await cache.open(key) as file``. See `Client.open`."""
-        opened = await self._run(open_file(self._api, key, mode, ttl, tags, size, persist))
+        Use it as ``async with await cache.open(key) as file``. See `Client.open`.
+        """
+        opened = await self._run(
+            open_file(self._api, key, mode, ttl, tags, size=size, persist=persist)
+        )
         return AsyncFile(self._run, opened)
 
     # --- atomic operations: they always raise ---------------------------------------------------
@@ -233,7 +239,8 @@ class AsyncClient(Handle[AsyncConnection]):
     ) -> bool:
         """Compare and set: store a value only if the key has not changed since `gets`.
 
-        See `Client.cas`."""
+        See `Client.cas`.
+        """
         return await self._run(self._api.stored_once(Mode.CAS, key, value, ttl, version, persist))
 
     async def incr(
@@ -259,7 +266,8 @@ class AsyncClient(Handle[AsyncConnection]):
     ) -> int:
         """Atomically subtract from a 64-bit counter, and return its new value.
 
-        See `Client.decr`."""
+        See `Client.decr`.
+        """
         return await self._run(self._api.incr(key, -delta, initial, ttl, persist))
 
     async def get_or_set(
@@ -275,8 +283,11 @@ class AsyncClient(Handle[AsyncConnection]):
         """Return the value of a key. On a miss, compute the value, store it and return it.
 
         ``default`` may also be a coroutine function. A background thread renews the lock, even
-        while the event loop is blocked. See `Client.get_or_set`."""
-        return await self._run(get_or_set(self._api, key, default, ttl, lock, tags, persist))
+        while the event loop is blocked. See `Client.get_or_set`.
+        """
+        return await self._run(
+            get_or_set(self._api, key, default, ttl, lock, tags, persist=persist)
+        )
 
     # --- the whole namespace --------------------------------------------------------------------
 
@@ -285,7 +296,8 @@ class AsyncClient(Handle[AsyncConnection]):
     ) -> AsyncIterator[str]:
         """Iterate over the keys of the namespace, in no particular order.
 
-        Use it with ``async for``. See `Client.scan`."""
+        Use it with ``async for``. See `Client.scan`.
+        """
         scan = scans.KeyScan(self._api, prefix, match, limit)
         while not scan.is_done:
             for key in await self._run(scan.page()):
@@ -359,25 +371,26 @@ class AsyncClient(Handle[AsyncConnection]):
     ) -> Any:
         """Return a decorator that caches a coroutine function's results in the cluster.
 
-        See `Client.cached`."""
+        See `Client.cached`.
+        """
         bare, ttl = function_and_ttl(first, ttl)
         fresh = Freshness(jitter, stale, early)
         caching = Caching(
-            ttl,
-            key,
-            cache_none,
-            unless,
-            fresh,
-            tags,
-            lock,
-            version,
-            persist,
-            ignore,
-            hash_by,
-            depends_on,
-            untracked,
-            serializer,
-            previews,
+            ttl=ttl,
+            key=key,
+            cache_none=cache_none,
+            unless=unless,
+            fresh=fresh,
+            tags=tags,
+            lock=lock,
+            version=version,
+            persist=persist,
+            ignore=ignore,
+            hash_by=hash_by,
+            depends_on=depends_on,
+            untracked=untracked,
+            serializer=serializer,
+            previews=previews,
         )
         decorate = partial(decorated, AsyncCachedFunction, self, caching)
         return decorate if bare is None else decorate(bare)
@@ -399,7 +412,8 @@ class AsyncClient(Handle[AsyncConnection]):
     ) -> Any:
         """Return a decorator for a coroutine function of a list, which caches each item's result.
 
-        See `Client.batched`."""
+        See `Client.batched`.
+        """
         caching = batch_caching(function, batch_size, progress, options)
         decorate = partial(decorated, AsyncCachedFunction, self, caching)
         return decorate if function is None else decorate(function)
@@ -407,7 +421,8 @@ class AsyncClient(Handle[AsyncConnection]):
     async def functions(self) -> list[FunctionStats]:
         """List the cached functions of this namespace with their size, hits and time saved.
 
-        The largest comes first, and the list prints as a table."""
+        The largest comes first, and the list prints as a table.
+        """
         return await self._run(self._functions())
 
     def pipeline(self) -> AsyncPipeline:
@@ -442,7 +457,8 @@ class AsyncClient(Handle[AsyncConnection]):
         """Subscribe to changes of the tier map, such as failovers, until the client is closed.
 
         ``callback`` may be a function or a coroutine function. It runs in a task of the event loop.
-        See `Client.on_event`."""
+        See `Client.on_event`.
+        """
         cluster = self._backend.as_cluster("on_event()")
         since = await self._run(cluster.map_version())
         task = asyncio.create_task(self._follow(cluster, callback, since))
@@ -510,8 +526,10 @@ class AsyncClient(Handle[AsyncConnection]):
 
 
 def disconnect(client: AsyncClient) -> None:
-    """Close the connections of the running loop once their calls have ended. The client keeps its
-    unconfirmed invalidations, and its next call connects again."""
+    """Close the connections of the running event loop once their calls have ended.
+
+    The client keeps its unconfirmed invalidations, and its next call connects again.
+    """
     connection_of(client).leave_loop()
     disconnect_near_cache(client)
 
@@ -593,7 +611,8 @@ class AsyncLock:
 class AsyncPipeline(PipelineCalls):
     """A batch of calls, returned by `AsyncClient.pipeline`. See `Pipeline`.
 
-    Only `execute` is a coroutine. Do not share a pipeline between tasks."""
+    Only `execute` is a coroutine. Do not share a pipeline between tasks.
+    """
 
     def __init__(self, run: AsyncRunProcedure, api: Api) -> None:
         super().__init__(api)

@@ -27,6 +27,7 @@ class Backend:
         return self.store.location
 
     def adapted(self, options: Options) -> Options:
+        """Return the client's options, adjusted for this kind of store."""
         return options
 
     def as_cluster(self, feature: str) -> ClusterBackend:
@@ -43,10 +44,10 @@ class Backend:
         return closing(self.store.connect())
 
     def follow(self, connection: Any) -> None:
-        """Note one of the client's own connections, which may learn where the store has moved."""
+        """Register a connection of the client, from which `learn` takes the store's addresses."""
 
     def learn(self) -> None:
-        """Remember what those have learned: the client may be gone before a thread begins."""
+        """Save the addresses that the client knows: it may be gone before a thread starts."""
 
     def forget_outages(self) -> None:
-        """Tell them that the store is back."""
+        """Tell the client's connections that the store is reachable again."""

@@ -32,12 +32,12 @@ from .backend import Backend
 
 AGAIN_S = 0.2  # between two rounds of invalidations
 MIN_TIMEOUT_S = 1.0  # for a thousand deletes, however short the client's timeout is
-LAST_S = 2.0  # of retries after the client was closed or dropped, or the program has ended
-POLL_S = 0.01  # between checks whether they are over
+LAST_S = 2.0  # how long retries continue after the client or the program has ended
+POLL_S = 0.01  # between checks whether background work has finished
 YIELD_S = 0.001  # long enough for another thread to take the interpreter
 REPORT_S = 2.0  # between two reports of hits
 LAST_REPORT_S = 1.0  # for the report when a client is closed, or the program ends
-KEPT_WAIT_SHARE = 0.1  # of their cost: how long a client that ends waits to store kept results
+KEPT_WAIT_SHARE = 0.1  # a closing client waits this share of its unstored results' computing time
 MAX_KEPT_WAIT_S = 10.0
 EVENTS_POLL_S = 0.25  # between checks whether to stop following events
 EVENTS_AGAIN_S = 1.0  # pause after a failure to fetch them
@@ -52,7 +52,8 @@ class LockKeeper:
     """The thread that renews a client's locks, and releases those that a failed call left behind.
 
     It runs only while ``holds`` has any, on connections of its own, so that it needs neither the
-    caller's event loop nor its turn among the calls."""
+    caller's event loop nor its turn among the calls.
+    """
 
     def __init__(self, backend: Backend, swallowed: Swallowed) -> None:
         self._backend = backend
@@ -73,7 +74,7 @@ class LockKeeper:
             self._thread.join(2 * QUICK_RELEASE_S)
 
     def _wake(self, is_urgent: bool) -> None:
-        if not self._thread.is_running:  # else its own connections follow the map
+        if not self._thread.is_running:  # a running thread follows the tier map by itself
             self._backend.learn()
         if is_urgent and self._alarms.empty():
             self._alarms.put(None)
@@ -97,8 +98,7 @@ class LockKeeper:
                 run(self.holds.last_round(), carry_out)
 
     def _rest(self) -> float:
-        """Wait for the next round. Returns for how many seconds other threads keep this one from
-        running, each time it lets them."""
+        """Wait for the next round, and return the seconds that it takes to get the GIL back."""
         with suppress(Empty):
             self._alarms.get(timeout=RENEW_S)
         began = monotonic()
@@ -109,7 +109,7 @@ class LockKeeper:
 def _carry_out(
     connection: Connection, step: Step, timeout_s: float = ROUND_S + MAX_SLACK_S
 ) -> None:
-    """The default timeout is for steps that have deadlines of their own."""
+    """Perform a pause or an operation. The default timeout suits steps with their own deadline."""
     if isinstance(step, Pause):
         time.sleep(step.seconds)
         return
@@ -121,7 +121,8 @@ class DeleteRetrier(Unconfirmed):
     """The thread that retries a client's unconfirmed invalidations.
 
     It has connections of its own, and both exist only while an invalidation is pending. So it
-    works for a client that makes no more calls, and for one whose event loop stands still."""
+    works for a client that makes no more calls, and for one whose event loop stands still.
+    """
 
     def __init__(self, options: Options, backend: Backend, near: NearCache | None) -> None:
         super().__init__(near, remembers=options.swallows)
@@ -162,12 +163,12 @@ class DeleteRetrier(Unconfirmed):
         connection.call(step, min(self._timeout, self._ends_at - monotonic()))
 
     def stop_soon(self) -> None:
-        """Remember nothing more, and give up after LAST_S."""
+        """Accept no further invalidations, and stop retrying after LAST_S."""
         self.is_closed = True
         self._ends_at = min(self._ends_at, monotonic() + LAST_S)
 
     def close(self) -> Procedure[None]:
-        """`stop_soon`, and wait until nothing is pending or the time is up."""
+        """Accept no further invalidations, wait up to LAST_S for the rest, and warn of any left."""
         self.stop_soon()
         yield from self.settle()
         self._warn_if_lost()
@@ -192,15 +193,18 @@ class DeleteRetrier(Unconfirmed):
 @atexit.register
 def _close_all() -> None:
     with_pending = list(_with_pending)
-    for one in with_pending:
-        one.stop_soon()
-    for one in with_pending:
-        run(one.close(), lambda _: time.sleep(POLL_S))
+    for retrier in with_pending:
+        retrier.stop_soon()
+    for retrier in with_pending:
+        run(retrier.close(), lambda _: time.sleep(POLL_S))
 
 
 class Prober(Gate):
-    """The thread that ends an outage. It and its connections exist only during one, so it also
-    works for a client whose event loop stands still."""
+    """The thread that probes the store during an outage, and ends the outage.
+
+    The thread has its own connections, so it also works while the client's event loop is blocked.
+    Both exist only during an outage.
+    """
 
     def __init__(self, options: Options, backend: Backend) -> None:
         super().__init__(options.timeout if options.computes else None)
@@ -223,8 +227,11 @@ class Prober(Gate):
         self._alarms.put(None)
 
     def settle(self) -> Procedure[None]:
-        """Before the client or the program ends: wait a little for the kept results to be stored.
-        A tenth of what they have cost keeps the outage from making the job much longer."""
+        """Wait briefly for queued results to be stored, before the client or the program ends.
+
+        The wait is at most a tenth of their computing time, so that an outage cannot make the job
+        much longer.
+        """
         cost_s = sum(result.cost_s for result in self.kept.copy())
         until = monotonic() + min(KEPT_WAIT_SHARE * cost_s, MAX_KEPT_WAIT_S)
         while self.kept and self._has_work() and monotonic() < until:
@@ -262,12 +269,15 @@ class Prober(Gate):
 
 
 class HitReporter(Hits):
-    """The thread that adds a client's hits to the catalog, so that no hit waits for that. It and
-    its connections exist only while cached functions are being hit. In an outage, nobody waits
-    for it."""
+    """The thread that adds a client's hit counts to the catalog, so that no hit waits for that.
+
+    The thread and its connections exist only while cached functions are being hit. During an
+    outage, nobody waits for the thread.
+    """
 
     def __init__(self, backend: Backend, gate: Gate, timeout_s: float) -> None:
-        # A local cache keeps them anyway, and a script that only hits must not wait for its disk.
+        # A local cache keeps the usage records anyway, and a script that only hits must not wait
+        # for a disk sync.
         super().__init__(persists_uses=backend.store.directory is None)
         self.last_report_s = min(timeout_s, LAST_REPORT_S)
         self._gate = gate
@@ -283,7 +293,7 @@ class HitReporter(Hits):
             self._thread.start(lambda: bool(self.pending), self._run)
 
     def report_all(self, timeout_s: float) -> Procedure[None]:
-        """`report`, and wait for the hits that the thread is reporting."""
+        """Report the pending hits now, and wait for any report that the thread is sending."""
         until = monotonic() + timeout_s
         if self._gate.is_shut:
             return
@@ -298,7 +308,7 @@ class HitReporter(Hits):
 
     def close(self) -> None:
         self.stop_soon()
-        if not self._is_reporting and not self.pending:  # else `report_all` has given up on it
+        if not self._is_reporting and not self.pending:  # else `report_all` has already timed out
             self._thread.join(LAST_REPORT_S)
 
     def report_at_exit(self) -> None:
@@ -307,7 +317,7 @@ class HitReporter(Hits):
                 run(self.report_all(self.last_report_s), partial(_carry_out, connection))
 
     def forget(self) -> None:
-        """In the child of a fork: the parent reports these hits."""
+        """Drop the pending hits in the child of a fork, because the parent reports them."""
         self.pending.clear()
         self._spent_s.clear()
         self._alarms = SimpleQueue()

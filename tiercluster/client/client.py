@@ -110,7 +110,10 @@ class Client(Handle[Connection]):
         return self._backend.store.connect()
 
     def _for_event_loops(self) -> Handle[AsyncConnection]:
-        """Return a twin. All of them use one connection, which is closed with this client."""
+        """Return an `AsyncClient` that shares this client's state.
+
+        All such clients use one connection, which is closed with this client.
+        """
         from .async_client import AsyncClient  # noqa: PLC0415 - asyncio imports sockets
 
         if not self._loop_connections:
@@ -121,7 +124,8 @@ class Client(Handle[Connection]):
         """Close all connections. Later calls raise `Unavailable`.
 
         Calls that are still running in other threads finish first. Unconfirmed invalidations (see
-        `Stats`) are retried for up to 2 more seconds."""
+        `Stats`) are retried for up to 2 more seconds.
+        """
         if self._watcher is not None:
             self._watcher.stop()
         self._run(self._close())
@@ -197,7 +201,7 @@ class Client(Handle[Connection]):
         Args:
             key: The cache key.
         """
-        return self._run_or_miss(self._api.exists(key), False)
+        return self._run_or_miss(self._api.exists(key), fallback=False)
 
     def __contains__(self, key: Key) -> bool:
         """Return whether a key exists: ``key in cache`` is the same as `exists`."""
@@ -248,7 +252,7 @@ class Client(Handle[Connection]):
             CannotWrite: The serializer cannot store the value.
             ValueTooLarge: The value is larger than the cluster's disks can hold.
         """
-        return self._run_or_miss(self._api.set(key, value, ttl, tags, cost, persist), False)
+        return self._run_or_miss(self._api.set(key, value, ttl, tags, cost, persist), False)  # noqa: FBT003 - hot path
 
     def set_many(
         self,
@@ -288,7 +292,7 @@ class Client(Handle[Connection]):
             True if a value was deleted. False if there was none, or if the cluster failed and
             ``on_error`` is ``"miss"``; the client then retries the delete in the background.
         """
-        return self._run_or_miss(self._api.delete(key, version), False)
+        return self._run_or_miss(self._api.delete(key, version), fallback=False)
 
     def delete_many(self, keys: Iterable[Key]) -> int:
         """Delete several keys.
@@ -328,7 +332,7 @@ class Client(Handle[Connection]):
         Returns:
             True if the key exists.
         """
-        return self._run_or_miss(self._api.touch(key, ttl), False)
+        return self._run_or_miss(self._api.touch(key, ttl), fallback=False)
 
     def open(
         self,
@@ -364,7 +368,8 @@ class Client(Handle[Connection]):
             ValueTooLarge: ``size`` is more than the cluster's disks can hold.
         """
         return as_file(
-            self._run, self._run(open_file(self._api, key, mode, ttl, tags, size, persist))
+            self._run,
+            self._run(open_file(self._api, key, mode, ttl, tags, size=size, persist=persist)),
         )
 
     # --- atomic operations: they always raise ---------------------------------------------------
@@ -523,7 +528,7 @@ class Client(Handle[Connection]):
             tags: Tags for the stored value, as for `set`.
             persist: Whether the value survives a crash, as for `set`.
         """
-        return self._run(get_or_set(self._api, key, default, ttl, lock, tags, persist))
+        return self._run(get_or_set(self._api, key, default, ttl, lock, tags, persist=persist))
 
     # --- the whole namespace --------------------------------------------------------------------
 
@@ -696,21 +701,21 @@ class Client(Handle[Connection]):
         bare, ttl = function_and_ttl(first, ttl)
         fresh = Freshness(jitter, stale, early)
         caching = Caching(
-            ttl,
-            key,
-            cache_none,
-            unless,
-            fresh,
-            tags,
-            lock,
-            version,
-            persist,
-            ignore,
-            hash_by,
-            depends_on,
-            untracked,
-            serializer,
-            previews,
+            ttl=ttl,
+            key=key,
+            cache_none=cache_none,
+            unless=unless,
+            fresh=fresh,
+            tags=tags,
+            lock=lock,
+            version=version,
+            persist=persist,
+            ignore=ignore,
+            hash_by=hash_by,
+            depends_on=depends_on,
+            untracked=untracked,
+            serializer=serializer,
+            previews=previews,
         )
         decorate = partial(decorated, CachedFunction, self, caching)
         return decorate if bare is None else decorate(bare)
@@ -764,7 +769,8 @@ class Client(Handle[Connection]):
     def functions(self) -> list[FunctionStats]:
         """List the cached functions of this namespace with their size, hits and time saved.
 
-        The largest comes first, and the list prints as a table."""
+        The largest comes first, and the list prints as a table.
+        """
         return self._run(self._functions())
 
     def mapping(self, ttl: TTL | Default = None) -> MutableMapping[str, Any]:
@@ -893,7 +899,8 @@ class Lock:
     still working. If it expires inside a ``with`` block, leaving the block raises `LockLost`.
 
     `fence` increases with every acquisition and extension, so a resource that checks it can reject
-    writes from an earlier holder. Cluster failures are raised even with ``on_error="miss"``."""
+    writes from an earlier holder. Cluster failures are raised even with ``on_error="miss"``.
+    """
 
     def __init__(self, run: RunProcedure, state: LockState, name: Key, wait: float | None) -> None:
         self._run = run
@@ -969,7 +976,8 @@ class Pipeline(PipelineCalls):
     not sent. A pipeline holds at most 100,000 calls.
 
     A pipeline is not a transaction: only calls on the same key are guaranteed to take effect in
-    order. Do not share a pipeline between threads."""
+    order. Do not share a pipeline between threads.
+    """
 
     def __init__(self, run: RunProcedure, api: Api) -> None:
         super().__init__(api)
@@ -1017,16 +1025,16 @@ class CacheMapping(MutableMapping[str, Any]):
         return found.value
 
     def __setitem__(self, key: Key, value: Any) -> None:
-        self._run(self._api.or_miss(self._api.set(key, value, self._ttl), False))
+        self._run(self._api.or_miss(self._api.set(key, value, self._ttl), fallback=False))
 
     def __delitem__(self, key: Key) -> None:
-        if not self._run(self._api.or_miss(self._api.delete(key, None), False)):
+        if not self._run(self._api.or_miss(self._api.delete(key, None), fallback=False)):
             raise KeyError(key)
 
     def __contains__(self, key: object) -> bool:
         if not isinstance(key, str | bytes):
             return False
-        return self._run(self._api.or_miss(self._api.exists(key), False))
+        return self._run(self._api.or_miss(self._api.exists(key), fallback=False))
 
     def __iter__(self) -> Iterator[str]:
         return self._scan()

@@ -58,8 +58,10 @@ _FIGURES = ("entries", "bytes", "capacity_bytes", "hits", "misses")
 class ClusterBackend(Backend):
     """The `Backend` of a cluster. `Client` describes the arguments.
 
-    A thread is most needed when a node has failed, and that may have been the only seed. So its
-    connections begin with the newest map. The client's own are referred to only weakly."""
+    Background threads are most needed when a node has failed, and that node may have been the only
+    seed. So their connections start from the newest known tier map. The client's own connections
+    are referenced only weakly.
+    """
 
     store: ClusterStore
 
@@ -99,7 +101,7 @@ class ClusterBackend(Backend):
 
     def follow(self, connection: Any) -> None:
         """Learn the members from this connection, too."""
-        self._followed = [*(one for one in self._followed if one()), weakref.ref(connection)]
+        self._followed = [*(ref for ref in self._followed if ref()), weakref.ref(connection)]
 
     def learn(self) -> None:
         """Remember the newest map: the client may be gone before the thread begins."""
@@ -112,7 +114,7 @@ class ClusterBackend(Backend):
         self._keep(*routers)
 
     def forget_outages(self) -> None:
-        """The members are known to be back, so the client's plain calls wait for them again."""
+        """Mark the members as reachable, so that the client's plain calls wait for them again."""
         for connection in filter(None, [followed() for followed in self._followed]):
             for session in connection.sessions():
                 session.forget_outages()
@@ -190,8 +192,11 @@ class _BackgroundPool(Pool):
 
 
 def _credentials_for_copy(keys: CurveKeys) -> str | _FromEnvironment:
-    """Where a copy finds its credentials. A pickle may be stored, so it holds the keys themselves
-    only if there is no such place."""
+    """Return what a pickled client needs to find its credentials.
+
+    A pickle may be stored, so it holds the keys themselves only if they are neither in a directory
+    nor in the environment.
+    """
     if keys.directory:
         return keys.directory
     inherited = credentials_in(os.environ) or ""
@@ -202,7 +207,7 @@ def _credentials_for_copy(keys: CurveKeys) -> str | _FromEnvironment:
 
 
 def fetch_events(since: int) -> Procedure[list[Event]]:
-    """The changes after version ``since`` that any one member still retains, oldest first."""
+    """Fetch the map changes after version ``since`` that one member retains, oldest first."""
     newest = MapOp()
     yield newest
     query = NodeOp(Kind.EVENTS, newest.answered_by, EventsQuery(since))
@@ -217,7 +222,7 @@ def fetch_events(since: int) -> Procedure[list[Event]]:
 
 
 def placement(route: SlotRoute, kept_by: list[Member]) -> Placement:
-    """A route as users see it. ``kept_by``: the owner, then the replicas."""
+    """Convert a route to a `Placement`. ``kept_by`` lists the owner and then the replicas."""
     return Placement(
         owner=route.owner or "",
         preference=route.preference,
@@ -231,7 +236,7 @@ def placement(route: SlotRoute, kept_by: list[Member]) -> Placement:
 
 
 def report_of(result: object) -> dict[str, Any]:
-    """The plain map of a Report; ProtocolError for anything else."""
+    """Decode a node's `Report` to a dict. Raise ProtocolError for any other result."""
     try:
         report = decode_plain(result.data) if isinstance(result, Report) else None
     except WireError as error:
@@ -243,7 +248,9 @@ def report_of(result: object) -> dict[str, Any]:
 
 class EventWatcher:
     """The thread that passes the events after version ``since`` to callbacks: each once, in order.
-    It owns one session of the pool. A callback that raises is logged and stays registered."""
+
+    It owns one session of the pool. A callback that raises is logged and stays registered.
+    """
 
     def __init__(self, pool: Pool, since: int, timeout: float) -> None:
         self._pool = pool

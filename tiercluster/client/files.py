@@ -52,8 +52,10 @@ class _RawReader(io.RawIOBase):
 
 
 class Writer(io.BufferedIOBase):
-    """Stores what was written when it is closed without an error. Nothing is stored if it is
-    dropped, or closed because of an exception."""
+    """A writable file that stores its contents in the cache when it is closed without an error.
+
+    Nothing is stored if the file is garbage collected, or closed because of an exception.
+    """
 
     mode = "wb"
 
@@ -76,8 +78,10 @@ class Writer(io.BufferedIOBase):
         return self._writing.position
 
     def _dealloc_warn(self, wrapper: object) -> None:
-        """The wrappers of `io` call this when they are dropped, and then `close`. What was written
-        through one may be incomplete."""
+        """Ignore the next `close`, which comes from a wrapper that is being garbage collected.
+
+        The wrappers of `io` call this hook first. What was written through them may be incomplete.
+        """
         self._skips_close = True
 
     def close(self) -> None:
@@ -96,7 +100,7 @@ class Writer(io.BufferedIOBase):
         self._end(has_failed=error is not None)
 
     def __del__(self) -> None:
-        """Other files are closed now. This one may be incomplete."""
+        """Do nothing: the inherited finalizer would close the file and store a partial value."""
 
     def _end(self, *, has_failed: bool) -> None:
         if not self.closed:
@@ -181,7 +185,8 @@ class AsyncFile:
         return reading
 
     async def _end(self, *, has_failed: bool) -> None:
-        opened, was_closed, self.closed = self._opened, self.closed, True
+        opened = self._opened
+        was_closed, self.closed = self.closed, True
         if isinstance(opened, Reading):
             opened.close()
         elif not was_closed:

@@ -58,7 +58,7 @@ class Decorator(Protocol):
 
 
 def decorated(usual: type[_Cached], client: Handle[Any], caching: Caching, function: Any) -> Any:
-    """Return what takes the function's place: the client's ``usual`` kind, if that suits it."""
+    """Wrap a function for caching, in the class ``usual`` unless it is async or a generator."""
     if isinstance(function, staticmethod | classmethod):
         return type(function)(decorated(usual, client, caching, function.__func__))
     if is_generator(function):
@@ -70,7 +70,8 @@ def decorated(usual: type[_Cached], client: Handle[Any], caching: Caching, funct
 class _Signature:
     """The ``__signature__`` of a cached function, which leaves out the instance of a method.
 
-    With a property in its place, `inspect.signature` would fail for the class."""
+    With a property in its place, `inspect.signature` would fail for the class.
+    """
 
     def __get__(self, cached: _Cached | None, owner: type) -> Any:
         if cached is None:
@@ -89,7 +90,7 @@ class _Signature:
 
 
 def _of_original(name: str) -> Any:
-    """An attribute that `inspect` expects of every function."""
+    """Return a property that forwards an attribute such as ``__code__`` to the wrapped function."""
 
     def get(cached: _Cached) -> Any:
         has_code = inspect.isfunction(cached.__wrapped__) or inspect.ismethod(cached.__wrapped__)
@@ -137,9 +138,11 @@ class _Cached(Tracked):
             self._run = Runner(runs_on, function, calls, script_of(function))
 
     def __set_name__(self, owner: type, name: str) -> None:
-        """Label a script's class that defines this method, so that worker processes derive the same
-        keys (`label_script_classes`). `__getstate__` would be too late: a class is pickled before
-        its methods."""
+        """Label a script's class that defines this method, so that workers derive the same keys.
+
+        See `label_script_classes`. `__getstate__` would be too late: a class is pickled before its
+        methods.
+        """
         path = f"{owner.__qualname__}.{name}"
         is_written_there = getattr(self, "__qualname__", "") == path and "<locals>" not in path
         if is_written_there and module_of(owner) == SCRIPT:
@@ -148,9 +151,12 @@ class _Cached(Tracked):
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
-        """`FunctionType` for `inspect.isfunction`, by which Ray and others recognize tasks and
-        methods. All other callers get the real class: cloudpickle and ``%autoreload`` would take a
-        function apart, and lose the cache. See docs/decisions/0068-workers.md."""
+        """`FunctionType` if `inspect.isfunction` asks, and the real class otherwise.
+
+        Ray and others recognize tasks and methods by `inspect.isfunction`. But cloudpickle and
+        ``%autoreload`` would take a function apart, and lose the cache. See
+        docs/decisions/0068-workers.md.
+        """
         caller = sys._getframe().f_back
         is_inspected = caller is not None and caller.f_code is inspect.isfunction.__code__
         return FunctionType if is_inspected and self._is_function() else type(self)
@@ -170,7 +176,7 @@ class _Cached(Tracked):
         return getattr(inspect.unwrap(self.__wrapped__), "__globals__", {})
 
     def _heading(self) -> str:
-        """Without the defaults, which may be large or secret."""
+        """Return ``name(parameters)``, without the defaults, which may be large or secret."""
         names = signature_of(self.__wrapped__, follow_wrapped=True).parameters
         name = getattr(self, "__qualname__", type(self.__wrapped__).__name__)
         return f"{name}({', '.join(names)})"
@@ -183,23 +189,25 @@ class _Cached(Tracked):
         return vars(self) is vars(other) and instances[0] == instances[1]
 
     def __hash__(self) -> int:
-        # Pickle may put it into a set before it has its state, so only this is sure to stay.
+        # Pickle may hash this object before restoring its state. Only the dict's id is stable.
         return id(vars(self))
 
     def __repr__(self) -> str:
         return f"<cached function {self._heading()}>"
 
     def _repr_html_(self) -> str:
-        """For notebooks. It asks no node, so it can neither wait nor fail."""
+        """Return a summary for notebooks. This does no I/O, so it can neither wait nor fail."""
         client, _, caching = self.__made_of__()
         facts = {"client": client, "ttl": api_of(client).ttl_of(caching.ttl)}
-        facts |= {name: one for name in _SHOWN_OPTIONS if (one := getattr(caching, name))}
+        facts |= {name: value for name in _SHOWN_OPTIONS if (value := getattr(caching, name))}
         facts["see also"] = ".results(), .explain(...), .invalidate(...), .clear()"
         return summary_html("Cached function", self._heading(), facts)
 
     def _bound(self, instance: object) -> Self:
-        """A copy that passes ``instance`` as the first argument; ``self`` on access by the
-        class, or if it is bound already."""
+        """Return a copy that passes ``instance`` as the first argument.
+
+        Return ``self`` on access through the class, or if the method is bound already.
+        """
         if instance is None or self._bound_args:
             return self
         return self._view((instance,), self._verb)
@@ -220,9 +228,10 @@ class _Cached(Tracked):
         return view
 
     def _stands_for(self) -> object:
-        """What represents this function in the key of another cached function that calls it or
-        takes it as an argument: the original function, the bound instance, and the options that
-        affect its keys."""
+        """Return what to hash when another cached function calls this one, or receives it.
+
+        That is the original function, the bound instance, and the options that affect its keys.
+        """
         caching = self.__made_of__()[2]
         return self.__wrapped__, self._bound_args, caching.key, caching.version
 
@@ -237,8 +246,11 @@ class _Cached(Tracked):
         return self.__made_of__()[2].key is not None
 
     def __getstate__(self) -> tuple[Any, ...]:
-        """Pickle a reference to ``__made_of__`` if it can be found by name, and otherwise the
-        client, function and options themselves."""
+        """Return the state to pickle.
+
+        It refers to ``__made_of__`` if that can be found by name. Otherwise it holds the client,
+        the function and the options themselves.
+        """
         label_script_classes()
         # Pickle stores a function by name, but the original function's name now leads to this
         # object, so pickle would refuse it. `__made_of__` has a name of its own that does resolve.
@@ -257,9 +269,9 @@ class _Cached(Tracked):
     def _added_attributes(self) -> dict[str, Any]:
         copied = getattr(self.__wrapped__, "__dict__", {})
         return {
-            name: one
-            for name, one in vars(self).items()
-            if name not in _SET_BY_INIT and (name not in copied or copied[name] is not one)
+            name: value
+            for name, value in vars(self).items()
+            if name not in _SET_BY_INIT and (name not in copied or copied[name] is not value)
         }
 
     def __setstate__(self, state: tuple[Any, ...]) -> None:
@@ -267,7 +279,8 @@ class _Cached(Tracked):
         _Cached.__init__(self, *(origin() if callable(origin) else origin))
         self._bound_args = bound_args
         if callable(origin):
-            self.__made_of__, added = origin, vars(origin)
+            self.__made_of__ = origin
+            added = vars(origin)
         vars(self).update(added)
 
 
@@ -276,7 +289,8 @@ class CachedFunction(_Cached, Generic[P, T]):
 
     Call it like the original function, which is available as ``__wrapped__``. It works as a method,
     and can be pickled. If no cache key can be derived from the arguments, a call runs uncached and
-    warns; pass ``hash_by`` or ``ignore`` to the decorator in that case."""
+    warns; pass ``hash_by`` or ``ignore`` to the decorator in that case.
+    """
 
     @overload
     def __get__(self, instance: None, owner: type | None = None) -> Self: ...
@@ -310,7 +324,8 @@ class CachedFunction(_Cached, Generic[P, T]):
         """Call the function now, cache the result, and return it.
 
         The result replaces that of any call that started earlier, even one that is still
-        running."""
+        running.
+        """
         return self._view((), "refresh")(*self._all_args(args), **kwargs)
 
     def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
@@ -327,7 +342,8 @@ class CachedFunction(_Cached, Generic[P, T]):
     def clear(self) -> None:
         """Invalidate the results for all arguments, and of all versions of the code.
 
-        Cluster failures are raised even with ``on_error="miss"``."""
+        Cluster failures are raised even with ``on_error="miss"``.
+        """
         self._run(self._run.calls.clear())
 
     def prune(self, *, older_than: float | timedelta = UNUSED_S, dry_run: bool = False) -> int:
@@ -357,8 +373,10 @@ class CachedFunction(_Cached, Generic[P, T]):
         return found
 
     def key_for(self, /, *args: P.args, **kwargs: P.kwargs) -> Key:
-        """Return the cache key for these arguments, without contacting the cluster. To remove a
-        result, use `invalidate`: without ``key=``, a call may have several keys."""
+        """Return the cache key for these arguments, without contacting the cluster.
+
+        To remove a result, use `invalidate`: without ``key=``, a call may have several keys.
+        """
         return self._run.at_once(self._run.calls.key_for, self._all_args(args), kwargs)
 
 
@@ -404,7 +422,8 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
         """Call the function now, cache the result, and return it.
 
         The result replaces that of any call that started earlier, even one that is still
-        running."""
+        running.
+        """
         return await self._view((), "refresh")(*self._all_args(args), **kwargs)
 
     async def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
@@ -421,7 +440,8 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
     async def clear(self) -> None:
         """Invalidate the results for all arguments, and of all versions of the code.
 
-        Cluster failures are raised even with ``on_error="miss"``."""
+        Cluster failures are raised even with ``on_error="miss"``.
+        """
         await self._run(self._run.calls.clear())
 
     async def prune(

@@ -87,7 +87,8 @@ def async_local(
 ) -> AsyncClient:
     """Return an `AsyncClient` for a cache on this machine. See `local` for the arguments.
 
-    The directory is opened by the first call, whatever ``on_error`` is."""
+    The directory is opened by the first call, whatever ``on_error`` is.
+    """
     from .async_client import AsyncClient  # noqa: PLC0415 - asyncio imports sockets
 
     return AsyncClient(**_arguments(EmbeddedStore.of(directory, size), options))

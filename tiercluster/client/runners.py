@@ -38,13 +38,14 @@ _FALSE_SIGNATURE = Caveat(
 
 
 class _Interrupted(BaseException):
-    """Stands in a procedure for a cancellation or a KeyboardInterrupt, like `FunctionFailed`."""
+    """Thrown into a procedure in place of a cancellation or a KeyboardInterrupt."""
 
 
 class Runner:
     """Runs the procedures that ``calls`` builds on a client, each in a new `Scope`.
 
-    On an `AsyncClient`, the methods that carry out steps return coroutines."""
+    On an `AsyncClient`, the methods that carry out steps return coroutines.
+    """
 
     def __init__(
         self,
@@ -65,7 +66,7 @@ class Runner:
         return self._run(self._scoped(procedure))
 
     def at_once(self, function: Callable[..., T], *args: Any) -> T:
-        """Do work that needs no client."""
+        """Call a function that needs no store in a new `Scope`, and log its warnings."""
         token = current_scope.set(Scope.of_new_call(self._script, self._copies))
         try:
             return function(*args)
@@ -87,7 +88,7 @@ class Runner:
         return self._scoped(self._fitted(verb, args, kwargs))
 
     def advance(self, procedure: Procedure[Any], computed: Any = None) -> Any:
-        """Send what the function has returned. Return the next `Compute`, or the call's result."""
+        """Resume the procedure with ``computed``. Return its next `Compute` step, or its result."""
         return self._resume(procedure, methodcaller("send", computed))
 
     def abandon(self, procedure: Procedure[Any], error: BaseException) -> Any:
@@ -96,7 +97,10 @@ class Runner:
         return self._resume(procedure, methodcaller("throw", stand_in))
 
     def _fitted(self, verb: str, args: Any, kwargs: dict[str, Any]) -> Procedure[Any]:
-        """Make the call. If the arguments do not fit, leave it to Python to say so."""
+        """Run the cached call. If the arguments do not fit the signature, call the original.
+
+        Python then raises its usual TypeError.
+        """
         try:
             return (yield from getattr(self.calls, verb)(args, kwargs))
         except TypeError:

@@ -50,7 +50,8 @@ from .sharing import Share, is_in_streamlit, serializer_identity
 C = TypeVar("C", bound=Connection | AsyncConnection)
 H = TypeVar("H", bound="Handle[Any]")
 
-# Of plain calls. An error may end a job, so it comes only after the time that the user has allowed.
+# Whether plain calls wait for unreachable nodes. An error may end a job, so it is raised only after
+# the timeout that the user has allowed.
 _PATIENCE = {
     OnError.MISS: Patience.NONE,
     OnError.COMPUTE: Patience.ONCE,
@@ -93,14 +94,14 @@ class Handle(StandsFor, Generic[C]):
             backend = ClusterBackend(nodes, proxy, given, timeout, on_disk)
         options = make_options(
             backend.store,
-            namespace,
-            default_ttl,
-            serializer,
-            timeout,
-            on_error,
-            near_cache,
-            on_disk,
-            persist,
+            namespace=namespace,
+            default_ttl=default_ttl,
+            serializer=serializer,
+            timeout=timeout,
+            on_error=on_error,
+            near_cache=near_cache,
+            disk_cache=on_disk,
+            persist=persist,
         )
         secret = secret_of(hmac_key, os.environ, hmac_key_in(given))
         options = backend.adapted(replace(options, secret=secret))
@@ -114,12 +115,8 @@ class Handle(StandsFor, Generic[C]):
         swallowed = Swallowed(self._retrier, self._prober)
         self._keeper = LockKeeper(self._backend, swallowed)
         self._hits = HitReporter(self._backend, self._prober, options.timeout)
-        for thread in (
-            self._keeper,
-            self._retrier,
-            self._prober,
-            self._hits,
-        ):  # if it is never closed
+        # Stop the threads even if the client is dropped without being closed.
+        for thread in (self._keeper, self._retrier, self._prober, self._hits):
             weakref.finalize(self._connection, thread.stop_soon).atexit = False
         if on_disk is not None:
             report = partial(swallowed.note, consequence="read from the cluster")
@@ -130,8 +127,10 @@ class Handle(StandsFor, Generic[C]):
             self._share_connections()
 
     def _share_connections(self) -> None:
-        """Use the connections, threads and near cache of this process's other copies. A new client
-        has opened nothing yet, so its own are simply dropped."""
+        """Adopt the connections, threads and near cache of equal clients in this process.
+
+        A new client has opened nothing yet, so its own are simply dropped.
+        """
         if self._share is not None:
             return
         options = self._options
@@ -153,16 +152,17 @@ class Handle(StandsFor, Generic[C]):
         self._options = options
         self._patience = _PATIENCE[options.on_error]
         self._swallowed = swallowed
-        self._pending_invalidations = (
-            swallowed.unconfirmed.pending
-        )  # every call looks whether it is empty
+        # A shortcut, because every call checks whether this dict is empty.
+        self._pending_invalidations = swallowed.unconfirmed.pending
         self._near = near
         self._api = Api(options, Space(name), swallowed, near, self._keeper.holds)
         self._owns_connection = False
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """A client is pickled as its settings, never with the secret for pickles. The copies in one
-        process share their connections."""
+        """Pickle the client as its settings, without the secret that signs pickles.
+
+        The unpickled copies in one process share their connections.
+        """
         options = self._options
         serializer = options.serializer
         arguments = {
@@ -217,7 +217,7 @@ class Handle(StandsFor, Generic[C]):
         return self._backend.store.location
 
     def _repr_html_(self) -> str:
-        """For notebooks. It asks no node, so it can neither wait nor fail."""
+        """Return a summary for notebooks. This does no I/O, so it can neither wait nor fail."""
         options = self._options
         stats = self._stats()
         facts = {
@@ -233,8 +233,7 @@ class Handle(StandsFor, Generic[C]):
         return summary_html(type(self).__name__, self._location(), facts)
 
     def _stands_for(self) -> object:
-        """What represents this client in the key of a cached function that takes it as an argument,
-        or closes over it."""
+        """Return what to hash when a cached function receives this client, or closes over it."""
         return self._backend.stands_for(), self.namespace
 
     @property
@@ -358,8 +357,7 @@ def hits_of(client: Handle[Any]) -> HitReporter:
 
 
 def runner_of(client: Handle[Any]) -> Callable[[Procedure[Any]], Any]:
-    """The function that runs a procedure on this client. For an `AsyncClient` it returns a
-    coroutine."""
+    """Return the function that runs a procedure on this client; it is async for `AsyncClient`."""
     return client._run
 
 
@@ -377,11 +375,13 @@ def connection_of(client: Handle[C]) -> C:
 
 
 def twin_of(client: Handle[Any], kind: type[H], connection: object = None) -> H:
-    """A client of this kind that shares all but its connections with ``client``. So each sees the
-    writes of the other at once, also with a near cache. It connects anew, unless it is given a
-    ``connection``."""
+    """Return a client of the class ``kind`` that shares all but its connection with ``client``.
+
+    Each client sees the other's writes at once, even with a near cache. The twin opens a new
+    connection unless one is given.
+    """
     twin = object.__new__(kind)
-    # What they share ends with the first one's connections, so the twin keeps those alive.
+    # The shared threads stop when the original's connection is collected, so keep it alive.
     vars(twin).update(vars(client), _twin=client)
     twin._connection = connection or twin._connect()
     if connection is None:
@@ -390,8 +390,10 @@ def twin_of(client: Handle[Any], kind: type[H], connection: object = None) -> H:
 
 
 def with_codec(client: H, codec: ValueCodec) -> H:
-    """Return a client with another codec, which shares the connections as `namespaced` does. It
-    has no near cache, because that decodes by itself."""
+    """Return a client with another codec, which shares the connections as `namespaced` does.
+
+    The new client has no near cache, which would decode with the original codec.
+    """
     values = codec.with_limit(client._options.values.max_entry_bytes)
     serializer: Any = codec
     options = replace(client._options, values=values, serializer=serializer, near_cache=0)
@@ -401,7 +403,7 @@ def with_codec(client: H, codec: ValueCodec) -> H:
 
 
 def disconnect_near_cache(client: Handle[Any]) -> None:
-    """Drop its copies and let its thread end. The next read starts another."""
+    """Empty the client's near cache and let its thread end. The next read starts a new thread."""
     if client._near is not None:
         client._near.disconnect()
 
@@ -410,14 +412,14 @@ def disconnect_near_cache(client: Handle[Any]) -> None:
 
 
 class _Module:
-    """Stands in a pickle for a serializer that is a module, such as ``msgpack``."""
+    """The pickled form of a serializer that is a module, such as ``msgpack``."""
 
     def __init__(self, module: ModuleType) -> None:
         self.name = module.__name__
 
 
 class _FromEnvironment:
-    """Stands in a pickle for the line in ``TIERCLUSTER_CREDENTIALS``."""
+    """A marker in a pickled client: read the credentials from ``TIERCLUSTER_CREDENTIALS``."""
 
 
 def _unpickled(kind: type[Handle[C]], arguments: dict[str, Any]) -> Handle[C]:

@@ -21,7 +21,7 @@ MAX_KEPT: Final = 8  # groups whose connections stay open for the next task, wit
 
 
 class _Group:
-    """The clients with equal ``settings``. ``lender``: a client that holds what they share."""
+    """The clients with equal settings, which all use the connections of the client ``lender``."""
 
     def __init__(self, settings: object, lender: Any) -> None:
         self.settings = settings
@@ -34,8 +34,12 @@ _kept = deque[_Group]()
 
 
 class Share:
-    """One client's place in its group, until it is released or collected. The ``lender`` that is
-    passed in is used only if the group is new."""
+    """A client's membership in a group that shares connections, until released or collected.
+
+    Args:
+        settings: Identifies the group.
+        lender: The client whose connections the group will use, if the group is new.
+    """
 
     def __init__(self, settings: object, lender: Any) -> None:
         new = _Group(settings, lender)
@@ -70,7 +74,7 @@ def is_in_streamlit() -> bool:
 
 
 def serializer_identity(serializer: object) -> Hashable:
-    """Equal for the copies of a serializer. If its state cannot be compared, it has no equal."""
+    """Return a value that is equal for copies of a serializer; its id if state is incomparable."""
     kind: type = type(serializer)
     if native_base(kind) is object:
         with suppress(Exception):  # raised by the attributes' own methods

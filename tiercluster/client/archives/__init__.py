@@ -1,1 +1,1 @@
-"""Results that travel: `export_archive`, `import_archive`, and the file between them."""
+"""Export and import of cached values: `export_archive`, `import_archive`, and their file format."""

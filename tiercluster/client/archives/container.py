@@ -48,10 +48,10 @@ from .remote import RemoteFile, is_url, temporary_name
 
 VERSIONS: Final = {"archive": 1, "values": FORMATS["values"]}
 VALUE_ENCODINGS: Final = frozenset(map(int, Encoding)) - {ENVELOPE, MANIFEST}
-MAX_ENTRIES: Final = 1000  # of a batch, and as many notes
+MAX_ENTRIES: Final = 1000  # per batch; the same limit applies to notes
 BATCH_BYTES: Final = MAX_VALUE_BYTES  # a batch ends with the entry that reaches this
 MAX_READ_BYTES: Final = 32 * 2**20  # at once: a batch, or the directory of the ZIP file
-MAX_MEMBERS: Final = 250_000  # whose directory fits into that
+MAX_MEMBERS: Final = 250_000  # so that the ZIP directory fits into MAX_READ_BYTES
 
 _DESCRIPTION = "tiercluster.json"
 _LOCAL_HEADER = struct.Struct("<26xHH")  # ends with the sizes of its name and its extra field
@@ -88,7 +88,14 @@ def _require(is_true: object, what: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Retention:
-    """How long a cache keeps an entry. ``ttl_s``: what was left at the Unix time ``read_at``."""
+    """What decides how long a cache keeps an entry.
+
+    Attributes:
+        read_at: The Unix time at which the entry was exported.
+        ttl_s: The time to live that was left then; None for no expiry.
+        cost_s: How long the value took to compute.
+        is_persistent: Whether the value survives a crash.
+    """
 
     read_at: float
     ttl_s: Annotated[float, Range(0, MAX_TTL_S)] | None
@@ -107,12 +114,13 @@ class Retention:
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One key.
+    """One exported key, with its value and metadata.
 
     Attributes:
-        value: Its bytes, or the number of the member that has them.
+        value: The value's bytes, or the number of the ZIP member that holds them.
         keeps_cost: As in `Metadata`.
-        tags: Their ids. Their tokens mean nothing in another cache.
+        tags: The ids of the tags. Their tokens would mean nothing in another cache.
+        trace: The inputs that a cached function read while it computed the value.
         record: The packed `Record` of a cached function's result; empty for another value.
     """
 
@@ -137,14 +145,16 @@ class Note:
 
 @dataclass(frozen=True, slots=True)
 class Batch:
+    """The entries and notes of one namespace that are stored in one ZIP member."""
+
     namespace: Annotated[bytes, Size(MAX_USER_NAMESPACE_BYTES)]
     entries: Annotated[tuple[Entry, ...], Size(MAX_ENTRIES)]
     notes: Annotated[tuple[Note, ...], Size(MAX_ENTRIES)]
 
     def check(self) -> None:
-        """ValueError for what its annotations cannot refuse."""
+        """Raise ValueError for invalid contents that the codec's type checks cannot detect."""
         _require(not self.namespace.startswith(b"\0"), "an internal namespace")
-        _require(len({one.key for one in self.entries}) == len(self.entries), "a repeated key")
+        _require(len({entry.key for entry in self.entries}) == len(self.entries), "a repeated key")
         for entry in self.entries:
             _require(entry.encoding in VALUE_ENCODINGS, "an unknown encoding")
             _require(not entry.record or unpacked(Record, entry.record), "an invalid record")
@@ -281,7 +291,10 @@ class Writer:
         self._notes.append(note)
 
     def add_large(self, pieces: Iterable[Buffer]) -> int:
-        """Returns the number for its entry. If ``pieces`` raises, the member stays unused."""
+        """Write a large value as its own ZIP member, and return the number for `Entry.value`.
+
+        If iterating over ``pieces`` raises, the partial member stays in the file, unused.
+        """
         number = self._large_values
         self._large_values += 1
         self._write(f"{number}.bin", pieces)
@@ -322,7 +335,7 @@ class Writer:
 
 
 class _LimitedFile(io.BufferedReader):
-    """`zipfile` reads a directory at once, whatever size the file claims for it."""
+    """A file that refuses huge reads: `zipfile` trusts the size that a ZIP directory claims."""
 
     def read(self, size: int | None = -1, /) -> bytes:
         _require((size or 0) <= MAX_READ_BYTES, "it has too many members")
@@ -361,7 +374,11 @@ def _downloaded(remote: RemoteFile, progress: Progress) -> _LimitedFile:
 
 
 class Archive:
-    """An open archive. ``namespaces``: those that it has entries or notes of."""
+    """An archive that is open for reading, and whose checksums have been verified.
+
+    Attributes:
+        namespaces: The namespaces of its entries and notes.
+    """
 
     def __init__(
         self, path: str | os.PathLike[str], file: _LimitedFile, progress: Progress
@@ -382,7 +399,7 @@ class Archive:
                 self._check_batch(number)
 
     def batches(self) -> Iterator[tuple[Batch, int]]:
-        """Each with its size in the file."""
+        """Yield each batch, with the number of bytes that it takes in the file."""
         for number in range(self._batches):
             with self._still_intact():
                 found = self._batch(number)
@@ -392,7 +409,7 @@ class Archive:
         return entry.value if isinstance(entry.value, bytes) else self._large_values[entry.value]
 
     def read(self, offset: int, size_bytes: int) -> bytes:
-        """Any thread may call this."""
+        """Return a range of the archive file's bytes. This is thread-safe."""
         with self._still_intact():
             return system.pread(self._file.fileno(), size_bytes, offset)
 
@@ -405,7 +422,7 @@ class Archive:
 
     @contextmanager
     def _still_intact(self) -> Iterator[None]:
-        """The checksums were of the file as it was when it was opened."""
+        """Raise ArchiveError if the block fails to read, or the file changed since its check."""
         with self._refusing("has become unreadable during the import"):
             yield
             _require(self._current_stamp() == self._stamp, "it was changed")
@@ -415,16 +432,16 @@ class Archive:
         return status.st_size, status.st_mtime_ns
 
     def _check_directory(self) -> None:
-        """Members that are compressed, or that overlap, could be of any size."""
+        """Reject compressed or overlapping ZIP members, which could expand to any size."""
         members = self._members.infolist()
-        _require(all(one.compress_type == zipfile.ZIP_STORED for one in members), "compression")
-        _require(all(one.compress_size == one.file_size for one in members), "wrong sizes")
-        _require(sum(one.file_size for one in members) <= self.size_bytes, "wrong sizes")
+        _require(all(info.compress_type == zipfile.ZIP_STORED for info in members), "compression")
+        _require(all(info.compress_size == info.file_size for info in members), "wrong sizes")
+        _require(sum(info.file_size for info in members) <= self.size_bytes, "wrong sizes")
         # If the file is cut off after a value that is an archive itself, `zipfile` finds that one.
         _require(members and members[0].header_offset == 0, "its directory is missing")
 
     def _read_description(self) -> int:
-        """Returns the number of batches."""
+        """Check the archive's format versions, and return its number of batches."""
         found = json.loads(self._member(_DESCRIPTION))
         _require(isinstance(found, dict) and type(found["batches"]) is int, "its description")
         if any(found[name] != version for name, version in VERSIONS.items()):
@@ -455,7 +472,7 @@ class Archive:
     def _check_large(self, name: str) -> LargeValue:
         info = self._members.getinfo(name)
         _require(info.file_size > MAX_VALUE_BYTES, f"{name} is too small")
-        with self._members.open(info) as member:  # which compares the checksum at its end
+        with self._members.open(info) as member:  # `zipfile` verifies the checksum at the end
             while piece := member.read(PIECE_BYTES):
                 self._note_checked(len(piece))
         header = system.pread(self._file.fileno(), _LOCAL_HEADER.size, info.header_offset)
@@ -469,8 +486,11 @@ class Archive:
 
 @dataclass(frozen=True, slots=True)
 class LargeValue:
-    """A value in an archive, which is read by slicing it. A member of `zipfile` would read all
-    that it seeks over, and an upload reads several parts at once."""
+    """A value in an archive, with random access by slicing.
+
+    An upload reads several parts at once, and a member opened by `zipfile` would read all the bytes
+    that it seeks over.
+    """
 
     archive: Archive
     offset: int

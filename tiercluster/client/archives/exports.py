@@ -92,7 +92,7 @@ def export_archive(
         UnknownRef: One of the functions or keys is not in the cache.
     """
     api, run = api_and_runner(cache)
-    chosen = [encode_namespace(one) for one in _listed("namespaces", namespaces)]
+    chosen = [encode_namespace(name) for name in _listed("namespaces", namespaces)]
     choice = _Choice(_listed("functions", functions), [*map(encode_key, _listed("keys", keys))])
     progress = progress or ignore_progress
     with container.created(path, progress) as writer:
@@ -110,23 +110,27 @@ def _listed(argument: str, given: Iterable[Key]) -> list[str]:
     if isinstance(given, str | bytes):
         raise TypeError(f"{argument} must be a list, not {given!r}")
     found = list(given)
-    if not all(isinstance(one, str | bytes) for one in found):
+    if not all(isinstance(item, str | bytes) for item in found):
         raise TypeError(f"{argument} must be a list of strings, not {found!r}")
-    return [decode_text(one) if isinstance(one, bytes) else one for one in found]
+    return [decode_text(item) if isinstance(item, bytes) else item for item in found]
 
 
 # --- what to export -------------------------------------------------------------------------------
 
 
 class _Choice(NamedTuple):
-    """With neither functions nor keys, everything."""
+    """The functions and keys to export. If both are empty, everything is exported."""
 
     functions: Sequence[str]
     keys: Sequence[bytes]
 
 
 class _Contents(NamedTuple):
-    """What to export of one namespace. ``keys``: encoded ones, each with its packed record."""
+    """What to export from one namespace.
+
+    Attributes:
+        keys: Maps each encoded key to its packed catalog record, which may be empty.
+    """
 
     api: Api
     functions: list[str]
@@ -170,14 +174,19 @@ def _contents(api: Api, choice: _Choice) -> Procedure[_Contents]:
 
 
 class _Read(catalog.ShortGetOp):
-    """A read that knows how long, and at what cost, each entry is to be kept."""
+    """A read that also fetches each entry's TTL, cost and persistence."""
 
     def __init__(self, keys: Sequence[bytes]) -> None:
         super().__init__(keys, meta=True)
         self._read_at = time.time()
 
     def retention(self, index: int, cost_s: float = 0.0) -> Retention:
-        """``cost_s``: the exact one, if the entry has an envelope."""
+        """Return the TTL, cost and persistence of an entry that was found.
+
+        Args:
+            index: The position of the entry's key in the read.
+            cost_s: The exact cost from the entry's metadata. With 0, the flags give a rounded cost.
+        """
         found = self.found(index)
         assert found is not None
         ttl_s = None if found.ttl is None else min(max(found.ttl, 0.0), MAX_TTL_S)
@@ -186,7 +195,7 @@ class _Read(catalog.ShortGetOp):
 
 
 def _read_some(left: deque[bytes]) -> Procedure[_Read]:
-    """Take keys from ``left``, and put back those whose values did not fit the replies."""
+    """Read a batch of keys from ``left``, and put back those that did not fit the replies."""
     yield (read := _Read([left.popleft() for _ in range(min(container.MAX_ENTRIES, len(left)))]))
     left.extendleft(read.left_out)
     return read
@@ -209,13 +218,16 @@ class _Export:
             f"{name} is down: the archive lacks the values that have no other copy"
             for name in self._run(self._api.store.failed_parts())
         ]
-        apis = [catalog.api_for(self._api, one) for one in sorted({*namespaces} or self._names())]
+        apis = [catalog.api_for(self._api, name) for name in sorted({*namespaces} or self._names())]
         contents = [self._run(_contents(api, choice)) for api in apis]
-        _require_functions(choice.functions, [name for one in contents for name in one.functions])
-        self._unfound, self._key_count = set(choice.keys), sum(len(one.keys) for one in contents)
-        for one in contents:
-            self._copy_notes(one)
-            self._copy_values(one)
+        _require_functions(
+            choice.functions, [name for content in contents for name in content.functions]
+        )
+        self._unfound = set(choice.keys)
+        self._key_count = sum(len(content.keys) for content in contents)
+        for content in contents:
+            self._copy_notes(content)
+            self._copy_values(content)
         if self._unfound:
             raise UnknownRef(f"no key {decode_text(min(self._unfound))}: see `tiercluster scan`")
         if self._outrun:
@@ -255,7 +267,7 @@ class _Export:
             self._note_progress(0.0)
 
     def _copy_latest(self, contents: _Contents, read: _Read, at: int, envelope: Envelope) -> None:
-        """If a part of a large value is gone, the key may have a newer value, as in `Api.head`."""
+        """Copy one value, starting again if it is overwritten during its download."""
         for _ in range(READ_TRIES):
             with suppress(PartGone):
                 return self._copy(contents, read, at, envelope)
@@ -269,7 +281,7 @@ class _Export:
         return None
 
     def _copy(self, contents: _Contents, read: _Read, at: int, envelope: Envelope) -> None:
-        """What no client could read is left out, so that it cannot spoil the archive."""
+        """Add one value to the archive. Skip a malformed value, which would spoil the archive."""
         space = contents.api.space
         encoded_key = read.keys[at]
         (metadata, data, encoding) = envelope
@@ -304,7 +316,10 @@ class _Export:
             self._signed_pickles += 1
 
     def _download(self, read: _Read, encoded_key: bytes, manifest: Manifest) -> bytes | int:
-        """As the ``value`` of an `Entry`. A local cache has files for small values, too."""
+        """Download a value that is stored as files, and return it in the form of `Entry.value`.
+
+        The value may be small enough to be inline: a local cache has files for small values, too.
+        """
         store = self._api.store
         download = store.download(read, encoded_key, manifest)
         if manifest.size_bytes <= MAX_VALUE_BYTES:
@@ -315,7 +330,7 @@ class _Export:
         return self._writer.add_large(self._pieces(download))
 
     def _pieces(self, download: Download) -> Iterator[memoryview]:
-        """Each is overwritten by the next."""
+        """Yield the value in chunks. All share one buffer, so each overwrites the previous one."""
         size_bytes = download.manifest.size_bytes
         buffer = memoryview(bytearray(min(size_bytes, bytes_of(PART_PIECES))))
         for start in range(0, size_bytes, len(buffer)):

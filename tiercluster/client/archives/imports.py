@@ -136,7 +136,7 @@ def import_archive(
 
 
 class Fate(StrEnum):
-    """The counts of `Imported`."""
+    """The outcome of importing one value. Each names a count in `Imported`."""
 
     IMPORTED = auto()
     PRESENT = auto()
@@ -148,14 +148,15 @@ class Fate(StrEnum):
 
 @dataclass(slots=True)
 class _Arrival:
-    """An entry on its way into the cache.
+    """An entry that is being imported.
 
     Attributes:
-        dead_version: That of an entry under its key that reads as absent; 0 if there is none.
-        has_manifest: That entry is a manifest.
-        head: Replaces the first bytes of its value: a new signature.
-        flags: Those of its entry, once it is to be stored.
-        record: That of a function's result, which is stored by the same write.
+        fate: The outcome, or None while it is undecided.
+        dead_version: The version of an invalid entry that occupies the key; 0 if there is none.
+        has_manifest: That invalid entry stands for a large value.
+        head: A new signature, which replaces the first bytes of the value.
+        flags: The flags to store, set just before the write.
+        record: The catalog record of a function's result, which is stored by the same write.
     """
 
     entry: Entry
@@ -214,28 +215,31 @@ class Import:
 
     def _import_batch(self, batch: Batch) -> None:
         api = catalog.api_for(self._api, batch.namespace if self._into is None else self._into)
-        arrivals = [_Arrival(one, api.space.encode_key(one.key)) for one in batch.entries]
-        for one in arrivals:
-            one.fate = Fate.EXPIRED if one.entry.retention.is_expired else None
+        arrivals = [_Arrival(entry, api.space.encode_key(entry.key)) for entry in batch.entries]
+        for arrival in arrivals:
+            arrival.fate = Fate.EXPIRED if arrival.entry.retention.is_expired else None
         try:
             self._choose_variants(api, _undecided(arrivals), Space(batch.namespace))
             self._run(_find_present(api, _undecided(arrivals)))
-            for one in _undecided(arrivals):
-                self._admit(one, Space(batch.namespace))
+            for arrival in _undecided(arrivals):
+                self._admit(arrival, Space(batch.namespace))
             self._run(self._add_notes(api, batch))
             self._run(self._add_tokens(api, _undecided(arrivals)))
             self._run(self._add_values(api, _undecided(arrivals)))
         except AccessDenied as error:
-            for one in _undecided(arrivals):
-                self._refuse(one, Fate.DENIED, str(error))
-        self._counts.update(one.fate for one in arrivals if one.fate)
+            for arrival in _undecided(arrivals):
+                self._refuse(arrival, Fate.DENIED, str(error))
+        self._counts.update(arrival.fate for arrival in arrivals if arrival.fate)
         self._added.setdefault(api.space.name, []).extend(
-            _Added(one.encoded_key, one.entry.retention)
-            for one in _with_fate(arrivals, Fate.IMPORTED)
+            _Added(arrival.encoded_key, arrival.entry.retention)
+            for arrival in _with_fate(arrivals, Fate.IMPORTED)
         )
 
     def _choose_variants(self, api: Api, arrivals: Sequence[_Arrival], source: Space) -> None:
-        """Give each function's result a free variant, unless one has the same inputs."""
+        """Assign each function result to a free key among its call's alternative keys (variants).
+
+        The result counts as present if a variant has the same inputs, or if none is free.
+        """
         results = [new for new in arrivals if catalog.DEFAULT_KEY.fullmatch(new.entry.key)]
         stored = self._run(variants.survey(api, [result.encoded_key for result in results]))
         taken = {
@@ -276,7 +280,7 @@ class Import:
     # --- pickles ----------------------------------------------------------------------------------
 
     def _admit(self, arrival: _Arrival, source: Space) -> None:
-        """Refuse a value that could run a stranger's code, and sign a pickle that could not."""
+        """Refuse an untrusted pickle, and sign a trusted pickle again for this cache."""
         entry = arrival.entry
         secret = self._api.options.secret
         if entry.encoding in _UNSIGNED_PICKLES and not self._trusts:
@@ -288,12 +292,16 @@ class Import:
 
     @cached_property
     def _users_keys(self) -> tuple[bytes, ...]:
-        """That of the user's local caches. Those also take the results of the user's server."""
+        """The user's other signing keys, whose signatures are trusted too.
+
+        They are the secret of the user's local caches and, when importing into a local cache, the
+        secret in the environment's cluster credentials.
+        """
         local = self._api.store.directory
-        of_line = b""
+        from_credentials = b""
         with suppress(ValueError):  # a damaged line has no secret
-            of_line = hmac_key_in(credentials_in(os.environ)) if local else b""
-        return (*existing_keys(local), *filter(None, [of_line]))
+            from_credentials = hmac_key_in(credentials_in(os.environ)) if local else b""
+        return (*existing_keys(local), *filter(None, [from_credentials]))
 
     def _sign(self, arrival: _Arrival, secret: signed.Secret, source: Space) -> None:
         try:
@@ -321,27 +329,30 @@ class Import:
         return Metadata(cost_s=retention.cost_s, is_optional=True, persist=persist)
 
     def _add_notes(self, api: Api, batch: Batch) -> Procedure[None]:
-        if notes := [one for one in batch.notes if not one.retention.is_expired]:
-            keys = [catalog.note_key(api.space.name, one.name) for one in notes]
-            flags = bytes(api.mark(RAW, self._metadata(one.retention)) for one in notes)
-            add = OnceStoreOp(Mode.ADD, keys, [one.value for one in notes], flags, None)
-            add.ttls = [one.retention.left_s for one in notes]
+        if notes := [note for note in batch.notes if not note.retention.is_expired]:
+            keys = [catalog.note_key(api.space.name, note.name) for note in notes]
+            flags = bytes(api.mark(RAW, self._metadata(note.retention)) for note in notes)
+            add = OnceStoreOp(Mode.ADD, keys, [note.value for note in notes], flags, None)
+            add.ttls = [note.retention.left_s for note in notes]
             yield add
 
     def _add_tokens(self, api: Api, arrivals: Sequence[_Arrival]) -> Procedure[None]:
-        """Give each its metadata. The tokens are never those of the source: putting one back would
-        also revive the entries of this cache that were invalidated by its removal."""
-        ids = tuple({tag for one in arrivals for tag in one.entry.tags})
-        persist = any(self._metadata(one.entry.retention).persist for one in arrivals)
+        """Set each entry's metadata, with this cache's current tokens for its tags.
+
+        The source's tokens are never restored: that would also revive the entries of this cache
+        that were invalidated by a token's removal.
+        """
+        ids = tuple({tag for arrival in arrivals for tag in arrival.entry.tags})
+        persist = any(self._metadata(arrival.entry.retention).persist for arrival in arrivals)
         shared = yield from api.tags.metadata_of_ids(ids, Metadata(), persist)
         if shared is not None and persist and not shared.has_persistent_tokens:
             yield from api.tags.persist(shared.tokens)
         tokens = dict(zip(ids, shared.tokens, strict=True)) if shared else {}
-        for one in arrivals:
-            entry = one.entry
+        for arrival in arrivals:
+            entry = arrival.entry
             if entry.tags and shared is None:
-                self._refuse(one, Fate.NO_ROOM, NO_ROOM)
-            one.metadata = self._metadata(entry.retention)._replace(
+                self._refuse(arrival, Fate.NO_ROOM, NO_ROOM)
+            arrival.metadata = self._metadata(entry.retention)._replace(
                 tokens=tuple(tokens[tag] for tag in entry.tags if tag in tokens),
                 keeps_cost=entry.keeps_cost,
                 trace=entry.trace,
@@ -349,18 +360,18 @@ class Import:
 
     def _add_values(self, api: Api, arrivals: Sequence[_Arrival]) -> Procedure[None]:
         small: _Encoded = []
-        for one in arrivals:
-            data, one.flags = api.entry(*self._encoded(api, one), one.metadata)
-            one.record = _record_of(api, one)
-            if isinstance(data, Large) or one.has_manifest:
-                yield from self._add_alone(api, one, data)
+        for arrival in arrivals:
+            data, arrival.flags = api.entry(*self._encoded(api, arrival), arrival.metadata)
+            arrival.record = _record_of(api, arrival)
+            if isinstance(data, Large) or arrival.has_manifest:
+                yield from self._add_alone(api, arrival, data)
             else:
-                small.append((one, data))
+                small.append((arrival, data))
         for mode, together in _in_writes(small):
             yield from self._add_together(mode, together)
-        for one, data in small:
-            if one.fate is None:  # its dead entry has changed, or gone
-                yield from self._add_alone(api, one, data)
+        for arrival, data in small:
+            if arrival.fate is None:  # the invalid entry that it was to replace has changed or gone
+                yield from self._add_alone(api, arrival, data)
 
     def _encoded(self, api: Api, arrival: _Arrival) -> tuple[bytes | Large, int]:
         value = self._archive.value_of(arrival.entry)
@@ -373,13 +384,15 @@ class Import:
 
     def _add_alone(self, api: Api, arrival: _Arrival, data: bytes | Large) -> Procedure[None]:
         retention = arrival.entry.retention
-        if retention.is_expired:  # during the uploads before it
+        if retention.is_expired:  # it expired while earlier values were uploaded
             arrival.fate = Fate.EXPIRED
             return
         key = arrival.encoded_key
         ttl_s = api.ttl_of(retention.left_s)
         if isinstance(data, Large):
-            add = api.store_large_once(Mode.ADD, key, data, arrival.flags, ttl_s, 0, arrival.record)
+            add = api.store_large_once(
+                Mode.ADD, key, data, arrival.flags, ttl_s, attachment=arrival.record
+            )
         else:
             add = api.add_entry(key, ttl_s, arrival.flags, data, arrival.record)
         try:
@@ -393,36 +406,41 @@ class Import:
             self._done_bytes += len(value)
 
     def _add_together(self, mode: Mode, small: _Encoded) -> Procedure[None]:
-        """If another client has stored a value since `_find_present`, that one stays."""
-        arrivals = [one for one, _ in small]
-        keys = [one.encoded_key for one in arrivals]
-        flags = bytes(one.flags for one in arrivals)
+        """Store small values in one conditional write, which keeps others' newer values."""
+        arrivals = [arrival for arrival, _ in small]
+        keys = [arrival.encoded_key for arrival in arrivals]
+        flags = bytes(arrival.flags for arrival in arrivals)
         write = OnceStoreOp(mode, keys, [data for _, data in small], flags, None)
-        write.ttls = [one.entry.retention.left_s for one in arrivals]
-        write.each_expected = [one.dead_version for one in arrivals]
+        write.ttls = [arrival.entry.retention.left_s for arrival in arrivals]
+        write.each_expected = [arrival.dead_version for arrival in arrivals]
         write.attachments = [arrival.record for arrival in arrivals if arrival.record]
         yield write
-        for one, version in zip(arrivals, write.versions, strict=True):
+        for arrival, version in zip(arrivals, write.versions, strict=True):
             if version == UNSTORED:
-                self._refuse(one, Fate.NO_ROOM, NO_ROOM)
+                self._refuse(arrival, Fate.NO_ROOM, NO_ROOM)
             elif version or mode is Mode.ADD:
-                one.fate = Fate.IMPORTED if version else Fate.PRESENT
+                arrival.fate = Fate.IMPORTED if version else Fate.PRESENT
 
     def _count_evicted(self, api: Api, added: Sequence[_Added]) -> None:
-        """A full cache takes a value by evicting another, which may be one of this import."""
+        """Correct the counts for imported values that have already been evicted or have expired.
+
+        A full cache makes room for a value by evicting another, possibly from the same import.
+        """
         for start in range(0, len(added), container.MAX_ENTRIES):
-            some = added[start : start + container.MAX_ENTRIES]
-            _, are_there = self._run(catalog.peek_results(api, [one.encoded_key for one in some]))
-            for one, is_there in zip(some, are_there, strict=True):
+            batch = added[start : start + container.MAX_ENTRIES]
+            _, are_there = self._run(
+                catalog.peek_results(api, [entry.encoded_key for entry in batch])
+            )
+            for entry, is_there in zip(batch, are_there, strict=True):
                 if not is_there:
                     self._counts[Fate.IMPORTED] -= 1
-                    self._counts[Fate.EXPIRED if one.retention.is_expired else Fate.NO_ROOM] += 1
-                if not (is_there or one.retention.is_expired):
+                    self._counts[Fate.EXPIRED if entry.retention.is_expired else Fate.NO_ROOM] += 1
+                if not (is_there or entry.retention.is_expired):
                     self._reasons[EVICTED] = None
 
 
 def _with_fate(arrivals: Sequence[_Arrival], fate: Fate | None) -> list[_Arrival]:
-    return [one for one in arrivals if one.fate is fate]
+    return [arrival for arrival in arrivals if arrival.fate is fate]
 
 
 def _undecided(arrivals: Sequence[_Arrival]) -> list[_Arrival]:
@@ -430,17 +448,22 @@ def _undecided(arrivals: Sequence[_Arrival]) -> list[_Arrival]:
 
 
 def _find_present(api: Api, arrivals: Sequence[_Arrival]) -> Procedure[None]:
-    """Decide as `Api.add_entry` does, but in bulk, and before any value is sent."""
+    """Mark the entries whose keys already have a valid value, before any value is sent.
+
+    This is the rule of `Api.add_entry`, applied in bulk.
+    """
     if not arrivals:
         return
-    peek, are_there = yield from catalog.peek_results(api, [one.encoded_key for one in arrivals])
+    peek, are_there = yield from catalog.peek_results(
+        api, [arrival.encoded_key for arrival in arrivals]
+    )
     heads = {at: head for at, head in enumerate(peek.heads) if head and are_there[at]}
     valid = yield from api.tags.valid(heads, inf)
-    for at, one in enumerate(arrivals):
+    for at, arrival in enumerate(arrivals):
         if are_there[at] and (at in valid or at not in heads):
-            one.fate = Fate.PRESENT
-        one.dead_version = peek.versions[at]
-        one.has_manifest = is_manifest(peek.heads[at], peek.flags[at])
+            arrival.fate = Fate.PRESENT
+        arrival.dead_version = peek.versions[at]
+        arrival.has_manifest = is_manifest(peek.heads[at], peek.flags[at])
 
 
 def _record_of(api: Api, arrival: _Arrival) -> Attachment | None:
@@ -454,7 +477,11 @@ def _record_of(api: Api, arrival: _Arrival) -> Attachment | None:
 
 
 def _in_writes(small: _Encoded) -> list[tuple[Mode, _Encoded]]:
-    """Group the values. A write has one mode, and either no records or a limited portion."""
+    """Group small values into writes.
+
+    A write has one mode. Either none of its values has a record, or all do, with about
+    MAX_ATTACHED_BYTES in total at most.
+    """
     writes: dict[tuple[Mode, int | None], _Encoded] = {}
     attached_bytes = 0
     for arrival, data in small:
@@ -468,8 +495,10 @@ def _in_writes(small: _Encoded) -> list[tuple[Mode, _Encoded]]:
 
 
 class _Pieces(Sequence[bytes]):
-    """A value as the buffers of a `Large`, each of which is read when it is needed. An upload
-    iterates over them to add up their sizes, and indexes those that it sends."""
+    """A large archived value as a sequence of buffers, each read from the file on demand.
+
+    An upload iterates over the buffers to add up their sizes, and indexes those that it sends.
+    """
 
     def __init__(self, value: LargeValue, head: bytes, progress: Callable[[int], None]) -> None:
         self._value = value
