@@ -18,8 +18,15 @@ LOOPBACK_NAMES = ("localhost", "ip6-localhost", "ip6-loopback")
 
 
 def split(text: str, default_port: int = 0) -> tuple[str, int]:
-    """Return the host, without brackets, and the port, which is required if ``default_port`` is 0.
-    ValueError says what is wrong."""
+    """Parse an address into its host, without brackets, and its port.
+
+    Args:
+        text: ``HOST:PORT`` or ``[IPV6]:PORT``.
+        default_port: The port if the text has none. With 0, the text must have a port.
+
+    Raises:
+        ValueError: The address is malformed. The message says how.
+    """
     if is_line(text):
         raise ValueError("this is a line of credentials, not an address: expected HOST:PORT")
     if "@" in text:
@@ -38,7 +45,7 @@ def split(text: str, default_port: int = 0) -> tuple[str, int]:
 
 
 def is_loopback(host: str) -> bool:
-    """True if only this machine can reach the host. Unknown names count as reachable by others."""
+    """Return whether only this machine can reach the host. Unknown names count as public."""
     if host in LOOPBACK_NAMES:
         return True
     try:
@@ -48,7 +55,7 @@ def is_loopback(host: str) -> bool:
 
 
 def is_wildcard(host: str) -> bool:
-    """True if the host means "all interfaces", so it is not an address to connect to."""
+    """Return whether the host means "all interfaces", and so cannot be connected to."""
     return host.strip("[]") in ("0.0.0.0", "::", "*")
 
 
@@ -64,8 +71,10 @@ def _is_ipv6(host: str) -> bool:
 
 
 def versions(address: str) -> tuple[int, ...]:
-    """The IP versions to try for this address. A name may have addresses of both, and ZeroMQ looks
-    up only one kind at a time."""
+    """Return the IP versions (4, 6 or both) to try for this address.
+
+    A host name may have addresses of both versions, and ZeroMQ looks up only one at a time.
+    """
     if address.startswith("["):
         return (6,)
     host = address.rpartition(":")[0]
@@ -73,22 +82,25 @@ def versions(address: str) -> tuple[int, ...]:
 
 
 def is_name(address: str) -> bool:
-    """True if the address is a host name (other than loopback), so its target may change."""
+    """Return whether the address has a host name other than loopback, whose IP may change."""
     return len(versions(address)) > 1 and address.rpartition(":")[0] not in LOOPBACK_NAMES
 
 
 def resolve(address: str) -> tuple[socket.AddressFamily, tuple[Any, ...]]:
-    """Return the family and socket address to listen on, IPv4 if there is one. OSError if the name
-    has no address."""
+    """Return the family and socket address to listen on, preferring IPv4.
+
+    Raises:
+        OSError: The name has no address.
+    """
     host, _, port = address.rpartition(":")
     name = None if host == "*" else host.strip("[]")
     found = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-    family, _, _, _, where = min(found, key=lambda one: one[0] != socket.AF_INET)
+    family, _, _, _, where = min(found, key=lambda info: info[0] != socket.AF_INET)
     return family, where
 
 
 def port_problem(where: str) -> str:
-    """Why this address cannot be bound now; empty if it is free."""
+    """Return why this address cannot be bound now, or an empty string if it is free."""
     try:
         family, name = resolve(where)
         with socket.socket(family, socket.SOCK_STREAM) as probe:

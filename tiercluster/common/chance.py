@@ -1,5 +1,8 @@
-"""The client's own random numbers. Drawing from the module `random` would change the numbers that a
-program gets after its ``random.seed``."""
+"""The client's own random number generator.
+
+Drawing from the module `random` would change the numbers that a program gets after its
+``random.seed``.
+"""
 
 from __future__ import annotations
 

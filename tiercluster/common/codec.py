@@ -62,7 +62,13 @@ Convert = Callable[[Any], Any]
 
 
 def other_protocol(them: str, theirs: int, us: str) -> str:
-    """Why ``us`` cannot read a message from ``them`` in version ``theirs``, and what to do."""
+    """Return the error message for a protocol mismatch, which says whom to upgrade.
+
+    Args:
+        them: The name of the sender.
+        theirs: The sender's protocol version.
+        us: The name of the receiver.
+    """
     older = us if theirs > PROTOCOL else them
     return f"{them} speaks protocol {theirs}, {us} {PROTOCOL}: upgrade {older}"
 
@@ -72,8 +78,10 @@ def other_protocol(them: str, theirs: int, us: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Range:
-    """The limits of a number, both included. A float with a range is always written as a float, so
-    that equal values give equal bytes."""
+    """The inclusive limits of a number.
+
+    A float with a range is always written as a float, so that equal values give equal bytes.
+    """
 
     least: float
     most: float
@@ -81,7 +89,7 @@ class Range:
 
 @dataclass(frozen=True, slots=True)
 class Size:
-    """The limits of a tuple in items, of bytes, or of a string in bytes of UTF-8."""
+    """The inclusive limits on a length: items of a tuple, or bytes of a (UTF-8) string."""
 
     most: int
     least: int = 0
@@ -89,11 +97,13 @@ class Size:
 
 @dataclass(frozen=True, slots=True)
 class Form:
-    """How the values of one type become plain values, and back.
+    """The converters between one type and plain values, which CBOR can encode.
 
-    ``unpack`` makes all checks. It raises ValueError, or TypeError, which the form of the
-    enclosing class turns into ValueError. ``pack`` only converts; None if there is nothing to
-    convert."""
+    Attributes:
+        unpack: Validates a plain value and builds the object. It raises ValueError, or TypeError,
+            which the form of the enclosing class turns into ValueError.
+        pack: Converts an object to a plain value; None if the object is plain already.
+    """
 
     unpack: Convert
     pack: Convert | None = None
@@ -110,7 +120,11 @@ Unsigned = Annotated[int, Range(0, 2**63 - 1)]
 
 @cache
 def form_of(annotation: Any) -> Form:
-    """The form of a class, or of any annotation in the table above; TypeError for others."""
+    """Return the converters for a class or an annotation.
+
+    Raises:
+        TypeError: The annotation is not in this module's table.
+    """
     kind, *notes = get_args(annotation) if get_origin(annotation) is Annotated else (annotation,)
     limit = notes.pop(0) if notes and not callable(notes[0]) else None
     form = limit if isinstance(limit, Form) else _derived(kind, limit)
@@ -120,13 +134,13 @@ def form_of(annotation: Any) -> Form:
 
 
 def to_plain(value: object) -> Any:
-    """An object in the form of its class."""
+    """Convert an object to plain values that CBOR can encode, following its class's annotations."""
     cls: type = type(value)
     return form_of(cls).plain(value)
 
 
 def from_plain(cls: type[T], plain: Any) -> T:
-    """The object of this class; ValueError unless all its fields are valid."""
+    """Build an instance of ``cls`` from decoded CBOR. Raise ValueError if a field is invalid."""
     key: type = cls
     value: T = form_of(key).unpack(plain)
     return value
@@ -268,7 +282,7 @@ def _any_number_of(item: Any, limit: Size) -> Form:
     def unpack(plain: Any) -> tuple[Any, ...]:
         if type(plain) not in _ARRAYS or not least <= len(plain) <= most:
             raise ValueError(f"a list of {least} to {most} items was expected")
-        if is_optional and plain.count(None) == len(plain):  # as most times to live are
+        if is_optional and plain.count(None) == len(plain):  # a fast path for lists of TTLs
             return tuple(plain)
         return tuple(map(unpack_item, plain))
 
@@ -281,19 +295,23 @@ def _one_of_each(forms: Sequence[Form]) -> Form:
 
 
 def packed(code: str, most: int) -> Form:
-    """The form of up to ``most`` integers as one string of bytes, which costs a fifth of an array.
-    They are little endian; ``code`` is their format in `struct`."""
-    one = struct.Struct(f"<{code}")
-    width = one.size
+    """Return a form that encodes integers as one byte string, at a fifth of an array's cost.
+
+    Args:
+        code: The `struct` format of one integer, which is written little-endian.
+        most: The maximum number of integers.
+    """
+    single = struct.Struct(f"<{code}")
+    width = single.size
 
     def pack(numbers: Sequence[int]) -> bytes:
         if len(numbers) == 1:
-            return one.pack(numbers[0])
+            return single.pack(numbers[0])
         return struct.pack(f"<{len(numbers)}{code}", *numbers) if numbers else b""
 
     def unpack(plain: Any) -> tuple[int, ...]:
         if type(plain) is bytes and len(plain) == width:
-            return one.unpack(plain)
+            return single.unpack(plain)
         if type(plain) is not bytes or len(plain) % width or len(plain) > most * width:
             raise ValueError(f"up to {most} packed numbers were expected")
         return struct.unpack(f"<{len(plain) // width}{code}", plain) if plain else ()
@@ -302,8 +320,10 @@ def packed(code: str, most: int) -> Form:
 
 
 def nested(item: Any, max_bytes: int, max_items: int) -> Form:
-    """The form of any number of items as one string of CBOR, for a frame that allows little depth.
-    The limits are those of `loads`."""
+    """Return a form that embeds a list as a byte string of CBOR, for frames of limited depth.
+
+    ``item`` is the annotation of the elements. The limits are those of `loads`.
+    """
     inner = _any_number_of(item, Size(max_items))
 
     def pack(items: Sequence[Any]) -> bytes:
@@ -330,15 +350,19 @@ def _mapping(keys: Form, values: Form) -> Form:
 
 
 def annotations_of(cls: type[Any]) -> dict[str, Any]:
-    """The fields of a dataclass or TypedDict in their order, with their types and limits."""
+    """Return the fields of a dataclass or TypedDict in order, with their types and limits."""
     hints = get_type_hints(cls, include_extras=True)
     return hints if is_typeddict(cls) else {field.name: hints[field.name] for field in fields(cls)}
 
 
 def record(cls: type[Any], *, omits_defaults: bool = False) -> Form:
-    """The form of a dataclass or TypedDict as the array of its fields. ``omits_defaults``: the
-    fields that have defaults are left out if all of them hold it, and the last ones may be missing
-    in what arrives."""
+    """Return the form that encodes a dataclass or TypedDict as the array of its fields.
+
+    Args:
+        cls: The class.
+        omits_defaults: Leave out the fields that have defaults, if all of them hold their default.
+            When decoding, accept an array that lacks trailing fields with defaults.
+    """
     annotations = annotations_of(cls)
     names = tuple(annotations)
     forms = list(map(form_of, annotations.values()))
@@ -355,7 +379,7 @@ def record(cls: type[Any], *, omits_defaults: bool = False) -> Form:
 
 
 def _getter(names: tuple[str, ...]) -> Convert:
-    """Like `attrgetter`, but it always returns a tuple."""
+    """Return a function like `attrgetter` whose result is always a tuple."""
     if len(names) > 1:
         return attrgetter(*names)
     if not names:
@@ -371,8 +395,7 @@ def _row(
     values_of: Convert,
     defaults: tuple[Any, ...] = (),
 ) -> Form:
-    """An array with one item for each form. The last ones may be left out if they have
-    ``defaults``."""
+    """Return the form of a fixed array. Trailing items that have ``defaults`` are optional."""
     required = len(forms) - len(defaults)
     lengths = frozenset(range(required, len(forms) + 1))
     unpackers = tuple(form.unpack for form in forms)
@@ -402,8 +425,10 @@ def _row(
 
 
 def by_name(cls: type[Any]) -> Form:
-    """The form of a dataclass as a map with the names of its fields. A field that is missing has
-    its default; a name that is not known is skipped."""
+    """Return the form that encodes a dataclass as a map from field names to values.
+
+    When decoding, a missing field gets its default, and an unknown name is skipped.
+    """
     forms = {name: form_of(annotation) for name, annotation in annotations_of(cls).items()}
 
     def pack(value: Any) -> dict[str, Any]:
@@ -424,7 +449,7 @@ def by_name(cls: type[Any]) -> Form:
 
 
 def dumps(plain: object) -> bytes:
-    """Canonical CBOR: equal plain values give equal bytes."""
+    """Encode canonical CBOR, so that equal values give equal bytes, or raise ValueError."""
     try:
         return cbor2.dumps(plain, canonical=True)
     except cbor2.CBOREncodeError as error:
@@ -442,14 +467,21 @@ def loads(data: bytes, max_bytes: int, max_items: int = MAX_ITEMS) -> Any:
         raise ValueError(f"invalid CBOR: {error}") from error
 
 
-_STRINGS, _ARRAY = (2, 3), 4  # major types: RFC 8949, section 3
+# CBOR's major types: RFC 8949, section 3.
+_STRINGS = (2, 3)
+_ARRAY = 4
 _SIMPLE = frozenset((0xF4, 0xF5, 0xF6, 0xF9, 0xFA, 0xFB))  # false, true, null, and the floats
 
 
 def scan(data: bytes, max_items: int) -> None:
-    """ValueError unless the bytes are exactly one item, made of at most ``max_items`` integers,
-    floats, booleans, nulls, and strings and arrays of known length. It builds nothing, where cbor2
-    would build a million objects for each MiB."""
+    """Validate the structure of untrusted CBOR without building any objects.
+
+    cbor2 could build a million objects for each MiB.
+
+    Raises:
+        ValueError: The bytes are not exactly one item, made of at most ``max_items`` integers,
+            floats, booleans, nulls, and strings and arrays of known length.
+    """
     at = 0
     end = len(data)
     missing = 1
@@ -465,7 +497,7 @@ def scan(data: bytes, max_items: int) -> None:
         if size > 27:
             raise ValueError("items of unknown length are not allowed")
         if size >= 24:  # the number follows, in 1, 2, 4 or 8 bytes
-            start, at = at, at + (1 << size - 24)
+            start, at = at, at + (1 << (size - 24))
             size = int.from_bytes(data[start:at])
         if major in _STRINGS:
             at += size
@@ -489,8 +521,13 @@ _NO_TAGS: dict[int, Callable[..., Any]] = dict.fromkeys((*_KNOWN_TAGS, 43000, 55
 
 
 def parse(data: bytes, max_depth: int = MAX_DEPTH, has_maps: bool = False) -> Any:
-    """Decode one item without the cost of a `scan`; the caller has limited its size. ValueError
-    for tags and items of unknown length. Arrays are tuples, or lists if it ``has_maps``."""
+    """Decode one CBOR item without the cost of a `scan`. The caller must limit its size.
+
+    Arrays become tuples. With ``has_maps``, maps are allowed and arrays become lists.
+
+    Raises:
+        ValueError: The data is invalid, or has tags or items of unknown length.
+    """
     try:
         return cbor2.loads(
             data,

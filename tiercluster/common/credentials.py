@@ -23,13 +23,19 @@ MAX_LINE_CHARS = 4096
 HOW_TO_GET = "`tiercluster keygen --client NAME --line`"
 
 _CRC_BYTES = 4
-_LINE = re.compile(rf"{PREFIX}[\w-]{{16}}|^\s*[\w-]{{80}}", re.ASCII)  # also without its start
+# Also matches a line whose prefix was cut off.
+_LINE = re.compile(rf"{PREFIX}[\w-]{{16}}|^\s*[\w-]{{80}}", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """``secret``: the client's CURVE key. ``servers``: the public keys that members may present.
-    ``hmac_key``: the secret that signs pickles; may be empty."""
+    """The contents of a credentials line: a single string that holds all of a client's keys.
+
+    Attributes:
+        secret: The client's secret CURVE key.
+        servers: The public keys that members may present.
+        hmac_key: The secret that signs pickles; may be empty.
+    """
 
     secret: bytes = field(repr=False)
     servers: tuple[bytes, ...]
@@ -37,17 +43,17 @@ class Line:
 
 
 def credentials_in(environ: Mapping[str, str]) -> str | None:
-    """The directory or the line in the environment. An empty variable counts as unset."""
+    """Return ``TIERCLUSTER_CREDENTIALS``, a directory or encoded keys; None if unset or empty."""
     return environ.get(VARIABLE, "").strip() or None
 
 
 def is_line(credentials: str) -> bool:
-    """Whether this is a line, intact or not, rather than the path of a directory."""
+    """Return whether the text looks like encoded keys, even damaged, rather than a directory."""
     return bool(_LINE.search(credentials)) and not os.path.exists(credentials)
 
 
 def format_line(line: Line) -> str:
-    """ValueError if it would exceed MAX_LINE_CHARS."""
+    """Encode the keys as one line of text. Raise ValueError if it exceeds MAX_LINE_CHARS."""
     content = b"".join((bytes([len(line.servers)]), line.secret, *line.servers, line.hmac_key))
     text = PREFIX + urlsafe_b64encode(content + _crc(content)).decode().rstrip("=")
     if len(text) > MAX_LINE_CHARS:
@@ -56,7 +62,11 @@ def format_line(line: Line) -> str:
 
 
 def parse_line(text: str) -> Line:
-    """ValueError unless it is intact. White space is ignored, as mail programs add some."""
+    """Decode a credentials line, ignoring the white space that mail programs may add.
+
+    Raises:
+        ValueError: The line is damaged.
+    """
     content = _checked_content("".join(text.split()))
     end = 1 + KEY_BYTES * (1 + content[0]) if content else 0
     if not content or not content[0] or len(content) < end:
@@ -69,12 +79,16 @@ def parse_line(text: str) -> Line:
 
 
 def hmac_key_in(credentials: str | None) -> bytes:
-    """The secret for pickles in a line; empty for a directory. ValueError for a damaged line."""
+    """Return the pickle-signing secret in a credentials line; empty for a directory or None.
+
+    Raises:
+        ValueError: The line is damaged.
+    """
     return parse_line(credentials).hmac_key if credentials and is_line(credentials) else b""
 
 
 def _checked_content(text: str) -> bytes:
-    """Empty if the text is damaged."""
+    """Decode a line's base64 and verify its CRC. Return the payload, or nothing if damaged."""
     if not text.startswith(PREFIX) or len(text) > MAX_LINE_CHARS:
         return b""
     try:

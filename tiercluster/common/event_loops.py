@@ -1,4 +1,4 @@
-"""Blocking work for an event loop."""
+"""Runs blocking work without starving the other tasks of an event loop."""
 
 from __future__ import annotations
 
@@ -11,14 +11,16 @@ from weakref import WeakValueDictionary, ref
 
 T = TypeVar("T")
 
-FREE_TURNS: Final = 10  # of a loop between two pieces of slow work; one request takes several
+FREE_TURNS: Final = 10  # loop iterations between two pieces of slow work; one request needs several
 
 _queues = WeakValueDictionary[object, asyncio.Lock]()  # by loop, while they are in use
 
 
 async def in_thread(threads: Executor, function: Callable[[], T]) -> T | None:
-    """Call the function in one of these threads, with the task's context variables. If there is no
-    thread to be had, as after the main thread has ended, call it here."""
+    """Call the function in one of these threads, with the task's context variables.
+
+    If no thread can be started, as after the main thread has ended, call the function directly.
+    """
     is_accepted = Future[bool]()  # an executor that cannot start a thread keeps the work queued
     work = None
     try:
@@ -33,7 +35,7 @@ async def in_thread(threads: Executor, function: Callable[[], T]) -> T | None:
 
 
 async def take_turn() -> None:
-    """Return once the loop has had `FREE_TURNS` since the previous caller; at once if it has."""
+    """Wait until the event loop has run `FREE_TURNS` iterations since the previous caller."""
     queue = _queues.setdefault(ref(asyncio.get_running_loop()), asyncio.Lock())
     await queue.acquire()
     _release_after(FREE_TURNS, queue)

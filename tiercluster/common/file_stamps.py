@@ -15,20 +15,33 @@ Stamp = tuple[int, ...]
 
 
 def stamp_of(status: os.stat_result) -> Stamp:
-    """Programs can set the time of modification back, but not the time of change."""
+    """Return the fields of a file's status that change when the file is written or replaced.
+
+    They include the ctime, which, unlike the mtime, programs cannot set back.
+    """
     return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
 def is_settled(status: os.stat_result) -> bool:
-    """Whether any write from now on changes the stamp. A file that was written just now can change
-    again and keep it, like Git's "racily clean" entries."""
+    """Return whether the file is old enough that any further write will change its stamp.
+
+    A file that was written just now can change again within the same clock tick, like Git's "racily
+    clean" entries.
+    """
     age_ns = abs(time.time_ns() - status.st_ctime_ns)
     return age_ns > (TICK_NS if status.st_ctime_ns % 10**9 else COARSE_TICK_NS)
 
 
 def touch(descriptor: int) -> Stamp | None:
-    """Set the file's times to now; OSError if that fails. Return its new stamp if the file system
-    has kept the nanoseconds, because no write will hit the same one."""
+    """Set the file's access and modification times to now.
+
+    Returns:
+        The new stamp if the file system keeps nanoseconds, since no later write will get the same
+        timestamp. Otherwise None.
+
+    Raises:
+        OSError: The times cannot be set.
+    """
     system.utime(descriptor, ns=(now_ns := time.time_ns(), now_ns))
     status = system.fstat(descriptor)
     return stamp_of(status) if status.st_mtime_ns == now_ns else None

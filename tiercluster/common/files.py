@@ -24,12 +24,12 @@ class OpenFile:
             os.close(self._open.pop())
 
     def __del__(self) -> None:
-        """Not `weakref.finalize`, which does nothing once the program has begun to exit."""
+        """Close the file. `weakref.finalize` would do nothing once the program is exiting."""
         self.close()
 
     @property
     def is_in_place(self) -> bool:
-        """False once it was removed, moved or replaced."""
+        """Whether the path still leads to this file, which was not removed, moved or replaced."""
         try:
             return os.path.samestat(self.stat(), self.path.stat())
         except OSError:

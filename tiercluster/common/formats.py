@@ -35,7 +35,7 @@ OF_NODES: Final = tuple(name for name in FORMATS if name != "embedded")
 # The oldest versions that can be read. No release wrote the ones before them.
 OLDEST_FORMATS: Final[Mapping[str, int]] = {"index": 4, "ledger": 2, "map": 2}
 FORMATS_FILE: Final = "formats"
-MAX_FILE_BYTES: Final = 4096  # that are read
+MAX_FILE_BYTES: Final = 4096  # the most that is read of that file
 
 
 class UnreadableFormat(OSError):
@@ -43,8 +43,12 @@ class UnreadableFormat(OSError):
 
 
 def check_formats(directory: str | os.PathLike[str]) -> Mapping[str, int]:
-    """Return the recorded versions, without changing anything. UnreadableFormat if this release
-    cannot read one of them, another OSError if the disk fails."""
+    """Return the format versions that a directory records, without changing anything.
+
+    Raises:
+        UnreadableFormat: This release cannot read one of the versions.
+        OSError: The disk fails.
+    """
     found = _read(os.path.join(directory, FORMATS_FILE))
     for name, version in found.items():
         # Files of an unknown kind cannot just be ignored. They would miss this release's writes,
@@ -64,19 +68,25 @@ def check_formats(directory: str | os.PathLike[str]) -> Mapping[str, int]:
 
 
 def record_formats(directory: str | os.PathLike[str], names: Iterable[str] = OF_NODES) -> None:
-    """`check_formats`, then record this release's versions durably. Call it with the directory's
-    lock, before writing anything else there."""
+    """Check a directory's formats, and then durably record this release's versions.
+
+    Call this with the directory's lock, before writing anything else there. It raises the errors of
+    `check_formats`.
+    """
     ours = {name: FORMATS[name] for name in names}
     if check_formats(directory) != ours:
         replace_file(os.path.join(directory, FORMATS_FILE), f"{json.dumps(ours)}\n".encode())
 
 
 def _read(path: str) -> Mapping[str, int]:
-    """A damaged file counts as missing: the others have their own magic numbers and checksums."""
+    """Return the versions in a ``formats`` file, or none if it is missing or damaged.
+
+    Ignoring damage is safe, because the data files have their own magic numbers and checksums.
+    """
     try:
         with open(path, "rb") as file:
             found = json.loads(file.read(MAX_FILE_BYTES))
     except (FileNotFoundError, NotADirectoryError, ValueError, RecursionError):
         return {}
-    is_intact = isinstance(found, dict) and all(type(one) is int for one in found.values())
+    is_intact = isinstance(found, dict) and all(type(version) is int for version in found.values())
     return found if is_intact else {}

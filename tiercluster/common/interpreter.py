@@ -15,8 +15,10 @@ _ROOT = os.path.abspath(os.path.join(__file__, "../../.."))  # contains the pack
 
 
 def interpreter() -> str:
-    """The path of this Python. In a frozen program, or under uWSGI, `sys.executable` is not it, and
-    would start the program again."""
+    """Return the path of this Python's executable.
+
+    In a frozen program, or under uWSGI, `sys.executable` would start the program again instead.
+    """
     own = sys.executable or ""
     is_python = os.path.basename(own).lower().startswith("python") and not hasattr(sys, "frozen")
     if is_python and os.path.exists(own):
@@ -25,12 +27,12 @@ def interpreter() -> str:
 
 
 def python_command(*arguments: str) -> tuple[str, ...]:
-    """The command for this interpreter; run it with `python_environment`."""
+    """Return the command line that starts this Python. Run it with `python_environment`."""
     return sys.executable, "-P", *(["-s"] if sys.flags.no_user_site else []), *arguments
 
 
 def python_environment(environ: Mapping[str, str]) -> dict[str, str]:
-    """``environ`` with the module search path of a child."""
+    """Return a copy of ``environ`` with the PYTHONPATH that a child process needs."""
     given = "" if sys.flags.ignore_environment else environ.get("PYTHONPATH", "")
     configured = [os.path.normpath(path) for path in given.split(os.pathsep) if os.path.isabs(path)]
     added, installed = _split_search_path()
@@ -45,7 +47,7 @@ def python_environment(environ: Mapping[str, str]) -> dict[str, str]:
 
 
 def _split_search_path() -> tuple[list[str], list[str]]:
-    """The absolute entries of `sys.path`: those before the standard library, and the rest."""
+    """Return the absolute entries of `sys.path` before the standard library, and the rest."""
     paths = [path for path in sys.path if isinstance(path, str) and os.path.isabs(path)]
     library = os.path.dirname(os.__file__)
     at = paths.index(library) if library in paths else 0
@@ -53,9 +55,15 @@ def _split_search_path() -> tuple[list[str], list[str]]:
 
 
 def _implicit_directories(added: list[str], given: str) -> set[str]:
-    """The real paths of the directories that Python searches only because -P was not given, or
-    because ``given``, the PYTHONPATH, has relative entries. ``added``: the other entries before the
-    standard library. The program may have changed its directory since it started."""
+    """Return the real paths of the directories that Python has put on `sys.path` implicitly.
+
+    Python searches them only because -P was not given, or because PYTHONPATH has relative entries.
+    The program may have changed its working directory since it started.
+
+    Args:
+        added: The entries before the standard library, except PYTHONPATH's absolute entries.
+        given: The value of PYTHONPATH.
+    """
     main = sys.modules.get("__main__")
     spec = getattr(main, "__spec__", None)
     file = getattr(main, "__file__", None)
@@ -65,7 +73,9 @@ def _implicit_directories(added: list[str], given: str) -> set[str]:
     # they come first in its cache of finders.
     is_module = spec is not None and spec.name != "__main__" and not sys.flags.safe_path
     entries = given.split(os.pathsep) if given else []
-    count = is_module + len({os.path.normpath(path) for path in entries if not os.path.isabs(path)})
+    count = len({os.path.normpath(path) for path in entries if not os.path.isabs(path)})
+    if is_module:
+        count += 1
     searched = dict.fromkeys([*sys.path_importer_cache, *reversed(added)])
     directories = [path for path in searched if path in added and not path.endswith(".zip")]
     found = set(map(os.path.realpath, directories[:count]))

@@ -32,7 +32,7 @@ _IMMUTABLE = re.compile(r"[0-9a-f]{32}-.*")
 
 
 def ways_out(folder: Path, skipped: Collection[Path] = ()) -> Iterator[Path]:
-    """The entries at any depth that are none of the folder's own files or directories."""
+    """Yield the symbolic links, special files and hard-linked files at any depth in a folder."""
     waiting = [folder]
     while waiting:
         for entry in _entries(waiting.pop()):
@@ -59,12 +59,15 @@ def _is_own_file(entry: os.DirEntry[str]) -> bool:
 
 
 def is_hard_link(path: Path) -> bool:
-    """Which kind of entry `ways_out` has found."""
+    """Return whether a path from `ways_out` is a hard link, not a symlink or a special file."""
     return not path.is_symlink() and path.is_file()
 
 
 def cut_off(path: Path) -> None:
-    """Remove or replace one of the `ways_out`. Only one process at a time may do this."""
+    """Replace a hard link by a private copy, or remove a symbolic link or a special file.
+
+    Only one process at a time may do this.
+    """
     if is_hard_link(path) and path.name != SCRATCH:
         _replace_by_copy(path)
     else:

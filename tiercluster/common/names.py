@@ -30,8 +30,11 @@ class Names:
         self._resolving: set[str] = set()
 
     def endpoints(self, address: str) -> tuple[str, ...]:
-        """The IP addresses of ``address``, with the port. For a name this is the latest result,
-        which may be stale or empty; a later call returns the refreshed one."""
+        """Return the ``IP:PORT`` strings for an address, without blocking.
+
+        For a host name this is the latest result, which may be stale or empty. A later call returns
+        the refreshed result.
+        """
         if len(versions(address)) == 1:
             return (address,)
         if monotonic() >= self._resolved_at.get(address, 0.0) + AGAIN_S:
@@ -68,8 +71,8 @@ class Names:
 def _endpoints(address: str) -> tuple[str, ...]:
     host, port = split(address)
     found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    found.sort(key=lambda one: one[0] != socket.AF_INET)
-    return tuple(dict.fromkeys(join(str(one[4][0]), port) for one in found))[:MAX_ADDRESSES]
+    found.sort(key=lambda info: info[0] != socket.AF_INET)
+    return tuple(dict.fromkeys(join(str(info[4][0]), port) for info in found))[:MAX_ADDRESSES]
 
 
 NAMES = Names()

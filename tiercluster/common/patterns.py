@@ -9,6 +9,8 @@ from typing import AnyStr
 
 
 def lazy_pattern(text: AnyStr, flags: int = 0) -> Callable[[], re.Pattern[AnyStr]]:
-    """Return a function that compiles the pattern at its first call. A long one takes as much time
-    as the import of several modules."""
+    """Return a function that compiles the pattern at its first call.
+
+    Compiling a long pattern takes as much time as importing several modules.
+    """
     return cache(lambda: re.compile(text, flags))

@@ -23,7 +23,8 @@ def reserved_ports(offsets: Collection[int]) -> Iterator[int]:
     """Yield a port P such that P + offset is free for each offset; OSError if none is found.
 
     Until the block ends, no other caller in any process is given one of these ports, even while
-    nothing listens on it: before its node has started, or after it was killed."""
+    nothing listens on it: before its node has started, or after it was killed.
+    """
     # Not the shared generator: test runners seed that alike in all their workers.
     for base in random.SystemRandom().sample(range(LOWEST, HIGHEST - max(offsets)), MAX_TRIES):
         with ExitStack() as claims:
@@ -39,8 +40,11 @@ def is_free(port: int) -> bool:
 
 
 def _claim(port: int, claims: ExitStack) -> bool:
-    """The UDP port of the same number is the lock: it has one holder, ends with that process, and
-    leaves the TCP port to the node."""
+    """Reserve a TCP port against other callers, and return whether it is reserved and free.
+
+    The UDP port of the same number serves as the lock: it has one holder, is released when that
+    process ends, and leaves the TCP port to the node.
+    """
     lock = claims.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
     try:
         lock.bind((HOST, port))

@@ -10,9 +10,13 @@ from .clock import cpu_time
 
 
 class Stopwatch:
-    """Times the thread that has created it. In doubt, that thread has waited.
+    """Measures how long the thread that created it has computed rather than waited.
 
-    Only one that ``is_thorough`` looks at other threads, which takes tens of microseconds."""
+    Time that cannot be explained counts as waiting.
+
+    Args:
+        is_thorough: Also account for other threads, which takes tens of microseconds.
+    """
 
     def __init__(self, *, is_thorough: bool) -> None:
         self._delays = read_delays() if is_thorough else None
@@ -20,7 +24,7 @@ class Stopwatch:
         self._cpu_s = cpu_time()
 
     def busy_s(self, elapsed_s: float) -> float | None:
-        """Return the time without what a busy machine has added; None if it was mostly a wait."""
+        """Return ``elapsed_s`` less delays from machine load; None if the thread mostly waited."""
         cpu_s = cpu_time() - self._cpu_s
         waits = wait_count() - self._waits
         if not waits and cpu_s >= 0:
@@ -31,7 +35,11 @@ class Stopwatch:
 
 
 def _busy_s(elapsed_s: float, cpu_s: float, waits: int, old: Delays, new: Delays) -> float | None:
-    """Explain the time in which a thread was blocked by a library's pool, and by the GIL."""
+    """Estimate a thread's computing time, or return None if it mostly waited for the outside.
+
+    Time spent blocked on a library's thread pool counts as computing. Time spent waiting for the
+    GIL while other Python threads (rivals) ran does not count.
+    """
     blocked_s = max(elapsed_s - cpu_s - (new.queued_s - old.queued_s), 0.0)
     spent_s = (now_s - old.rivals_s.get(rival, 0.0) for rival, now_s in new.rivals_s.items())
     rivals = sum(1 for seconds in spent_s if seconds > 0)

@@ -18,14 +18,19 @@ def _renew() -> None:
 
 
 def process() -> tuple[int, int]:
-    """An identity for this process: its id and the number of forks. Process ids are reused, fork
-    counts are not; a fork that Python does not see still changes the id."""
+    """Return an identity for this process: its pid, and the number of forks that led to it.
+
+    Process ids are reused, but fork counts are not. A fork that Python does not see still changes
+    the pid.
+    """
     return os.getpid(), _forks[0]
 
 
 def fork_lock() -> threading.RLock:
-    """The lock of this process, to be held only briefly. It is reentrant: a signal handler or a
-    finalizer may need it while its thread holds it."""
+    """Return a process-wide lock that is replaced after a fork. Hold it only briefly.
+
+    The lock is reentrant: a signal handler or a finalizer may need it while its thread holds it.
+    """
     return _locks[0]
 
 
@@ -33,9 +38,11 @@ system.register_at_fork(after_in_child=_renew)
 
 
 class OnDemand:
-    """A thread that runs only while there is work for it; at most one works at a time. Nothing here
-    waits for a lock, so signal handlers and finalizers may use it, and so may the child of a
-    fork."""
+    """A background thread that exists only while there is work for it.
+
+    At most one thread works at a time. Nothing here waits for a lock, so signal handlers,
+    finalizers and the child of a fork may use this class.
+    """
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -51,11 +58,15 @@ class OnDemand:
 
     @property
     def is_here(self) -> bool:
-        """Whether the caller is that thread, in a finalizer for example."""
+        """Whether the caller runs in the background thread itself, as a finalizer may."""
         return self._thread is threading.current_thread()
 
     def start(self, has_work: Callable[[], bool], work: Callable[[], None]) -> None:
-        """Call this after adding work. RuntimeError if no thread can be started."""
+        """Ensure that a thread calls ``work`` while ``has_work()``. Call this after adding work.
+
+        Raises:
+            RuntimeError: No thread can be started.
+        """
         if not self.is_running:
             threading.Thread(None, self._run, self._name, (has_work, work), daemon=True).start()
 

@@ -36,7 +36,7 @@ def parse_size(text: str) -> int:
 
 
 def check_tier_size(size: int) -> int:
-    """Return these bytes; ValueError if no tier can have that size."""
+    """Return the size in bytes unchanged, or raise ValueError if no tier can have that size."""
     if size < UNITS["MiB"]:
         raise ValueError("a tier's size must be at least 1MiB")
     if size > MAX_TIER_TB * UNITS["TB"]:
@@ -45,7 +45,12 @@ def check_tier_size(size: int) -> int:
 
 
 def size_argument(name: str, size: int | str) -> int:
-    """The bytes of a tier's size that a program has passed. TypeError or ValueError names it."""
+    """Convert a size argument, a number or a string such as ``"1GiB"``, to bytes.
+
+    Raises:
+        TypeError: The size has another type. The message begins with ``name``.
+        ValueError: The size is malformed, or out of range for a tier.
+    """
     if not isinstance(size, int | float | str) or size in (math.inf, -math.inf):
         raise TypeError(
             f"{name} must be a number of bytes or a string such as '1GiB', not {size!r}"
@@ -78,7 +83,7 @@ def exact_size(size: int) -> str:
 
 
 def short_size(size: float) -> str:
-    """Bytes for a table: three digits at most."""
+    """Format a number of bytes with about three digits, such as ``12.5 MiB``."""
     for name in ("B", "KiB", "MiB", "GiB"):
         if size < 1000:
             return f"{size:.0f} {name}" if name == "B" or size >= 100 else f"{size:.1f} {name}"
@@ -87,7 +92,7 @@ def short_size(size: float) -> str:
 
 
 def short_time(seconds: float) -> str:
-    """A duration for a table."""
+    """Format a duration briefly, in seconds, minutes or hours."""
     if seconds < 120:
         return f"{seconds:.1f} s"
     if seconds < 7200:
