@@ -24,8 +24,11 @@ MIN_WAIT_S: Final = 0.25  # even after its deadline, a call waits for a short ch
 
 
 class Size:
-    """The size that a client has asked for. It is set once in each database, so that two programs
-    with different sizes do not take turns."""
+    """The size limit that a client has asked for.
+
+    A client applies its limit only once to each database, so that two programs with different
+    limits do not keep overriding each other.
+    """
 
     def __init__(self, size_bytes: int) -> None:
         self._size_bytes = size_bytes
@@ -46,10 +49,11 @@ class Size:
 
 
 class EmbeddedConnection:
-    """Serves any number of threads.
+    """A thread-safe connection to a local cache.
 
-    A timeout limits only the wait for a process that makes no progress. All other time is waived,
-    so that a long call does not leave the next one of its procedure without any."""
+    A timeout limits only the wait for a process that makes no progress. All other time extends the
+    deadline, so that a long operation leaves time for the next operation of its procedure.
+    """
 
     def __init__(self, parent: Path, size: Size | None) -> None:
         self._engine = engine_of(parent)

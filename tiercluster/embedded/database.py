@@ -37,7 +37,7 @@ from .directory import NAME, STORE, Folders, free_bytes
 from .rows import ID_BYTES, SCHEMA, UNKNOWN_BOOT, Damaged, State, checked, read_state, with_checksum
 
 PAGE_BYTES: Final = 4096
-CACHED_BYTES: Final = 64 * 2**20  # of pages, in each process
+CACHED_BYTES: Final = 64 * 2**20  # SQLite's page cache, in each process
 # The default size is a share of the free space, within these bounds.
 FREE_SHARE: Final = 4
 MIN_DEFAULT_BYTES: Final = 256 * 2**20
@@ -45,7 +45,7 @@ MAX_DEFAULT_BYTES: Final = 16 * 2**30
 # The log grows to a share of the cache's size. A longer one needs fewer checkpoints, each of which
 # writes pages all over a large index. A short one is reused sooner, which is quicker than growing.
 LOG_SHARE: Final = 32
-LONGEST_LOG_SHARE: Final = 8  # while readers keep it from being reused; then writers wait
+LONGEST_LOG_SHARE: Final = 8  # if readers make the log exceed 1/8 of the cache, writers wait
 SHORT_LOG_BYTES: Final = 4 * 2**20
 MIN_LOG_BYTES: Final = 2**17
 MAX_LOG_BYTES: Final = 128 * 2**20
@@ -63,15 +63,15 @@ _SETTINGS = f"""
 
 
 class Database:
-    """An open store, for one thread at a time.
+    """An open SQLite database of a local cache, for one thread at a time.
 
     Attributes:
-        state: As this process has last read or written it.
-        hits: The reads that no transaction has counted yet, by position.
-        report_at: When they are worth a transaction of their own, by the store's time.
-        log_bytes: The size at which the log is moved into the database.
-        is_disk_tight: As `fit_log` has last found it.
-        is_log_too_long: As `is_current` has last found it.
+        state: The global counters, as this process has last read or written them.
+        hits: The read counts that no transaction has recorded yet, by the entry's position.
+        report_at: The store's time at which those counts get a transaction of their own.
+        log_bytes: The size of the write-ahead log that triggers a checkpoint.
+        is_disk_tight: Less than TIGHT_BYTES were free at the last `fit_log`.
+        is_log_too_long: The log exceeded its share of the cache at the last `is_current`.
     """
 
     def __init__(self, folders: Folders) -> None:
@@ -98,7 +98,8 @@ class Database:
             raise Damaged("a file is missing")
         self._mark = opened.enter_context(FileIO(store / "synced", "r+"))
         synced = self.synced_commit()  # before the state, which others may advance meanwhile
-        pinned = opened.enter_context(ExitStack())  # closed after SQLite's, whose locks that ends
+        # Close these last, since closing a file drops SQLite's locks on it.
+        pinned = opened.enter_context(ExitStack())
         self.sql = opened.enter_context(closing(_connect(self._path)))
         self.sql.executescript(_SETTINGS)
         if self.query("PRAGMA journal_mode") != [(b"wal",)]:
@@ -117,7 +118,7 @@ class Database:
         self.fit_log()
 
     def close(self) -> None:
-        """Close it. The last user's SQLite moves the log into the database, and syncs that."""
+        """Close the connection. If it was the last, SQLite checkpoints the log and syncs."""
         with suppress(OSError, sqlite3.Error):
             self._opened.close()
 
@@ -148,11 +149,11 @@ class Database:
         return state
 
     def now(self) -> float:
-        """Return the store's time."""
+        """Return the store's own time in seconds, which never goes back, even across reboots."""
         return self.state.time + (monotonic() - self.state.uptime)
 
     def used_bytes(self) -> int:
-        """Return what the entries take on disk."""
+        """Return the disk space of the database's pages and of the large values' files."""
         return self._paged_bytes() + self.state.file_bytes
 
     def _paged_bytes(self) -> int:
@@ -169,6 +170,7 @@ class Database:
         sync_data(self._log.descriptor)
 
     def synced_commit(self) -> int:
+        """Return the number of the last commit that is known to be on disk."""
         self._mark.seek(0)
         return int.from_bytes(checked(self._mark.read(PAGE_BYTES)))
 
@@ -194,10 +196,11 @@ class Database:
             self.log_bytes = size_bytes
 
     def shrink(self) -> bool:
-        """Give the space of deleted rows and of the log back; False if a reader still needs them.
+        """Checkpoint and truncate the log to free disk space. Return False if a reader blocks it.
 
         This needs the directory's lock: before SQLite 3.51.3, a checkpoint beside a write could
-        corrupt the database."""
+        corrupt the database.
+        """
         [(is_busy, _, _)] = self.query("PRAGMA wal_checkpoint(TRUNCATE)")
         return not is_busy
 
@@ -229,8 +232,11 @@ def _connect(path: Path) -> Connection:
 
 
 def _check_opened(*paths: Path) -> None:
-    """Check that SQLite has opened these files. It resolves links, so it has used their usual path,
-    at which another user may have put others."""
+    """Raise FileNotFoundError unless SQLite has opened exactly these files.
+
+    SQLite resolves links, so it opens files by their ordinary path, where another user may have
+    substituted different files.
+    """
     if not has_open(paths):
         raise FileNotFoundError("it was replaced while it was being opened")
 

@@ -46,13 +46,13 @@ T = TypeVar("T")
 RESERVE_BYTES: Final = 2**19
 RESERVE_SHARE: Final = 32
 MAX_RESERVE_BYTES: Final = 8 * 2**20
-MIN_SPARE_BYTES: Final = 2 * 2**20  # that an eviction on a full disk frees
+MIN_SPARE_BYTES: Final = 2 * 2**20  # the least that an eviction on a full disk frees
 MARKER_TRIES: Final = 1000
 MARKER_PAUSE_S: Final = 0.005
 NAME: Final = "cache.db"
 STORE: Final = "store"
 DAMAGED: Final = "damaged"
-OLD_DATA: Final = "data"  # of the node that earlier versions started
+OLD_DATA: Final = "data"  # the folder of the node that earlier versions started
 
 _log = logging.getLogger("tiercluster")
 
@@ -62,7 +62,7 @@ class Locked(Exception):
 
 
 class Marker:
-    """An empty file that is locked while some work goes on, and at most while its process lives."""
+    """An empty, locked file that shows work in progress. The lock ends if the process dies."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -81,7 +81,7 @@ class Marker:
 
 
 def is_marked(path: Path) -> bool:
-    """Return whether a `Marker` has this path. One that was abandoned is removed."""
+    """Return whether a live process holds a `Marker` at this path. Remove an abandoned marker."""
     # Only whoever has locked the file that is at the path may remove it. Otherwise:
     # 1. We find a new marker before it is locked, and take it for abandoned.
     # 2. Its process notices that, and makes another at the same path.
@@ -101,12 +101,12 @@ def is_marked(path: Path) -> bool:
 
 
 class User(NamedTuple):
-    """The name of a process's marker, which says from where it sees the directory.
+    """Identifies a process that has the store open. The fields form its marker's file name.
 
     Attributes:
-        mount: Stands for the boot and the mounted file system. Processes with the same one share
+        mount: A hash of the boot and the mounted file system. Processes with the same mount share
             their file locks and their cached pages.
-        view: Stands for the mount and the folder in it.
+        view: A hash of the mount and the folder's inode.
         disk: "own" if no other machine can have mounted that file system, else "unknown".
     """
 
@@ -130,8 +130,10 @@ class User(NamedTuple):
         return cls(host, machine, boot, mount, view, disk, os.urandom(8).hex())
 
     def has_outlived(self, other: User) -> bool:
-        """Return whether the marker of a user with another view is surely left over: it was copied
-        or moved here, or its machine has restarted."""
+        """Return whether the marker of a user with a different ``view`` is certainly stale.
+
+        A marker is stale if it was copied or moved here, or if its machine has restarted.
+        """
         has_restarted = self.machine == other.machine and self.boot != other.boot
         return has_restarted or self.mount == other.mount or self.disk == other.disk == "own"
 
@@ -159,7 +161,7 @@ class Folders:
         self._contain()
 
     def locked(self, work: Callable[[], T]) -> T:
-        """Do this while no other process changes the store, or raise `Locked`."""
+        """Call ``work`` under the directory's lock. Raise `Locked` if another process holds it."""
         if self._holder is not None and not self._holder.closed:
             return work()
         # The lock ends with the file, which C code closes: no KeyboardInterrupt can skip that.
@@ -170,8 +172,10 @@ class Folders:
             return work()
 
     def _contain(self) -> None:
-        """Cut off the links that an archive or a copy has brought. The names in ``files`` are not
-        looked at, since no link is followed there."""
+        """Remove or unshare the links that a restored archive or a copy has brought.
+
+        The folder ``files`` is skipped, since no link is followed there.
+        """
         skipped = self.files, self._top / COPIES, self._top / OLD_DATA, self._top / DAMAGED
         for path in ways_out(self._top, skipped):
             if not is_hard_link(path):
@@ -193,7 +197,7 @@ class Folders:
     # --- users ----------------------------------------------------------------------------------
 
     def enter(self) -> Marker:
-        """Become a user. Raise Unavailable if a process on another host may be one.
+        """Register this process as a user. Raise Unavailable if another host may use the store.
 
         SQLite's log needs memory and locks that only the processes of one kernel share. Each host
         adds its marker before it looks for others, so of two that come at once, at most one stays.
@@ -245,7 +249,7 @@ class Folders:
             _log.warning("local() begins with an empty cache: %s", advice)
 
     def set_aside(self, why: object) -> None:
-        """Make way for a new store. This needs the lock."""
+        """Move a damaged store to ``damaged/``, and log a warning. This needs the lock."""
         aside = self._top / DAMAGED
         shutil.rmtree(aside, ignore_errors=True)
         shutil.move(self.store, aside)  # a folder in the image of a container cannot be renamed
@@ -259,10 +263,12 @@ class Folders:
         shutil.rmtree(aside / self.files.name, ignore_errors=True)
 
     def keep_reserve(self, paged_bytes: int | None = None) -> None:
-        """Reserve room for an eviction, and for the checkpoint before it, as far as the disk can.
+        """Resize the file that reserves disk space for an eviction and the checkpoint before it.
 
-        ``paged_bytes``: the size of the database after that checkpoint. None if no process uses
-        it, so that the reserve may take all the space that is left."""
+        Args:
+            paged_bytes: The size of the database after that checkpoint. None if no process uses the
+                database, so that the reserve may take all the space that is left.
+        """
         with suppress(OSError), FileIO(self.store / "reserve", "a") as file:
             file_bytes = (self.store / NAME).stat().st_size
             wanted_bytes = RESERVE_BYTES + min(file_bytes // RESERVE_SHARE, MAX_RESERVE_BYTES)
@@ -282,7 +288,7 @@ class Folders:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def use_reserve(self) -> None:
-        """Free the space that takes no transaction to free."""
+        """Free disk space without a transaction: delete the reserve file and any damaged store."""
         shutil.rmtree(self._top / DAMAGED, ignore_errors=True)
         (self.store / "reserve").unlink(missing_ok=True)
 

@@ -43,7 +43,8 @@ T = TypeVar("T")
 
 MIN_POLL_S: Final = 0.0001  # between two tries for a lock
 MAX_POLL_S: Final = 0.002
-SAME_WAIT_SHARE: Final = 0.9  # of a wait that was in vain; one that is hardly longer is skipped
+# Fail at once if an earlier call has waited this share of our timeout in vain.
+SAME_WAIT_SHARE: Final = 0.9
 VAIN_EVICTION_S: Final = 60.0  # between two evictions that give a full disk no room
 MIN_SWEEP_PAUSE_S: Final = 1.0
 SWEEP_PAUSE_FACTOR: Final = 200  # the pause after a sweep, in multiples of its duration
@@ -62,6 +63,8 @@ class DiskFull(Overloaded):
 
 
 class Failure(Enum):
+    """The kinds of errors, by their remedy. The module's docstring lists the remedies."""
+
     BUSY = auto()
     FULL = auto()
     DAMAGED = auto()
@@ -73,7 +76,7 @@ _FAILURES = {
     sqlite3.SQLITE_PROTOCOL: Failure.BUSY,
     sqlite3.SQLITE_FULL: Failure.FULL,
     sqlite3.SQLITE_IOERR_SHMSIZE: Failure.FULL,
-    sqlite3.SQLITE_IOERR_WRITE: Failure.FULL,  # as which SQLite reports an exceeded quota
+    sqlite3.SQLITE_IOERR_WRITE: Failure.FULL,  # SQLite reports an exceeded quota this way
     sqlite3.SQLITE_IOERR_SHORT_READ: Failure.DAMAGED,
     sqlite3.SQLITE_IOERR: Failure.FAILED,
     sqlite3.SQLITE_CANTOPEN: Failure.FAILED,
@@ -83,7 +86,7 @@ _FAILURES = {
 
 
 def raise_if_interruption(error: BaseException) -> None:
-    """Pass on the timeout of the program's own signal handler. It is an OSError, too."""
+    """Re-raise a TimeoutError from the program's own signal handler: it is no disk error."""
     if isinstance(error, TimeoutError) and error.errno is None:
         raise error
 
@@ -99,12 +102,14 @@ def failure_of(error: BaseException) -> Failure:
 
 
 class Engine:
-    """Shared by all clients and threads of a process that use the directory. It opens the store
-    when it is needed. ``wait_s`` is always how long to wait for another process.
+    """Runs work on a local cache's database, with locking, retries and recovery.
+
+    All clients and threads of a process that use the directory share one engine. It opens the store
+    on demand. ``wait_s`` is always how long to wait for another process.
 
     Attributes:
-        connections: Those that are open. The last one closes the store.
-        store_id: That of the database that was opened last.
+        connections: The open connections. Closing the last of them closes the store.
+        store_id: The id of the database that was opened last.
     """
 
     def __init__(self, parent: Path) -> None:
@@ -121,7 +126,7 @@ class Engine:
         self._evicted_in_vain_at = -inf
 
     def read(self, work: Callable[[Database], T], wait_s: float) -> T:
-        """Do some work on the open database. It may be repeated."""
+        """Call ``work`` with the open database. After a failure, it may be called again."""
         wait: _Wait | None = None
         failures: list[Failure] = []
         while True:
@@ -144,11 +149,14 @@ class Engine:
             wait.pause()
 
     def locked(self, work: Callable[[Database], T], wait_s: float) -> T:
-        """`read`, while no other process changes the store."""
+        """Call ``work`` like `read`, under the lock that keeps other processes from writing."""
         return self.read(lambda database: database.folders.locked(partial(work, database)), wait_s)
 
     def write(self, change: Callable[[Transaction], T], wait_s: float, size_bytes: int = 0) -> T:
-        """Commit a change, so that it can be acknowledged. ``size_bytes``: about what it adds."""
+        """Commit a change, sync it to disk if necessary, and evict if that is due.
+
+        ``size_bytes`` estimates what the change adds, in case room must be made on a full disk.
+        """
         commit = partial(self._commit, change, wait_s)
         result, done = self.with_room(commit, size_bytes, wait_s)
         try:
@@ -162,7 +170,7 @@ class Engine:
         finally:
             _remove_files(done)
         if eviction.is_due(done.database):
-            with suppress(TierclusterError):  # the next change goes on with it
+            with suppress(TierclusterError):  # the next write continues the eviction
                 self.sweep_if_due(wait_s)
                 room_bytes = self.read(eviction.capacity, wait_s)
                 self.with_room(partial(self.evict, room_bytes, wait_s), 0, wait_s)
@@ -178,14 +186,15 @@ class Engine:
     def _commit(self, change: Callable[[Transaction], T], wait_s: float) -> tuple[T, Transaction]:
         def commit(database: Database) -> tuple[T, Transaction]:
             if database.is_log_too_long and not database.shrink():
-                raise Locked  # readers need the log, and without a pause there would always be one
+                # Pause the writers, or overlapping readers would keep the log from ever shrinking.
+                raise Locked
             transaction = Transaction(database)
             return transaction.run(change), transaction
 
         return self.locked(commit, wait_s)
 
     def report_hits(self, *, at_once: bool = False) -> None:
-        """Count this process's hits in the ranks, if that is due and needs no waiting."""
+        """Add this process's hits to the eviction priorities, if due and the lock is free."""
         database = self._database
         if database and (database.hits if at_once else database.report_at <= database.now()):
             try:
@@ -204,7 +213,7 @@ class Engine:
             pass
 
     def in_turns(self, step: Callable[[Transaction], T], wait_s: float) -> T:
-        """`write_unsynced` for one of many steps. Whoever waits gets the lock after a long one."""
+        """Commit one step of a long job, unsynced. After a slow step, let others take the lock."""
         began = awake_time()
         if self.read(lambda database: database.is_disk_tight, wait_s):
             self.shrink(wait_s)
@@ -214,10 +223,12 @@ class Engine:
         return result
 
     def with_room(self, work: Callable[[], T], size_bytes: int, wait_s: float) -> T:
-        """Do some work. If the disk is full, evict for so many bytes, and do it again.
+        """Call ``work``. If the disk is full, evict to free ``size_bytes``, and call it again.
 
         If that does not help, another program takes the space that we free, or the evicted files
-        are still mapped. Evicting for each write would then empty the cache."""
+        are still mapped. Evicting for each write would then empty the cache, so the next such
+        eviction waits for VAIN_EVICTION_S.
+        """
         try:
             return work()
         except DiskFull:
@@ -279,7 +290,7 @@ class Engine:
         return folders.locked(confirm)
 
     def _recover(self, failure: Failure, error: Exception, failures: list[Failure]) -> None:
-        """Prepare for another try, or raise. ``failures``: those of the earlier tries."""
+        """Add a failure to the earlier ``failures``, and prepare a retry or raise the error."""
         is_repeated = failure in failures
         failures.append(failure)
         match failure:
@@ -376,7 +387,7 @@ class Engine:
 
 
 class _Wait:
-    """One call's wait for a lock. Only the time without any commit counts."""
+    """One call's wait for a lock. Its timer restarts whenever another process commits."""
 
     def __init__(self, seconds: float) -> None:
         self.seconds = seconds
@@ -385,7 +396,7 @@ class _Wait:
         self._pause_s = MIN_POLL_S
 
     def note_commit(self, commit: int) -> float:
-        """Return for how many seconds this has been the last one."""
+        """Record the newest commit number, and return for how many seconds it has not changed."""
         if commit != self._commit:
             self._commit = commit
             self._since = awake_time()

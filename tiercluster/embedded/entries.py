@@ -33,17 +33,18 @@ from .rows import Damaged, Head, read_head
 T = TypeVar("T")
 
 QUERY_KEYS: Final = 128  # in one statement
-ROW_BYTES: Final = 100  # that an entry takes besides its key and its body
+ROW_BYTES: Final = 100  # an entry's overhead besides its key and its body
 MIN_COMPRESSED_BYTES: Final = 512
 # After so many failures in a row, a transaction tries to compress only one value in so many.
 COMPRESSION_TRIES: Final = 4
 COMPRESSION_RETRY: Final = 32
-ATTACHED: Final = 2**56  # how far an attachment is before its entry; rows of one size fill pages
-DRAWS: Final = 8  # see `gain_of`; with few values, a batch changes few pages of the index
-REPORT_S: Final = 2.0  # for which the hits of a process may stay uncounted
-MAX_UNREPORTED: Final = 10_000  # entries with such hits
+# An attachment's position is its entry's minus this, so that rows of similar size share pages.
+ATTACHED: Final = 2**56
+DRAWS: Final = 8  # distinct random values for `gain_of`; with few, a batch changes few index pages
+REPORT_S: Final = 2.0  # how long a process may delay recording its hits
+MAX_UNREPORTED: Final = 10_000  # entries with unrecorded hits
 
-ANY_KIND: Final = "is_claim IN (0, 1)"  # without which a search by key would not use the index
+ANY_KIND: Final = "is_claim IN (0, 1)"  # without this, a search by key would not use the index
 LIVE_IN_RANGE: Final = "FROM entries WHERE key >= ? AND key < ? AND ifnull(expires > ?, TRUE)"
 _EXPIRES: Final = "nullif(?, 9e999)"  # NULL for infinity
 _INSERT: Final = f"INSERT INTO entries VALUES (?, ?, ?, {_EXPIRES}, nullif(?, 0), ?, ?)"
@@ -56,7 +57,7 @@ def end_of(prefix: bytes) -> bytes:
 
 
 def is_internal(key: bytes, mark: bytes = b"\0") -> bool:
-    """Return whether the key's namespace begins with this mark, as no user's does."""
+    """Return whether the key is in an internal namespace that begins with ``mark``."""
     return key.startswith(mark, 1) and key[0] >= len(mark)
 
 
@@ -72,7 +73,7 @@ def _rows(database: Database, columns: str, keys: Sequence[bytes]) -> Iterator[A
 
 
 def heads(database: Database, keys: Sequence[bytes]) -> dict[bytes, Head]:
-    """Return the heads of these keys, including those that have expired."""
+    """Return the metadata of these keys' entries, including entries that have expired."""
     return {key: read_head(key, head) for key, head in _rows(database, "key, head", keys)}
 
 
@@ -108,7 +109,7 @@ def _value(database: Database, head: Head, body: object) -> bytes:
 
 
 def verify(after: bytes, database: Database) -> bytes | None:
-    """Read some entries, to find any damage. Return the last one's key; None at the end."""
+    """Verify the checksums of the next entries. Return the last key, or None at the end."""
     condition = "is_claim = 0 AND key > ? ORDER BY key LIMIT ?"
     statement = f"SELECT key, head, body FROM entries WHERE {condition}"
     last = None
@@ -132,7 +133,7 @@ def keys_between(database: Database, first: bytes, before: bytes, most: int) -> 
 
 
 def check_absence(database: Database, key: bytes) -> None:
-    """Raise `Damaged` unless a search that has ended at this key has missed nothing."""
+    """Raise `Damaged` if a corrupt index could be the reason why this key was not found."""
     # 1. A key in the index is damaged, and leads the search for another key astray.
     # 2. A delete of that other key finds nothing, and is acknowledged.
     # 3. The page gets more keys, searches take another way, and the deleted value is found.
@@ -163,7 +164,7 @@ class Transaction:
         self._removed: dict[int, Head] = {}
         self._rows: list[tuple[object, ...]] = []
         self._ranks: list[tuple[object, ...]] = []
-        self._uncompressed = 0  # values in a row
+        self._uncompressed = 0  # consecutive values that were stored uncompressed
 
     def run(self, change: Callable[[Transaction], T]) -> T:
         database = self.database
@@ -201,8 +202,13 @@ class Transaction:
         return inf if ttl_s is None else self.now + ttl_s
 
     def remove(self, head: Head, *, ends_claim: bool = False) -> None:
-        """Remove an entry. ``ends_claim``: the caller has named its version, so if it is a claim,
-        this is no invalidation."""
+        """Remove an entry.
+
+        Args:
+            head: The entry.
+            ends_claim: The caller has named the entry's version. If the entry is a claim (a
+                placeholder for a result), its removal is then no invalidation, and needs no sync.
+        """
         if head.position in self._removed:
             return
         self._removed[head.position] = head
@@ -213,11 +219,15 @@ class Transaction:
             self.ended_files.append(manifest)
 
     def _note_removal(self, key: bytes) -> None:
-        """Locks, rate limits and the catalog are no values, so a power cut may set them back."""
+        """Require a sync of this commit if it removes a user's value or a tag's token.
+
+        A power cut may harmlessly bring back locks, rate limits and catalog entries.
+        """
         if not is_internal(key) or is_internal(key, TAGS_MARK):
             self.state.last_removal = self.state.commit
 
     def retime(self, head: Head, expires: float) -> None:
+        """Change the time at which an entry expires."""
         if expires < head.expires:
             self._note_removal(head.key)
         self.needs_sync |= bool(head.flags & PERSISTENT)
@@ -240,8 +250,11 @@ class Transaction:
         attached: Attachment | None = None,
         cost_s: float = 0.0,
     ) -> int:
-        """Store an entry and return its version. The caller has removed the earlier ones of its
-        key and of the attachment's. ``cost_s``: as in `StoreOp`."""
+        """Store an entry, and return its version.
+
+        The caller must have removed any earlier entries under the key and under the attachment's
+        key. ``cost_s`` is the value's computing time, as in `StoreOp`.
+        """
         state = self.state
         state.version += 1
         if flags & PERSISTENT:
@@ -269,13 +282,17 @@ class Transaction:
         key, value, ttl_s = attached
         position = owner.position - ATTACHED
         expires = self.expiry(ttl_s)
-        flags = RAW | owner.flags & ~ENCODING
+        flags = RAW | (owner.flags & ~ENCODING)
         facts = position, owner.version, expires, flags, len(value), xxh3_64_intdigest(value)
-        self._rows.append(_row(Head(*facts, 0, False, b"", key), value, 0))
+        head = Head(*facts, 0, False, b"", key)  # noqa: FBT003 - keywords would slow each miss
+        self._rows.append(_row(head, value, 0))
         self.state.position += ROW_BYTES + 2 * len(key) + len(value)
 
     def _compressed(self, value: bytes) -> bytes:
-        """Return the body for a value. The values of a batch tend to be alike."""
+        """Return the value, compressed if that pays.
+
+        The values of a batch tend to be alike, so after several failures only a few are tried.
+        """
         self._uncompressed += 1
         if self._uncompressed > COMPRESSION_TRIES and self._uncompressed % COMPRESSION_RETRY:
             return value
@@ -336,8 +353,10 @@ class Transaction:
             sql.executemany("INSERT INTO ranks VALUES (?, ?, ?, ?, ?, 0, 0)", self._ranks)
 
     def _release_attachments(self) -> None:
-        """Rank the attachments of the removed entries. A record outlasts its result for a while,
-        so that it can explain the miss."""
+        """Make the attachments of the removed entries evictable, by giving them a rank.
+
+        A result's catalog record outlasts the result for a while, so that it can explain the miss.
+        """
         owners = [head for head in self._removed.values() if head.has_attachment]
         if owners:
             self.database.sql.executemany(
@@ -349,8 +368,11 @@ class Transaction:
 
 
 def _row(head: Head, body: bytes, file_id: bytes | int) -> tuple[object, ...]:
-    """Return the parameters of `_INSERT`. For bytes and None, sqlite3 would look for an adapter,
-    which takes longer than a copy."""
+    """Return the parameters of `_INSERT`.
+
+    They avoid bytes and None, for which sqlite3 would look for an adapter. That takes longer than a
+    copy into a bytearray.
+    """
     packed = bytearray(head.pack())
     kind = 1 if head.front and is_claim(head.front, head.flags) else 0
     return head.position, kind, bytearray(head.key), head.expires, file_id, packed, bytearray(body)

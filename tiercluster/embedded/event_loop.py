@@ -17,7 +17,7 @@ FILE_THREADS: Final = 4
 
 
 class LoopConnection:
-    """Serves any number of event loops."""
+    """An asyncio connection to a local cache, which any number of event loops may share."""
 
     def __init__(self, connection: EmbeddedConnection) -> None:
         self._connection = connection
@@ -40,7 +40,7 @@ class LoopConnection:
         return self._threads.setdefault(name, ThreadPoolExecutor(count, "tiercluster-local"))
 
     def leave_loop(self) -> None:
-        """Nothing here belongs to a loop."""
+        """Do nothing, because this connection has no resources that belong to a loop."""
 
     def counts(self) -> Counts:
         return self._connection.counts()

@@ -26,13 +26,13 @@ from .entries import ROW_BYTES, Transaction, heads_where
 from .rows import Head, read_head
 
 MIN_SIZE_BYTES: Final = 4 * 2**20  # of a cache
-STEP_ENTRIES: Final = 1000  # that one transaction removes
-STEP_BYTES: Final = 16 * 2**20  # of their values in the database
+STEP_ENTRIES: Final = 1000  # the most entries that one transaction removes
+STEP_BYTES: Final = 16 * 2**20  # the most bytes of database values that one transaction removes
 MIN_EVICTED_BYTES: Final = 2**15  # rows share their pages, so a few would often free none
 STEP_SETTLED: Final = 10_000  # newcomers that one transaction ranks
 WRITE_FACTOR: Final = 12  # how many times its usual size a change may take in the log
 TIDY_S: Final = 60.0  # between two searches for expired entries, if little is written
-MAX_UNCHECKED_BYTES: Final = 2**20  # that are written between two checks of the size
+MAX_UNCHECKED_BYTES: Final = 2**20  # the most that is written between two checks of the size
 # The cache leaves a share of the space that it could take on its disk, up to a limit.
 SPARE_SHARE: Final = 10
 MAX_SPARE_BYTES: Final = 256 * 2**20
@@ -49,10 +49,13 @@ def is_due(database: Database) -> bool:
 
 
 def capacity(database: Database, written_bytes: int = 0) -> int:
-    """Return the bytes that the entries may take now, with a value of which so much is written.
+    """Return how many bytes the entries may take, given the size limit and the free disk space.
+
+    ``written_bytes`` is what an unfinished upload has already put on the disk.
 
     On a disk that is nearly full, the cache only ceases to grow. If it shrank until there is space,
-    another program that fills the disk, or a snapshot that keeps deleted files, would empty it."""
+    another program that fills the disk, or a snapshot that keeps deleted files, would empty it.
+    """
     state = database.read_state()
     used_bytes = database.used_bytes()
     disk_bytes = used_bytes + written_bytes + free_bytes(database.folders.store)
@@ -64,8 +67,10 @@ def capacity(database: Database, written_bytes: int = 0) -> int:
 
 
 def room_on_full_disk(size_bytes: int, database: Database) -> int:
-    """Return the bytes that the entries may keep, after the disk has refused a write of this size.
-    All of them may stay if evicting them would not be enough."""
+    """Return the size to evict down to, after the disk has refused a write of ``size_bytes``.
+
+    If even evicting everything would not be enough, return the present size.
+    """
     database.fit_log()
     used_bytes = database.used_bytes()
     needed_bytes = size_bytes + MIN_SPARE_BYTES
@@ -76,7 +81,7 @@ def room_on_full_disk(size_bytes: int, database: Database) -> int:
 
 
 def is_worth_it(database: Database, size_bytes: int, cost_s: float, room_bytes: int) -> bool:
-    """Return whether an optional value may evict what it would have to; see HUGE_SHARE."""
+    """Return whether an optional value is costly enough to justify its evictions (HUGE_SHARE)."""
     excess_bytes = database.used_bytes() + size_bytes - room_bytes
     if excess_bytes <= 0 or HUGE_SHARE * size_bytes <= database.state.limit_bytes:
         return True
@@ -90,7 +95,7 @@ def is_worth_it(database: Database, size_bytes: int, cost_s: float, room_bytes: 
 
 
 def step(room_bytes: int, change: Transaction) -> bool:
-    """Do some of the work by which the entries fit into ``room_bytes``; True if more is left."""
+    """Expire or evict one batch of entries towards ``room_bytes``. Return True if more is left."""
     database = change.database
     if not _settle(change):
         return True
@@ -122,7 +127,7 @@ def remove_some(change: Transaction, heads: Iterable[Head]) -> list[Head]:
 
 
 def _settle(change: Transaction) -> bool:
-    """Rank the entries that have ceased to be newcomers. Return whether all were reached."""
+    """End the protection of entries that are no longer recent. Return whether all are done."""
     state = change.state
     disk_bytes = change.database.used_bytes() + free_bytes(change.database.folders.store)
     share_bytes = min(state.limit_bytes, disk_bytes) // NEWCOMERS_SHARE
@@ -141,7 +146,11 @@ def _settle(change: Transaction) -> bool:
 
 
 def _victims(change: Transaction, wanted_bytes: int) -> Iterator[Head]:
-    """Yield entries of the lowest class that has any, until they take so much."""
+    """Yield the entries to evict next, until they add up to ``wanted_bytes``.
+
+    They come from the first non-empty class of: unused tag tokens, older entries by priority,
+    recent entries by age, and anything but locks.
+    """
     state = change.state
     unused = TOKEN_PRIORITY + state.tokens - kept_tokens(state.limit_bytes)
     ranked = "FROM ranks CROSS JOIN entries USING (position) WHERE pinned_until <= ?1 AND"

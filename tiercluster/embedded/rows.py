@@ -56,14 +56,15 @@ def checked(stored: Any, key: Any = b"") -> bytes:
 
 
 class Head(NamedTuple):
-    """An entry without its value.
+    """The metadata of an entry: everything but its value.
 
     Attributes:
-        expires: By the store's time (`State.time_at`); infinite if it never does.
-        size_bytes: Of the value. A shorter body is compressed.
-        file_bytes: What the files of a large value take.
-        has_attachment: One was stored with this entry.
-        front: The `head_of` the value.
+        position: The row's id, which grows with the bytes ever written.
+        expires: The store's time (`State.time_at`) of the expiry; infinite for never.
+        size_bytes: The size of the value. A stored body that is shorter is compressed.
+        file_bytes: The disk space of a large value's files.
+        has_attachment: A second entry, such as a catalog record, was stored with this entry.
+        front: The start of the value that holds its tags and its manifest; see `head_of`.
     """
 
     position: int
@@ -97,11 +98,11 @@ class State:
         time: The store's own time then, in seconds. It never goes back.
         commit: The number of the last commit.
         last_removal: The last commit that has ended a value, which must therefore not be undone.
-        version: The highest that was given to an entry.
+        version: The highest version that was given to an entry.
         position: The bytes of all entries that were ever stored.
-        file_bytes: What the files of the present ones take.
+        file_bytes: The disk space of the files of the present entries.
         tokens: How many tags have got a token.
-        settled: Entries up to this position are no newcomers any more.
+        settled: Entries up to this position are no longer protected as recently written.
         tidied: The position at which the size was last checked.
         tidied_at: The time of that check.
         sweep_at: When to look again for files that have no entry.
@@ -131,7 +132,8 @@ class State:
         """Return the store's time for these readings of the machine's clocks.
 
         The wall clock counts only if the machine may have restarted, and only forwards. So setting
-        it back revives no value, and prolongs no lock."""
+        it back revives no value, and prolongs no lock.
+        """
         passed_s = max(uptime - self.uptime, 0.0)
         by_wall_s = max(unix_time - self.unix_time, 0.0)
         if boot != self.boot or (boot == UNKNOWN_BOOT and by_wall_s > passed_s + CLOCK_JITTER_S):

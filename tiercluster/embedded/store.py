@@ -37,8 +37,13 @@ _log = logging.getLogger("tiercluster")
 
 
 class Usage(NamedTuple):
-    """``entries``: those of users; ``files``: of them, the large ones; ``processes``: those that
-    have the store open, with this one."""
+    """The size and use of a local cache.
+
+    Attributes:
+        entries: The number of live entries in users' namespaces.
+        files: The number of values that are stored as files.
+        processes: The number of processes that have the store open, including this process.
+    """
 
     entries: int
     used_bytes: int
@@ -49,7 +54,12 @@ class Usage(NamedTuple):
 
 
 class EmbeddedStore(Store):
-    """The cache in a directory. ``size_bytes``: its new limit; None keeps the one that it has."""
+    """The cache in a local directory.
+
+    Args:
+        parent: The directory that the user has named.
+        size_bytes: A new size limit. None keeps the present limit.
+    """
 
     directory: LocalDirectory
 
@@ -60,7 +70,12 @@ class EmbeddedStore(Store):
 
     @classmethod
     def of(cls, directory: str | os.PathLike[str] | None, size: int | str | None = None) -> Self:
-        """Check the arguments of `tiercluster.local`; ValueError or TypeError if one is wrong."""
+        """Create a store from the arguments of `tiercluster.local`, without opening it.
+
+        Raises:
+            TypeError: An argument has the wrong type.
+            ValueError: The directory is an empty string, or the size is invalid.
+        """
         if not isinstance(directory, str | os.PathLike | None):
             raise TypeError(f"the directory must be a path or None, not {directory!r}")
         if directory is not None and not os.fspath(directory):
@@ -150,7 +165,9 @@ class EmbeddedStore(Store):
         def lacking(database: Database) -> set[bytes]:
             paths_of = partial(value_files.paths_of, database.folders)
             return {
-                key for key, its in manifests.items() if not all(map(Path.exists, paths_of(its)))
+                key
+                for key, manifest in manifests.items()
+                if not all(map(Path.exists, paths_of(manifest)))
             }
 
         return on_database(lacking)
@@ -195,8 +212,11 @@ class _Cursor:
 def _delete_some(
     first: bytes, end: bytes, engine: Engine, wait_s: float
 ) -> tuple[int, bytes | None]:
-    """Delete the first keys in a range. Return how many were live, and where to go on; None if all
-    are gone."""
+    """Delete the first batch of keys in a range.
+
+    Returns:
+        The number of live keys deleted, and the key to continue from, or None if all are gone.
+    """
 
     def step(change: Transaction) -> tuple[int, bytes | None]:
         condition = f"{entries.ANY_KIND} AND key >= ? AND key < ? ORDER BY key LIMIT ?"
@@ -215,12 +235,13 @@ def _finish_delete(prefix: bytes, count: int, engine: Engine, wait_s: float) -> 
     if count:
         engine.shrink(wait_s)
         engine.read(Database.keep_reserve, wait_s)
-    if len(prefix) == 1 + prefix[0]:  # a whole namespace, which is worth listing all files
+    # A whole namespace was cleared, so look for orphaned files too.
+    if len(prefix) == 1 + prefix[0]:
         engine.sweep(wait_s)
 
 
 def _starts(database: Database) -> list[bytes]:
-    """Return what the keys of each namespace begin with."""
+    """Return the encoded key prefix of each namespace that has entries."""
     found = []
     first = b"\0"
     while keys := entries.keys_between(database, first, end_of(b""), 1):

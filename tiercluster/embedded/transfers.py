@@ -32,8 +32,8 @@ from .engine import DiskFull, Engine, raise_if_interruption
 from .value_files import PartReader
 from .verbs import on_database, on_engine
 
-MAX_SHARE: Final = 0.8  # of the cache, the most that one value may take
-MAX_OPEN_PARTS: Final = 16  # that a reader has open ahead of its position
+MAX_SHARE: Final = 0.8  # the largest share of the cache that one value may take
+MAX_OPEN_PARTS: Final = 16  # how many files a reader opens ahead of its position
 
 NO_SPACE = "the disk has too little space for the value"
 NOT_WORTH = "the cache is full of values that would take much longer to compute again"
@@ -43,7 +43,10 @@ _log = logging.getLogger("tiercluster")
 
 
 class FileUpload:
-    """An `Upload`. ``is_mapped``: readers build arrays on the value, so it is not compressed."""
+    """Writes a large value to files in a local cache. It implements `Upload`.
+
+    With ``is_mapped``, readers will build arrays on the mapped file, so it is not compressed.
+    """
 
     def __init__(self, key: bytes, metadata: Metadata, *, is_mapped: bool = False) -> None:
         self._key = key
@@ -76,7 +79,8 @@ class FileUpload:
 
     def finish(self, flags: int, commit: Commit) -> Procedure[int]:
         manifest = self._manifest._replace(flags=flags)
-        version = None  # after an error it may be stored; if it is not, it is swept
+        # After an error, keep the files: the entry may exist, and a sweep removes orphans.
+        version = None
         try:
             version = yield from commit(in_envelope(manifest.pack(), MANIFEST, self._metadata))
         finally:
@@ -87,7 +91,7 @@ class FileUpload:
         yield FileWork(partial(self._end, is_stored=False))
 
     def _admit(self, size_bytes: int, database: Database) -> Folders:
-        """Return where to write the value, or refuse it."""
+        """Return the folders to write to. Raise if the value is too large or not worth its room."""
         room_bytes = eviction.capacity(database, self._written_bytes)
         limit_bytes = database.state.limit_bytes
         if size_bytes > MAX_SHARE * limit_bytes:
@@ -136,7 +140,7 @@ class FileUpload:
 
 
 class FileDownload(Download):
-    """A `Download`. The parts that it has opened stay readable if the value is removed."""
+    """Reads a large value from its files. Opened parts stay readable if the value is removed."""
 
     def __init__(self, key: bytes, manifest: Manifest) -> None:
         self.manifest = manifest
@@ -145,7 +149,11 @@ class FileDownload(Download):
         self._number = 0  # of the part that was read last
 
     def whole(self, is_writable: bool) -> Procedure[Buffer]:
-        """A file of one piece is copied. That is as quick, and a process has 65,530 mappings."""
+        """Return the whole value, mapping its file if possible.
+
+        A file of one piece is copied instead. That is as quick, and Linux allows a process only
+        65,530 mappings.
+        """
         size_bytes = self.manifest.size_bytes
         reader = yield from self._reader(0)
         is_one_large_part = bytes_of(1) < size_bytes <= self.manifest.part_bytes
@@ -154,7 +162,7 @@ class FileDownload(Download):
         return (yield from filled(size_bytes, partial(self.read, 0), is_writable=is_writable))
 
     def keep(self) -> Procedure[None]:
-        with suppress(TierclusterError):  # the read will say so
+        with suppress(TierclusterError):  # `read` raises the error again
             for number in self.manifest.numbers[self._number :][:MAX_OPEN_PARTS]:
                 yield from self._reader(number)
 
@@ -179,8 +187,10 @@ class FileDownload(Download):
             raise PartGone(GONE) from None
 
     def _verified(self, work: FileWork) -> Procedure[Buffer]:
-        """Do some work on the files. If they are damaged they are removed, so that the key is
-        absent for all other calls, too."""
+        """Run a read of the files, and raise `PartGone` if it fails.
+
+        Damaged files are removed, so that the key is absent for all other calls, too.
+        """
         try:
             content: Buffer = yield work
         except DamagedFile:

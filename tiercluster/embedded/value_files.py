@@ -33,13 +33,13 @@ from .rows import Damaged, checked, with_checksum
 
 MARKER_SUFFIX: Final = "-writing"
 SAMPLE_BYTES: Final = 4096
-MAX_COMPRESSED_SHARE: Final = 0.6  # of its size; a value that stays larger is not worth the time
+MAX_COMPRESSED_SHARE: Final = 0.6  # compression pays only if it shrinks a value to this share
 
 _OFFSET = Struct("<Q")
 
 
 def compressed(compressor: ZstdCompressor, value: bytes) -> bytes | None:
-    """Return the value as a frame, if it compresses well."""
+    """Return the value as a Zstandard frame, or None if it does not compress well."""
     if len(value) > 2 * SAMPLE_BYTES and not _is_promising(compressor, value):
         return None
     frame: bytes = compressor.compress(value)
@@ -47,9 +47,10 @@ def compressed(compressor: ZstdCompressor, value: bytes) -> bytes | None:
 
 
 def expanded(decompressor: ZstdDecompressor, frame: bytes, size_bytes: int) -> bytes:
-    """Reverse `compressed`, or raise `Damaged`."""
+    """Decompress a frame of exactly ``size_bytes``, or raise `Damaged`."""
     with suppress(ZstdError):
-        if frame_content_size(frame) == size_bytes:  # a forged one could ask for any memory
+        # A forged frame could ask for any amount of memory.
+        if frame_content_size(frame) == size_bytes:
             return decompressor.decompress(frame)
     raise Damaged("a value cannot be decompressed")
 
@@ -63,7 +64,7 @@ def _is_promising(compressor: ZstdCompressor, value: Buffer) -> bool:
 
 
 def write_part(folders: Folders, part: Part, buffers: Sequence[Buffer], *, is_mapped: bool) -> None:
-    """Write the file of a part. ``is_mapped``: readers build arrays on it."""
+    """Write the file of a part, compressed if that pays and readers will not map it."""
     with FileIO(folders.files / part.name, "x") as file:
         plain = PartFile(part, file.fileno())
         if is_mapped or not _write_compressed(file, part, buffers):
@@ -73,7 +74,7 @@ def write_part(folders: Folders, part: Part, buffers: Sequence[Buffer], *, is_ma
 
 
 def _write_compressed(file: FileIO, part: Part, buffers: Sequence[Buffer]) -> bool:
-    """Return False, and leave the file empty, if the part does not compress well."""
+    """Write a part compressed. If that does not pay, leave the file empty and return False."""
     compressor = ZstdCompressor(level=1)
     if not _is_promising(compressor, max(buffers, key=len)):
         return False
@@ -149,7 +150,7 @@ def size_of(folders: Folders, manifest: Manifest) -> int:
 
 
 def sync(folders: Folders, manifest: Manifest) -> None:
-    with suppress(FileNotFoundError):  # `size_of` will say so
+    with suppress(FileNotFoundError):  # `size_of` reports the missing file
         for path in paths_of(folders, manifest):
             file = OpenFile(path, SYNC_FLAGS)
             sync_data(file.descriptor)
@@ -170,7 +171,7 @@ def unmarked(folders: Folders, known: set[bytes]) -> dict[Path, bytes]:
         with suppress(ValueError):
             id = bytes.fromhex(name[: 2 * ID_BYTES])
             if name.endswith(MARKER_SUFFIX):
-                is_marked(folders.files / name)  # which alone may remove it
+                is_marked(folders.files / name)  # this removes the marker if it was abandoned
             elif id not in known and not is_marked(marker_path(folders, id)):
                 found[folders.files / name] = id
     return found

@@ -53,14 +53,14 @@ T = TypeVar("T")
 
 NODE: Final = "local"  # in `Item.node`
 MAX_CHANGED_KEYS: Final = 10_000  # in one transaction; as many as the largest batch has
-INDEX_BYTES: Final = PAGE_BYTES  # that each key may add to the log
+INDEX_BYTES: Final = PAGE_BYTES  # what the index may add to the log for each key
 MAX_SHORT_READ_BYTES: Final = 16 * 2**20
 
 _INTEGER = re.compile(rb"-?[0-9]{1,19}")
 
 
 class EngineOp(Operation, Generic[T]):
-    """Work that only this store knows. It gets the engine, and the seconds that it may wait."""
+    """An operation that calls a function with the engine and the seconds that it may wait."""
 
     calls = 0
     result: T
@@ -105,7 +105,7 @@ def carry_out(engine: Engine, operation: Operation, wait_s: float) -> None:
 
 
 def _portions(operation: Operation, most_bytes: float = inf) -> Iterator[slice]:
-    """Divide the keys among transactions, in none of which a key comes twice."""
+    """Split the keys into slices, one per transaction, so that no slice has a key twice."""
     start = 0
     size_bytes = 0
     seen = set[bytes]()
@@ -133,7 +133,7 @@ def _get(engine: Engine, read: GetOp, wait_s: float) -> None:
         size_bytes += engine.read(partial(_get_some, read, start), wait_s)
         engine.report_hits()
     if read.claim and read.datas[0] is None:
-        with suppress(Overloaded):  # the read has its answer all the same
+        with suppress(Overloaded):  # the read succeeds even without its claim
             read.claimed = engine.write_unsynced(partial(_claim, read.keys[0], read.claim), wait_s)
 
 
