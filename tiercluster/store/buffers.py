@@ -18,9 +18,16 @@ from .steps import Procedure
 def filled(
     size_bytes: int, fill: Callable[[memoryview], Procedure[None]], *, is_writable: bool
 ) -> Procedure[Buffer]:
-    """Return what ``fill`` writes: as bytes, or as a buffer on which arrays can be built.
+    """Allocate a buffer, let ``fill`` write into it, and return it.
 
-    A large buffer uses no memory before it is written to. `out_of_memory` if there is none."""
+    A large buffer uses no memory before it is written to.
+
+    Returns:
+        A view on which arrays can be built if ``is_writable``, and otherwise bytes.
+
+    Raises:
+        SerializationError: There is not enough memory.
+    """
     try:
         buffer = _writable(size_bytes) if is_writable else BytesIO(bytes(size_bytes))
     except (MemoryError, OSError):
@@ -42,7 +49,7 @@ def _writable(size_bytes: int) -> bytearray | mmap.mmap:
 
 
 def _view_of(buffer: BytesIO) -> memoryview:
-    """`BytesIO.getbuffer`, for a view whose slices may be left in the traceback of an error."""
+    """Return a view like `BytesIO.getbuffer`, whose slices may safely stay in a traceback."""
     # An error is often part of a reference cycle. If the garbage collector finds a BytesIO there
     # together with a view of it, CPython 3.12.1 crashes, and 3.13 prints a BufferError. So all
     # slices refer to an array, whose finalizer keeps the BytesIO reachable until they are gone.

@@ -34,7 +34,7 @@ Commit = Callable[[bytes], Procedure[int]]  # stores an envelope; returns its ve
 
 
 class ClientClosed(Unavailable):
-    """A call has failed for a reason that says nothing about the store."""
+    """The client was closed. This failure says nothing about the health of the store."""
 
 
 class Overloaded(Unavailable):
@@ -74,7 +74,7 @@ class Counts:
 
 
 class Namespaces(NamedTuple):
-    """The users' namespaces that have entries, and about how many entries are in further ones."""
+    """The names of the non-empty namespaces, and an estimate of the entries in unlisted ones."""
 
     names: set[bytes]
     unnamed_entries: int
@@ -101,7 +101,7 @@ class AsyncConnection(Protocol):
         """Return the threads in which to do `FileWork`."""
 
     def leave_loop(self) -> None:
-        """Release what belongs to the running loop. A later call takes it anew."""
+        """Release the resources of the running event loop. A later call acquires them again."""
 
     def counts(self) -> Counts: ...
 
@@ -115,26 +115,41 @@ class Cursor(Protocol):
     def is_done(self) -> bool: ...
 
     def page(self, most: int, *, to_delete: bool = False) -> Procedure[list[bytes]]:
-        """Return about ``most`` further keys; perhaps none, though the scan is not done.
-        ``to_delete``: include those that cannot be read now, but could come back."""
+        """Return the next keys. A page may be empty although the scan is not done.
+
+        Args:
+            most: The approximate limit on the number of keys.
+            to_delete: Include the keys that cannot be read now, but could come back.
+        """
 
     def branch(self) -> Cursor:
-        """Return a cursor that goes on from here, and leaves this one where it is."""
+        """Return an independent copy of the cursor at its current position."""
 
 
 class Upload(Protocol):
-    """A large value that is being written. Raises ValueTooLarge if the store is too small, and
-    `NotKept` if it has not kept all of the value. After any error it is of no further use."""
+    """A large value that is being written.
+
+    Its methods raise ValueTooLarge if the store is too small, and `NotKept` if the store has not
+    kept all of the value. After any error the upload is unusable.
+    """
 
     def expect(self, size_bytes: int) -> Procedure[None]:
         """Check that the store could hold this many bytes."""
 
     def send(self, buffers: Sequence[Buffer]) -> Procedure[None]:
-        """Append to the value. All calls but the last must bring the same number of pieces, a
-        power of two; a call without bytes only says that the writer is still there."""
+        """Append bytes to the value.
+
+        All calls but the last must bring the same number of 1 MiB pieces, a power of two. A call
+        without bytes is only a keep-alive.
+        """
 
     def finish(self, flags: int, commit: Commit) -> Procedure[int]:
-        """Pass the manifest to ``commit``, and return its result. ``flags``: the encoding."""
+        """Complete the upload, and return the version that ``commit`` returns.
+
+        Args:
+            flags: The encoding of the value.
+            commit: Stores the value's manifest under its key.
+        """
 
     def abandon(self) -> Procedure[None]: ...
 
@@ -145,30 +160,36 @@ class Download(Protocol):
     manifest: Manifest
 
     def whole(self, is_writable: bool) -> Procedure[Buffer]:
-        """Return the value in one buffer: as bytes, or one on which arrays can be built."""
+        """Return the value in one buffer, on which arrays can be built if ``is_writable``."""
 
     def open(self) -> Procedure[memoryview | None]:
-        """Prepare for `read`, just after `Store.incomplete` has found all parts. If the reader
-        keeps copies on its own disk, return the copy, which is then read instead."""
+        """Prepare for `read`. Call this just after `Store.incomplete` has found all parts.
+
+        Returns:
+            The copy to read instead, if the client has a disk cache; otherwise None.
+        """
         yield from ()
         return None
 
     def keep(self) -> Procedure[None]:
-        """Say that the reader is still there, so that an overwritten value stays readable."""
+        """Send a keep-alive, so that the value stays readable even if it is overwritten."""
 
     def read(self, offset: int, into: memoryview) -> Procedure[None]:
         """Fill the buffer with whole pieces of the value, from this position on."""
 
 
 class Store(Protocol):
-    """Where a client's entries are. Creating one does no I/O. The methods that have a body suit a
-    store that is all in one place. Clients with equal stores may share their connections."""
+    """The place where a client's entries are: a cluster, or a local directory.
+
+    Creating a store does no I/O. The default methods suit a store that is not distributed. Clients
+    with equal stores may share their connections.
+    """
 
     directory: LocalDirectory | None  # if it is on this machine; no secret may be kept there
 
     @property
     def location(self) -> str:
-        """Its addresses or its directory, for people."""
+        """The store's addresses or its directory, for display."""
 
     def connect(self) -> Connection: ...
 
@@ -182,16 +203,16 @@ class Store(Protocol):
         return self.probe(space)
 
     def failed_parts(self) -> Procedure[list[str]]:
-        """Return the names of the parts that are down, and whose entries may be missing."""
+        """Return the names of the components that are down, whose entries may be missing."""
         yield from ()
         return []
 
     def is_degraded(self, read: GetOp) -> bool:
-        """Return whether a substitute has answered this read of one key, with its ``meta``."""
+        """Return whether a substitute node or tier answered this single-key ``meta`` read."""
         return False
 
     def persists(self, cost_s: float, *, is_large: bool) -> bool:
-        """Return whether such a value is persistent if neither its call nor its client says."""
+        """Return whether such a value survives a crash by default, without a ``persist`` option."""
 
     # --- many keys ------------------------------------------------------------------------------
 
@@ -200,18 +221,22 @@ class Store(Protocol):
     def delete_prefix(
         self, prefix: bytes, on_deleted: Callable[[int], object] | None
     ) -> Procedure[None]:
-        """Delete all keys with this prefix, or raise. It goes on for as long as it makes progress,
-        and passes the number of keys to ``on_deleted`` in portions."""
+        """Delete all keys with this prefix, continuing for as long as there is progress.
+
+        ``on_deleted``, if given, is called with the number of keys in each deleted batch.
+        """
 
     def in_time(self, until: float, delete: Procedure[T]) -> Procedure[T]:
-        """Run a user's delete of many keys, whose timeout ends at ``until``. A store that does the
-        work in the caller's process lets it take longer."""
+        """Apply the caller's deadline ``until`` to a delete of many keys.
+
+        A store that does the work in the caller's process ignores the deadline.
+        """
         return delete
 
     def in_groups(
         self, keys: list[bytes], work: Callable[[list[bytes]], Procedure[None]]
     ) -> Procedure[None]:
-        """Do the work for each group of keys that can fail by itself, and ignore its errors."""
+        """Run ``work`` for each group of keys that fails independently, ignoring store errors."""
         with suppress(TierclusterError):
             yield from work(keys)
 
@@ -220,26 +245,31 @@ class Store(Protocol):
     # --- large values ---------------------------------------------------------------------------
 
     def file_threshold(self, *, is_result: bool) -> float:
-        """Return the size in bytes above which a value is quicker as a file than as an entry.
-        ``is_result``: only a cached function reads it."""
+        """Return the size in bytes above which a value is read faster as a file than as an entry.
+
+        Args:
+            is_result: The value is a cached function's result, which no plain call reads.
+        """
 
     def store_large(self, key: bytes, value: Large, commit: Commit) -> Procedure[int]:
-        """Do all of an `Upload`, for a value that is in memory."""
+        """Upload and commit a large value that is in memory. Return its version, or 0."""
 
     def upload(self, key: bytes, metadata: Metadata) -> Upload: ...
 
     def download(self, read: Operation, key: bytes, manifest: Manifest) -> Download:
-        """``read``: the operation that has found the manifest."""
+        """Return a reader of the large value whose manifest the operation ``read`` has found."""
 
     def incomplete(
         self, read: Operation, manifests: dict[bytes, Manifest], use: Use
     ) -> Procedure[set[bytes]]:
-        """Return those of the keys whose values lack a part. No value is read. Of several values,
-        only the first parts may be looked for."""
+        """Return the keys whose large values lack a part, without reading any value.
+
+        If there are several values, a store may check only their first parts.
+        """
 
 
 class NearFigures(NamedTuple):
-    """See `Stats`."""
+    """The counters of a near cache. `Stats` describes them as its ``near_`` fields."""
 
     hits: int = 0
     misses: int = 0

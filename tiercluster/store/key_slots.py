@@ -17,7 +17,7 @@ _ENDING_CHARS = 3  # the fewest with which `_endings` reaches all slots
 
 
 def slot_of(key: bytes) -> int:
-    """The slot of an encoded key, 0 to SLOTS - 1, the same in every process.
+    """Return the slot of an encoded key, from 0 to SLOTS - 1, the same in every process.
 
     It is the CRC16 of the key, or of the text in its first braces, as in Redis Cluster: keys with
     the same ``{tag}`` share a slot. The zero byte before a key without a namespace does not change
@@ -29,7 +29,7 @@ def slot_of(key: bytes) -> int:
 
 
 def slots_of(keys: Sequence[bytes]) -> list[int]:
-    """`slot_of` for each key."""
+    """Return the slot of each key, faster than by calling `slot_of` for each."""
     if len(keys) == 1:
         return [slot_of(keys[0])]
     joined = b"".join(keys)
@@ -39,30 +39,33 @@ def slots_of(keys: Sequence[bytes]) -> list[int]:
 
 
 def slots_with(prefix: bytes) -> range:
-    """The slots in which keys with this encoded prefix can be: one, if it includes a ``{tag}``."""
+    """Return the slots that keys with this prefix can be in: just one if it has a ``{tag}``."""
     if _BRACE not in prefix or _tag_of(prefix) == prefix:
         return range(SLOTS)
     return range(slot := slot_of(prefix), slot + 1)
 
 
 def tag_in_slot(start: str, slot: int) -> str:
-    """A text for a key's ``{tag}`` that begins with ``start``, and puts the key in this slot.
+    """Return a hash tag that begins with ``start``, and puts its keys in this slot.
 
-    A CRC is linear, so an ending changes the slot of every text by the same bits."""
+    A CRC is linear, so an ending changes the slot of every text by the same bits.
+    """
     with_zeros = crc_hqx(start.encode() + bytes(_ENDING_CHARS), 0) >> NEIGHBOURS & SLOT_MASK
     return start + _endings()[with_zeros ^ slot]
 
 
 @cache
 def _endings() -> dict[int, str]:
-    """For each slot a tag of _ENDING_CHARS characters."""
+    """Return, for each slot, a text of _ENDING_CHARS characters that hashes to that slot."""
     endings = map("".join, product("0123456789abcdef", repeat=_ENDING_CHARS))
-    return {crc_hqx(one.encode(), 0) >> NEIGHBOURS & SLOT_MASK: one for one in endings}
+    return {crc_hqx(ending.encode(), 0) >> NEIGHBOURS & SLOT_MASK: ending for ending in endings}
 
 
 def _tag_of(key: bytes) -> bytes:
-    """The part of a key that is hashed: the text in its first pair of braces, if any, else all of
-    it. Braces in the namespace do not count, or all of its keys would share a slot."""
+    """Return the bytes to hash: the text in the key's first pair of braces, or the whole key.
+
+    Braces in the namespace do not count, or all keys of that namespace would share a slot.
+    """
     start = key.find(b"{", 1 + key[0])
     end = key.find(b"}", start + 1)
     return key[start + 1 : end] if 0 <= start < end - 1 else key

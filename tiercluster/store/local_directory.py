@@ -40,10 +40,10 @@ _FOLDER = os.O_RDONLY | system.O_DIRECTORY | system.O_NOFOLLOW
 
 
 class LockFile(OpenFile):
-    """An open file or folder, with its flock(2). The child of a fork shares that."""
+    """An open file or folder that can be locked with flock(2). Forked children share the lock."""
 
     def take(self, mode: int) -> bool:
-        """Take the lock, SHARED or EXCLUSIVE, if that is possible now."""
+        """Try to take the lock, SHARED or EXCLUSIVE, without waiting. Return whether it worked."""
         try:
             file_locks.take(self.descriptor, mode)
         except BlockingIOError:
@@ -51,12 +51,12 @@ class LockFile(OpenFile):
         return True
 
     def release(self) -> None:
-        """Unlike `close`, this also ends the lock for the children that have inherited it."""
+        """Unlock the file. Unlike `close`, this also unlocks it for forked children."""
         file_locks.release(self.descriptor)
 
     @contextmanager
     def taken(self, mode: int) -> Iterator[bool]:
-        """`take`, for the time of a block."""
+        """Try to take the lock for a ``with`` block, and yield whether it was taken."""
         try:
             yield self.take(mode)
         finally:
@@ -70,18 +70,24 @@ class LockFile(OpenFile):
 
 
 class LocalDirectory:
-    """``parent``: the directory that the user has named. ``name``: the usual path of this one, for
-    messages. ``path``: the one by which its files are reached."""
+    """The private subdirectory ``tiercluster-UID`` of a directory that the user has named.
+
+    Attributes:
+        parent: The directory that the user has named.
+        name: The ordinary path of the subdirectory, for messages.
+        path: The path through which its files are accessed; see `held`.
+        copies: The folder of the client's ``disk_cache``.
+    """
 
     def __init__(self, parent: Path, path: Path | None = None) -> None:
         self.parent = parent
         self.name = parent / f"tiercluster-{system.geteuid()}"
         self.path = path or self.name
         self.copies = self.path / COPIES
-        self._folder: OpenFile | None = None  # which ``path`` leads through
+        self._folder: OpenFile | None = None  # keeps open the descriptor that ``path`` names
 
     def prepare(self) -> None:
-        """Create what is missing. Unavailable if no local cache may use this place."""
+        """Create the missing directories. Raise Unavailable if the place is unfit for a cache."""
         if kind := network_file_system(self.parent):
             raise Unavailable(
                 f"{self.parent} is on a network file system ({kind}), but a local cache serves "
@@ -96,8 +102,10 @@ class LocalDirectory:
         self.path.mkdir(0o700, exist_ok=True)
 
     def foreign_cache(self) -> str:
-        """If ``parent`` has only the cache of another user id, as after a restore, a text that says
-        so; otherwise empty."""
+        """Return a warning if ``parent`` has only another user id's cache, and otherwise "".
+
+        That happens when a cache is restored under a different user id.
+        """
         if os.path.lexists(self.name):
             return ""
         others = set(glob.glob("tiercluster-[0-9]*", root_dir=self.parent))
@@ -112,8 +120,13 @@ class LocalDirectory:
         )
 
     def held(self) -> LocalDirectory:
-        """Return this directory, with paths that lead to it for as long as the result exists,
-        whatever is renamed meanwhile. Unavailable unless it is private."""
+        """Open this directory, and return a copy whose paths are immune to renames.
+
+        The paths stay valid for as long as the returned object exists.
+
+        Raises:
+            Unavailable: The directory is not private to this user.
+        """
         self._check_private(self.name.lstat())  # for a better error than that of `open`
         folder = OpenFile(self.name, _FOLDER)
         self._check_private(found := folder.stat())
@@ -123,8 +136,10 @@ class LocalDirectory:
 
     @contextmanager
     def opened_copies(self) -> Iterator[Path]:
-        """Yield the path of ``copies`` as `held` gives it, without the links that a restored
-        archive may have brought (`links`)."""
+        """Yield a rename-proof path to the disk cache's folder, after removing unsafe links.
+
+        A restored archive may have brought such links; see `common/links.py`.
+        """
         try:
             directory = self.held()
             directory._contain_copies()
@@ -135,8 +150,11 @@ class LocalDirectory:
             raise
 
     def _contain_copies(self) -> None:
-        """Cut off the `ways_out`. They are sought again under a lock: otherwise one client could
-        replace a file after another has replaced and locked it."""
+        """Remove or unshare the links and special files in the disk cache's folder.
+
+        The search is repeated under a lock. Otherwise one client could replace a file after another
+        client has replaced and locked it.
+        """
 
         def found() -> list[Path]:
             is_folder = self.copies.is_dir() and not self.copies.is_symlink()
@@ -154,8 +172,13 @@ class LocalDirectory:
                     lock.release()
 
     def open_file(self, relative: str, flags: int) -> int:
-        """The descriptor of one existing large value. It is as safe as `held`, and much quicker.
-        FileNotFoundError also if a link or a pipe is in its way."""
+        """Open the file of a large value without following links, and return its descriptor.
+
+        This is as safe as `held`, and much quicker.
+
+        Raises:
+            FileNotFoundError: The file is missing, or its path contains a link or a pipe.
+        """
         if not HAS_DIR_FD:
             return system.open(self.name / relative, flags | system.O_NOFOLLOW)
         *folders, name = relative.split("/")
@@ -170,7 +193,11 @@ class LocalDirectory:
                 os.close(descriptor)
 
     def _by_link(self, link: Path, found: os.stat_result) -> LocalDirectory:
-        """Without such links, as on macOS, the usual path must be safe from other users."""
+        """Return this directory as reached through its descriptor's link in /proc.
+
+        Without such links, as on macOS, use the ordinary path, but raise Unavailable if other users
+        could redirect that path.
+        """
         with suppress(OSError):
             if os.path.samestat(link.stat(), found):
                 return LocalDirectory(self.parent, link)
@@ -207,8 +234,10 @@ def _open_own(folder: int, name: str, flags: int, kind: int) -> int:
 
 
 def default_parent(on_fallback: Callable[[str], None] = lambda why: None) -> Path:
-    """The user's directory for caches. If that is read-only or on the network, SPARE_PARENT, and
-    ``on_fallback`` gets the reason."""
+    """Return the user's cache directory, or SPARE_PARENT if that is read-only or on the network.
+
+    In the second case, ``on_fallback`` is called with the reason.
+    """
     from platformdirs import user_cache_dir  # noqa: PLC0415 - most programs name a directory
 
     path = Path(os.environ.get("XDG_CACHE_HOME") or user_cache_dir())
@@ -224,7 +253,7 @@ def default_parent(on_fallback: Callable[[str], None] = lambda why: None) -> Pat
 
 
 def network_file_system(path: Path) -> str:
-    """The type of the path's file system, if it is known to be on the network; not on macOS."""
+    """Return the type of the path's network file system; "" if local or unknown, as on macOS."""
     with suppress(OSError):
         if (kind := file_system_type(_nearest(path))) in NETWORK_FILE_SYSTEMS:
             return kind
@@ -232,5 +261,5 @@ def network_file_system(path: Path) -> str:
 
 
 def _nearest(path: Path) -> Path:
-    """The path itself if it exists, else the directory in which it would be created."""
-    return next(one for one in (path, *path.parents) if os.path.exists(one))
+    """Return the path if it exists, and otherwise its nearest existing ancestor."""
+    return next(candidate for candidate in (path, *path.parents) if os.path.exists(candidate))

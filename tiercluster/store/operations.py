@@ -15,12 +15,15 @@ from tiercluster.values.serialization import COST, ENCODING, PERSISTENT, ValueCo
 if TYPE_CHECKING:
     from tiercluster.cluster.protocol.routing import Router
 
-UNSTORED = -1  # in place of the version of a conditional write
-LOCK_GRACE_S = 10.0  # for which an owner grants no lock of a slot whose locks a crash has taken
+UNSTORED = -1  # as a version: the write's condition held, but no tier could store the value
+# After a crash has lost a slot's locks, the new owner grants none for this long.
+LOCK_GRACE_S = 10.0
 CLAIM = Struct(">qq?")  # the value of a lock: its holder, its version, whether to put it back
 
 
 class Mode(IntEnum):
+    """The condition of a write: none, key absent, key present, or version unchanged."""
+
     SET = 0
     ADD = 1
     REPLACE = 2
@@ -37,7 +40,7 @@ class Place(IntEnum):
 
 
 class Use(IntEnum):
-    """What a look at the parts of large values means for those values."""
+    """The side effect of checking that a large value's parts exist."""
 
     NONE = 0
     KEEP = 1  # they are being read: keep them for a moment, even if they are overwritten
@@ -45,8 +48,12 @@ class Use(IntEnum):
 
 
 class Path(NamedTuple):
-    """How a member was reached. ``endpoint``: the IP address and port at which it answered; empty
-    behind a proxy. ``slack_s``: see `RoundTrip`."""
+    """The network path by which a member was reached.
+
+    Attributes:
+        endpoint: The IP address and port at which the member answered; empty behind a proxy.
+        slack_s: The extra time to allow for the link's latency; see `RoundTrip`.
+    """
 
     endpoint: str = ""
     slack_s: float = 0.0
@@ -56,8 +63,11 @@ NEAR: Final = Path()
 
 
 class UnixTime(float):
-    """As the ``ttl`` of a StoreOp or a TouchOp: when the entry expires. Only the key's owner can
-    turn that into a TTL without an error, as only it knows when that TTL begins."""
+    """An absolute expiry time, passed as the ``ttl`` of a `StoreOp` or a `TouchOp`.
+
+    Only the key's owner can convert it to an exact TTL, since only the owner knows when the write
+    is applied.
+    """
 
     __slots__ = ()
 
@@ -89,9 +99,9 @@ class Operation:
     is_set: ClassVar[bool] = False
     keys: Sequence[bytes] = ()
     until = float("inf")
-    waived_s = 0.0  # of its duration, the part that a slow link took, and no timeout counts
+    waived_s = 0.0  # the time that a slow link has added, which no timeout counts
     is_punctual = False  # nothing postpones its deadline, because the caller relies on that
-    is_transfer = False  # of a large value: its call has no deadline for the whole from here on
+    is_transfer = False  # it moves a large value, which lifts the call's overall deadline
     calls: int = 1  # the number of user calls that it serves
     store_id: Hashable = None
 
@@ -105,43 +115,50 @@ class Operation:
     router: Router | None = None  # in use when the last answer came
 
     def note_answer_of(self, other: Operation) -> None:
-        """Note who has answered another operation, which has done the work of this one."""
+        """Copy the origin of the answer from another operation, which has done this one's work."""
         self.store_id = other.store_id
         self.answered_by = other.answered_by
         self.router = other.router
         self.path = other.path
 
     def size(self, index: int) -> int:
-        """Bytes that this key adds to the body of a request."""
+        """Return the bytes that the key at ``index`` adds to the body of a request."""
         return 0
 
     def total_size(self) -> int:
-        """The sum of `size` over all keys."""
+        """Return the sum of `size` over all keys."""
         return 0
 
     def hits_and_misses(self) -> tuple[int, int]:
-        """How many of the keys were found and how many not, if values were read."""
+        """Return the numbers of keys found and not found; zeros unless values were read."""
         return 0, 0
 
 
 class Fetched(NamedTuple):
+    """The stored bytes and the metadata that a read has found for one key."""
+
     data: bytes
     flags: int
     version: int
     ttl: float | None
     place: int
     is_persistent: bool
-    node: str  # the one that answered
+    node: str  # the node that answered
     cost_bits: int  # the bits COST of the entry's flags
 
 
 class GetOp(Operation):
-    """``datas``: the value of each key, or None; ``flags``: the flags of each value.
+    """Reads the values of some keys.
 
-    A read of one key may have a ``claim``: see `Get`. ``claimed`` is then the version of its
-    placeholder, or 0 if none was stored.
-
-    A read that ``is_short`` takes only as many values as the store gives at once."""
+    Attributes:
+        meta: Also fetch each entry's version, TTL and location.
+        datas: The value of each key, or None for a miss.
+        flags: The encoding of each value.
+        claim: For a read of one key, a nonzero token asks to store a placeholder on a miss; see
+            `Get`.
+        claimed: The version of that placeholder, or 0 if none was stored.
+        is_short: Take only as many values as the store gives at once; see `left_out`.
+    """
 
     name = "GET"
     claim = 0
@@ -176,7 +193,7 @@ class GetOp(Operation):
         self._metas[index] = version, ttl, place, bool(flags & PERSISTENT), node, flags & COST
 
     def found(self, index: int) -> Fetched | None:
-        """The value of one key, or None; more than data and flags only if ``meta``."""
+        """Return the result for one key, or None. Without ``meta``, only data and flags are set."""
         data = self.datas[index]
         if data is None:
             return None
@@ -184,23 +201,27 @@ class GetOp(Operation):
         return Fetched(data, self.flags[index], *meta)
 
     def value(self, codec: ValueCodec, default: Any) -> Any:
-        """The decoded value that a read of one key has found, or ``default``."""
+        """Return the decoded value that a read of one key has found, or ``default``."""
         data = self.datas[0]
         return default if data is None else codec.decode(data, self.flags[0], self.keys[0])
 
     def put(self, index: int, data: Buffer, flags: int) -> None:
-        """Replace what was found by what it stands for, which only a codec may be given."""
+        """Replace a result by its unwrapped or downloaded value.
+
+        The data may be any buffer rather than bytes, so it must be passed only to a codec.
+        """
         self.datas[index] = cast(bytes, data)
         self.flags[index] = flags
 
     def take_over(self, index: int, later: GetOp, at: int = 0) -> None:
-        """Replace what was found by the result of a later read, which has that key ``at``."""
-        self.datas[index], self.flags[index] = later.datas[at], later.flags[at]
+        """Replace the result at ``index`` by the result of a later read, at its index ``at``."""
+        self.datas[index] = later.datas[at]
+        self.flags[index] = later.flags[at]
         if at in later._metas:
             self._metas[index] = later._metas[at]
 
     def hide(self, index: int) -> None:
-        """Make a miss of what was found."""
+        """Turn the result for one key into a miss."""
         self.datas[index] = None
         self.flags[index] = 0
         self.claimed = 0
@@ -219,10 +240,16 @@ class Attachment(NamedTuple):
 
 
 class StoreOp(Operation):
-    """``versions``: the version now stored for each key, 0 if the value was not stored. ``ttls``
-    and ``each_expected``: one for each key, in place of ``ttl`` and ``expected``.
-    ``attachments``: none, or one for each key. ``cost_s``: what each value took to compute, if
-    that is known more exactly than its flags can say. Only the embedded store uses it."""
+    """Writes the values of some keys.
+
+    Attributes:
+        versions: The result: the version now stored for each key, or 0 if the value was not stored.
+        ttls: A TTL for each key, which overrides ``ttl``. May be empty.
+        each_expected: A version for each key, which overrides ``expected``. May be empty.
+        attachments: A second entry to store with each key. May be empty.
+        cost_s: The computing time of each value, if it is known more exactly than the flags can
+            say. Only the embedded store uses it.
+    """
 
     name = "STORE"
     is_write = True
@@ -241,8 +268,7 @@ class StoreOp(Operation):
         ttl: float | None,
         expected: int = 0,
     ) -> None:
-        """``datas`` and ``flags``: one value and one byte per key; ``expected``: the version for
-        CAS."""
+        """Take one value and one byte of flags per key, and for a CAS the ``expected`` version."""
         self.mode = mode
         self.keys = keys
         self.datas = datas
@@ -259,18 +285,22 @@ class StoreOp(Operation):
 
 
 class OnceStoreOp(StoreOp):
-    """Add, replace and compare-and-set: applied a second time, they would answer differently."""
+    """A conditional write (add, replace or compare-and-set), which must not be applied twice."""
 
     is_repeatable = False
     is_set = False
 
 
 class LockOp(Operation):
-    """Takes, extends or renews locks, each with its CLAIM and TTL. ``answers``: the version of each
-    lock, 0 if it is not ours, None if no answer came; ``sends``: how many requests were made.
+    """Takes, extends or renews locks, each with its packed CLAIM and its TTL.
 
     It does not count as a write: each request identifies the holder, so it may be sent to one owner
-    after the other."""
+    after the other.
+
+    Attributes:
+        answers: The version of each lock; 0 if it is not ours, None if no answer came.
+        sends: The number of requests that were made.
+    """
 
     name = "STORE"
 
@@ -300,6 +330,8 @@ class _FlagsOp(Operation):
 
 
 class DeleteOp(_FlagsOp):
+    """Deletes keys, only at ``version`` if that is given. ``found`` tells which were deleted."""
+
     name = "DELETE"
 
     def __init__(self, keys: Sequence[bytes], version: int | None = None) -> None:
@@ -308,7 +340,7 @@ class DeleteOp(_FlagsOp):
 
 
 class TouchOp(_FlagsOp):
-    """``ttls``: one for each key, in place of ``ttl``."""
+    """Sets the TTL of keys: to ``ttl``, or to one of ``ttls`` each if those are given."""
 
     name = "TOUCH"
     ttls: Sequence[float | None] = ()
@@ -319,9 +351,14 @@ class TouchOp(_FlagsOp):
 
 
 class Incr(NamedTuple):
-    """An absent counter starts at ``initial`` and lives for ``ttl``; an existing one keeps its
-    remaining time. A sum above ``most`` is not stored, and answered with version 0. ``persist``
-    makes the counter persistent; one that is persistent stays so."""
+    """The arguments of an atomic increment.
+
+    Attributes:
+        initial: The value at which an absent counter starts. With None, it stays absent.
+        ttl: The TTL of a new counter. An existing counter keeps its remaining time.
+        most: A sum above this limit is not stored, and is answered with version 0.
+        persist: Make the counter persistent. A persistent counter stays so in any case.
+    """
 
     key: bytes
     delta: int
@@ -341,7 +378,7 @@ class Counter(NamedTuple):
 
 
 class IncrOp(Operation):
-    """``counter``: the owner's answer. Past 64 bits the owner answers BAD_REQUEST instead."""
+    """Increments a counter, with the answer in ``counter``. An overflow is a BAD_REQUEST."""
 
     name = "INCR"
     is_write = True
@@ -355,9 +392,15 @@ class IncrOp(Operation):
 
 
 class PeekOp(Operation):
-    """``versions``: 0 if absent; ``ttls``: seconds left, or with ``is_at`` Unix times; None: never
-    expires. ``heads``: with ``with_heads``, the `head_of` each value; ``sizes`` then has the bytes
-    of each entry as it was written, or 0 if the store would have to read it to tell."""
+    """Reads the metadata of some keys, without their values.
+
+    Attributes:
+        versions: The version of each entry, or 0 if it is absent.
+        ttls: The seconds left, or Unix times with ``is_at``; None for no expiry.
+        heads: With ``with_heads``, the tags and the manifest of each value; see `head_of`.
+        sizes: With ``with_heads``, the bytes of each entry as it was written, or 0 if the store
+            would have to read the entry to tell.
+    """
 
     name = "PEEK"
 
@@ -374,7 +417,7 @@ class PeekOp(Operation):
         self.flags = bytearray(len(keys))
 
     def hide(self, index: int) -> None:
-        """Make a miss of what was found."""
+        """Turn the result for one key into a miss."""
         self.versions[index] = 0
         self.ttls[index] = None
         self.flags[index] = 0

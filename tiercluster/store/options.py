@@ -49,7 +49,12 @@ class OnError(StrEnum):
 
 
 class DiskCacheOptions(NamedTuple):
-    """``given``: the directory with its ``~``, which may be another one for an unpickled client."""
+    """The location and size of a client's disk cache.
+
+    Attributes:
+        given: The directory with its ``~`` unexpanded, since an unpickled client may have another
+            home.
+    """
 
     directory: Path
     size_bytes: int
@@ -79,7 +84,7 @@ class Options:
 
     @property
     def computes(self) -> bool:
-        """Whether cached functions do."""
+        """Whether cached functions compute their result instead of raising a cluster failure."""
         return self.on_error is not OnError.RAISE
 
 
@@ -158,8 +163,11 @@ def _parsed(name: str, text: str) -> Any:
 
 
 def arguments_of_url(url: str) -> dict[str, Any]:
-    """Parse ``tier://h:p,h:p/namespace?timeout=0.2&on_error=miss`` into the arguments of a
-    client."""
+    """Parse ``tier://h:p,h:p/namespace?timeout=0.2`` into the arguments of a client.
+
+    Raises:
+        ValueError: The URL has another scheme, or an unknown or invalid option.
+    """
     scheme, _, rest = url.partition("://")
     if scheme != SCHEME:
         # The URL is not quoted: if it is another service's, it may contain a password.

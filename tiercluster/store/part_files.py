@@ -39,7 +39,8 @@ WRITTEN_PIECES = 2
 MAX_GATHERED = 1024  # buffers in one system call
 READ_BYTES = 2**20
 MIN_TWO_THREADS_BYTES = 8 * 2**20  # a smaller file is verified before a new thread is of use
-VERIFIED_S = 60.0  # a longer trust would let in pages that another process has read from disk since
+# How long a verification is trusted; later, another process may have reloaded the pages from disk.
+VERIFIED_S = 60.0
 MAX_VERIFIED = 1024  # files that are remembered
 
 _verified_until: Recent[tuple[Part, Stamp], float] = Recent(MAX_VERIFIED)
@@ -50,7 +51,7 @@ class DamagedFile(OSError):
 
 
 def file_bytes(part: Part) -> int:
-    """The size of the part's file."""
+    """Return the size of the part's file, including its checksums and its trailer."""
     checksums_bytes = CHECKSUM_BYTES * len(pieces(0, part.size_bytes))
     return part.size_bytes + checksums_bytes + len(part.pack()) + LENGTH_BYTES
 
@@ -65,8 +66,10 @@ class PartFile:
         self._pieces = pieces(0, part.size_bytes)
 
     def allocate(self) -> None:
-        """Prepare a new, empty file. Where the system can, all its space is allocated at once, so
-        that a full disk is noticed before any byte has been sent."""
+        """Reserve the space of a new, empty file, and write its trailer.
+
+        Where the system supports it, a full disk is thereby noticed before any byte has been sent.
+        """
         size_bytes = file_bytes(self._part)
         description = self._part.pack()
         allocate(self.descriptor, 0, size_bytes)
@@ -101,9 +104,17 @@ class PartFile:
         self._verify(start, piece, checksum)
 
     def map(self, is_writable: bool, *, touches: bool = False) -> memoryview:
-        """All bytes of the part, or `DamagedFile`. Writes to the result are private to it. It stays
-        valid when the file is closed or unlinked, and holds no descriptor. ``touches``: record this
-        use in the file's time of modification."""
+        """Map the part into memory, and verify its checksums.
+
+        The view stays valid when the file is closed or unlinked, and holds no descriptor.
+
+        Args:
+            is_writable: Allow writes to the view. They are private, and never reach the file.
+            touches: Record this use in the file's modification time.
+
+        Raises:
+            DamagedFile: The file is corrupt, unreadable, or of the wrong size.
+        """
         if (status := system.fstat(self.descriptor)).st_size != file_bytes(self._part):
             raise DamagedFile(f"{self._part.name} has the wrong size")
         until = _verified_until.get((self._part, stamp_of(status))) or 0.0
@@ -140,8 +151,11 @@ class PartFile:
 
 
 def _from_both_ends(verify: Callable[[int], None], starts: range) -> None:
-    """Verify all pieces. One core cannot read as fast as memory delivers, so a second thread works
-    from the end. The caller never waits for it, and itself meets any damage that stops it."""
+    """Verify all pieces, with a second thread that works backwards if the file is large.
+
+    One core cannot read as fast as memory delivers. The caller never waits for the second thread:
+    if damage stops that thread, the caller reaches the same piece and raises.
+    """
     verified = set[int]()
 
     def until_they_meet(order: range) -> None:
@@ -160,7 +174,10 @@ def _from_both_ends(verify: Callable[[int], None], starts: range) -> None:
 
 
 def divided(buffers: Iterable[Buffer], size_bytes: int) -> Iterator[list[memoryview]]:
-    """The same bytes in groups of this size, without a copy. The last one may be smaller."""
+    """Regroup buffers into lists of views of ``size_bytes`` in total, without copying.
+
+    The last list may be smaller.
+    """
     group = list[memoryview]()
     room = size_bytes
     for buffer in buffers:

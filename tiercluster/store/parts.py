@@ -30,7 +30,9 @@ from tiercluster.values.serialization import ENVELOPE, inner_size, is_manifest, 
 PIECE_BYTES = 2**20  # the unit in which a part is checksummed, read and written
 PART_PIECES = 32  # the most in one part, except in a local cache
 RELAYED_PIECES = 8  # the most in one message
-MAX_BYTES, MAX_PARTS = 2**60, 2**32  # of a value; the limits of the formats
+# The limits that the formats put on one value.
+MAX_BYTES = 2**60
+MAX_PARTS = 2**32
 ID_BYTES = 16
 PREFIX = namespaced_key(UPLOADS, b"")
 SUFFIX = ".part"
@@ -40,8 +42,13 @@ _PART = Struct(f">{ID_BYTES}sIQQ")
 
 
 class Part(NamedTuple):
-    """Describes ``size_bytes`` of the value ``id``, from ``offset`` on. ``key``: the encoded key of
-    its manifest. Nodes compare it, so a manifest that was copied to another key reads nothing."""
+    """Describes one file of a large value: a range of ``size_bytes`` from ``offset`` on.
+
+    Attributes:
+        id: The random id of the value.
+        key: The encoded key of the value's manifest. Nodes compare it, so a manifest that was
+            copied to another key reads nothing.
+    """
 
     id: bytes
     number: int
@@ -66,7 +73,10 @@ class Part(NamedTuple):
 class Manifest(NamedTuple):
     """What a large value's key holds in place of the value: enough to find all parts.
 
-    ``flags``: the encoding of the value; ``part_bytes``: the size of each part but the last."""
+    Attributes:
+        flags: The encoding of the value.
+        part_bytes: The size of each part but the last.
+    """
 
     flags: int
     size_bytes: int
@@ -88,7 +98,7 @@ class Manifest(NamedTuple):
 
 
 def read_manifest(data: bytes) -> Manifest:
-    """SerializationError if the bytes are not a valid manifest."""
+    """Parse a packed manifest. Raise SerializationError if the bytes are invalid."""
     if len(data) == _MANIFEST.size:
         manifest = Manifest(*_MANIFEST.unpack(data))
         max_bytes = min(MAX_BYTES, MAX_PARTS * manifest.part_bytes)
@@ -98,7 +108,7 @@ def read_manifest(data: bytes) -> Manifest:
 
 
 def manifest_in(data: bytes, flags: int) -> Manifest | None:
-    """The manifest in an entry, or in its head; None for any other entry."""
+    """Return the manifest in a large value's entry or head, or None for any other entry."""
     try:
         return read_manifest(unseal(data).data) if is_manifest(data, flags) else None
     except SerializationError:
@@ -114,7 +124,7 @@ def value_size(head: bytes, entry_bytes: int) -> int:
 
 
 def read_part(data: bytes) -> Part:
-    """The reverse of `Part.pack`. SerializationError if the bytes describe no valid part."""
+    """Parse the result of `Part.pack`. Raise SerializationError if the bytes are invalid."""
     try:
         part = Part._make((*_PART.unpack_from(data), key := data[_PART.size :]))
         has_key = key[0] <= MAX_USER_NAMESPACE_BYTES and 0 < len(key) - 1 - key[0] <= MAX_KEY_BYTES
@@ -126,19 +136,22 @@ def read_part(data: bytes) -> Part:
 
 
 def value_id(encoded_key: bytes, random: bytes) -> bytes:
-    """The id of a value under this key: half is from ``random``, and half a hash of that with the
-    key. So a node can tell that a writer has not taken the id of another key's value."""
+    """Return an id for a large value that is bound to its key.
+
+    One half comes from ``random``, and the other is a hash of that half and the key. So a node can
+    tell that a writer has not taken the id of another key's value.
+    """
     half = random[: ID_BYTES // 2]
     return half + blake2b(half + encoded_key, digest_size=ID_BYTES // 2).digest()
 
 
 def lease_key(id: bytes, encoded_key: bytes) -> bytes:
-    """The encoded key of the lease for writing the value ``id`` under this key."""
+    """Return the encoded key of the lease that protects the value ``id`` during its upload."""
     return PREFIX + (scope_prefix(namespace_of(encoded_key)) + id.hex()).encode()
 
 
 def pieces(start: int, end: int) -> range:
-    """The positions at which the pieces between these two begin; its step is their size."""
+    """Return the offsets at which the 1 MiB pieces between ``start`` and ``end`` begin."""
     return range(start, end, PIECE_BYTES)
 
 

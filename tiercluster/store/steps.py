@@ -23,11 +23,13 @@ T = TypeVar("T")
 
 
 class Pause(NamedTuple):
+    """A step that sleeps."""
+
     seconds: float
 
 
 class OwnTurn(Pause):
-    """Announces slow work in this thread. An event loop serves its other tasks between two such."""
+    """A step before slow, blocking work, at which an event loop first serves its other tasks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,13 +40,18 @@ class Compute:
 
 
 class FileWork(Compute):
-    """Blocking I/O on a large value. AsyncClient does it in a thread, which goes on if the task is
-    cancelled."""
+    """A step of blocking I/O on a large value.
+
+    AsyncClient runs it in a thread, which continues even if the task is cancelled.
+    """
 
 
 class ChannelWork(FileWork):
-    """Work on channels, which gets a thread at once: in a queue its tickets would expire. The nodes
-    limit the number of such threads, because each gives out only `MAX_TRANSFERS` tickets."""
+    """A transfer over direct connections to nodes (channels), which gets its own thread.
+
+    In a queue, its admission tickets would expire. The nodes limit the number of such threads,
+    because each gives out only `MAX_TRANSFERS` tickets.
+    """
 
 
 class Just(NamedTuple):
@@ -86,14 +93,21 @@ def with_one_timeout(procedure: Procedure[T]) -> Procedure[T]:
     """Run a procedure whose operations share the client's timeout, which starts with the first.
 
     The timeout limits the wait for the cluster, not the application's own work. So the procedure
-    must encode values before its first operation, and decode them after its last."""
+    must encode values before its first operation, and decode them after its last.
+    """
     return with_deadline(None, procedure)
 
 
 def with_deadline(until: float | None, procedure: Procedure[T]) -> Procedure[T]:
-    """Run a procedure with one deadline (monotonic seconds) for all its operations; None: that of
-    the first. A slow link postpones it. It is lifted once the transfer of a large value begins,
-    which may go on for as long as it makes progress."""
+    """Run a procedure with one deadline for all its operations.
+
+    A slow link postpones the deadline. It is lifted once the transfer of a large value begins,
+    which may go on for as long as it makes progress.
+
+    Args:
+        until: The deadline in monotonic seconds. None adopts the first operation's deadline.
+        procedure: The procedure to run.
+    """
     try:
         step = next(procedure)
         while True:
@@ -104,7 +118,7 @@ def with_deadline(until: float | None, procedure: Procedure[T]) -> Procedure[T]:
                 until = inf
             try:
                 answer = yield step
-            except BaseException as error:  # noqa: BLE001 - the script handles it
+            except BaseException as error:  # noqa: BLE001 - the procedure handles it
                 until = _shared(until, step)
                 step = procedure.throw(error)
             else:
@@ -116,6 +130,7 @@ def with_deadline(until: float | None, procedure: Procedure[T]) -> Procedure[T]:
 
 
 def _shared(until: float | None, done: Step) -> float | None:
+    """Return the procedure's deadline after a completed step, which may set or postpone it."""
     if not isinstance(done, Operation):
         return until
     return done.until if until is None else until + done.waived_s
@@ -129,13 +144,14 @@ def run(
 ) -> T:
     """Run a procedure in this thread, up to its end or to a step of exactly the type ``stops_at``.
 
-    Such a step is returned, for the caller to carry out and to ``resume`` with its answer."""
+    Such a step is returned, for the caller to carry out and to ``resume`` with its answer.
+    """
     try:
         step = resume(procedure)
         while step.__class__ is not stops_at:
             try:
                 answer = carry_out(step)
-            except BaseException as error:  # noqa: BLE001 - scripts clean up and re-raise it
+            except BaseException as error:  # noqa: BLE001 - procedures clean up and re-raise it
                 step = procedure.throw(error)
             else:
                 step = procedure.send(answer)
@@ -156,15 +172,17 @@ async def run_async(
     resume: Resume = next,
     stops_at: type | None = None,
 ) -> T:
-    """Run a procedure in this task, like `run`. Once cancelled it raises CancelledError, however
-    the procedure's cleanup ends."""
+    """Run a procedure in this task, like `run`.
+
+    After a cancellation this raises CancelledError, however the procedure's cleanup ends.
+    """
     cancelled = None
     try:
         step = resume(procedure)
         while step.__class__ is not stops_at:
             try:
                 answer = await carry_out(step)
-            except BaseException as error:  # noqa: BLE001 - scripts clean up and re-raise it
+            except BaseException as error:  # noqa: BLE001 - procedures clean up and re-raise it
                 cancelled = cancelled if isinstance(error, Exception) else error
                 step = procedure.throw(error)
             else:
