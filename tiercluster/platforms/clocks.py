@@ -1,4 +1,4 @@
-"""Which of the system's clocks counts the machine's sleep, and since when it runs."""
+"""The system clock that keeps counting during sleep, and the id of the boot that it counts from."""
 
 from __future__ import annotations
 
@@ -18,8 +18,10 @@ else:
 
 
 def boot_id() -> str:
-    """A name for this boot of the machine, and so for the origin of that clock. Empty where the
-    system has none."""
+    """Return an id of this boot of the machine, or "" if the system has none.
+
+    Readings of `read_uptime` are comparable only within one boot.
+    """
     if sys.platform == "darwin":
         return _system_text(b"kern.bootsessionuuid")
     if sys.platform == "win32":

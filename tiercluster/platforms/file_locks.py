@@ -16,7 +16,7 @@ EXCLUSIVE = fcntl.LOCK_EX
 
 
 def take(fd: int, mode: int) -> None:
-    """Take the lock now. BlockingIOError if another holder prevents that."""
+    """Take the lock without waiting. Raise BlockingIOError if another holder prevents that."""
     fcntl.flock(fd, mode | fcntl.LOCK_NB)
 
 

@@ -11,7 +11,7 @@ from contextlib import suppress
 if sys.platform != "win32":
     import fcntl
 
-# With which to open a file only to sync it.
+# The flags for opening a file only to sync it.
 SYNC_FLAGS = os.O_RDWR if sys.platform == "win32" else os.O_RDONLY
 SYNCS_FOLDERS = sys.platform != "win32"  # NTFS journals the names by itself
 HAS_DIR_FD = sys.platform != "win32"  # whether a name can be looked up in an open folder
@@ -35,7 +35,7 @@ def sync_file(fd: int) -> None:
 
 
 def sync_data(fd: int) -> None:
-    """Like `sync_file`, but the file's times may be lost, which can save a write."""
+    """Sync a file like `sync_file`, but without its timestamps, which can save a write."""
     if sys.platform == "linux":
         os.fdatasync(fd)
     else:
@@ -74,7 +74,7 @@ def drop_cached(fd: int) -> None:
 
 
 def read_cached(fd: int, start: int, size: int) -> memoryview | None:
-    """This range of a file, if it is in the page cache. Otherwise None, and readahead starts."""
+    """Return a range of a file if it is in the page cache; else start readahead and return None."""
     if sys.platform != "linux":
         return None
     if hasattr(os, "RWF_NOWAIT"):  # missing if Python was built for an old glibc, as conda's is
@@ -89,7 +89,7 @@ def read_cached(fd: int, start: int, size: int) -> memoryview | None:
 
 
 def open_for_writing() -> set[tuple[int, int]]:
-    """Return the device and inode of each file that this process has open, and cannot read.
+    """Return the device and inode of each file that this process has open for writing only.
 
     Windows does not list them, so there these are only the files of `logging`'s handlers.
     """

@@ -30,11 +30,11 @@ else:
 Question = tuple[bytes, tuple[int, ...]]  # a path, and its stamp if that is settled, else ()
 Answer = tuple[int, int, bytes] | int  # device, inode and hash; or an errno
 
-IDLE_S = 10.0  # without a request, after which the process ends
+IDLE_S = 10.0  # the process ends after this long without a request
 LENGTH_BYTES = 8
 READ_BYTES = 2**18
 DIGEST_BYTES = 16
-PLACES = 2**20  # in the table, which so takes at most 32 MiB
+PLACES = 2**20  # slots in the table, which thus takes at most 32 MiB
 PLACE_BYTES = 2 * DIGEST_BYTES  # a file's hash, and a hash of that with the stamp
 WAIT_S = 0.01  # between two tries to lock a place
 
@@ -45,7 +45,7 @@ def framed(items: list[Question] | list[Answer]) -> bytes:
 
 
 def receive(link: socket) -> bytes:
-    """The next message, still marshalled. EOFError if the other side has ended."""
+    """Return the next message, still marshalled. Raise EOFError if the peer has closed."""
     return _exactly(link, int.from_bytes(_exactly(link, LENGTH_BYTES)))
 
 
@@ -71,8 +71,10 @@ def main(table_path: str) -> None:
 
 
 def _detach() -> None:
-    """Keep none of the program's pipes, locks or directories open, and do not stay its child: it
-    may wait for all its children."""
+    """Daemonize: close the program's pipes, locks and directory, and stop being its child.
+
+    The program may wait for all its children.
+    """
     os.closerange(3, max(map(int, os.listdir("/dev/fd"))) + 1)
     os.chdir("/")
     if sys.platform != "win32" and os.fork():
@@ -80,7 +82,7 @@ def _detach() -> None:
 
 
 def opened_table(path: str) -> int | None:
-    """None if it cannot be had, or if somebody else could write to it."""
+    """Open the shared table of hashes. Return None if that fails, or if it is not private."""
     try:
         if not os.path.exists(path):
             os.makedirs(os.path.dirname(path), 0o700, exist_ok=True)
@@ -104,7 +106,8 @@ def opened_table(path: str) -> int | None:
 def look_up(table: int, stamp: tuple[int, ...]) -> bytes:
     """Return the hash that the table has for this stamp; empty if there is none.
 
-    This needs no lock, because a place that is half written fails its own check."""
+    This needs no lock, because a place that is half written fails its own check.
+    """
     try:
         held = system.pread(table, PLACE_BYTES, _place_of(stamp))
     except OSError:
@@ -144,7 +147,10 @@ def _stamp(file: int) -> tuple[int, ...]:
 
 
 def _remembered(file: int, stamp: tuple[int, ...], table: int, link: socket | None) -> bytes:
-    """The place is locked meanwhile, so that workers that start together read the file once."""
+    """Return a file's hash from the table, computing and storing it if it is missing.
+
+    The table's slot is locked meanwhile, so that workers that start together read the file once.
+    """
     at = _place_of(stamp)
     try:
         while not _lock(table, at):

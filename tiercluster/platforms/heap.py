@@ -17,20 +17,29 @@ from ctypes import c_int, c_size_t, c_ssize_t, c_void_p
 from pathlib import Path
 from time import perf_counter
 
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8  # malloc.h
+# From malloc.h.
+M_TRIM_THRESHOLD = -1
+M_MMAP_THRESHOLD = -3
+M_ARENA_MAX = -8
+
 HOLE_BYTES = 2**20, 2**18, 2**16, 2**14
 
 
 def share_one_heap() -> None:
-    """Limit glibc to one heap; call this before threads start. Does nothing if the operator has set
-    MALLOC_ARENA_MAX, or if the C library has no arenas."""
+    """Limit glibc to one heap. Call this before threads start.
+
+    This does nothing if the operator has set MALLOC_ARENA_MAX, or if the C library has no arenas.
+    """
     if "MALLOC_ARENA_MAX" not in os.environ:
         _set(M_ARENA_MAX, 1)
 
 
 def keep_free_pages(size_bytes: int) -> None:
-    """Retain this much free memory. A process that repeatedly allocates and frees large buffers
-    would otherwise take a page fault for each of their pages."""
+    """Make the allocator retain this much free memory.
+
+    A process that repeatedly allocates and frees large buffers would otherwise take a page fault
+    for each of their pages.
+    """
     _set(M_TRIM_THRESHOLD, size_bytes)
     _set(M_MMAP_THRESHOLD, size_bytes // 2)
 
@@ -43,9 +52,13 @@ def _set(option: int, value: int) -> None:
 
 
 def return_free_pages() -> float:
-    """Return free memory to the system; the result is how many seconds that took. No thread can
-    allocate meanwhile: 0.002 s for a heap of 50 MiB, 0.013 s for one of 1 GiB. 0.0 if the C library
-    has no malloc_trim(3)."""
+    """Give free heap memory back to the system.
+
+    No thread can allocate meanwhile: 0.002 s for a heap of 50 MiB, 0.013 s for 1 GiB.
+
+    Returns:
+        The seconds that it took, or 0.0 if the C library has no malloc_trim(3).
+    """
     began = perf_counter()
     try:
         ctypes.CDLL(None).malloc_trim(0)
@@ -55,9 +68,11 @@ def return_free_pages() -> float:
 
 
 def return_holes(max_heap_bytes: int) -> Iterator[None]:
-    """`return_free_pages` in short steps, for holes of 16 KiB and more: each is allocated, and its
-    pages are discarded. Does nothing unless this thread allocates from the heap of brk(2), nor if
-    that spans more than ``max_heap_bytes``."""
+    """Give free heap blocks of 16 KiB and more back to the system, yielding after each.
+
+    Each block is allocated, and its pages are discarded. This does nothing if the thread does not
+    allocate from the heap of brk(2), or if that heap spans more than ``max_heap_bytes``.
+    """
     try:
         heap_start = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[44])
     except OSError:  # macOS, or no descriptor is left
@@ -84,15 +99,15 @@ def return_holes(max_heap_bytes: int) -> Iterator[None]:
 
 
 def _discard_pages(address: int, size_bytes: int) -> None:
-    """Return the pages that lie wholly in this memory, which must be ours. They read as zeros."""
-    first = address + -address % mmap.PAGESIZE
+    """Release the whole pages within a block that we have allocated. They then read as zeros."""
+    first = address + (-address % mmap.PAGESIZE)  # rounded up to a page boundary
     end = address + size_bytes
     if sys.platform != "win32" and (whole_bytes := end - end % mmap.PAGESIZE - first) > 0:
         ctypes.pythonapi.madvise(c_void_p(first), c_size_t(whole_bytes), c_int(mmap.MADV_DONTNEED))
 
 
 def resident_bytes() -> int:
-    """The memory of this process without that of mapped files; 0 if the system does not say."""
+    """Return this process's resident memory without mapped files, or 0 if that is unknown."""
     try:
         _, pages, of_files, *_ = map(int, Path("/proc/self/statm").read_bytes().split())
     except (OSError, ValueError):  # macOS, or no descriptor is left

@@ -21,7 +21,8 @@ _NO_FLUSH = 2  # like a power cut
 def enter_mount_namespace() -> None:
     """Give this process mounts of its own. OSError if the kernel refuses.
 
-    An ordinary user becomes root in a new user namespace, so that its children may mount."""
+    An ordinary user becomes root in a new user namespace, so that its children may mount.
+    """
     user = os.geteuid()
     group = os.getegid()
     flags = _CLONE_NEWNS if user == 0 else _CLONE_NEWNS | _CLONE_NEWUSER

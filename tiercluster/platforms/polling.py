@@ -34,7 +34,7 @@ def light_selector() -> selectors.BaseSelector:
 
 
 def must_poll() -> bool:
-    """Return whether a thread must not wait in a receive.
+    """Return whether a thread must poll a socket instead of blocking in a receive.
 
     That is so on Windows, and if `select` is patched so that other greenlets run during a wait.
     """
@@ -51,7 +51,7 @@ def wait_for_descriptors(descriptors: list[int], writers: list[int], seconds: fl
         return
     poll = select.poll()
     for descriptor in descriptors:
-        poll.register(descriptor, select.POLLIN | select.POLLOUT * (descriptor in writers))
+        poll.register(descriptor, select.POLLIN | (select.POLLOUT if descriptor in writers else 0))
     poll.poll(int(seconds * 1000))
 
 

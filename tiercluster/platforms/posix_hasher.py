@@ -31,8 +31,9 @@ class Hasher:
         self._link, theirs = _socket.socketpair()
         self._identity = self._identity_now()
         try:
-            self._link.setblocking(True)  # whatever `socket.setdefaulttimeout` says
-            theirs.setblocking(True)
+            # Override `socket.setdefaulttimeout`.
+            self._link.setblocking(True)  # noqa: FBT003 - positional-only
+            theirs.setblocking(True)  # noqa: FBT003 - positional-only
             prevent_sigpipe(self._link)
             self._group = _spawn(find_python(), table_path, theirs.fileno())
         except BaseException:

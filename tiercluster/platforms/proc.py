@@ -13,7 +13,11 @@ MOUNTS = OWN_PROCESS / "mountinfo"
 
 
 def file_system_type(path: Path) -> str:
-    """The type of the path's file system, or empty. OSError if the system lists no mounts."""
+    """Return the type of the path's file system, such as "ext4", or "" if it is not listed.
+
+    Raises:
+        OSError: The system does not list its mounts.
+    """
     if sys.platform == "win32":
         if os.path.realpath(path).startswith(os.sep * 2):  # also for a share with a drive letter
             return "cifs"
@@ -33,7 +37,7 @@ def file_system_type(path: Path) -> str:
 
 
 def has_open(paths: Iterable[Path]) -> bool:
-    """Return False if this process has not opened one of these files; True if that is unknown."""
+    """Return whether this process has all these files open; True if the system does not tell."""
     if sys.platform == "win32":
         return True
     missing = {(status.st_dev, status.st_ino) for status in map(os.stat, paths)}
@@ -51,14 +55,14 @@ def has_open(paths: Iterable[Path]) -> bool:
 
 
 def usable_cores(root: Path = Path("/")) -> int:
-    """The cores that this process may run on, or fewer if its control groups have a quota."""
+    """Return the number of cores that this process can use, given its affinity and CPU quotas."""
     affinity = getattr(os, "sched_getaffinity", None)
     cores = len(affinity(0)) if affinity else os.cpu_count() or 1
     return max(1, min([cores, *_quotas(root)]))
 
 
 def _quotas(root: Path) -> Iterator[int]:
-    """In whole cores, of each control group from this process's own up, in both versions."""
+    """Yield the CPU quota, in whole cores, of this process's cgroup and its ancestors (v1, v2)."""
     for line in _words(root / "proc/self/cgroup"):
         controllers, _, group = line.partition(":")[2].partition(":")
         if controllers and "cpu" not in controllers.split(","):

@@ -30,7 +30,7 @@ def accept_reloads() -> None:
 
 @contextmanager
 def blocked(*numbers: signal.Signals) -> Iterator[None]:
-    """A child that this thread starts meanwhile begins with these signals blocked."""
+    """Block these signals in this thread for a ``with`` block. New children inherit the mask."""
     if sys.platform == "win32":
         yield
         return

@@ -61,7 +61,7 @@ class _SwitchingSocket(_socket.socket):
         timeout_s = self.gettimeout()
         try:
             if flags & AT_ONCE:
-                self.setblocking(False)
+                self.setblocking(False)  # noqa: FBT003 - positional-only
             return super().send(data, flags)
         finally:
             self.settimeout(timeout_s)

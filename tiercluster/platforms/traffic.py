@@ -22,8 +22,13 @@ _SIO_TCP_INFO = 0xD800_0027, Struct("=56xQ24x")  # of Windows: BytesIn of TCP_IN
 
 
 class Traffic(NamedTuple):
-    """``silent_s``: since data last arrived. ``stuck_s``: since the connection last sent data, or
-    got an acknowledgement, whichever is longer ago. A system that does not tell has the default."""
+    """The kernel's statistics of a TCP connection. Unknown figures keep their defaults.
+
+    Attributes:
+        received_bytes: The total that has arrived.
+        silent_s: The time since data last arrived.
+        stuck_s: The time since data was last sent or acknowledged, whichever is longer ago.
+    """
 
     received_bytes: int = 0
     silent_s: float = 0.0
@@ -31,7 +36,7 @@ class Traffic(NamedTuple):
 
 
 def traffic_of(descriptor: int) -> Traffic:
-    """The defaults if the connection is closed."""
+    """Return the statistics of a TCP socket, or the defaults if the socket is closed."""
     if sys.platform == "win32":
         return _traffic_on_windows(descriptor)
     option, layout = _TCP_INFO if sys.platform == "linux" else _TCP_CONNECTION_INFO
@@ -60,5 +65,8 @@ if sys.platform == "win32":
 
 @cache
 def _libc() -> ctypes.PyDLL:
-    """The call never waits, so it keeps the interpreter lock: a busy thread would take it."""
+    """Return the C library, for calls that keep the GIL.
+
+    The calls never wait. Releasing the GIL would let a busy thread take it and delay the caller.
+    """
     return ctypes.PyDLL(None)

@@ -28,9 +28,9 @@ class Delays(NamedTuple):
     """Readings of what can hold this thread up within its machine.
 
     Attributes:
-        queued_s: How long it was ready to run, but had no processor.
+        queued_s: How long the thread was ready to run, but had no processor.
         rivals_s: The processor time of each other Python thread, by its id.
-        rest_s: That of all remaining threads: those of native libraries, and those that have ended.
+        rest_s: The processor time of native libraries' threads, and of threads that have ended.
     """
 
     queued_s: float
@@ -39,7 +39,7 @@ class Delays(NamedTuple):
 
 
 def read_delays() -> Delays:
-    """Take the readings. They stay at zero where the system does not tell, as on macOS."""
+    """Return the scheduler's figures for this thread and the others; zeros except on Linux."""
     if sys.platform != "linux":
         return Delays(0.0, {}, 0.0)
     queued_s = 0.0

@@ -168,7 +168,7 @@ def _positioned(fd: int, offset: int) -> Iterator[None]:
 
 
 def pread(fd: int, count: int, offset: int) -> bytes:
-    """Read at most so many bytes."""
+    """Read up to ``count`` bytes at an offset, without moving the file's position."""
     with _positioned(fd, offset):
         return os.read(fd, count)
 
