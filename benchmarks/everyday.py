@@ -27,7 +27,10 @@ import tiercluster
 CALLS = "miss", "first hit"
 ROOM = 8 * 2**30
 MEAN = "geometric mean"
-AXES_X, DOUBLING, LONGEST = (236, 366), 14, 60  # in pixels: where a ratio of 1 is, and the bars
+# In pixels:
+AXES_X = (236, 366)  # where a ratio of 1 is
+DOUBLING = 14  # the length of a bar for a factor of two
+LONGEST = 60  # the longest bar
 
 Medians = dict[tuple[str, str], dict[str, float]]  # seconds, by kind and call, and then by cache
 
@@ -46,7 +49,7 @@ class Message(pydantic.BaseModel):
 
 
 class Kind(NamedTuple):
-    """``calls``: in each round."""
+    """A kind of cached call to measure, with the number of ``calls`` in each round."""
 
     make: Callable[[], Any]
     calls: int = 1
@@ -126,13 +129,13 @@ def measure(root: Path, rounds: int) -> Medians:
             times = defaultdict(list)
             for number, name in product(range(rounds * KINDS[kind].calls), functions):
                 times[name].append(timed(functions[name], kind, number, call))
-            medians[kind, call] = {name: median(its) for name, its in times.items()}
+            medians[kind, call] = {name: median(samples) for name, samples in times.items()}
     return medians
 
 
 def ratio(medians: Medians, kind: str, call: str, peer: str) -> float:
     if kind == MEAN:
-        return geometric_mean(ratio(medians, one, call, peer) for one in KINDS)
+        return geometric_mean(ratio(medians, each_kind, call, peer) for each_kind in KINDS)
     return medians[kind, call]["ours"] / medians[kind, call][peer]
 
 

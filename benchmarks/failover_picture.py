@@ -35,7 +35,10 @@ from tiercluster.common.clock import monotonic
 PICTURE = Path(__file__).parents[1] / "docs" / "images" / "failover.svg"
 TITLE = f"{REF} fails over and recovers"
 SLOT_S = 0.1  # reads are counted in slots of this length
-WIDTH, GAP, ROW = 630, 30, 16  # points: of a panel, between two, of a line of flags or a band
+# In points:
+WIDTH = 630  # of a panel
+GAP = 30  # between two panels
+ROW = 16  # the height of a line of flags, or of a band
 LETTER = 5.4 / WIDTH  # an average letter, as a share of the time axis
 PAPER = "#ffffff"
 INK = "#1c2330"
@@ -73,7 +76,12 @@ class Mark(NamedTuple):
 
 
 class Scene(NamedTuple):
-    """``slots``: the reads that ended in each. ``states``: those of the broken tier."""
+    """The recording of one failure, to be drawn as a panel.
+
+    Attributes:
+        slots: The reads that ended in each time slot.
+        states: The states of the broken tier.
+    """
 
     summary: str
     slots: Sequence[Latencies]

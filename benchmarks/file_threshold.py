@@ -38,7 +38,8 @@ from tiercluster.values.limits import MAX_VALUE_BYTES
 SIZES_KB = (1, 30, 60, 125, 250, 500, 1000, 2000, 4000, 8000, 16_000, 100_000)
 MOST_KB = 300_000  # of one size, so the largest have fewer rounds
 TIERS = {"hot": "64MiB", "warm": "8MiB", "cold": "8GiB"}
-FILLERS, FILLER_BYTES = 4000, 60_000  # twice what the memory of a node holds of them
+FILLERS = 4000  # twice as many values as the memory of a node holds
+FILLER_BYTES = 60_000
 REST_S = 2.0  # in which the disks catch up
 
 
@@ -72,7 +73,7 @@ def median_ms(
         if hits and found is computed:
             raise SystemExit(f"a result of {kb} KB was not kept")
         del found
-    return {form: median(its) for form, its in times.items()}
+    return {form: median(samples) for form, samples in times.items()}
 
 
 def displace(client: tiercluster.Client) -> None:

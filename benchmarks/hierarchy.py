@@ -30,13 +30,18 @@ from tiers import MiB, noise
 from tiercluster import Client
 from tiercluster.client.admin import Admin
 
-MEMORY_MIB, COLD_MIB = 4, 16  # of hot and of warm; of cold
+MEMORY_MIB = 4  # each, for hot and for warm
+COLD_MIB = 16
 PUBLISHED = ("ARC", "S3FIFO", "LIRS", "WTinyLFU", "GDSF")
 
 
 @dataclass
 class Play:
-    """``times``: when the nodes were asked for each key, so that it expires alike for all."""
+    """A sequence of requests that is replayed against each cache.
+
+    Attributes:
+        times: When the nodes were asked for each key, so that keys expire alike in all caches.
+    """
 
     keys: list[bytes]
     room_bytes: int
@@ -94,7 +99,8 @@ def of_published(play: Play, policy: str) -> float:
     numbers: dict[bytes, int] = {}
     misses = 0
     for key in play.keys:
-        request.obj_id, request.obj_size = numbers.setdefault(key, len(numbers) + 1), play.size(key)
+        request.obj_id = numbers.setdefault(key, len(numbers) + 1)
+        request.obj_size = play.size(key)
         misses += not cache.get(request)
     return misses / len(play.keys)
 

@@ -541,7 +541,8 @@ def arguments() -> argparse.Namespace:
 
 
 def measured(asked: argparse.Namespace, peers: Sequence[str]) -> Iterator[Figure]:
-    for group in [asked.only] if asked.only else GROUPS:
+    chosen = [asked.only] if asked.only else GROUPS
+    for group in chosen:
         print(f"measuring: {group}", file=sys.stderr)
         with tempfile.TemporaryDirectory(dir=asked.directory) as directory, ExitStack() as stack:
             yield from GROUPS[group](Bench(stack, Path(directory), peers, asked))

@@ -26,7 +26,12 @@ END = "<!-- large_results.py: end -->"
 
 
 class Setup(NamedTuple):
-    """``peers``: programs and their versions. ``source``: where the figures come from."""
+    """The circumstances of a measurement.
+
+    Attributes:
+        peers: The compared programs and their versions.
+        source: Where the figures come from.
+    """
 
     date: str
     cores: int

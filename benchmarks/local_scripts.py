@@ -54,7 +54,7 @@ def compare(name: str, rounds: int, theirs: Callable[[], float], ours: Callable[
         print(f"| {name} | | a miss |", flush=True)
         return
     their_s, our_s = map(median, zip(*times, strict=True))
-    ratio = median(one / other for other, one in times)
+    ratio = median(ours / theirs for theirs, ours in times)
     print(f"| {name} | {their_s:.2f} | {our_s:.2f} ({ratio:.1f}) |", flush=True)
 
 

@@ -213,7 +213,7 @@ class Lru:
 
 def recomputing(stack: ExitStack, root: Path, calls: list[Result]) -> dict[str, float]:
     """For each store, the seconds spent on results that had been computed before."""
-    room = sum(one.size_bytes for one in set(calls)) // 10
+    room = sum(call.size_bytes for call in set(calls)) // 10
     enter = stack.enter_context
     caches = {
         LOCAL: enter(tiercluster.local(root / "full", size=room)),
@@ -240,7 +240,7 @@ def recomputing(stack: ExitStack, root: Path, calls: list[Result]) -> dict[str, 
 
 
 def cell(seconds: list[float], of_diskcache: list[float]) -> str:
-    ratio = median(one / other for one, other in zip(seconds, of_diskcache, strict=True))
+    ratio = median(own / other for own, other in zip(seconds, of_diskcache, strict=True))
     return f"{median(seconds) * 1000:,.1f} ({ratio:.2f})"
 
 
@@ -248,7 +248,8 @@ def markdown(
     usual: Medians, rows: dict[str, dict[str, list[float]]], spent: dict[str, float]
 ) -> str:
     timed = [
-        {"ms (ratio)": title} | {name: cell(its, times["diskcache"]) for name, its in times.items()}
+        {"ms (ratio)": title}
+        | {name: cell(samples, times["diskcache"]) for name, samples in times.items()}
         for title, times in rows.items()
     ]
     again = {name: f"{s / 60:,.0f} ({s / (spent[LRU] or 1):.2f})" for name, s in spent.items()}
@@ -259,7 +260,9 @@ def markdown(
 
 def panel(title: str, figures: dict[str, float], form: str) -> Panel:
     named = {"tiercluster.local()": figures[LOCAL]} | figures
-    bars = [Bar(name, one, form.format(one)) for name, one in named.items() if "`" not in name]
+    bars = [
+        Bar(name, figure, form.format(figure)) for name, figure in named.items() if "`" not in name
+    ]
     return Panel(title, "lower", bars)
 
 
@@ -272,7 +275,7 @@ def save(
     panels = []
     for operation in ("first read", "store"):
         title = f"array of {max(mb)} MB, {operation}"
-        ms = {name: 1000 * median(its) for name, its in rows[title].items()}
+        ms = {name: 1000 * median(samples) for name, samples in rows[title].items()}
         panels.append(panel(f"An {title}", ms, "{:,.1f} ms"))
     minutes = {name: seconds / 60 for name, seconds in spent.items()}
     panels.append(panel("Recomputing, when full (invented costs)", minutes, "{:,.0f} min"))

@@ -73,9 +73,10 @@ def kill(rounds: int, before: Path | None) -> None:
             command = [sys.executable, str(Path(__file__).resolve()), "kill-once"]
             env = os.environ | {"PYTHONPATH": str(checkout)}
             times[name].append(float(subprocess.check_output(command, env=env, cwd=checkout)))
-    medians = {name: statistics.median(its) for name, its in times.items()}
-    for name, its in times.items():
-        print(f"{name:7} {medians[name]:.2f} s   {' '.join(f'{one:.2f}' for one in sorted(its))}")
+    medians = {name: statistics.median(samples) for name, samples in times.items()}
+    for name, samples in times.items():
+        listed = " ".join(f"{took:.2f}" for took in sorted(samples))
+        print(f"{name:7} {medians[name]:.2f} s   {listed}")
     if before:
         print(f"ratio   {medians['now'] / medians['before']:.2f}")
 
@@ -114,7 +115,7 @@ def disk(megabytes: int) -> None:
         def is_replaced() -> bool:
             others = [admin.status_of(address) for address in addresses.split(",")[::2]]
             missing = "slots_to_backfill", "parts_to_copy"
-            return all(one and not any(map(one.count, missing)) for one in others)
+            return all(status and not any(map(status.count, missing)) for status in others)
 
         busy_ms, took_s = p99_until(client, is_replaced)
     print(f"p99 of reads: {usual_ms:.2f} ms, and {busy_ms:.2f} ms in {took_s:.1f} s of copying")

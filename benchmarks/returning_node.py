@@ -84,7 +84,7 @@ def key_of(number: int) -> str:
 
 def store(client: Client, numbers: list[int], is_changed: bool, size: int) -> None:
     for some in batches(numbers, size):
-        if client.set_many({key_of(one): value_of(one, is_changed, size) for one in some}):
+        if client.set_many({key_of(number): value_of(number, is_changed, size) for number in some}):
             raise SystemExit("some values were not stored")
 
 
@@ -184,9 +184,9 @@ def count_wrong(
     wrong = 0
     for some in batches(numbers, size):
         found = client.get_many(map(key_of, some))
-        for one in some:
-            right = None if one in deleted else value_of(one, one in changed, size)
-            wrong += found.get(key_of(one)) != right
+        for number in some:
+            right = None if number in deleted else value_of(number, number in changed, size)
+            wrong += found.get(key_of(number)) != right
     return wrong
 
 

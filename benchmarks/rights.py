@@ -28,7 +28,8 @@ RIGHTS = {"free": (), "restricted": ("--read=team-*",)}
 def compare(name: str, calls: list[Callable[[], object]], rounds: int) -> None:
     free, restricted = times = list[float](), list[float]()
     for number in range(rounds):
-        for at in (0, 1) if number % 2 else (1, 0):
+        order = (0, 1) if number % 2 else (1, 0)
+        for at in order:
             times[at].append(1e6 * median(repeat(calls[at], number=1, repeat=CALLS)))
     low, ratio, high = quantiles(b / a for a, b in zip(free, restricted, strict=True))
     print(
@@ -55,8 +56,8 @@ def main() -> None:
         ):
             free.set_many(dict.fromkeys(KEYS, os.urandom(1024)))
             both = free, restricted
-            compare("get", [partial(one.get, KEYS[0]) for one in both], rounds)
-            compare("get_many of 100", [partial(one.get_many, KEYS) for one in both], rounds)
+            compare("get", [partial(client.get, KEYS[0]) for client in both], rounds)
+            compare("get_many of 100", [partial(client.get_many, KEYS) for client in both], rounds)
 
 
 if __name__ == "__main__":

@@ -16,7 +16,8 @@ from typing import NamedTuple
 
 READY_S = 30.0
 STOP_S = 5.0
-LOWEST_PORT, HIGHEST_PORT = 15_000, 32_000  # below the ephemeral range
+LOWEST_PORT = 15_000
+HIGHEST_PORT = 32_000  # below the ephemeral range
 PROGRAM = (sys.executable, "-m", "tiercluster")
 
 

@@ -25,7 +25,11 @@ from servers import cluster_of, make_keys, resident, server
 
 from tiercluster import Client
 
-FIXED_MB, HOT_FACTOR, WARM_FACTOR = 110, 1.9, 1.15  # the formula of docs/deployment.md
+# The memory formula of docs/deployment.md.
+FIXED_MB = 110
+HOT_FACTOR = 1.9
+WARM_FACTOR = 1.15
+
 ENTRY_BYTES = 270  # what hot counts beside key and value
 BATCH_BYTES = 2**19
 READS = 6  # of the popular entries, during the shift

@@ -38,7 +38,7 @@ Measure = Callable[[float], float]  # takes about so many seconds; returns the s
 
 
 class Row(NamedTuple):
-    """``aim``: the most that our time may be, as a multiple of theirs."""
+    """One comparison, whose ``aim`` is the highest acceptable ratio of our time to theirs."""
 
     name: str
     theirs: Measure
@@ -208,7 +208,8 @@ def main() -> None:
     parser.add_argument("--only", choices=groups, help="one group of rows")
     asked = parser.parse_args()
     print("| | theirs, us | ours, us | ours / theirs (quartiles) | aim |\n" + "| --- " * 5 + "|")
-    for rows in [groups[asked.only]] if asked.only else groups.values():
+    chosen = [groups[asked.only]] if asked.only else groups.values()
+    for rows in chosen:
         with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
             for row in rows(stack, Path(directory)):
                 print(play(row, asked.rounds), flush=True)

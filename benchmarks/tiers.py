@@ -127,14 +127,14 @@ def disk(count: int) -> None:
     """A bulk load, the memory that it takes, reads, and a restart."""
     with tempfile.TemporaryDirectory() as temporary:
         directory = Path(temporary)
-        with loaded(*SMALL_MEMORY, "--cold", "16GiB", directory=directory) as (one, cache):
+        with loaded(*SMALL_MEMORY, "--cold", "16GiB", directory=directory) as (running, cache):
             load(cache, 10_000, lambda n: noise(n, 1000))
-            before = one.beside_tiers
+            before = running.beside_tiers
             rate = load(cache, count, lambda n: noise(n, 1000))
             say(f"{count:,} values of 1 KB by set_many of {BATCH}", f"{rate:,.0f} a second")
             say("of these kept", f"{kept(cache, count, 1000):.2%}")
-            on_disk = one.tiers("entries")["cold"]
-            each = (one.beside_tiers - before) / max(on_disk - 10_000, 1)
+            on_disk = running.tiers("entries")["cold"]
+            each = (running.beside_tiers - before) / max(on_disk - 10_000, 1)
             say("memory for each entry on disk", f"{each:.0f} B")
             reads(cache, count)
         began = time.perf_counter()
@@ -193,10 +193,13 @@ def faults(count: int) -> None:
     with loaded(*sizes) as (_, well):
         load(well, count, lambda n: noise(n, 1000))
         for what, cause in FAULTS.items():
-            with loaded(*sizes) as (one, sick), Client(one.address, serializer="bytes") as other:
+            with (
+                loaded(*sizes) as (running, sick),
+                Client(running.address, serializer="bytes") as other,
+            ):
                 load(sick, count, lambda n: noise(n, 1000))
-                pid = one.cold_process()
-                cause(one)
+                pid = running.cold_process()
+                cause(running)
                 with ThreadPoolExecutor() as waiting:
                     waiting.submit(other.get, "key:000000000000")
                     ratio = p99_ratio(sick, well, count)
@@ -205,8 +208,8 @@ def faults(count: int) -> None:
             say(f"hot hits when {what}", f"p99 {ratio:.2f}x")
 
 
-def p99_ratio(one: Client, other: Client, rounds: int) -> float:
-    took: dict[Client, list[float]] = {one: [], other: []}
+def p99_ratio(client: Client, other: Client, rounds: int) -> float:
+    took: dict[Client, list[float]] = {client: [], other: []}
     for cache in took:
         cache.set("hot", b"v")
     for _ in range(rounds):
@@ -216,35 +219,35 @@ def p99_ratio(one: Client, other: Client, rounds: int) -> float:
     return first / second
 
 
-def hang(one: Node) -> None:
-    with Admin(one.address) as admin:
+def hang(running: Node) -> None:
+    with Admin(running.address) as admin:
         admin.fault(admin.hello().members[0].id, "cold", "hang", 10_000, 1.0)
 
 
 FAULTS: dict[str, Callable[[Node], None]] = {
     "the disk hangs": hang,
-    "the cold process is stopped": lambda one: os.kill(one.cold_process(), signal.SIGSTOP),
-    "the cold process is killed": lambda one: os.kill(one.cold_process(), signal.SIGKILL),
+    "the cold process is stopped": lambda running: os.kill(running.cold_process(), signal.SIGSTOP),
+    "the cold process is killed": lambda running: os.kill(running.cold_process(), signal.SIGKILL),
 }
 
 
 def small(count: int) -> None:
     """Small entries: what the process grows by, and what one takes."""
     sizes = ("--hot", "64MiB", "--warm", "64MiB", "--cold", "1GiB")
-    with loaded(*sizes) as (one, cache):
-        before = one.memory
+    with loaded(*sizes) as (running, cache):
+        before = running.memory
         load(cache, count, lambda n: noise(n, 100))
-        grown = (one.memory - before) / (128 * MiB)
+        grown = (running.memory - before) / (128 * MiB)
         say(f"{count:,} values of 100 B: growth over hot + warm", f"{grown:.2f}x")
     for fits in (count // 20, count // 2):
         hot_entry(fits)
 
 
 def hot_entry(fits: int) -> None:
-    with loaded("--hot", "2GiB") as (one, cache):
-        before = one.memory
+    with loaded("--hot", "2GiB") as (running, cache):
+        before = running.memory
         load(cache, fits, lambda n: noise(n, 100))
-        ours = (one.memory - before) / fits
+        ours = (running.memory - before) / fits
     theirs = redis_entry(fits)
     beside = f", {ours / theirs:.2f}x Redis" if theirs else ""
     say(f"an entry of 100 B in hot, of {fits:,}", f"{ours:.0f} B{beside}")
@@ -283,9 +286,9 @@ def warm() -> None:
             }
         ).encode()
 
-    with loaded("--hot", "8MiB", "--warm", "8MiB", "--cold", "64MiB") as (one, cache):
+    with loaded("--hot", "8MiB", "--warm", "8MiB", "--cold", "64MiB") as (running, cache):
         load(cache, 200_000, made)
-        entries = one.tiers("entries")
+        entries = running.tiers("entries")
     say("JSON values of 170 B in warm, beside hot", f"{entries['warm'] / entries['hot']:.1f}x")
 
 
