@@ -358,3 +358,15 @@ def test_a_healthy_change_of_the_voters_is_not_described_as_a_failure(
     assert run("status", *NOW).err.endswith(": the new voters have not elected a leader yet\n")
     cluster.silent = {"n1"}
     assert "there is no quorum" in run("status", *NOW).err
+
+
+def test_a_wait_prints_only_new_reasons_and_after_a_silence_the_remaining_ones(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(proposals, "POLL_S", 0.0)
+    monkeypatch.setattr(proposals, "read_view", lambda _: None)
+    times = iter([0, 0, 0, 0, 0, proposals.PROGRESS_S + 1])
+    monkeypatch.setattr(proposals, "monotonic", lambda: next(times))
+    reasons = iter([["a"], ["a", "b"], ["a"], ["a", "b"], ["a", "b"], []])
+    proposals.wait_until_none(lambda _: next(reasons), None, 60.0)
+    assert capsys.readouterr().err == "waiting: a\nwaiting: b\nwaiting: a; b\n"

@@ -325,32 +325,36 @@ def wait_until_none(
         admin: The connection to poll.
         timeout_s: How long to wait.
         wanted: The adjective in the message "not ... after 60 s".
-        has_wait_flag: Whether the user passed --wait. The reasons are then printed on stderr
-            whenever they change, or every PROGRESS_S if only their figures change.
+        has_wait_flag: Whether the user passed --wait. Each reason is then printed on stderr when
+            it first appears. After PROGRESS_S without output, the remaining reasons are printed
+            if they differ from the last line.
 
     Raises:
         Stop: The time has run out. The exit code is 5 with --wait, and otherwise 1.
     """
     deadline = monotonic() + timeout_s
     printed = ""
+    seen: set[str] = set()  # the reasons so far, without their figures
     progress_left = timeout_s
     while True:
         try:
             view = read_view(admin)
-            text = listed(missing(view), MAX_REASONS, "; ")
-            if not text:
+            reasons = missing(view)
+            if not reasons:
                 return view
         except (Unavailable, DeadlineExceeded) as error:
             view = None
-            text = str(error)
+            reasons = [str(error)]
+        text = listed(reasons, MAX_REASONS, "; ")
         left = deadline - monotonic()
         if left <= 0:
             code = Code.TIMED_OUT if has_wait_flag else Code.FAILED
             raise Stop(code, f"not {wanted} after {timeout_s:.3g} s: {text}")
-        is_news = FIGURE.sub("", text) != FIGURE.sub("", printed)
-        if has_wait_flag and (is_news or (text != printed and left < progress_left)):
-            print_note(f"waiting: {text}")
-            printed = text
+        news = [reason for reason in reasons if FIGURE.sub("", reason) not in seen]
+        seen.update(FIGURE.sub("", reason) for reason in news)
+        if has_wait_flag and (news or (text != printed and left < progress_left)):
+            printed = listed(news or reasons, MAX_REASONS, "; ")
+            print_note(f"waiting: {printed}")
             progress_left = left - PROGRESS_S
         _pause(admin, view, min(left, POLL_S))
 
