@@ -130,3 +130,14 @@ def test_the_map_forgets_the_last_copies_of_a_node_that_is_back(cluster: StagedC
     assert cluster.map.members[1].keeps_last_copies
     cluster.commit(replace(joined("n2"), id="again", incarnation="n2-b", expected="n2-a"))
     assert not cluster.map.members[1].keeps_last_copies
+
+
+@pytest.mark.parametrize(
+    ("spare", "too_large", "is_advised"), [(5000, 0, False), (500, 0, True), (5000, 1, True)]
+)
+def test_more_disk_is_advised_only_if_room_may_be_lacking(
+    run: Run, cluster: StagedCluster, spare: int, too_large: int, is_advised: bool
+) -> None:
+    stage(cluster, 5000, spare, valuable_bytes=1000, rows_too_large=too_large)
+    waited = run("status", "--wait", "--timeout", "0")
+    assert (waited.code, "increase --cold" in waited.err) == (5, is_advised)

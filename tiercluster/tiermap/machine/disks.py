@@ -34,8 +34,8 @@ from .verdicts import (
     with_records,
 )
 
-UNPLACED = "left the placement: other nodes take its copies"
-PLACED = "back in the placement: it has all its copies again"
+UNPLACED = "still out of service: other nodes take its copies"
+PLACED = "refilled: it has all its copies again"
 
 
 def disk_read_only(tier_map: TierMap, command: DiskReadOnly) -> Verdict:

@@ -67,9 +67,9 @@ def test_the_events_tell_that_a_disk_left_the_placement_and_returned() -> None:
     assert not log.map.unplaced
     assert [(e.ref, e.to_state, e.reason.partition(":")[0]) for e in log.state.events] == [
         ("n2/cold", "DOWN", "eio"),
-        ("n2/cold", "DOWN", "left the placement"),
+        ("n2/cold", "DOWN", "still out of service"),
         ("n2/cold", "UP", "probes succeeded, its data is kept"),
-        ("n2/cold", "UP", "back in the placement"),
+        ("n2/cold", "UP", "refilled"),
     ]
     assert log.map.displaced_in == log.map.version
 

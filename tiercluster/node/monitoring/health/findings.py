@@ -651,7 +651,7 @@ def _of_copies(view: View, member: Member) -> Iterator[Finding]:
     if not member.is_placed:
         yield from _of_unplaced(view, member)
     elif backfill.waits_for == "room" and not _has_disk(view, member):
-        advice = "wait until its disk has left the placement, or bring the disk back"
+        advice = "wait until other nodes take over for its disk, or bring the disk back"
         yield Finding(FindingKind.NO_ROOM, node, f"{node} {backfill.text}", advice)
     elif backfill.slots:
         progress = "" if backfill.waits_for or member.backfilling else _progress(view, node)
@@ -684,11 +684,23 @@ def _at_risk(view: View, node: str, count: int) -> Finding:
         why = f"only {disks} of the disks can take copies (repair or restore one, or add a node)"
     elif placed := [member.id for member in out if member.is_placed]:
         why = f"the disk of {listed(placed)} is out (bring it back, or wait for others to stand in)"
+    elif _others_have_room(view, node):
+        why = "the other nodes have room, so wait for the copies"
     else:
-        why = "if that lasts, their other holders have no room (add a node, or increase --cold)"
+        why = "if that lasts, the other nodes have no room (add a node, or increase --cold)"
     text = f"{node} has {costly_values(count)} with too few copies: {why}"
-    advice = f"a fault of {node} may lose them, and a drain that would needs --force"
+    advice = f"keep {node} running: if it fails or is drained by force, these values may be lost"
     return Finding(FindingKind.AT_RISK, node, text, advice)
+
+
+def _others_have_room(view: View, node: str) -> bool:
+    """Return whether every other node could store all of this node's costly values."""
+    own = view.statuses[node]
+    if own.count("rows_too_large") or own.count("parts_without_room"):
+        return False
+    others = (view.statuses.get(member.id) for member in view.map.present if member.id != node)
+    needed_bytes = own.count("valuable_bytes")
+    return all(status and status.count("spare_bytes") > needed_bytes for status in others)
 
 
 def _of_unplaced(view: View, member: Member) -> Iterator[Finding]:
@@ -702,8 +714,8 @@ def _of_unplaced(view: View, member: Member) -> Iterator[Finding]:
         text = f"{node} has its disk back, and is getting the replicas that it lacks"
         yield Finding(FindingKind.LACKS_COPIES, node, text + _progress(view, node), _HOLD_ON)
     elif member.tier(Tier.COLD).admin is AdminState.IN:  # of a drained one, it goes without saying
-        text = f"{ref} has left the placement: other nodes hold its copies"
-        advice = "they give them up when the disk works again, or has been replaced"
+        text = f"{ref} is out of service, so other nodes store its values instead"
+        advice = "repair or replace the disk; the values then move back automatically"
         yield Finding(FindingKind.UNPLACED, ref, text, advice)
 
 
@@ -872,6 +884,7 @@ def _of_distances(node: str, status: NodeStatus) -> Iterator[Finding]:
     )
     lease_s = math.ceil(longest_ms / 200)  # five round trips
     advice = (
+        "check whether these machines are overloaded; if the network is the cause, "
         "keep the nodes in one region (clients may be anywhere), or set detector.lease_s to "
         f"{lease_s} and detector.down_after_s to {lease_s + 0.5:g} on all nodes"
     )
