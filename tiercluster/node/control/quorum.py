@@ -95,7 +95,7 @@ class QuorumStatus:
                 self.counted = event
             case Stalled(is_stalled):
                 self._stalled(is_stalled, now)
-                return [log("warning", "raft_stalled" if is_stalled else "raft_resumed")]
+                return [self._stall_log_line()]
             case BarrierDone(token, ok):
                 if self.barrier_done(token, ok, now):
                     after_s = round(now - self._started_at, 3)
@@ -117,6 +117,14 @@ class QuorumStatus:
                 self._healed(now)
                 return [log("warning", "voting_again"), LeaveFeed()]
         return []
+
+    def _stall_log_line(self) -> Action:
+        """Warn of a stall, except at the start: a busy host may take seconds to open the log."""
+        if not self._is_stalled:
+            return log("info", "raft_resumed")
+        if not self.is_caught_up:
+            return log("info", "waits_for_raft")
+        return log("warning", "raft_stalled")
 
     def _split_brain_lost(
         self, address: str, version: int, state: MapState, now: float

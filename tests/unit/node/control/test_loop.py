@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from unittest.mock import Mock
 
+from tiercluster.node.control.actions import log
 from tiercluster.node.control.loop import LATE_CHECKS, RECHECK_S, STALLED_S, ControlLoop
+from tiercluster.node.control.quorum import QuorumStatus
 from tiercluster.tiermap import MapState
 from tiercluster.tiermap.raft import Applied, Stalled
 
@@ -29,3 +31,14 @@ def test_the_raft_worker_counts_as_stalled_only_after_several_late_checks() -> N
     consensus.stalled_s = 0.0
     loop.turn([], 0.0, 0.0)
     assert [call.args[0] for call in core.handle.call_args_list] == [Stalled(True), Stalled(False)]
+
+
+def test_a_slow_raft_worker_is_a_warning_only_after_the_start() -> None:
+    quorum = QuorumStatus("token", "", 0.0)
+    stalled = Stalled(is_stalled=True)
+    assert quorum.handle(stalled, MapState(), 1.0) == [log("info", "waits_for_raft")]
+    assert quorum.barrier_done(quorum.barrier_wanted(2.0), ok=True, now=2.0)
+    assert quorum.handle(Stalled(is_stalled=False), MapState(), 2.0) == [
+        log("info", "raft_resumed")
+    ]
+    assert quorum.handle(stalled, MapState(), 9.0) == [log("warning", "raft_stalled")]
