@@ -601,3 +601,18 @@ def test_a_database_that_cannot_be_opened_fails_the_call_and_is_kept(place: Path
         use(place)
     with local(place) as cache:
         assert cache.get("k") == 1
+
+
+def test_a_drive_that_ignores_permissions_is_named_as_the_cause_each_time(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mkdir = os.mkdir
+
+    def mkdir_for_all(path: Path, mode: int) -> None:
+        mkdir(path, mode)
+        Path(path).chmod(0o777)
+
+    monkeypatch.setattr(os, "mkdir", mkdir_for_all)
+    for _ in range(2):
+        with pytest.raises(Unavailable, match=r"ignores file permissions.* another drive"):
+            use(place)

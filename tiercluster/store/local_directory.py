@@ -99,7 +99,15 @@ class LocalDirectory:
                 "Client('HOST:PORT'), or choose another directory"
             )
         self.parent.mkdir(0o700, parents=True, exist_ok=True)
+        is_new = not self.path.exists()
         self.path.mkdir(0o700, exist_ok=True)
+        if is_new and not is_private(self.path.lstat()):
+            with suppress(OSError):
+                self.path.rmdir()  # or the next attempt would advise chmod, which cannot help
+            raise Unavailable(
+                f"{self.parent} is on a drive that ignores file permissions, so other users could "
+                "read or change the cache: choose a directory on another drive"
+            )
 
     def foreign_cache(self) -> str:
         """Return a warning if ``parent`` has only another user id's cache, and otherwise "".
