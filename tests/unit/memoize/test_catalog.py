@@ -25,6 +25,8 @@ from tiercluster.client import background
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.memoize.calls import cached_calls
 from tiercluster.memoize.catalog import catalog, hits, listings, reports
+from tiercluster.memoize.catalog.listings import is_named
+from tiercluster.memoize.catalog.reports import FUNCTION_HEADINGS, FunctionStats, Table
 from tiercluster.node.workers import functions_page
 from tiercluster.store import steps
 from tiercluster.values.keys import CATALOG, Space
@@ -375,3 +377,13 @@ def test_a_limited_listing_that_runs_out_of_time_is_partial(
     cache.cached(lambda: 1)()
     monkeypatch.setattr(listings, "monotonic", itertools.count(step=1000).__next__)
     assert runner_of(cache)(listings.Listing(api_of(cache)).limited_stats(100)) == ([], True)
+
+
+def test_a_listed_name_has_its_hash_only_if_another_would_look_the_same() -> None:
+    twins = ["__main__.f@b.py-0123456789ab", "__main__.f@b.py-ba9876543210"]
+    names = ["__main__.f@a.py-167fa26a44a9", "shop.<lambda>@167fa26a44a9", *twins]
+    table = Table(FUNCTION_HEADINGS, [FunctionStats("", name, 1, 1, 0, 0, 0.0) for name in names])
+    shown = [line.split()[0] for line in repr(table).splitlines()[1:]]
+    assert shown == ["__main__.f@a.py", "shop.<lambda>", *twins]
+    for name, label in zip(names, shown, strict=True):
+        assert [full for full in names if is_named(full, label)] == [name]

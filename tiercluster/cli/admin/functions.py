@@ -22,6 +22,7 @@ from tiercluster.memoize.catalog.reports import (
     RESULT_HEADINGS,
     CachedResult,
     cells,
+    short_names,
     visible,
 )
 from tiercluster.values.labels import DEFAULT
@@ -136,7 +137,8 @@ def _print_functions(client: Client, *, everywhere: bool, as_json: bool) -> None
     if as_json:
         print_json({"functions": [asdict(stats) for stats in found]})
         return
-    rows = [(visible(stats.namespace) or DEFAULT, *cells(stats)) for stats in found]
+    names = short_names(stats.name for stats in found)
+    rows = [(visible(stats.namespace) or DEFAULT, *cells(stats, names)) for stats in found]
     print_table(("namespace", *FUNCTION_HEADINGS), rows)
 
 
@@ -152,4 +154,6 @@ def _print_results(client: Client, name: str, *, everywhere: bool, as_json: bool
         listed = [{"namespace": of.namespace, "function": of.name, **asdict(r)} for of, r in rows]
         print_json({"results": listed})
         return
-    print_table(("function", *RESULT_HEADINGS), [(visible(of.name), *cells(r)) for of, r in rows])
+    names = short_names(function.name for function in found)
+    lines = [(visible(names[function.name]), *cells(row, names)) for function, row in rows]
+    print_table(("function", *RESULT_HEADINGS), lines)

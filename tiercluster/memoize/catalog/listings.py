@@ -39,7 +39,7 @@ from .catalog import (
     read_records,
 )
 from .records import Record, claimed_time
-from .reports import FunctionStats
+from .reports import FunctionStats, without_hash
 from .versions import current_versions
 
 MAX_CHECKED: Final = 50  # functions in a limited listing; each takes a few round trips
@@ -292,7 +292,7 @@ class Listing:
 
 def is_named(full: str, name: str) -> bool:
     """Return whether a function has this name, which may lack its module and its place."""
-    return name == full or f".{full.partition('@')[0]}".endswith(f".{name}")
+    return name in (full, without_hash(full)) or f".{full.partition('@')[0]}".endswith(f".{name}")
 
 
 def _starting_with(prefix: bytes, sorted_keys: Sequence[bytes]) -> Sequence[bytes]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, TypeVar
@@ -112,8 +114,20 @@ class FunctionStats:
 R = TypeVar("R", bound=CachedResult | FunctionStats)
 
 
-def cells(row: CachedResult | FunctionStats) -> tuple[str, ...]:
-    """A row as text, for `RESULT_HEADINGS` or `FUNCTION_HEADINGS`."""
+def without_hash(name: str) -> str:
+    """Return a function's name without the hash that tells scripts and lambdas apart."""
+    return re.sub(r"[@-][0-9a-f]{12}$", "", name)
+
+
+def short_names(names: Iterable[str]) -> dict[str, str]:
+    """Map functions' names to those to show, which keep a hash only if two would look the same."""
+    shortened = {name: without_hash(name) for name in names}
+    uses = Counter(shortened.values())
+    return {name: short if uses[short] == 1 else name for name, short in shortened.items()}
+
+
+def cells(row: CachedResult | FunctionStats, names: Mapping[str, str]) -> tuple[str, ...]:
+    """Format a row for `RESULT_HEADINGS` or `FUNCTION_HEADINGS`, given the `short_names`."""
     size = short_size(row.size_bytes)
     if isinstance(row, CachedResult):
         code = "current" if row.is_current else "earlier"
@@ -125,7 +139,9 @@ def cells(row: CachedResult | FunctionStats) -> tuple[str, ...]:
             code,
         )
     earlier = short_size(row.earlier_bytes) if row.earlier_bytes else "-"
-    name = f"{row.name} (runs uncached: {row.uncached})" if row.uncached else row.name
+    name = names[row.name]
+    if row.uncached:
+        name += f" (runs uncached: {row.uncached})"
     return visible(name), f"{row.results:,}", size, earlier, f"{row.hits:,}", duration(row.saved_s)
 
 
@@ -151,7 +167,8 @@ class Table(list[R]):
 
     def _lines(self) -> list[Sequence[str]]:
         lines: list[Sequence[str]] = [[one.lstrip("#") for one in self._headings]]
-        lines += map(cells, self[:MAX_PRINTED_ROWS])
+        names = short_names(row.name for row in self if isinstance(row, FunctionStats))
+        lines += (cells(row, names) for row in self[:MAX_PRINTED_ROWS])
         if (more := len(self) - MAX_PRINTED_ROWS) > 0:
             lines.append([f"and {more:,} more", *[""] * (len(self._headings) - 1)])
         return lines

@@ -15,6 +15,7 @@ from tiercluster.cluster.store import ClusterStore
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.catalog.listings import Listing
+from tiercluster.memoize.catalog.reports import short_names
 from tiercluster.store.operations import Operation
 from tiercluster.store.options import make_options
 from tiercluster.store.steps import Step, run, with_deadline
@@ -55,7 +56,8 @@ def functions_document(seeds: Sequence[str], keys: CurveKeys | None) -> bytes | 
             found, is_partial = run(with_deadline(monotonic() + TIMEOUT_S, listing), carry_out)
     except (TierclusterError, OSError, zmq.ZMQError):
         return None
-    shown = [asdict(stats) for stats in found[:MAX_FUNCTIONS]]
+    names = short_names(stats.name for stats in found)
+    shown = [asdict(stats) | {"label": names[stats.name]} for stats in found[:MAX_FUNCTIONS]]
     return json.dumps(
         {"functions": shown, "partial": is_partial or len(found) > len(shown)}
     ).encode()

@@ -43,7 +43,7 @@ function row(one) {
   return h(
     "tr",
     {},
-    h("th", { scope: "row" }, one.name),
+    h("th", { scope: "row" }, one.label),
     h("td", { class: "wide" }, one.namespace || "(default)"),
     h("td", { class: "wide" }, count(one.results)),
     h("td", {}, size(one.size_bytes)),
