@@ -1,7 +1,7 @@
 # One server that other machines reach (docs/one-server.md). SERVER is its name or address for them:
 #   export SERVER=cache.example.com COMPOSE_FILE=compose/one-server.yaml
 #   docker compose up -d --wait
-#   docker compose run --rm keygen --client team --line
+#   docker compose run --rm keygen --client team --token
 # The last command prints the line for TIERCLUSTER_CREDENTIALS. After it has created another client,
 # run `docker compose kill -s HUP server`. For other commands: `docker compose run --rm shell status`.
 # To grow to three nodes, get the directory for the guide with `docker compose cp server:/credentials .`
@@ -20,7 +20,7 @@ services:
   keygen:
     <<: *image
     entrypoint: ["tiercluster", "keygen", "--out", "/credentials"]
-    command: ["--client", "team"]  # not --line: a container's output is logged
+    command: ["--client", "team"]  # not --token: a container's output is logged
     healthcheck:
       disable: true
     volumes: ["credentials:/credentials"]

@@ -28,7 +28,7 @@ def make_line(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Make
     monkeypatch.chdir(tmp_path)
 
     def make(*flags: str, client: str = "web") -> str:
-        (line,) = run("keygen", "--out=keys", f"--client={client}", "--line", *flags).out.split()
+        (line,) = run("keygen", "--out=keys", f"--client={client}", "--token", *flags).out.split()
         return line
 
     return make
@@ -87,14 +87,14 @@ def test_a_secret_that_is_too_long_for_a_line_is_refused(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(HMAC_KEY, "x" * MAX_LINE_CHARS)
-    ran = run("keygen", f"--out={tmp_path}", "--client=web", "--line")
+    ran = run("keygen", f"--out={tmp_path}", "--client=web", "--token")
     assert (ran.code, "too long" in ran.err) == (1, True)
 
 
-@pytest.mark.parametrize("flags", [("--line",), ("--line", "--client=a", "--client=b")])
+@pytest.mark.parametrize("flags", [("--token",), ("--token", "--client=a", "--client=b")])
 def test_a_line_is_for_one_client(run: Run, tmp_path: Path, flags: tuple[str, ...]) -> None:
     assert run("keygen", f"--out={tmp_path}", *flags).code == 2
-    assert "--line" in run("keygen", f"--out={tmp_path}").err
+    assert "--token" in run("keygen", f"--out={tmp_path}").err
 
 
 @pytest.mark.slow_after_first
@@ -115,10 +115,10 @@ def test_a_damaged_line_is_refused_and_not_quoted(
     make_line: MakeLine, damage: Callable[[str], str]
 ) -> None:
     damaged = damage(make_line())
-    with pytest.raises(ValueError, match="damaged line: copy all") as refused:
+    with pytest.raises(ValueError, match="damaged token: copy all") as refused:
         Client(credentials=damaged)
     ran = CliRunner().invoke(cli, ["status", "--credentials", damaged])
-    assert "damaged line" in ran.stderr
+    assert "damaged token" in ran.stderr
     assert damaged[25:40] not in f"{refused.value}{ran.stderr}"
 
 
@@ -166,7 +166,7 @@ def test_a_line_from_after_the_start_of_a_rotation_outlasts_it(
         return keys.public in node.known and node.server.public in (keys.server, *keys.others)
 
     before = load_client_keys(make_line())
-    assert "--line" in run("keygen", "--out=keys", "--rotate=start").err
+    assert "--token" in run("keygen", "--out=keys", "--rotate=start").err
     during = load_client_keys(make_line())
     assert works(before)
     assert works(during)
@@ -181,10 +181,10 @@ def test_a_line_in_place_of_an_address_is_refused_and_not_shown(
 ) -> None:
     line = make_line()
     for address in (line, f"{line}:7701", f"a:1,{line}", f"'{line}'"):
-        with pytest.raises(ValueError, match="credentials, not an address") as raised:
+        with pytest.raises(ValueError, match="token, not an address") as raised:
             Client(address)
         said = [run("status", "--cluster", address).err, run("start", "--join", address).err]
-        assert all("credentials, not an address" in text for text in said)
+        assert all("token, not an address" in text for text in said)
         assert not any(line[20:40] in text for text in (*said, str(raised.value)))
 
 
@@ -208,3 +208,9 @@ def test_a_rotation_says_which_secret_for_pickles_it_leaves(
     assert parse_line(make_line()).hmac_key == old
     monkeypatch.setenv(HMAC_KEY, "the team's own secret")
     assert f"replace {HMAC_KEY}" in run("keygen", "--out=keys", "--rotate=start").err
+
+
+def test_line_is_another_name_for_the_token_option(run: Run, tmp_path: Path) -> None:
+    command = ("keygen", f"--out={tmp_path}", "--client=web")
+    token = run(*command, "--token").out
+    assert parse_line(token) == parse_line(run(*command, "--line").out)

@@ -101,7 +101,7 @@ class Server(ClusterUnderTest):
         assert self.cli("keygen", f"--out={self.keys}", "--node=n1").code == 0
 
     def variables(self, client: str, *flags: str) -> dict[str, str]:
-        made = self.cli("keygen", f"--out={self.keys}", f"--client={client}", "--line", *flags)
+        made = self.cli("keygen", f"--out={self.keys}", f"--client={client}", "--token", *flags)
         return {"TIERCLUSTER_CLUSTER": self.address(), "TIERCLUSTER_CREDENTIALS": made.out.strip()}
 
 

@@ -90,10 +90,10 @@ class Client(Handle[Connection]):
         persist: Whether values survive a crash of all their nodes, unless a call or a cached
             function says otherwise. With None, large values do, and those that took a second or
             more to compute.
-        credentials: The line that ``tiercluster keygen --client NAME --line`` prints, or that
+        credentials: The token that ``tiercluster keygen --client NAME --token`` prints, or that
             client's directory. An empty string counts as none.
         hmac_key: A secret of at least 16 bytes; by default that in ``TIERCLUSTER_HMAC_KEY``, or
-            else in the line of ``credentials``. With it, cached functions store as signed pickles
+            else in the token of ``credentials``. With it, cached functions store as signed pickles
             the results that ``"cbor"`` cannot. Whoever has it can run code in their callers. Of a
             list, the first signs and all are accepted.
         proxy: A SOCKS5 proxy, as ``"socks5://host:port"``, that carries all connections and

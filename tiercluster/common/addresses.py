@@ -28,7 +28,7 @@ def split(text: str, default_port: int = 0) -> tuple[str, int]:
         ValueError: The address is malformed. The message says how.
     """
     if is_line(text):
-        raise ValueError("this is a line of credentials, not an address: expected HOST:PORT")
+        raise ValueError("this is a client's token, not an address: expected HOST:PORT")
     if "@" in text:
         raise ValueError("an address cannot contain a user or password: expected HOST:PORT")
     if _is_ipv6(text) or _is_ipv6(text.rpartition(":")[0]):

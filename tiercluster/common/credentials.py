@@ -20,7 +20,7 @@ VARIABLE = "TIERCLUSTER_CREDENTIALS"
 PREFIX = "tiercluster1_"
 KEY_BYTES = 32
 MAX_LINE_CHARS = 4096
-HOW_TO_GET = "`tiercluster keygen --client NAME --line`"
+HOW_TO_GET = "`tiercluster keygen --client NAME --token`"
 
 _CRC_BYTES = 4
 # Also matches a line whose prefix was cut off.
@@ -57,7 +57,7 @@ def format_line(line: Line) -> str:
     content = b"".join((bytes([len(line.servers)]), line.secret, *line.servers, line.hmac_key))
     text = PREFIX + urlsafe_b64encode(content + _crc(content)).decode().rstrip("=")
     if len(text) > MAX_LINE_CHARS:
-        raise ValueError(f"the secret for pickles is too long for a line of {MAX_LINE_CHARS}")
+        raise ValueError(f"the secret for pickles is too long for a token of {MAX_LINE_CHARS}")
     return text
 
 
@@ -71,7 +71,7 @@ def parse_line(text: str) -> Line:
     end = 1 + KEY_BYTES * (1 + content[0]) if content else 0
     if not content or not content[0] or len(content) < end:
         raise ValueError(
-            f"the credentials are a damaged line: copy all that {HOW_TO_GET} has printed, from "
+            f"the credentials are a damaged token: copy all that {HOW_TO_GET} has printed, from "
             f"{PREFIX} on and without quotes"
         )
     secret, *servers = (content[at : at + KEY_BYTES] for at in range(1, end, KEY_BYTES))

@@ -205,5 +205,7 @@ def test_a_forbidden_key_file_is_no_reason_to_make_another(
 
 
 def test_missing_key_files_are_reported(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match=r"(?i)no such file; ask the cluster.s operator .* --line"):
+    with pytest.raises(
+        ValueError, match=r"(?i)no such file; ask the cluster.s operator .* --token"
+    ):
         load_client_keys(tmp_path)

@@ -120,7 +120,9 @@ class OutOfOrder(Exception):
     metavar="NEW",
     help="Also write NEW/ID for every node, with only the files that this node needs.",
 )
-@click.option("--line", is_flag=True, help="Print the --client's credentials as a one-line token.")
+@click.option(
+    "--token", "--line", is_flag=True, help="Print the --client's credentials as a one-line token."
+)
 @click.option(
     "--no-pickles",
     is_flag=True,
@@ -135,7 +137,7 @@ def keygen(
     write: tuple[str, ...],
     step: str | None,
     export: Path | None,
-    line: bool,
+    token: bool,
     no_pickles: bool,
     as_json: bool,
 ) -> None:
@@ -147,7 +149,7 @@ def keygen(
     directory that does not exist yet. DIR/clients/NAME is self-contained and lets one application
     read and write.
 
-    --line prints a token with all that one application needs, for TIERCLUSTER_CREDENTIALS or a
+    --token prints a token with all that one application needs, for TIERCLUSTER_CREDENTIALS or a
     secret of your CI. It includes the secret for signed pickles: TIERCLUSTER_HMAC_KEY if that is
     set, or else DIR/hmac_key, which is created if necessary.
 
@@ -162,7 +164,7 @@ def keygen(
     \b
     Example:
       tiercluster keygen --out credentials --node n1 --node n2 --node n3 --client web
-      tiercluster keygen --out credentials --client web --line
+      tiercluster keygen --out credentials --client web --token
       tiercluster keygen --out credentials --client ci --read 'team-a*' --write ci
       tiercluster keygen --out credentials --export nodes
       tiercluster start --id n1 --listen 10.0.0.1:7701 --credentials nodes/n1
@@ -178,9 +180,9 @@ def keygen(
         raise click.UsageError("--export needs a directory of its own, apart from --out")
     if (read or write) and (step or not clients):
         raise click.UsageError("--read and --write need --client NAME, and no --rotate")
-    if (line or no_pickles) and (step or len(clients) != 1 or not line):
+    if (token or no_pickles) and (step or len(clients) != 1 or not token):
         raise click.UsageError(
-            "to print a line, pass --line and one --client NAME, and no --rotate"
+            "to print a token, pass --token and one --client NAME, and no --rotate"
         )
     try:
         rights = Rights(read, write) if read or write else None
@@ -189,7 +191,7 @@ def keygen(
     try:
         if step is None:
             made, kept = _create(out, nodes, clients, rights)
-            text = _line(out, clients[0], has_hmac_key=not no_pickles) if line else ""
+            text = _token(out, clients[0], has_hmac_key=not no_pickles) if token else ""
             _report(out, made, kept, text, as_json)
         else:
             _rotate(out, nodes, clients, step, as_json)
@@ -236,25 +238,25 @@ def _create(
     return made, [stem for stem in wanted if stem not in made]
 
 
-def _report(out: Path, made: list[str], kept: list[str], line: str, as_json: bool) -> None:
+def _report(out: Path, made: list[str], kept: list[str], token: str, as_json: bool) -> None:
     if as_json:
         facts = {"directory": str(out), "made": made, "kept": kept}
-        print_json({**facts, "line": line} if line else facts)
+        print_json({**facts, "token": token, "line": token} if token else facts)
         return
     if made and SERVER in kept:
         print_note("running nodes accept new credentials after they get the .key file and SIGHUP")
-    if line:
-        print_note(f"keep this line secret; a client takes it from {VARIABLE}:")
-        click.echo(line)
+    if token:
+        print_note(f"keep this token secret; a client takes it from {VARIABLE}:")
+        click.echo(token)
         return
     for word, those in (("made", made), ("kept", kept)):
         for stem in those:
             files = filter(os.path.exists, (f"{out / stem}{PUBLIC}", f"{out / stem}{SECRET}"))
             click.echo(f"{word} {' and '.join(files)}")
-    print_note("to get a client's credentials as one line, add --client NAME --line")
+    print_note("to get a client's credentials as a token, add --client NAME --token")
 
 
-def _line(out: Path, client: str, has_hmac_key: bool) -> str:
+def _token(out: Path, client: str, has_hmac_key: bool) -> str:
     """Encode a client's credentials as a one-line token.
 
     Unlike a directory, a token cannot be updated at each step of a rotation. So once a rotation has
@@ -302,7 +304,7 @@ def _rotate(
         click.echo(f"{_DONE[step]} {out / name}{PUBLIC}")
     print_note("now distribute the credentials (see --export) and send SIGHUP to every node")
     if step == START:
-        print_note("then replace every client's --line: those from before fail after the switch")
+        print_note("then replace every client's --token: those from before fail after the switch")
     if step == FINISH:
         print_note("replace each node's directory: copying over it would keep the old keys valid")
 
@@ -316,14 +318,16 @@ def _rotate_hmac_key(out: Path, *, is_full: bool) -> None:
     file = out / HMAC_KEY
     if not is_full:
         if file.exists():
-            print_note("the secret for pickles stays; if a line has leaked, rotate all credentials")
+            print_note(
+                "the secret for pickles stays; if a token has leaked, rotate all credentials"
+            )
         return
     if secret_of(None, os.environ) is not None:
-        print_note("replace TIERCLUSTER_HMAC_KEY yourself, or new lines keep the old secret")
+        print_note("replace TIERCLUSTER_HMAC_KEY yourself, or new tokens keep the old secret")
     if file.exists():
         file.unlink()
         print_note(
-            "new lines get a new secret for pickles: pickled results are computed again, and web "
+            "new tokens get a new secret for pickles: pickled results are computed again, and web "
             "adapters start cold; all other values stay"
         )
 

@@ -101,7 +101,7 @@ def check_directory(directory: str | os.PathLike[str]) -> None:
     """
     text = os.fspath(directory)
     if is_line(text):
-        raise ValueError("a node needs a credentials directory, but this is a client's line")
+        raise ValueError("a node needs a credentials directory, but this is a client's token")
     if _is_key(text.encode(errors="replace")) and not os.path.exists(text):
         raise ValueError("expected a credentials directory, but this looks like a key")
 
@@ -122,7 +122,7 @@ def load_client_keys(credentials: str | os.PathLike[str], name: str = CLIENT) ->
     directory = os.path.expanduser(text)
     if not is_present(own := Path(directory) / f"{name}.key_secret"):
         raise ValueError(
-            f"cannot read {own}: no such file; ask the cluster's operator for the line that "
+            f"cannot read {own}: no such file; ask the cluster's operator for the token that "
             f"{HOW_TO_GET} prints, or for that client's directory"
         )
     public, secret = read_pair(own)
