@@ -272,7 +272,7 @@ def _summary(found: dict[str, Any]) -> list[str]:
     elif found["reason"]:
         lines.append(f"since version {found['since_version']}: {found['reason']}")
     if version := found["unplaced_in"]:
-        lines.append(f"since version {version}: out of the placement; other nodes hold its copies")
+        lines.append(f"since version {version}: other nodes store its values instead")
     return lines
 
 
