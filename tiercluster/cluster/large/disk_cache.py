@@ -399,7 +399,8 @@ def _is_being_written(path: Path) -> bool:
 
 def _is_at(descriptor: int, path: Path) -> bool:
     """Return whether the path still names the open file; FileNotFoundError if the path is gone."""
-    return os.path.samestat(os.fstat(descriptor), path.stat())
+    # The device is the same, but Wine forgets it when an open file is renamed.
+    return os.fstat(descriptor).st_ino == path.stat().st_ino
 
 
 def _mtime(path: Path) -> int:
