@@ -10,6 +10,7 @@ the strict switch it is raised instead. See docs/decisions/0092-a-bug-costs-only
 from __future__ import annotations
 
 import dis
+import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import pairwise
@@ -26,7 +27,7 @@ from .caveats import Caveat, Caveats
 
 T = TypeVar("T")
 
-_PACKAGE = f"{Path(__file__).parents[1]}/"
+_PACKAGE = f"{Path(__file__).parents[1]}{os.sep}"
 _WHAT = "runs without the cache, because of a bug in tiercluster: {}"
 _REMEDY = f"Please report it, with the traceback that {switches.VARIABLE}=strict gives"
 TOO_DEEP = Caveat(

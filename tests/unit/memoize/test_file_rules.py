@@ -45,7 +45,7 @@ exec(compile({LIBRARY!r}, lib.__file__, 'exec'), vars(lib))
 def test_a_named_file_counts_in_a_directory_of_the_system(
     project: Project, monkeypatch: Patch, read: str
 ) -> None:
-    monkeypatch.setattr(files, "_SYSTEM", (f"{Path.home().as_posix()}/data/",))
+    monkeypatch.setattr(files, "SOFTWARE_FOLDERS", (f"{Path.home().as_posix()}/data/",))
     read = read.replace("HOME", Path.home().as_posix())
     app = defined(project, f"return str({read})", above=WITH_LIBRARY)
     assert (app.f(), app.RUNS) == (app.f(), [1])

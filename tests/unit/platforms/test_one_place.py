@@ -13,6 +13,7 @@ ONLY_IN_PLATFORMS = (
     r"os\.(name|fsync|fdatasync|posix_fa\w+)\b",
     r"attr\((os|_?socket|select|selectors|mmap|time|fcntl|signal|resource), \"",
     r"from (os|sys|fcntl) import .*\b(platform|fsync|fdatasync|flock)\b",
+    r"os\.register_at_fork",
     r"fcntl\.flock\b",
     r"MSG_(DONTWAIT|NOSIGNAL)",
     r"madvise\(",
@@ -28,3 +29,9 @@ def test_no_other_package_asks_for_the_system_or_makes_a_call_that_differs() -> 
             matches = (re.search(pattern, source) for pattern in ONLY_IN_PLATFORMS)
             found += [f"{path}: {match[0]}" for match in matches if match]
     assert not found, "use tiercluster.platforms"
+
+
+def test_cached_functions_spell_paths_alike_on_all_systems() -> None:
+    paths = (ROOT / "tiercluster" / "memoize").rglob("*.py")
+    found = [path for path in paths if re.search(r'(?<![`"])os\.(path\.|stat\()', path.read_text())]
+    assert not found, "use os_path and system.stat of tiercluster.platforms"

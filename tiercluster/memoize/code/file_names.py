@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from tiercluster.common.patterns import lazy_pattern
+from tiercluster.platforms.paths import slashed
 
 MAX_NAME_CHARS: Final = 1024
 
@@ -19,9 +20,9 @@ def may_name_file(text: str) -> bool:
     It must have a suffix or a directory, as ``sales.csv``, ``.env`` and ``my data/2026`` do. A
     ``file://`` URL is accepted, and other URLs are not. The disk is not looked at.
     """
-    if ("." not in text and "/" not in text) or len(text) > MAX_NAME_CHARS:
+    if ("." not in text and "/" not in slashed(text)) or len(text) > MAX_NAME_CHARS:
         return False
-    path = text.removeprefix("file://")
+    path = slashed(text.removeprefix("file://"))
     if "\n" in path or "\0" in path or "://" in path or not path.strip("./"):
         return False
     return bool(_SUFFIX().search(path) or _SEPARATOR().search(path))
@@ -29,4 +30,4 @@ def may_name_file(text: str) -> bool:
 
 def file_names_in(texts: Iterable[str]) -> list[str]:
     """Return the strings that `may_name_file` accepts, with ``file://`` URLs turned into paths."""
-    return [text.removeprefix("file://") for text in texts if may_name_file(text)]
+    return [slashed(text.removeprefix("file://")) for text in texts if may_name_file(text)]

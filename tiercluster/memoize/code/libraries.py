@@ -16,6 +16,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from tiercluster.platforms.paths import os_path
+
 from .bytecode import digest_of
 from .origins import MAX_MODULES, globals_in, is_users_package
 
@@ -70,7 +72,7 @@ def library_version(package: str, distributions: str = "") -> Version:
         loaded = known.get("__version__")
         return version._replace(loaded=str(loaded)) if isinstance(loaded, str) else version
     with suppress(OSError):
-        times = tuple(map(os.path.getctime, locations_of(package)))
+        times = tuple(map(os_path.getctime, locations_of(package)))
         return _on_disk(package, distributions, times)
     return Version()
 
@@ -96,7 +98,7 @@ def _on_disk(package: str, distributions: str, stamp: object) -> Version:
     """Read a package's version, which is remembered until the ``stamp`` differs."""
     if not (locations := locations_of(package)):
         return Version()
-    records = _records_in(os.path.dirname(locations[0]))
+    records = _records_in(os_path.dirname(locations[0]))
     names = distributions.split()
     if not names or not all(name in records for name in names):
         likely = records.keys() & {_normalized(package)}
@@ -109,7 +111,7 @@ def _records_in(directory: str) -> dict[str, str]:
     """Return the path of each installer's record in a directory, by its distribution's name."""
     with suppress(OSError):
         return {
-            _normalized(name.rpartition(".")[0].partition("-")[0]): os.path.join(directory, name)
+            _normalized(name.rpartition(".")[0].partition("-")[0]): os_path.join(directory, name)
             for name in sorted(os.listdir(directory or os.curdir))
             if name.endswith((".dist-info", ".egg-info"))
         }
@@ -144,6 +146,6 @@ def _version_of_source(location: str) -> str:
 
 
 def _content(*segments: str) -> bytes:
-    with suppress(OSError), open(os.path.join(*segments), "rb", buffering=0) as file:
+    with suppress(OSError), open(os_path.join(*segments), "rb", buffering=0) as file:
         return file.read()
     return b""

@@ -6,7 +6,6 @@ A *script* is the program's main module. A *notebook* is a script without a file
 from __future__ import annotations
 
 import inspect
-import os
 import re
 import sys
 from collections.abc import Mapping
@@ -17,6 +16,7 @@ from pathlib import Path
 from types import FrameType, FunctionType, ModuleType
 from typing import Any, Final
 
+from tiercluster.platforms.paths import POSIX_NAMES, os_path, slashed
 from tiercluster.values.classes import (
     SCRIPT,
     SCRIPTS,
@@ -32,8 +32,8 @@ from tiercluster.values.classes import (
 from .projects import Home, home_at, is_project
 
 MAX_MODULES: Final = 4096  # whose origin is remembered
-STANDARD_LIBRARY: Final = os.path.dirname(inspect.__file__) + os.sep
-THIS_LIBRARY: Final = os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep
+STANDARD_LIBRARY: Final = os_path.dirname(inspect.__file__) + "/"
+THIS_LIBRARY: Final = os_path.dirname(os_path.dirname(os_path.dirname(__file__))) + "/"
 _INSTALLED = ("/site-packages/", "/dist-packages/")
 _MODULE_DICT = vars(ModuleType)["__dict__"]
 _adopted: set[str] = set()  # see `adopt_package`
@@ -48,6 +48,7 @@ def globals_in(module: object) -> dict[str, Any]:
 
 def is_installed(path: str) -> bool:
     """Whether this file belongs to Python or to a library. An editable install does not."""
+    path = slashed(path)
     return path.startswith((STANDARD_LIBRARY, THIS_LIBRARY)) or any(p in path for p in _INSTALLED)
 
 
@@ -58,7 +59,7 @@ def is_in_library(path: str) -> bool:
 
 def is_in_adopted_package(path: str) -> bool:
     """Return whether a file is in an installed package that `adopt_package` has made the user's."""
-    return path.rpartition("-packages/")[2].partition("/")[0] in _adopted
+    return slashed(path).rpartition("-packages/")[2].partition("/")[0] in _adopted
 
 
 def directories_of(package: str) -> list[str]:
@@ -95,19 +96,17 @@ def _is_users_module(known: Mapping[str, Any]) -> bool:
     # A submodule of an extension has no file of its own.
     for one in (known, globals_in(sys.modules.get(package))):
         if path := one.get("__file__") or next(iter(one.get("__path__", ())), None):
-            return not _is_library(package, str(path))
+            return not _is_library(package, slashed(str(path)))
     return package not in sys.stdlib_module_names
 
 
 @lru_cache(MAX_MODULES)
 def _is_library(package: str, path: str) -> bool:
-    if is_installed(path) or path.endswith(".so"):
+    if is_installed(path) or path.endswith((".so", ".pyd")):
         return True
     # ``pip install --target`` puts libraries anywhere, even beside the user's modules.
-    segments = path.removesuffix(".py").split(os.sep)
-    roots = (
-        os.sep.join(segments[:at]) for at, segment in enumerate(segments) if segment == package
-    )
+    segments = path.removesuffix(".py").split("/")
+    roots = ("/".join(segments[:at]) for at, segment in enumerate(segments) if segment == package)
     return any(package in _installed_in(root) for root in roots)
 
 
@@ -164,14 +163,14 @@ def adopt_package(function: Any) -> None:
 def module_name(known: Mapping[str, Any]) -> str:
     """The name of the module with these globals, the same in every process."""
     name = known.get("__name__") or SCRIPT
-    return SCRIPT if name in SCRIPTS else str(name)
+    return SCRIPT if name in SCRIPTS else POSIX_NAMES.get(name) or str(name)
 
 
 def home_of(function: Any) -> Home:
     """That of the function's script or of the working directory of its notebook, which tells apart
     programs that are all called ``__main__``. Empty for a function of a module."""
     script = script_of(function)
-    return home_at(os.path.abspath(file_of(script) or "")) if script else Home()
+    return home_at(os_path.abspath(file_of(script) or "")) if script else Home()
 
 
 def script_of(function: Any) -> Mapping[str, Any]:
@@ -191,19 +190,20 @@ def checkout_of(function: Any) -> str:
 
 @lru_cache(MAX_MODULES)
 def _checkout(module: str, file: str) -> str:
-    root = os.path.abspath(file).removesuffix("/__init__.py")
+    root = os_path.abspath(file).removesuffix("/__init__.py")
     for _ in module.split("."):
-        root = os.path.dirname(root)
-    above = os.path.dirname(root)
+        root = os_path.dirname(root)
+    above = os_path.dirname(root)
     if not is_project(root, file) and (root.endswith("/src") or is_project(above, file)):
         root = above
-    return "" if root == os.sep else root + os.sep
+    return "" if root.endswith("/") else root + "/"
 
 
 def portable(path: str, checkout: str) -> str:
     """A path without the location of the checkout, if it is inside. No real path has a NUL."""
-    is_inside = checkout and (path + os.sep).startswith(checkout)
-    return "\0" + path[len(checkout) - 1 :] if is_inside else path
+    name = slashed(path)
+    is_inside = checkout and (name + "/").startswith(checkout)
+    return "\0" + name[len(checkout) - 1 :] if is_inside else path
 
 
 def file_of(script: Mapping[str, Any]) -> str | None:
@@ -211,7 +211,7 @@ def file_of(script: Mapping[str, Any]) -> str | None:
     because Python deletes ``__file__`` after the script's last line, while threads and exit
     handlers still run."""
     file: str | None = script.get("__file__") or getattr(script.get("__loader__"), "path", None)
-    return file and (None if file == "<stdin>" else os.path.normpath(file))
+    return file and (None if file == "<stdin>" else os_path.normpath(file))
 
 
 def class_identity(kind: type, may_be_replaced: bool) -> list[str | None]:
@@ -237,7 +237,7 @@ def _name_of(kind: type, may_be_replaced: bool) -> str:
 def _script_name(script: Mapping[str, Any]) -> str | None:
     """The name in the `Home` of the script with these globals, or else of the running one."""
     file = file_of(script or vars(sys.modules[SCRIPT]))
-    return file and home_at(os.path.abspath(file)).name
+    return file and home_at(os_path.abspath(file)).name
 
 
 def label_script_classes(within: Any = None, outer: str = "") -> None:

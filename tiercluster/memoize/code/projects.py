@@ -16,6 +16,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from tiercluster.platforms.paths import os_path, slashed
 from tiercluster.platforms.portable import system
 
 MAX_HOMES: Final = 256  # that are remembered
@@ -53,7 +54,7 @@ def home_at(path: str) -> Home:
 
 
 def _within(folder: Path, name: str, path: str) -> Home:
-    return Home(name + path.removeprefix(str(folder)), f"{folder}{os.sep}")
+    return Home(name + path.removeprefix(slashed(folder)), f"{slashed(folder)}/")
 
 
 def is_project(folder: str | Path, code: str) -> bool:
@@ -69,7 +70,7 @@ def _is_trusted(file: Path, code: str) -> bool:
         status = os.lstat(file)
         if status.st_uid in (0, system.geteuid()):
             return True
-        of_code = os.lstat(os.path.realpath(code))
+        of_code = os.lstat(os_path.realpath(code))
     except (OSError, ValueError):
         return False
     is_of_group = status.st_gid == of_code.st_gid and bool(of_code.st_mode & stat.S_IWGRP)
@@ -95,8 +96,8 @@ def _repository_name(folder: Path) -> str:
         if not (origin := _origin_of(repository)):
             break
         folder /= origin
-        if not os.path.exists(folder / ".git"):  # else it is another checkout
-            return re.split("[/:]", origin)[-1].removesuffix(".git").lower()
+        if not os_path.exists(folder / ".git"):  # else it is another checkout
+            return re.split("[/:]", slashed(origin))[-1].removesuffix(".git").lower()
     return _name_without_origin(repository)
 
 
@@ -111,15 +112,15 @@ def _repository_of(folder: Path) -> Path:
     """In a worktree, ``.git`` is a file that leads to the repository in two steps."""
     link = _text_of(folder / ".git").removeprefix("gitdir:").strip()
     own = folder / (link or ".git")
-    return Path(os.path.normpath(own / _text_of(own / "commondir").strip()))
+    return Path(os_path.normpath(own / _text_of(own / "commondir").strip()))
 
 
 def _name_without_origin(repository: Path) -> str:
     """The oldest commit in its reflog, or else its location; before any commit, its folder."""
     if oldest := _LOG_ENTRY.match(_text_of(repository / "logs/HEAD")):
         return oldest[1][:NAME_CHARS]
-    if any(os.path.exists(repository / name) for name in ("index", "packed-refs")):
-        return sha256(os.fsencode(os.path.realpath(repository))).hexdigest()[:NAME_CHARS]
+    if any(os_path.exists(repository / name) for name in ("index", "packed-refs")):
+        return sha256(os.fsencode(os_path.realpath(repository))).hexdigest()[:NAME_CHARS]
     return repository.parent.name
 
 

@@ -53,6 +53,7 @@ from tiercluster.memoize.code.origins import (
     module_name,
     portable,
 )
+from tiercluster.platforms.paths import POSIX_NAMES, slashed
 from tiercluster.values.classes import (
     ALIAS,
     MAX_CLASSES,
@@ -838,6 +839,7 @@ class Description:
     def _path(self, path: PurePath, levels: int) -> list[Any]:
         name = str(path)
         if isinstance(path, Path):
+            name = slashed(name)
             self.paths.append(DataPath(name) if self._context.holder is Holder.LIBRARY else name)
             name = portable(name, self._checkout)
         # pathlib's own slots are caches.
@@ -846,7 +848,8 @@ class Description:
         if (segments := (path.drive, path.parts)) != (parsed.drive, parsed.parts):
             added["parts"] = segments  # Python 3.11 prints some different paths alike
         is_standard = package_of(type(path)) == "pathlib"  # its module differs among Pythons
-        kind = type(path).__name__ if is_standard else self._class(type(path))
+        own_name = type(path).__name__
+        kind = POSIX_NAMES.get(own_name, own_name) if is_standard else self._class(type(path))
         return ["path", kind, name, self.of(added, levels)]
 
     # --- the general rule -----------------------------------------------------------------------
@@ -1009,7 +1012,7 @@ def _imported_name(value: Any) -> str | None:
             found = (globals_in(found) or own_attribute(found, "__dict__", {})).get(attribute)
         found = found.__func__ if type(found) in (classmethod, staticmethod) else found
         if found is value and module is not None and not is_users(module):
-            return f"{home}.{name}"
+            return f"{POSIX_NAMES.get(home, home)}.{name}"
     return None
 
 

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from tiercluster.memoize.code.bytecode import digest_of
+from tiercluster.platforms.paths import os_path
 from tiercluster.platforms.portable import system
 from tiercluster.values.classes import (
     MAX_CLASSES,
@@ -197,7 +198,7 @@ def _lazy_frame(frame: Any) -> State:
 
 def _source(found: re.Match[bytes]) -> str:
     size = found[1][0] - 0xA0 if found[1] else int.from_bytes(found[2] or found[3])
-    return os.path.expanduser(os.fsdecode(found.string[found.end() : found.end() + size]))
+    return os_path.expanduser(os.fsdecode(found.string[found.end() : found.end() + size]))
 
 
 # --- images ---------------------------------------------------------------------------------------

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from tiercluster.memoize.code.file_names import file_names_in
 from tiercluster.memoize.code.origins import is_in_library
+from tiercluster.platforms.paths import os_path
 
 MAX_TEXT_CHARS: Final = 4096  # a longer string refers to nothing
 
@@ -31,7 +32,7 @@ def texts_in(items: Iterable[Any]) -> list[str]:
     return [
         one
         for one in items
-        if type(one) is str and ("." in one or "/" in one or "$" in one)
+        if type(one) is str and ("." in one or "/" in one or os.sep in one or "$" in one)
         if len(one) <= MAX_TEXT_CHARS
     ]
 
@@ -43,8 +44,8 @@ def path_in(text: str) -> DataPath | None:
     The files of installed libraries are left out, like the libraries' code.
     """
     for path in file_names_in([text]):
-        is_data = os.path.isfile(path) or (
-            os.path.splitext(path.rstrip("/"))[1] and os.path.isdir(path)
+        is_data = os_path.isfile(path) or (
+            os_path.splitext(path.rstrip("/"))[1] and os_path.isdir(path)
         )
         if is_data and not is_in_library(path):
             return DataPath(path)

@@ -15,6 +15,7 @@ from functools import lru_cache
 from typing import Any, Final
 
 from tiercluster.common.patterns import lazy_pattern
+from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import MAX_CLASSES
 
 MAX_PLACES: Final = 1024  # whose first credential is remembered; elsewhere all credentials count
@@ -83,7 +84,7 @@ def _is_unmistakable(name: str, value: str) -> bool:
     if _AMBIGUOUS_NAME().search(name):  # such as SORT_KEY or MASK_TOKEN
         return bool(_ISSUED().fullmatch(value))
     is_word = len(value) < MIN_KEY_CHARS and (value.isalpha() or value.isdigit())
-    return not is_word and not os.path.exists(value)
+    return not is_word and not os_path.exists(value)
 
 
 def masked(text: str, variables: Mapping[str, str], left_out: dict[str, str]) -> str:

@@ -16,6 +16,7 @@ from tiercluster.errors import Unavailable
 from tiercluster.memoize.bugs import unshielded
 from tiercluster.memoize.code.libraries import distribution_version, library_version
 from tiercluster.memoize.code.origins import is_users
+from tiercluster.platforms.paths import os_path, slashed
 
 Dependency = str | os.PathLike[str] | Callable[..., Any] | ModuleType
 
@@ -73,7 +74,7 @@ class Outside:
                     f"depends_on cannot check {scheme}://; give it a function that does"
                 )
             case _:
-                self._paths.append(os.path.expanduser(text))
+                self._paths.append(os_path.expanduser(text))
 
     def _add_library(self, module: str) -> None:
         """Its code is not followed, so its version stands for that."""
@@ -110,8 +111,8 @@ class Outside:
     def paths(self) -> Iterator[str]:
         """The files and directories. A pattern without a match stands for itself."""
         for path in self._paths:
-            matches = [] if os.path.exists(path) else sorted(glob.glob(path, recursive=True))
-            yield from matches or [path]
+            matches = [] if os_path.exists(path) else glob.glob(path, recursive=True)
+            yield from sorted(map(slashed, matches or [path]))
 
     def validators(self) -> Iterator[tuple[str, str]]:
         """The label and the ETag of each URL. `NoValidator` if a server does not tell."""

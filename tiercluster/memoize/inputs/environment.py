@@ -10,6 +10,7 @@ from typing import Final
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.hashing.secrets import is_secret
+from tiercluster.platforms.paths import os_path
 
 _LOGIN = lazy_pattern(r"@|(password|pwd|secret|token|key)=", re.I)
 _BASE64 = lazy_pattern(r"(?=.*[a-z])(?=.*[A-Z])[A-Za-z\d+/]{20,}=*")
@@ -27,11 +28,13 @@ _OF_SESSION = frozenset(
         *("PATH", "HOME", "USER", "USERNAME", "LOGNAME", "HOSTNAME", "HOST", "NAME", "PWD"),
         *("SHELL", "TERM", "LANG", "LANGUAGE", "DISPLAY", "EDITOR", "MAIL", "TMP", "TEMP", "CI"),
         *("TMPDIR", "LINES", "COLUMNS", "_"),
+        *("OS", "USERPROFILE", "COMPUTERNAME", "PROMPT", "PUBLIC"),
     )
 )
 # The standard library reads these for the user's code.
 OF_PYTHON: Final = re.compile(
     r"HOME|PATH|TZ|LANG(UAGE)?|LC_\w+|COLUMNS|LINES|SSLKEYLOGFILE|REQUEST_METHOD|_?PYTHON\w+"
+    r"|USERPROFILE|PATHEXT|ComSpec"
 )
 # `tempfile` reads these for the user's code, and a scheduler sets them anew for each job.
 OF_TEMPFILE: Final = ("TMPDIR", "TEMP", "TMP")
@@ -70,7 +73,7 @@ def named_settings(words: Collection[str], strings: Collection[str]) -> dict[str
 
 
 def is_dotenv(path: str) -> bool:
-    name = os.path.basename(path)
+    name = os_path.basename(path)
     return name.endswith(".env") or name.startswith(".env.")
 
 

@@ -33,6 +33,7 @@ from tiercluster.platforms.hashing_process import (
     look_up,
     opened_table,
 )
+from tiercluster.platforms.paths import os_path
 from tiercluster.platforms.portable import system
 
 from .depends_on import NoValidator
@@ -77,7 +78,7 @@ def hashes(files: Mapping[str, os.stat_result]) -> dict[str, bytes]:
                     _digests.put(stamp_of(status), digest)
             case int(number) if number not in (errno.ENOENT, errno.ENOTDIR):
                 found[path] = b"error %d" % number
-            case _ if os.path.exists(path):
+            case _ if os_path.exists(path):
                 raise NoValidator(f"the file {path} cannot be checked: it was replaced or deleted")
     return found
 
@@ -104,7 +105,7 @@ def _table_path(user: int) -> str:
 
 def _shared_name(path: str, status: os.stat_result) -> bytes:
     """A path that means the same in another process, unlike ``data.csv`` or ``/dev/stdin``."""
-    real = os.path.realpath(path)
+    real = os_path.realpath(path)
     # Reading one of the kernel's restricted files can be an action: /proc/kmsg is consumed.
     if real.startswith(_KERNEL) and not status.st_mode & stat.S_IROTH:
         raise NoValidator(f"the kernel's file {path} cannot be checked without consuming it")

@@ -12,7 +12,7 @@ import stat
 import sys
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
-from fnmatch import fnmatchcase
+from fnmatch import fnmatch
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -24,6 +24,7 @@ from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.origins import is_in_adopted_package
 from tiercluster.platforms.files import is_null_device
 from tiercluster.platforms.hashing_process import DIGEST_BYTES
+from tiercluster.platforms.paths import DEVICE_FOLDERS, SOFTWARE_FOLDERS, os_path, slashed
 from tiercluster.platforms.portable import system
 
 from .depends_on import NoValidator
@@ -39,15 +40,13 @@ EMPTY: Final = blake3().digest(DIGEST_BYTES)
 EXISTENCE_TESTS: Final = frozenset(("exists", "lexists", "isfile", "is_file", "isdir", "is_dir"))
 
 _NO_DATA = re.compile(r"__pycache__|\.git|\.DS_Store|\.ipynb_checkpoints|tiercluster-\d+")
-_KERNEL = ("/proc/", "/sys/", "/dev/")
-_SYSTEM = ("/etc/", "/run/", "/bin/", "/sbin/", "/lib/", "/System/", "/Library/")
 _MOUNTS = ("/run/media/", "/System/Volumes/")  # data disks, below those directories
 _SOFTWARE = tuple(
     f"{prefix}/{folder}/"
     for prefix in ("/usr", "/usr/local", sys.prefix, sys.base_prefix)
     for folder in ("bin", "sbin", "lib", "lib64", "share", "etc", "ssl")
 )
-_CODE = re.compile(r"\.(py|pyc|so)$|\.(egg|dist)-info/|/<[^/]*>$|/\.git/")
+_CODE = re.compile(r"\.(py|pyc|pyd|so)$|\.(egg|dist)-info/|/<[^/]*>$|/\.git/")
 _LOGS = ("-wal", ".wal")  # only they hold SQLite's and DuckDB's last commits
 _SINGLE = (".csv", ".tsv", ".txt", ".json", ".jsonl", ".parquet", ".png", ".jpg", ".wav")
 # The files that make up one data set with the file of this suffix.
@@ -91,7 +90,7 @@ def stamps_below(directory: str) -> dict[str, object]:
 
 def suffix_of(path: str) -> str:
     """Return a file's suffix, such as ``.csv``, or a dot if it has none."""
-    return os.path.splitext(path)[1] or "."
+    return os_path.splitext(path)[1] or "."
 
 
 def _walk(
@@ -114,7 +113,7 @@ def _walk(
                 if (status.st_dev, status.st_ino) not in entered:  # links can form a loop
                     entered.add((status.st_dev, status.st_ino))
                     names = sorted(name for name in os.listdir(one) if not _NO_DATA.fullmatch(name))
-                    waiting += [os.path.join(one, name) for name in names]
+                    waiting += [os_path.join(one, name) for name in names]
         except (FileNotFoundError, NotADirectoryError, ValueError):
             continue
         except OSError as error:
@@ -139,7 +138,7 @@ def _is_stream(status: os.stat_result) -> bool:
 
 def side_files(path: str) -> list[str]:
     """The files that a reader of this one may also read."""
-    stem, suffix = os.path.splitext(path)
+    stem, suffix = os_path.splitext(path)
     if suffix in _COMPANIONS:
         return [stem + one for one in _COMPANIONS[suffix]]
     return [] if suffix in _SINGLE else [path + one for one in _LOGS]
@@ -192,11 +191,11 @@ class Listing(NamedTuple):
     @classmethod
     def of(cls, pattern: str, start: str) -> Listing:
         """For a pattern that may begin with directories, and is relative to ``start``."""
-        directory, rest = os.path.split(pattern)
+        directory, rest = os_path.split(pattern)
         while glob.has_magic(directory):
-            directory, last = os.path.split(directory)
+            directory, last = os_path.split(directory)
             rest = f"{last}/{rest}"
-        return cls(os.path.normpath(os.path.join(start, directory)), rest)
+        return cls(os_path.normpath(os_path.join(start, directory)), rest)
 
     def names(self) -> list[str]:
         """At most `MAX_FILES`, without the hidden ones."""
@@ -204,47 +203,48 @@ class Listing(NamedTuple):
 
     def _matches(self) -> Iterator[str]:
         with suppress(OSError, ValueError):
-            for name in glob.iglob(self.pattern, root_dir=self.directory, recursive=True):
+            names = glob.iglob(self.pattern, root_dir=self.directory, recursive=True)
+            for name in map(slashed, names):
                 if not any(map(_NO_DATA.fullmatch, name.split("/"))):
                     yield name
 
     def paths(self) -> list[str]:
-        return [os.path.join(self.directory, name) for name in self.names()]
+        return [os_path.join(self.directory, name) for name in self.names()]
 
     def files(self) -> Iterator[str]:
         """Yield the paths that are files, in any order. Unlike `glob`, read only as much of the
         directory as the caller takes."""
         if "/" in self.pattern:
-            paths = (os.path.join(self.directory, name) for name in self._matches())
-            yield from filter(os.path.isfile, paths)
+            paths = (os_path.join(self.directory, name) for name in self._matches())
+            yield from filter(os_path.isfile, paths)
             return
         with suppress(OSError, ValueError), os.scandir(self.directory) as entries:
             for entry in entries:
-                if _fits(entry.name, self.pattern) and os.path.isfile(entry):
-                    yield entry.path
+                if _fits(entry.name, self.pattern) and os_path.isfile(entry):
+                    yield slashed(entry.path)
 
     def has_file(self, path: str) -> bool:
         """Return whether `files` would yield this one, for a pattern without ``**``."""
-        names = os.path.relpath(path, self.directory).split("/")
+        names = os_path.relpath(path, self.directory).split("/")
         patterns = self.pattern.split("/")
         fits = len(names) == len(patterns) and all(map(_fits, names, patterns))
-        return fits and os.path.isfile(path)
+        return fits and os_path.isfile(path)
 
 
 def _fits(name: str, pattern: str) -> bool:
     is_hidden = name.startswith(".") and not pattern.startswith(".")
-    return fnmatchcase(name, pattern) and not is_hidden and not _NO_DATA.fullmatch(name)
+    return fnmatch(name, pattern) and not is_hidden and not _NO_DATA.fullmatch(name)
 
 
 class RealPaths(dict[str, str]):
     """The real path of each path that is looked up. Each directory is resolved only once."""
 
     def __missing__(self, path: str) -> str:
-        directory, name = os.path.split(path)
-        if name in ("", os.curdir, os.pardir) or os.path.islink(path):
-            self[path] = os.path.realpath(path)
+        directory, name = os_path.split(path)
+        if name in ("", os.curdir, os.pardir) or os_path.islink(path):
+            self[path] = os_path.realpath(path)
         else:
-            self[path] = os.path.join(self[os.path.join(directory, "")], name)
+            self[path] = os_path.join(self[os_path.join(directory, "")], name)
         return self[path]
 
 
@@ -269,26 +269,26 @@ def changed_at_ns(path: str, status: os.stat_result) -> int:
 def working_directory() -> str:
     """Empty if it has been deleted."""
     try:
-        return os.getcwd()
+        return slashed(os.getcwd())
     except OSError:
         return ""
 
 
 def is_of_kernel(path: str) -> bool:
-    return path.startswith(_KERNEL) and not path.startswith("/dev/shm/")
+    return path.startswith(DEVICE_FOLDERS) and not path.startswith("/dev/shm/")
 
 
 def is_of_system(path: str) -> bool:
     """Whether this absolute path belongs to the machine or its software."""
     if path.startswith(_MOUNTS) or is_in_adopted_package(path):
         return False
-    return is_of_kernel(path) or path.startswith(_SYSTEM + _SOFTWARE)
+    return is_of_kernel(path) or path.startswith(SOFTWARE_FOLDERS + _SOFTWARE)
 
 
 def is_of_libraries(path: str, directory: str) -> bool:
     """Whether this is where libraries keep their code, settings and downloads. ``directory``: the
     working directory, which may itself lie in such a place."""
-    hidden = os.path.expanduser("~/.")
+    hidden = os_path.expanduser("~/.")
     is_at_work = directory.startswith(hidden) and path.startswith(f"{directory}/")
     is_users = is_at_work or is_in_adopted_package(path)
     return (path.startswith(hidden) and not is_users) or bool(_CODE.search(path))

@@ -23,6 +23,7 @@ from tiercluster.memoize.code.bytecode import PARAMETER
 from tiercluster.memoize.code.file_names import MAX_NAME_CHARS, may_name_file
 from tiercluster.memoize.code.origins import is_users
 from tiercluster.memoize.hashing.secrets import is_secret
+from tiercluster.platforms.paths import SHARED_TEMP, is_remote, os_path, slashed
 from tiercluster.values.classes import attributes
 
 from . import environment
@@ -118,12 +119,12 @@ def _text_of(value: Any) -> str:
 
 def names_of_item(item: Any) -> list[str]:
     """What the files that belong to one item of a batch may be called."""
-    return [os.path.basename(one) for one in strings_in(item)]
+    return [os_path.basename(one) for one in strings_in(item)]
 
 
 def names_of_file(path: str) -> set[str]:
     """Those of `names_of_item` that may mean this file."""
-    name = os.path.basename(path)
+    name = os_path.basename(path)
     stem = name.partition(".")[0]
     return {name, stem, *(str(int(one)) for one in re.findall(r"[0-9]+$", stem))}
 
@@ -159,7 +160,7 @@ class Guess(NamedTuple):
     def all_files(self) -> Iterable[str]:
         if not self.sampled:
             return self.files
-        return filter(os.path.isfile, chain.from_iterable(map(Listing.paths, self.sampled)))
+        return filter(os_path.isfile, chain.from_iterable(map(Listing.paths, self.sampled)))
 
 
 class Names:
@@ -199,7 +200,9 @@ class Names:
         self._own = _with_quoted(own)
         self._arguments = arguments
         self.given = _with_quoted(given)
-        self._paths = paths
+        if (remote := set(filter(is_remote, self.given))) and not self.may_read:
+            self.given -= remote  # a visitor may have chosen the host
+        self._paths = list(map(slashed, paths))
         self._held = held
         self._expanded: list[str] = []
         self.texts = self._written | self.given
@@ -244,7 +247,7 @@ class Names:
     def _starts_of_patterns(self) -> tuple[str, ...]:
         """The absolute directories with which its f-strings and wildcard patterns begin."""
         pieces = (re.split(r"[{*%]", _expanded(text)) for text in self._written if "/" in text)
-        starts = (os.path.dirname(head) for head, *rest in pieces if rest and os.path.isabs(head))
+        starts = (os_path.dirname(head) for head, *rest in pieces if rest and os_path.isabs(head))
         return tuple(f"{start}/" for start in starts if is_specific(start))
 
     def directory_above(self, path: str) -> str:
@@ -254,15 +257,15 @@ class Names:
 
     def spells_out(self, path: str) -> bool:
         """Whether a string ends with the name of this file."""
-        return os.path.basename(path) in self._last_segments
+        return os_path.basename(path) in self._last_segments
 
     def spells_stem(self, path: str) -> bool:
         """Whether a string is the name of this file without its suffix."""
-        return os.path.basename(path).partition(".")[0] in self.texts
+        return os_path.basename(path).partition(".")[0] in self.texts
 
     def is_in_code(self, path: str) -> bool:
         """Whether the code or a global spells out the name of this file."""
-        return os.path.basename(path) in self._names_in_code
+        return os_path.basename(path) in self._names_in_code
 
     def is_in_value(self, path: str) -> bool:
         """Return whether an argument or a variable names this absolute path, or its directory."""
@@ -270,7 +273,7 @@ class Names:
 
     @cached_property
     def _names_in_values(self) -> set[str]:
-        return {os.path.basename(text.rstrip("/")) for text in (*self._held, *self.given)}
+        return {os_path.basename(text.rstrip("/")) for text in (*self._held, *self.given)}
 
     def is_argument(self, path: str) -> bool:
         """Return whether this name is a whole argument, and not only an item of one."""
@@ -282,36 +285,36 @@ class Names:
 
     def is_only_in_record(self, path: str) -> bool:
         """Return whether only a field of an argument names this file, as in a configuration."""
-        return os.path.basename(path) in self._names_in_records
+        return os_path.basename(path) in self._names_in_records
 
     @cached_property
     def _names_in_records(self) -> set[str]:
         nested = self.given.difference(map(_text_of, self._arguments.values()))
-        return set(map(os.path.basename, nested)) - self._names_in_code
+        return set(map(os_path.basename, nested)) - self._names_in_code
 
     @cached_property
     def _names_in_code(self) -> set[str]:
-        return set(map(os.path.basename, self._written))
+        return set(map(os_path.basename, self._written))
 
     @cached_property
     def _last_segments(self) -> set[str]:
-        return {os.path.basename(text.rstrip("/")) for text in self.texts}
+        return {os_path.basename(text.rstrip("/")) for text in self.texts}
 
     @cached_property
     def _starts(self) -> tuple[str, ...]:
-        return tuple(f"{os.path.abspath(one)}/" for one in self.directories)
+        return tuple(f"{os_path.abspath(one)}/" for one in self.directories)
 
     # --- directories ----------------------------------------------------------------------------
 
     @cached_property
     def places(self) -> list[str]:
         """Where a name may be: the working directory, a `Path`, and what strings add to those."""
-        found = dict.fromkeys(["", *filter(os.path.isdir, self._paths[:MAX_SEARCHED])])
+        found = dict.fromkeys(["", *filter(os_path.isdir, self._paths[:MAX_SEARCHED])])
         steps = sorted((one for one in self.texts if _may_be_directory(one)), key=self._rank)
         newest = list(found)
         for _ in range(2):  # as in ``ROOT / "data" / "raw"``
-            below = (os.path.join(place, _expanded(step)) for step, place in product(steps, newest))
-            newest = list(filter(os.path.isdir, islice(below, MAX_SEARCHED)))
+            below = (os_path.join(place, _expanded(step)) for step, place in product(steps, newest))
+            newest = list(filter(os_path.isdir, islice(below, MAX_SEARCHED)))
             found.update(dict.fromkeys(newest))
         return list(found)
 
@@ -339,9 +342,9 @@ class Names:
         patterns that Python has expanded, which need no guess."""
         self._expanded = [f"{one.directory}/{one.pattern}" for one in expanded]
         if self._paths:
-            yield Guess(Extent.ONE, [], absent=list(filterfalse(os.path.exists, self._paths)))
+            yield Guess(Extent.ONE, [], absent=list(filterfalse(os_path.exists, self._paths)))
         for word in sorted(commands):
-            yield Guess(Extent.ONE, [word] if os.path.isfile(word) else [])
+            yield Guess(Extent.ONE, [word] if os_path.isfile(word) else [])
         for text in sorted(self.given | set(self._with_suffixes())):
             if may_name_file(text):
                 yield self._exactly(text)
@@ -374,7 +377,7 @@ class Names:
             value = self._arguments[field[1]]
             if type(value) in (str, int) or issubclass(type(value), PurePath):
                 with suppress(TypeError, ValueError):
-                    return format(value, field[2])
+                    return slashed(format(value, field[2]))
         return "{}"
 
     def _partly(self, template: str) -> Guess:
@@ -394,14 +397,14 @@ class Names:
 
     def _exactly(self, name: str) -> Guess:
         paths = self._in_places(name)
-        found = list(filter(os.path.isfile, paths))
+        found = list(filter(os_path.isfile, paths))
         is_absent = not found and _is_clearly_path(name)
         return Guess(Extent.ONE, found, absent=paths if is_absent else ())
 
     def _in_places(self, name: str) -> list[str]:
         name = _expanded(name)
-        inside = (os.path.join(place, name.lstrip("/")) for place in self.places if place)
-        return list(dict.fromkeys(map(os.path.normpath, (name, *inside))))
+        inside = (os_path.join(place, name.lstrip("/")) for place in self.places if place)
+        return list(dict.fromkeys(map(os_path.normpath, (name, *inside))))
 
     def _listings(self, pattern: str) -> list[Listing]:
         inside = (Listing.of(pattern.lstrip("/"), place) for place in self.places if place)
@@ -419,7 +422,7 @@ class Names:
         listings = [one for one, paths in found.items() if paths]
         if not listings and self.survives_failed_read:
             listings = list(found)
-        paths = filter(os.path.isfile, chain.from_iterable(found.values()))
+        paths = filter(os_path.isfile, chain.from_iterable(found.values()))
         return Guess(Extent.ALL, list(paths), listings)
 
     def _can_list(self, listing: Listing) -> bool:
@@ -444,7 +447,7 @@ class Names:
     def _logins(self) -> tuple[str, ...]:
         """Its strings that have the form of a credential."""
         found = filter(environment.may_be_credential, self.texts)
-        return tuple(os.path.normpath(one) for one in found if not _is_clearly_path(one))
+        return tuple(os_path.normpath(one) for one in found if not _is_clearly_path(one))
 
     @cached_property
     def _secrets(self) -> set[str]:
@@ -453,7 +456,7 @@ class Names:
             named += islice(value.items(), MAX_SEARCHED) if type(value) is dict else ()
         texts = ((_text_of(name), _text_of(value)) for name, value in named)
         found = [text for name, text in texts if is_secret(name, text)]
-        return {os.path.normpath(one).lstrip("/") for one in found if not _is_clearly_path(one)}
+        return {os_path.normpath(one).lstrip("/") for one in found if not _is_clearly_path(one)}
 
     def variables(self) -> list[str]:
         """The words in its strings that may be environment variables."""
@@ -481,7 +484,7 @@ class Names:
         holds the paths in variables relative to the ``project``."""
         movable = {one for one in self._paths if project and f"{one}/".startswith(project)}
         texts = {*self.texts, *self._paths} - movable
-        starts = (re.split(r"[{*]", text)[0] for text in texts if text.startswith("/"))
+        starts = (re.split(r"[{*]", text)[0] for text in texts if os_path.isabs(text))
         return tuple(one for one in starts if one.count("/") > 1)
 
     def has_start_in(self, project: str) -> bool:
@@ -491,16 +494,16 @@ class Names:
 
     def first_segments(self) -> set[str]:
         """What its relative paths may begin with."""
-        paths = map(os.path.normpath, (*self.texts, *self._paths))
+        paths = map(os_path.normpath, (*self.texts, *self._paths))
         return {path.partition("/")[0] for path in paths} - {"", ".."}
 
 
 def is_specific(directory: str) -> bool:
     """Return False for a directory that holds the program, the home or the temporary files."""
-    start = os.path.join(os.path.abspath(directory), "")
-    homes = (os.path.abspath(""), os.path.expanduser("~"), "/tmp", *filter(None, sys.path[:1]))
+    start = os_path.join(os_path.abspath(directory), "")
+    homes = (os_path.abspath(""), os_path.expanduser("~"), SHARED_TEMP, *filter(None, sys.path[:1]))
     holds_home = any(f"{home}/".startswith(start) for home in homes)
-    return not holds_home and not os.path.exists(f"{start}pyproject.toml")
+    return not holds_home and not os_path.exists(f"{start}pyproject.toml")
 
 
 def may_write(words: Collection[str], strings: Collection[str]) -> bool:
@@ -517,9 +520,9 @@ def uses_files(words: Iterable[str]) -> bool:
 def _of_long_list(value: Any) -> Guess:
     """`strings_in` sees only its start, which tells whether it is a list of files."""
     is_long = type(value) in (list, tuple) and len(value) >= MAX_SEARCHED
-    if not (is_long and os.path.isfile(_text_of(value[0]))):
+    if not (is_long and os_path.isfile(_text_of(value[0]))):
         return Guess(Extent.SOME, [])
-    return Guess(Extent.SOME, list(filter(os.path.isfile, map(_text_of, value[:MAX_FILES]))))
+    return Guess(Extent.SOME, list(filter(os_path.isfile, map(_text_of, value[:MAX_FILES]))))
 
 
 def is_table(path: str) -> bool:
@@ -532,7 +535,7 @@ def read_natively(paths: Iterable[str], *, only_weights: bool = False) -> dict[s
     suffixes = set(_WEIGHTS if only_weights else chain.from_iterable(loaded))
     found: dict[str, list[str]] = {}
     for path in paths:
-        if (suffix := os.path.splitext(path)[1]) in suffixes and os.path.isfile(path):
+        if (suffix := os_path.splitext(path)[1]) in suffixes and os_path.isfile(path):
             found.setdefault(suffix, []).append(path)
     return found
 
@@ -540,7 +543,7 @@ def read_natively(paths: Iterable[str], *, only_weights: bool = False) -> dict[s
 def _is_clearly_path(text: str) -> bool:
     """Whether its directory exists or its form is a file's, so that it is no credential."""
     path = _expanded(text)
-    return has_usual_name(path) or os.path.isdir(os.path.dirname(path).rstrip("/"))
+    return has_usual_name(path) or os_path.isdir(os_path.dirname(path).rstrip("/"))
 
 
 def has_usual_name(text: str) -> bool:
@@ -549,22 +552,22 @@ def has_usual_name(text: str) -> bool:
 
 def _missing_part(path: str) -> str:
     """What follows the last directory that exists."""
-    directory = os.path.dirname(path)
-    while directory.strip("/") and not os.path.isdir(directory):
-        directory = os.path.dirname(directory)
+    directory = os_path.dirname(path)
+    while directory != os_path.dirname(directory) and not os_path.isdir(directory):
+        directory = os_path.dirname(directory)
     return path.removeprefix(directory).lstrip("/")
 
 
 def _expanded(name: str) -> str:
-    return os.path.expanduser(name) if name.startswith("~/") else name
+    return os_path.expanduser(name) if name.startswith("~/") else name
 
 
 def _may_be_directory(text: str) -> bool:
     is_plain = len(text) <= MAX_NAME_CHARS and text.isprintable() and not glob.has_magic(text)
-    return is_plain and os.path.normpath(text) not in (".", "/", "//")
+    return is_plain and os_path.normpath(text) not in (".", "/", "//")
 
 
 def _with_quoted(texts: Collection[str]) -> set[str]:
     found = {one for one in texts if len(one) <= MAX_NAME_CHARS}
     found.update(*(_QUOTED().findall(one[: 64 * MAX_NAME_CHARS]) for one in texts))
-    return {one.removeprefix("file://") for one in found if "\0" not in one}
+    return {slashed(one.removeprefix("file://")) for one in found if "\0" not in one}

@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 from typing import Final
 
+from tiercluster.platforms.paths import os_path, slashed
+
 from .files import working_directory
 
 MAX_NAMES: Final = 10_000  # of a result's strings, so many are looked up
@@ -19,7 +21,7 @@ MAX_ENTRIES: Final = 10_000  # that are looked at below the directories which a 
 
 def _entries_below(directories: Iterable[str]) -> Iterator[str]:
     walk = chain.from_iterable(map(os.walk, directories))
-    paths = (os.path.join(top, name) for top, folders, names in walk for name in (*names, *folders))
+    paths = (os_path.join(top, name) for top, folders, names in walk for name in (*names, *folders))
     return islice(paths, MAX_ENTRIES)
 
 
@@ -37,18 +39,18 @@ def named_outputs(
         below: Gives the paths in some directories that the run may have written.
     """
     named = list(filter(_is_specific, dict.fromkeys(map(_fixed_part, islice(names, MAX_NAMES)))))
-    inside = below(filter(os.path.isdir, named))
+    inside = below(filter(os_path.isdir, named))
     return list(filter(is_written, dict.fromkeys(chain(named, inside))))
 
 
 def _fixed_part(name: str) -> str:
-    start, wildcard, _ = name.removeprefix("file://").partition("*")
-    return os.path.dirname(start) if wildcard else start
+    start, wildcard, _ = slashed(name.removeprefix("file://")).partition("*")
+    return os_path.dirname(start) if wildcard else start
 
 
 def _is_specific(path: str) -> bool:
     """Return whether a path exists, and is no directory such as ``/`` that holds the project."""
-    if not os.path.exists(path):
+    if not os_path.exists(path):
         return False
-    start = os.path.join(os.path.realpath(path), "")
-    return not os.path.join(working_directory(), "").startswith(start)
+    start = os_path.join(os_path.realpath(path), "")
+    return not os_path.join(working_directory(), "").startswith(start)

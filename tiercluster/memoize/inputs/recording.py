@@ -18,6 +18,7 @@ from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.file_names import may_name_file
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.platforms.files import open_for_writing
+from tiercluster.platforms.paths import is_remote, os_path, slashed
 
 from . import environment, files
 from .files import ABSENT, EMPTY, Listing
@@ -76,7 +77,7 @@ class Recording:
         self._real = files.RealPaths().__getitem__
         self._keyed = set(map(self._real, keyed))
         self._trees = {
-            name: tree for name, tree in list(watch.trees.items()) if not os.path.isfile(name)
+            name: tree for name, tree in list(watch.trees.items()) if not os_path.isfile(name)
         }
         self._began_ns = began_ns
         self._named_absent: list[str] = []
@@ -177,7 +178,7 @@ class Recording:
         if name := next(self._changed_inputs(), None):
             raise SerializationError(
                 f"the file {name} changed while it was running; if that cannot change the result, "
-                f"pass untracked=[{os.path.basename(name)!r}]"
+                f"pass untracked=[{os_path.basename(name)!r}]"
             )
 
     def _state_of(self, file: File) -> bytes:
@@ -204,7 +205,7 @@ class Recording:
             differences = files.stamps_below(start).items() ^ tree.stamps.items()
             for path in sorted({path for path, _ in differences}):
                 if files.suffix_of(path) not in tree.outputs and not self._watch.leaves_out(path):
-                    yield self._real(path), os.path.join(directory, os.path.relpath(path, start))
+                    yield self._real(path), os_path.join(directory, os_path.relpath(path, start))
 
     def _add_trees(self) -> None:
         """Add each directory, without the kinds of files that the run has written there.
@@ -235,7 +236,7 @@ class Recording:
             return is_missed and not self._names.shows_secret(read.name)
         if not stat.S_ISREG(read.status.st_mode) or self._is_made(path):
             return False
-        if read.status.st_ctime_ns > self._began_ns - TICK_NS and not os.path.exists(path):
+        if read.status.st_ctime_ns > self._began_ns - TICK_NS and not os_path.exists(path):
             return False  # a temporary file, which native code or another process has written
         if read.reader is Reader.USER or self._names.spells_out(read.name):
             return True
@@ -275,7 +276,7 @@ class Recording:
 
         A library also looks for its own files, and tries whether a private text is a path.
         """
-        is_file_name = self._names.is_in_code(name) or has_usual_name(os.path.basename(name))
+        is_file_name = self._names.is_in_code(name) or has_usual_name(os_path.basename(name))
         return self._is_near(path) and is_file_name
 
     def _may_have_missed(self, name: str) -> bool:
@@ -289,7 +290,7 @@ class Recording:
         return is_tested or (names.survives_failed_read and not names.is_only_in_record(name))
 
     def _add_if_absent(self, path: str, name: str) -> None:
-        is_own = os.path.exists(path) or path in self._watch.written or path in self._watch.made
+        is_own = os_path.exists(path) or path in self._watch.written or path in self._watch.made
         if not is_own and self._counts(path) and not self._names.shows_secret(name):
             self._files.setdefault(path, File(name))
 
@@ -301,12 +302,12 @@ class Recording:
         for name in sorted(self._watch.present):
             path = self._real(self._absolute(name))
             is_known = self._absolute(name) in listed or path in self._watch.written
-            if not is_known and self._counts(path) and os.path.exists(path):
+            if not is_known and self._counts(path) and os_path.exists(path):
                 self._files.setdefault(path, File(name, kind=Kind.PRESENCE))
 
     def _listed_names(self) -> Iterator[str]:
         for listing, names in self._listings.items():
-            yield from (os.path.join(listing.directory, name) for name in names)
+            yield from (os_path.join(listing.directory, name) for name in names)
 
     def _is_near(self, path: str) -> bool:
         return path.startswith((f"{self._watch.directory}/", self._surroundings.project or "\0"))
@@ -322,7 +323,7 @@ class Recording:
     def _is_made(self, path: str) -> bool:
         """Whether this is in a directory that the run has created, and so is its own work."""
         made = self._watch.made
-        return bool(made) and not made.isdisjoint((path, *map(str, PurePath(path).parents)))
+        return bool(made) and not made.isdisjoint((path, *map(slashed, PurePath(path).parents)))
 
     def _has_changed(self, path: str) -> bool:
         now = files.status_of(path)
@@ -435,7 +436,7 @@ class Recording:
         for suffix, of_suffix in found.items():
             yield Guess(Extent.SOME, of_suffix, [Listing(directory, listing.pattern + suffix)])
         if is_unseen and not found:
-            yield Guess(Extent.SOME, list(filter(os.path.isfile, paths)), [listing])
+            yield Guess(Extent.SOME, list(filter(os_path.isfile, paths)), [listing])
 
     def _is_explained(self, extent: Extent, paths: Set[str], exact: Set[str]) -> bool:
         """Whether the string has meant a file that Python has opened, that is in the key, or that
@@ -463,7 +464,7 @@ class Recording:
                 self._add_side_files(self._files.setdefault(path, found._replace(name=name)))
 
     def _counts(self, path: str) -> bool:
-        is_own = path in self._keyed or (self._is_made(path) and os.path.exists(path))
+        is_own = path in self._keyed or (self._is_made(path) and os_path.exists(path))
         return not (is_own or files.is_of_kernel(f"{path}/") or self._watch.leaves_out(path))
 
     def _is_output(self, path: str) -> bool:
@@ -496,13 +497,15 @@ class Recording:
             outputs[self._real(name)] = File(name, kind=Kind.FILE if is_kept else Kind.PRESENCE)
         if self._names.tests_existence:  # the next run may skip the download, and read this
             for path, name in list(self._watch.read_back.items()):
-                if self._names.covers(self._absolute(name)) and os.path.isfile(path):
+                if self._names.covers(self._absolute(name)) and os_path.isfile(path):
                     outputs[path] = File(name, (ABSENT,))
         texts = strings_in(result)
         if self._watch.written:  # only then is a bare word, which may be a directory, looked up
             texts += sorted(self._names.given)
         else:
             texts = list(filter(may_name_file, texts))
+        if not (self._watch.written or self._watch.commands) and any(map(is_remote, texts)):
+            texts = [text for text in texts if self._names.may_write or not is_remote(text)]
         if texts:
             for name in named_outputs(texts, self._is_written, self._written_below):
                 outputs[self._real(name)] = File(name)
@@ -517,13 +520,13 @@ class Recording:
 
     def _written_below(self, directories: Iterable[str]) -> Iterator[str]:
         for directory in directories:
-            start = os.path.join(self._real(directory), "")
+            start = os_path.join(self._real(directory), "")
             for path in self._watch.written - self._watch.appended:
                 if path.startswith(start):
-                    yield os.path.join(directory, path.removeprefix(start))
+                    yield os_path.join(directory, path.removeprefix(start))
 
     def _is_written(self, name: str) -> bool:
-        if not os.path.isfile(name) or self._watch.leaves_out(path := self._real(name)):
+        if not os_path.isfile(name) or self._watch.leaves_out(path := self._real(name)):
             return False
         return self._is_output(path) and not (path in self._watch.appended or self._is_log(path))
 
@@ -547,11 +550,11 @@ class Recording:
 
     def _links_in(self, name: str) -> Iterator[str]:
         """Yield the links on the way to a path, except those on the way to the program."""
-        for step in _upwards(os.path.normpath(name)):
+        for step in _upwards(os_path.normpath(name)):
             path = self._absolute(step)
             if self._real(path) == path or not is_specific(path):
                 return
-            if os.path.islink(path) and not self._surroundings.project.startswith(f"{path}/"):
+            if os_path.islink(path) and not self._surroundings.project.startswith(f"{path}/"):
                 yield step
 
     # --- the trace ------------------------------------------------------------------------------
@@ -616,8 +619,8 @@ class Recording:
         strict = [state, *also]
         lenient = [*strict, digest_of([]) if kind is Kind.LISTING else ABSENT]
         root, rest = self._rooted(name)
-        is_fixed = not os.path.isabs(name) or name.startswith(self._fixed_starts)
-        relative = "" if is_fixed else os.path.relpath(name, self._watch.directory or os.sep)
+        is_fixed = not os_path.isabs(name) or name.startswith(self._fixed_starts)
+        relative = "" if is_fixed else os_path.relpath(name, self._watch.directory or "/")
         if is_fixed:
             yield _input(kind, Root.NONE, name, pattern, strict)
         elif relative.partition("/")[0] not in self._first_segments:
@@ -633,10 +636,10 @@ class Recording:
         # 2. The same script in /b/project has the same key, but would read /b/data.csv.
         # 3. If only /a/data.csv were checked, it would get the result for that file.
         project = self._surroundings.project
-        is_outside = project and os.path.isabs(name) and root is not Root.PROJECT
+        is_outside = project and os_path.isabs(name) and root is not Root.PROJECT
         may_move = "__file__" in self._names.words or (self._has_own_start and not is_fixed)
         if is_outside and may_move:
-            beside = os.path.relpath(name, project)
+            beside = os_path.relpath(name, project)
             # If the code spells the first step down, a colleague who has nothing there must miss.
             first_step = next((step for step in beside.split("/") if step != os.pardir), "")
             is_of_home = root is Root.HOME and self._names.uses_home
@@ -652,7 +655,7 @@ class Recording:
     @cached_property
     def _roots(self) -> list[tuple[Root, str]]:
         project, home = map(self._surroundings.start_of, (Root.PROJECT, Root.HOME))
-        resolved = project and os.path.join(self._real(project), "")
+        resolved = project and os_path.join(self._real(project), "")
         return [(Root.PROJECT, project), (Root.PROJECT, resolved), (Root.HOME, home)]
 
     @cached_property
@@ -668,18 +671,18 @@ class Recording:
         return self._names.first_segments()
 
     def _absolute(self, name: str) -> str:
-        return os.path.normpath(os.path.join(self._watch.directory, name))
+        return os_path.normpath(os_path.join(self._watch.directory, name))
 
 
 def _upwards(path: str) -> Iterator[str]:
     """Yield a path and the directories above it, without the root."""
-    while os.path.basename(path):
+    while os_path.basename(path):
         yield path
-        path = os.path.dirname(path)
+        path = os_path.dirname(path)
 
 
 def _is_still(listing: Listing, names: Sequence[str]) -> bool:
-    return os.path.isdir(listing.directory) and listing.names() == names
+    return os_path.isdir(listing.directory) and listing.names() == names
 
 
 def _input(kind: Kind, root: Root, name: str, pattern: str, states: Iterable[bytes]) -> Input:

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import glob
 import os
-import platform
 import zlib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -29,6 +28,8 @@ from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.libraries import PYTHON, library_version
 from tiercluster.memoize.code.origins import portable
+from tiercluster.platforms.machines import host_name
+from tiercluster.platforms.paths import os_path, slashed, spellings_of
 from tiercluster.values.classes import class_named
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.sections import Buffer
@@ -120,9 +121,9 @@ class Input:
 
     @property
     def label(self) -> str:
-        name = os.path.join(self.root, os.fsdecode(self.name))
+        name = os_path.join(self.root, os.fsdecode(self.name))
         if self.kind is Kind.LISTING:
-            name = os.path.join(name, os.fsdecode(self.pattern))
+            name = os_path.join(name, os.fsdecode(self.pattern))
         return f"{self.kind} {name}".rstrip()
 
 
@@ -220,7 +221,7 @@ class Surroundings(NamedTuple):
     def place(self) -> bytes:
         """Tells this host and these directories from those of a colleague."""
         directories = map(os.fsencode, (self.project, files.working_directory()))
-        return digest_of([platform.node(), *directories])[:STATE_BYTES]
+        return digest_of([host_name(), *directories])[:STATE_BYTES]
 
     def spellings(self) -> frozenset[str]:
         """Return the starts of the paths that would be different for a colleague.
@@ -251,13 +252,13 @@ class Surroundings(NamedTuple):
             return fnmatchcase(thing, pattern)
         if thing.startswith("env:"):
             return fnmatchcase(thing, pattern) or fnmatchcase(thing.removeprefix("env:"), pattern)
-        if "/" not in pattern:
-            return fnmatchcase(os.path.basename(thing), pattern)
-        starts = (files.working_directory(), self.project or os.sep)
-        wholes = (os.path.join(glob.escape(one), os.path.expanduser(pattern)) for one in starts)
+        if "/" not in slashed(pattern):
+            return fnmatchcase(os_path.basename(thing), pattern)
+        starts = (files.working_directory(), self.project or "/")
+        wholes = (os_path.join(glob.escape(one), os_path.expanduser(pattern)) for one in starts)
         return any(
             fnmatchcase(thing, whole) or fnmatchcase(thing, f"{whole}/*")
-            for whole in map(os.path.normpath, wholes)
+            for whole in map(os_path.normpath, wholes)
         )
 
     def changed(self, inputs: Sequence[Input], *, if_unknown: bool = True) -> list[Input]:
@@ -322,17 +323,17 @@ class Surroundings(NamedTuple):
         return state
 
     def _target_of(self, link: str) -> bytes:
-        if not os.path.lexists(link):
+        if not os_path.lexists(link):
             return files.ABSENT
-        project = self.project and os.path.join(os.path.realpath(self.project), "")
-        return digest_of(portable(os.path.realpath(link), project))
+        project = self.project and os_path.join(os_path.realpath(self.project), "")
+        return digest_of(portable(os_path.realpath(link), project))
 
     def _is_left_out(self, recorded: Input) -> bool:
         """Return whether ``untracked``, which may have grown since the run, names an input."""
         if not self.untracked:
             return False
         if recorded.kind in ON_DISK:
-            return bool(self.untracked_by(os.path.abspath(self.path_of(recorded))))
+            return bool(self.untracked_by(os_path.abspath(self.path_of(recorded))))
         has_option = recorded.kind in (Kind.VARIABLE, Kind.SETTINGS, Kind.LIBRARY, Kind.SECRET)
         return has_option and bool(self.untracked_by(recorded.option))
 
@@ -342,7 +343,7 @@ class Surroundings(NamedTuple):
         return self.start_of(one.root) + os.fsdecode(one.name)
 
     def start_of(self, root: Root) -> str:
-        return self.project if root is Root.PROJECT else os.path.expanduser("~/")
+        return self.project if root is Root.PROJECT else os_path.expanduser("~/")
 
     def _listing(self, one: Input) -> Listing:
         return Listing(self.path_of(one), os.fsdecode(one.pattern))
@@ -378,7 +379,7 @@ ANYWHERE: Final = Surroundings("", frozenset(), dict)  # without a checkout or o
 
 
 def _tree(directory: str, suffixes: str) -> bytes | None:
-    if not os.path.isdir(directory):
+    if not os_path.isdir(directory):
         return files.ABSENT
     with suppress(NoValidator, SerializationError):
         return files.tree(directory, suffixes.split("/"))
@@ -389,10 +390,10 @@ def _tree(directory: str, suffixes: str) -> bytes | None:
 def _own_starts(project: str, home: str) -> frozenset[str]:
     starts = {home}
     if project:
-        for path in (project, os.path.realpath(project)):
+        for path in (project, os_path.realpath(project)):
             segments = path.rstrip("/").split("/")  # the first is empty, or a drive
             starts.add("/".join(segments[: 3 if len(segments) > 3 else 2]) + "/")
-    return frozenset(starts - {"/"})
+    return frozenset(text for start in starts - {"/"} for text in spellings_of(start))
 
 
 def holds_path(starts: frozenset[str], value: Any, buffers: Sequence[Buffer]) -> bool:

@@ -38,6 +38,7 @@ from tiercluster.memoize.code.origins import (
     is_users_frame,
 )
 from tiercluster.memoize.hashing.clients import note_received
+from tiercluster.platforms.paths import os_path, route_tests_through_stat, slashed
 
 from . import environment, files
 from .files import Listing
@@ -167,7 +168,7 @@ class Watch:
             raise self.bug
 
     def note_read(self, name: str, reader: Reader, *, is_database: bool = False) -> None:
-        path = os.path.realpath(name)
+        path = os_path.realpath(name)
         if path in self.written and path not in self.appended:
             self.read_back[path] = self._from_start(name)
         elif known := self.read.get(path):
@@ -179,7 +180,7 @@ class Watch:
             )
 
     def note_write(self, name: str, *, is_append: bool = False) -> None:
-        path = os.path.realpath(name)
+        path = os_path.realpath(name)
         if path in self.read:
             self.rewritten.add(path)
         elif path not in self.written and self._has_room(len(self.written)):
@@ -202,14 +203,14 @@ class Watch:
             self.note_directory(name)  # native code may make it
             stamps = {}
             with suppress(SerializationError):  # `recording` will report that
-                stamps = files.stamps_below(os.path.abspath(name))
+                stamps = files.stamps_below(os_path.abspath(name))
             self.trees[from_start] = Tree(stamps, set())
         if tree := self.trees.get(from_start):
             tree.outputs.update(filter(None, outputs))
 
     def note_directory(self, name: str) -> None:
-        if not os.path.exists(name) and self._has_room(len(self.made)):
-            self.made.add(os.path.realpath(name))
+        if not os_path.exists(name) and self._has_room(len(self.made)):
+            self.made.add(os_path.realpath(name))
 
     def note_listing(self, listing: Listing, reader: Reader) -> None:
         """List it now, since a file that arrives later is one that the run has not seen."""
@@ -241,7 +242,7 @@ class Watch:
 
     def _from_start(self, name: str) -> str:
         has_moved = files.working_directory() != self.directory
-        return os.path.abspath(name) if has_moved else os.path.normpath(name)
+        return os_path.abspath(name) if has_moved else os_path.normpath(name)
 
 
 # --- which runs a thread works for, the innermost first -------------------------------------------
@@ -271,7 +272,7 @@ def is_watched() -> bool:
 def watches_of_file(name: str) -> Iterator[Watch]:
     """The runs for which this counts. What a function leaves out, its callers leave out, too."""
     watches = _watches()
-    return _watches_of(os.path.abspath(name), watches) if watches else iter(())
+    return _watches_of(os_path.abspath(name), watches) if watches else iter(())
 
 
 def watches_of_variable(name: str) -> Iterator[Watch]:
@@ -361,6 +362,7 @@ def _reader_of(name: str, frame: FrameType | None) -> Reader | None:
 
 @lru_cache(MAX_MODULES)
 def _role_of(file: str) -> Literal["cache", "loop", "machinery", "standard", "reader"]:
+    file = slashed(file)
     if file.startswith(THIS_LIBRARY):
         return "cache"
     if file.endswith(_EVENT_LOOP):
@@ -376,7 +378,7 @@ def _is_standard(file: str) -> bool:
 
 def _is_within(frame: FrameType | None, functions: Sequence[str]) -> bool:
     """Whether the frame works for one of these functions of the standard library."""
-    while frame is not None and _is_standard(frame.f_code.co_filename):
+    while frame is not None and _is_standard(slashed(frame.f_code.co_filename)):
         if frame.f_code.co_name in functions:
             return True
         frame = frame.f_back
@@ -406,7 +408,7 @@ def _on_open(frame: FrameType, path: Any, mode: object, flags: int) -> None:
 def _on_connect(frame: FrameType, database: Any) -> None:
     name = os.fsdecode(database)
     if name.startswith("file:"):
-        name = unquote(urlsplit(name).path)
+        name = slashed(unquote(urlsplit(name).path))
     if name not in ("", ":memory:") and (reader := _reader_at(frame)):
         for watch in watches_of_file(name):
             watch.note_read(name, reader, is_database=True)
@@ -418,6 +420,11 @@ def _on_rename(frame: FrameType, source: Any, target: Any, *descriptors: object)
             watch.note_write(name)
 
 
+def _on_copy(frame: FrameType, source: Any, target: Any, flags: object) -> None:
+    _on_open(frame, source, None, os.O_RDONLY)
+    _on_open(frame, target, None, os.O_WRONLY | os.O_TRUNC)
+
+
 def _on_mkdir(frame: FrameType, path: Any, *options: object) -> None:
     for watch in _watches():
         watch.note_directory(os.fsdecode(path))
@@ -425,7 +432,7 @@ def _on_mkdir(frame: FrameType, path: Any, *options: object) -> None:
 
 def _on_listdir(frame: FrameType, path: Any) -> None:
     if not _is_within(frame, _GLOBS):  # which cares only about the names that match
-        _note_listing(frame, Listing(os.fsdecode(path or "."), "*"))
+        _note_listing(frame, Listing(slashed(os.fsdecode(path or ".")), "*"))
 
 
 def _on_glob(
@@ -451,7 +458,7 @@ def _note_listing(frame: FrameType, listing: Listing) -> None:
 def _on_popen(frame: FrameType, executable: object, arguments: Any, *options: object) -> None:
     if _reader_at(frame) is Reader.USER:
         listed = arguments if isinstance(arguments, list | tuple) else [arguments]
-        texts = [*map(os.fsdecode, listed)]
+        texts = [slashed(os.fsdecode(argument)) for argument in listed]
         words = [word.strip("'\"") for text in texts for word in text.replace("=", " ").split()]
         for watch in _watches():
             if len(watch.commands) < MAX_WATCHED:
@@ -483,6 +490,7 @@ _HANDLERS: dict[str, Callable[..., None]] = {
     "open": _on_open,
     "sqlite3.connect": _on_connect,
     "os.rename": _on_rename,
+    "_winapi.CopyFile2": _on_copy,  # `shutil.copy2` on Windows
     "os.mkdir": _on_mkdir,
     "os.listdir": _on_listdir,
     "os.scandir": _on_listdir,
@@ -604,9 +612,9 @@ def _on_present(name: str) -> None:
 def _on_absent(frame: FrameType, name: str, descriptor: int | None) -> None:
     if is_in_library(name) or _is_within(frame, _GLOBS + _RESOLVERS):
         return
-    if descriptor is not None and not os.path.isabs(name):
+    if descriptor is not None and not os_path.isabs(name):
         directory = _opened_as(descriptor)
-        name = directory and os.path.join(directory, name)
+        name = directory and os_path.join(directory, name)
     if name and (reader := _reader_at(frame)):
         for watch in watches_of_file(name):
             watch.note_absent(name, reader)
@@ -617,7 +625,7 @@ def _opened_as(descriptor: int) -> str:
     status = os.fstat(descriptor)
     for watch in _watches():
         for path, read in list(watch.read.items()):
-            if read.status and os.path.samestat(read.status, status):
+            if read.status and os_path.samestat(read.status, status):
                 return path
     return ""
 
@@ -754,3 +762,6 @@ def _install() -> None:
     threads.start = _watching_thread(threads.start)
     pools: Any = ThreadPoolExecutor
     pools.submit = _watching_job(pools.submit)
+
+
+route_tests_through_stat()  # before any key is made, since these functions may be globals in it

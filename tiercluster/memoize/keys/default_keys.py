@@ -12,7 +12,6 @@ delete it.
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -60,6 +59,7 @@ from tiercluster.memoize.reach.reach import (
     log_parameters,
     reach_of,
 )
+from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import module_of
 from tiercluster.values.keys import Key
 
@@ -304,7 +304,7 @@ class DefaultKeys:
             return ()
         hashed = tuple(self._tracking.hash_by)
         return tuple(
-            f"{os.path.abspath(value)}/"
+            f"{os_path.abspath(value)}/"
             for name, value in self._parameters.by_name(call.args, call.kwargs).items()
             if issubclass(type(value), str | PurePath) and str(value) not in ("", ".")
             if name in self._tracking.ignored or issubclass(type(value), hashed)
@@ -384,7 +384,7 @@ class DefaultKeys:
         for outside in _outsides(call):
             for path in outside.paths():
                 paths[path] = True
-                if not os.path.exists(path):
+                if not os_path.exists(path):
                     self._caveats.add(
                         Caveat(
                             "depends on the file {}, which does not exist",
@@ -402,7 +402,7 @@ class DefaultKeys:
         call.inputs = inputs
         call.files = found
         call.trees = [path for path in call.paths if not paths[path] and path not in found]
-        call.absent = [path for path in paths if path not in found and not os.path.isdir(path)]
+        call.absent = [path for path in paths if path not in found and not os_path.isdir(path)]
         call.add_file_time(cpu_time() - began)
         return self._with_key(call)
 
@@ -839,7 +839,7 @@ def _outsides(call: Call) -> Iterable[Outside]:
 
 def _is_output(path: str, before: Call, after: Call, watch: Watch) -> bool:
     """Whether the function has made this file or directory, which differs after the call."""
-    real = os.path.realpath(path)
+    real = os_path.realpath(path)
     if real in watch.written:
         return path in after.files
     # Native code writes unseen, so a new file is taken for the function's own if it was given that

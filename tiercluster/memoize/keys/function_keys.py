@@ -13,7 +13,6 @@ the user decides what the result depends on. See docs/decisions/0030-cached-func
 from __future__ import annotations
 
 import inspect
-import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from string import Formatter
@@ -28,6 +27,7 @@ from tiercluster.memoize.code.origins import innermost
 from tiercluster.memoize.code.projects import Home
 from tiercluster.memoize.inputs.traces import ANYWHERE, Surroundings
 from tiercluster.memoize.reach.reach import Tracking, fingerprint
+from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import module_of
 from tiercluster.values.keys import Key, decode_text, encode_key, encode_text
 from tiercluster.values.limits import MAX_KEY_BYTES
@@ -241,7 +241,7 @@ def _prefix(name: str, function: Callable[..., Any], home: str) -> str:
     code = getattr(innermost(function), "__code__", None)
     body = analyze(code).digest if code and name.endswith("<lambda>") else None
     if home or body:
-        place = re.sub(r"[^\w.-]", "_", os.path.basename(home))
+        place = re.sub(r"[^\w.-]", "_", os_path.basename(home))
         name += f"@{place}{'-' if place else ''}{digest_of([home, body]).hex()[:12]}"
     return re.sub(r"[{}:]", "_", name) + ":"
 

@@ -44,6 +44,7 @@ from tiercluster.memoize.inputs.traces import (
     Trace,
     unpacked,
 )
+from tiercluster.platforms.paths import is_remote, os_path
 from tiercluster.store.steps import FileWork, Procedure
 from tiercluster.values.keys import encode_key
 from tiercluster.values.signed import VARIABLE
@@ -61,7 +62,7 @@ _OF_ANY_DIRECTORY = frozenset(f"*{suffix}" for suffix in ("", *NATIVE_SUFFIXES))
 _OF_ANY_PICKLE = (Kind.PICKLED, PYTHON.encode())  # default keys show that version anyway
 _OF_FILES = (Kind.FILE, Kind.OUTLINE)
 # The standard library reads these public tables for the user's code.
-_TIME_ZONES = tuple(os.path.join(directory, "") for directory in zoneinfo.TZPATH)
+_TIME_ZONES = tuple(os_path.join(directory, "") for directory in zoneinfo.TZPATH)
 _MEDIA_TYPES = re.compile(r"/etc/(\w+/)?mime\.types")
 _TEMPLATE = re.compile(r".*(\{\}|[*?]).*\.\w+")  # without a suffix, it may be any message
 
@@ -213,7 +214,7 @@ class _Named:
     def __init__(self, default: DefaultKeys, call: Call, inputs: Sequence[Input]) -> None:
         self._surroundings = default.surroundings_of(call)
         self._inputs = inputs
-        self._trees = set(map(os.path.abspath, call.trees))
+        self._trees = set(map(os_path.abspath, call.trees))
         self._names = default.names_of(call, ())
         asked = {os.fsdecode(one.name) for one in inputs if one.kind is Kind.VARIABLE}
         self._variables = self._named_among(asked) if asked else asked
@@ -291,8 +292,8 @@ class _Named:
             return True
         if path.startswith(_TIME_ZONES) or _MEDIA_TYPES.fullmatch(path):
             return True
-        directory, name = os.path.split(os.fsdecode(one.name))
-        is_open = self._is_spelled(directory) and not _holds_home(os.path.dirname(path))
+        directory, name = os_path.split(os.fsdecode(one.name))
+        is_open = self._is_spelled(directory) and not _holds_home(os_path.dirname(path))
         matches = not name.startswith(".") and any(map(partial(fnmatchcase, name), self._templates))
         return (is_open and matches) or path in self._listed
 
@@ -316,9 +317,11 @@ class _Named:
         """Its absolute path. Empty for a file of the kernel, which may have no end, and for a
         detour such as ``private/../data``, which would test for the first directory."""
         name = os.fsdecode(one.name)
-        whole = os.path.join(files.working_directory(), self._surroundings.path_of(one))
-        path = os.path.normpath("/" + whole.lstrip("/"))
-        is_direct = "\0" not in name and name in ("", os.path.normpath(name))
+        whole = os_path.join(files.working_directory(), self._surroundings.path_of(one))
+        path = os_path.normpath(re.sub("^/+", "/", whole))
+        is_direct = (
+            "\0" not in name and name in ("", os_path.normpath(name)) and not is_remote(name)
+        )
         return path if is_direct and not files.is_of_kernel(f"{path}/") else ""
 
     def _is_named(self, one: Input, path: str) -> bool:
@@ -350,5 +353,5 @@ class _Named:
 def _holds_home(directory: str) -> bool:
     """Whether this is the home or above it, and the program does not work there. Most paths lead
     through these, so spelling them out names nothing in them."""
-    is_above = os.path.expanduser("~/").startswith(os.path.join(directory, ""))
+    is_above = os_path.expanduser("~/").startswith(os_path.join(directory, ""))
     return is_above and directory != files.working_directory()

@@ -20,6 +20,7 @@ from typing import Any, Final
 from tiercluster.common.credentials import PREFIX
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.hashing.secrets import CURSOR, LOGIN_COOKIE, NOT_THE_SECRET, is_secret
+from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import attributes
 
 from .pickling import Dump
@@ -83,7 +84,7 @@ def _is_secret_variable(name: str, value: str) -> bool:
     is_distinctive = _KEY().fullmatch(value) or _STRONG_PASSWORD().fullmatch(value)
     if not is_distinctive or name.endswith(NOT_THE_SECRET):
         return False
-    return is_secret(name, value) and not os.path.exists(value)
+    return is_secret(name, value) and not os_path.exists(value)
 
 
 def _has_session_in_jar(dump: Dump) -> bool:

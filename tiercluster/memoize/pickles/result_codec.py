@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import islice
+from itertools import filterfalse, islice
 from stat import S_ISDIR, S_ISREG
 from typing import Any, Final, NamedTuple
 
@@ -28,6 +28,7 @@ from tiercluster.memoize.code.origins import is_users
 from tiercluster.memoize.inputs.files import status_of
 from tiercluster.memoize.inputs.outputs import named_outputs
 from tiercluster.memoize.inputs.traces import ANYWHERE, Input, Kind, Root, version_input
+from tiercluster.platforms.paths import SEPARATORS, is_remote, os_path
 from tiercluster.values import signed
 from tiercluster.values.classes import WouldBeLost, current_scope, module_of
 from tiercluster.values.sections import Buffer
@@ -46,7 +47,7 @@ _RETURN_DATA = (
     "which every reader of the cache would get. Return only the data, such as response.json(), "
     "without the request, session or client"
 )
-_READABLE = lazy_pattern(r"[\w ./*+=@,~()-]{3,}")
+_READABLE = lazy_pattern(rf"[\w .{re.escape(SEPARATORS)}*+=@,~()-]{{3,}}")
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 
 
@@ -210,10 +211,10 @@ def _inputs_of(dump: pickling.Dump) -> Iterator[Input]:
         yield version_input(Kind.PICKLED, name)
     scope = current_scope.get()
     since = (scope.began_at if scope else time.time()) - CLOCK_LAG_S
-    names = filter(may_name_file, _strings_in(dump.texts))
+    names = filterfalse(is_remote, filter(may_name_file, _strings_in(dump.texts)))
     for path in named_outputs(names, partial(_has_changed, since)):
         # Hashing a file here would block an event loop.
-        kind = Kind.FILE if os.path.isdir(path) else Kind.OUTLINE
+        kind = Kind.FILE if os_path.isdir(path) else Kind.OUTLINE
         yield ANYWHERE.as_it_is(Input(kind, Root.NONE, os.fsencode(path)))
 
 

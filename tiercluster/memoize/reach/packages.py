@@ -23,6 +23,8 @@ from blake3 import blake3
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.libraries import locations_of
 from tiercluster.memoize.code.origins import MAX_MODULES, file_of, globals_in, is_users, module_name
+from tiercluster.platforms.paths import os_path, slashed
+from tiercluster.platforms.portable import system
 from tiercluster.values.classes import SCRIPT, module_of
 
 from .variables import Guards
@@ -207,7 +209,7 @@ def _text_naming(package: str, path: str, stamp: object) -> str:
 
 @lru_cache(MAX_SOURCES)
 def _file_digest(path: str, stamp: object) -> bytes:
-    return blake3(_content(path)).digest()
+    return blake3(_content(path).replace(b"\r\n", b"\n")).digest()  # as Python reads it
 
 
 def _content(path: str) -> bytes:
@@ -218,7 +220,7 @@ def _content(path: str) -> bytes:
 
 def _stamp(path: str) -> tuple[int, int, int]:
     with suppress(OSError):
-        status = os.stat(path)
+        status = system.stat(path)
         return status.st_size, status.st_mtime_ns, status.st_ctime_ns
     return 0, 0, 0
 
@@ -230,10 +232,10 @@ def _size_bytes(locations: tuple[str, ...]) -> int:
 
 def _files(locations: Collection[str]) -> Iterator[tuple[str, str]]:
     """The name within the package and the path of each Python file."""
-    for root in map(os.path.normpath, locations):
-        if not os.path.isdir(root):
+    for root in map(os_path.normpath, locations):
+        if not os_path.isdir(root):
             yield "", root
         for directory, below, names in os.walk(root):
             below[:] = [name for name in below if name.isidentifier() and name != "__pycache__"]
-            paths = (f"{directory}/{name}" for name in names if name.endswith(".py"))
+            paths = (f"{slashed(directory)}/{name}" for name in names if name.endswith(".py"))
             yield from ((path.removeprefix(root), path) for path in paths)

@@ -11,7 +11,6 @@ guards fails. See docs/decisions/0063-what-a-function-reads.md.
 
 from __future__ import annotations
 
-import os
 import sys
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
@@ -64,6 +63,7 @@ from tiercluster.memoize.hashing.fingerprints import (
 from tiercluster.memoize.hashing.models import is_model
 from tiercluster.memoize.inputs.depends_on import Outside
 from tiercluster.memoize.inputs.named_files import may_write, strings_in
+from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import SCRIPT, attributes, module_of, package_of
 from tiercluster.values.shapes import library_name
 
@@ -709,7 +709,7 @@ class _Walk:
         self._labels.modules |= summary.modules
         self._found.words |= summary.words
         if "__file__" in summary.words and (file := file_of(variable.known)):
-            self._found.directories.add(os.path.dirname(file))
+            self._found.directories.add(os_path.dirname(file))
         for package in summary.packages:
             self._add_sources(package)
         return summary.links | dict(imported_by(summary, sources, self._guards))
@@ -893,7 +893,7 @@ class _Walk:
             and not is_log
             and issubclass(type(base := static_attribute(value, use.path)), Path)
         ):
-            self._found.paths.add(os.path.join(base, *use.joined))
+            self._found.paths.add(os_path.join(base, *use.joined))
         self._uses[label].add(use)
         if use.route and is_plain(value, use.route[0]):
             reader = _Reader(owner, use.name, label, getter, context, is_log)
@@ -934,7 +934,7 @@ class _Walk:
         if module_name(known) == SCRIPT:
             self._scripts.add(id(known))
         if use.name in ("__file__", "__package__") and (file := file_of(known)):
-            self._found.directories.add(os.path.dirname(file))
+            self._found.directories.add(os_path.dirname(file))
         if use.name in _MODULE_NOTES or _is_untracked(context, name, getter()):
             return None
         self._warn_of_lookup(known, getter(), use)

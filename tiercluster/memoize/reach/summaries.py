@@ -8,7 +8,6 @@ depends on no cached function, so one serves them all until the variable changes
 from __future__ import annotations
 
 import dis
-import os
 import re
 import sys
 from collections import defaultdict, deque
@@ -40,6 +39,7 @@ from tiercluster.memoize.hashing.columns import LEAVES, SCALARS
 from tiercluster.memoize.hashing.fingerprints import StandsFor, own_attribute
 from tiercluster.memoize.hashing.models import is_model
 from tiercluster.memoize.inputs.named_files import strings_in, uses_files
+from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import attributes, module_of
 from tiercluster.values.shapes import library_name
 
@@ -119,7 +119,7 @@ class Summary:
             if type(value) is not str or not may_name_file(value):
                 return value
             self.strings.add(value)
-            return self._other(value) if os.path.isabs(value) else value
+            return self._other(value) if os_path.isabs(value) else value
         if not levels or (_is_cache(name) and not callable(value)):
             self.skipped.append((name, value))
             return None

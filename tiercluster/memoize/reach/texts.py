@@ -5,7 +5,6 @@ A name that is found here by mistake can only make the function recompute too of
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
@@ -19,6 +18,7 @@ from tiercluster.memoize.code.libraries import locations_of
 from tiercluster.memoize.code.origins import globals_in, is_users_package, module_name
 from tiercluster.memoize.hashing.fingerprints import own_attribute
 from tiercluster.memoize.hashing.states import is_proxy
+from tiercluster.platforms.paths import os_path
 
 _NAME = re.compile(r"(?<![\w.])[^\W\d]\w*(?:\.\w+)*")
 _TABLE = r'"?\w+"?(?:\s+(?:as\s+)?\w+)?'  # with its alias
@@ -137,13 +137,13 @@ def imports_in(texts: Iterable[str]) -> Iterator[Import]:
 def _definition_at(parts: list[str]) -> Import | None:
     for path in locations_of(parts[0]):
         at = 1
-        while os.path.isdir(path) and at < len(parts) - 1:
-            inner = os.path.join(path, parts[at])
-            if not (os.path.isdir(inner) or os.path.exists(inner := f"{inner}.py")):
+        while os_path.isdir(path) and at < len(parts) - 1:
+            inner = os_path.join(path, parts[at])
+            if not (os_path.isdir(inner) or os_path.exists(inner := f"{inner}.py")):
                 break
             path = inner
             at += 1
-        file = Path(path, "__init__.py") if os.path.isdir(path) else Path(path)
+        file = Path(path, "__init__.py") if os_path.isdir(path) else Path(path)
         name = parts[at]
         defined = rf"(?m)^(?:(?:async )?def |class |from .* import .*\b)?{name}\b".encode()
         if re.search(defined, file.read_bytes()):

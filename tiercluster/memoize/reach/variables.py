@@ -46,6 +46,7 @@ from tiercluster.memoize.hashing.fingerprints import (
     singleton_name,
 )
 from tiercluster.memoize.hashing.states import State, is_proxy, is_record, is_standard
+from tiercluster.platforms.paths import slashed, spellings_of
 from tiercluster.values.classes import module_of, native_base, package_of
 from tiercluster.values.shapes import library_name
 
@@ -251,7 +252,7 @@ class Reading(Description):
     def _portable(self, text: str) -> str:
         if (name := portable(text, self._checkout)) is text:
             return text
-        self.paths.append(text)  # it was built from ``__file__``
+        self.paths.append(slashed(text))  # it was built from ``__file__``
         return f"\0in the checkout{name}"
 
     def _described(self, value: Any, levels: int) -> Any:
@@ -262,13 +263,13 @@ class Reading(Description):
     def _digest_of_leaves(self, leaves: list[Any], kinds: set[type]) -> bytes:
         if self._checkout and str in kinds:
             texts = leaves if len(kinds) == 1 else filter(str.__instancecheck__, leaves)
-            if any(map(str.startswith, texts, repeat(self._checkout[:-1]))):
+            if any(map(str.startswith, texts, repeat(spellings_of(self._checkout[:-1])))):
                 leaves = [self._portable(leaf) if type(leaf) is str else leaf for leaf in leaves]
         return super()._digest_of_leaves(leaves, kinds)
 
     def _takes_as_plain(self, rows: list[Any], containers: list[Any]) -> bool:
-        checkout = self._checkout[:-1].encode(errors="surrogatepass")
-        if self._checkout and checkout in plain_memory(rows):
+        starts = (text.encode(errors="surrogatepass") for text in spellings_of(self._checkout[:-1]))
+        if self._checkout and any(map(plain_memory(rows).__contains__, starts)):
             return False
         self._guard_plain(containers)
         return True

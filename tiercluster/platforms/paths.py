@@ -1,0 +1,74 @@
+"""One spelling of paths on all systems, so that they derive the same keys and traces.
+
+`os_path` is `os.path`, except that its results have forward slashes on Windows, too. `slashed`
+gives that spelling to a path that comes from anywhere else.
+"""
+
+from __future__ import annotations
+
+import genericpath
+import os
+import sys
+from types import BuiltinFunctionType, ModuleType
+
+if sys.platform == "win32":
+    from . import windows_paths
+
+    os_path = windows_paths
+    slashed = windows_paths.slashed
+    SEPARATORS = "/\\:"
+    SHARED_TEMP = slashed(os.environ.get("TEMP", "C:/Temp"))
+    DEVICE_FOLDERS: tuple[str, ...] = ("//./",)
+    SOFTWARE_FOLDERS: tuple[str, ...] = (
+        os_path.join(os_path.realpath(os.environ.get("SYSTEMROOT", "C:/Windows")), ""),
+        os_path.join(os.environ.get("PROGRAMFILES", "C:/Program Files"), ""),
+        *(os_path.join(sys.base_prefix, name, "") for name in ("DLLs", "Lib", "Library")),
+    )
+    # A swap, so that two modules never get the same name.
+    POSIX_NAMES = {
+        "nt": "posix",
+        "ntpath": "posixpath",
+        "posixpath": "ntpath",
+        "WindowsPath": "PosixPath",
+    }
+else:
+    os_path = os.path
+    slashed = os.fspath
+    SEPARATORS = "/"
+    SHARED_TEMP = "/tmp"
+    DEVICE_FOLDERS = ("/proc/", "/sys/", "/dev/")
+    SOFTWARE_FOLDERS = ("/etc/", "/run/", "/bin/", "/sbin/", "/lib/", "/System/", "/Library/")
+    POSIX_NAMES: dict[str, str] = {}
+
+
+def spellings_of(path: str) -> tuple[str, ...]:
+    """Return the ways in which a program may spell an absolute path that is `slashed`."""
+    if sys.platform != "win32":
+        return (path,)
+    drives = path, path[:1].lower() + path[1:]
+    return *drives, *(text.replace("/", "\\") for text in drives)
+
+
+def is_remote(path: str) -> bool:
+    """Return whether a lookup would log in to a host, as that of ``//host/a`` does on Windows."""
+    return sys.platform == "win32" and slashed(path).startswith(("//", "/??/"))
+
+
+def route_tests_through_stat() -> None:
+    """Make `os.path.exists` and its like call `os.stat`, as they do on all other systems.
+
+    Since Python 3.12 they are written in C on Windows, where no wrapper of `os.stat` sees them.
+    Python's own portable versions replace them, also in the modules that have imported them.
+    """
+    if sys.platform != "win32":
+        return
+    portable = {
+        native: getattr(genericpath, name)
+        for name in ("exists", "lexists", "isfile", "isdir", "islink")
+        if type(native := getattr(os.path, name)) is BuiltinFunctionType
+    }
+    for module in list(sys.modules.values()):
+        if type(module) is ModuleType and module is not os_path:
+            for name, value in list(vars(module).items()):
+                if type(value) is BuiltinFunctionType and value in portable:
+                    setattr(module, name, portable[value])
