@@ -81,6 +81,7 @@ nav:
   - How-to guides:
       - On your laptop:
           - Running without a cluster: local.md
+          - Windows: windows.md
           - Caching functions: caching-functions.md
           - Caching batches: batches.md
           - Using the client: client.md
@@ -115,6 +116,7 @@ nav:
           - Client: api-client.md
           - AsyncClient: api-async-client.md
           - Local cache: api-local.md
+          - Windows: windows.md
           - Cached functions: api-functions.md
           - Archives: api-archives.md
           - Locks, pipelines and files: api-objects.md

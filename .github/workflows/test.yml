@@ -21,3 +21,18 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - run: ./dev test
+
+  windows:  # nodes do not run there, so the tests use a cluster in memory
+    runs-on: windows-latest
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.14"]
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: ${{ matrix.python }}
+      - run: python -m pip install -c constraints.txt -r tests/windows/requirements.txt -e .
+      - run: python -m pytest "@tests/windows/suite.txt"

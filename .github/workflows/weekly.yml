@@ -42,6 +42,12 @@ jobs:
           python-version: "3.11"
       - run: sudo apt-get update
       - run: sudo apt-get install -y nftables redis-server memcached etcd-server etcd-client prometheus jq python3-venv
+      - if: matrix.stage == 'windows'
+        uses: mamba-org/setup-micromamba@v2
+      - if: matrix.stage == 'windows'
+        run: |
+          sudo apt-get install -y --no-install-recommends wine wine64
+          sudo ln -s "$MAMBA_EXE" /usr/local/bin/micromamba
       - run: ./dev python -m pip install -c constraints.txt -e '.[bench]' kubernetes-validate
       - if: matrix.stage == 'object-store'
         run: |

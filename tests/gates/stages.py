@@ -207,6 +207,13 @@ WEEKLY = [
         subject=("tiercluster/client/archives/", "tiercluster/cli/admin/archives.py"),
     ),
     Stage(
+        "windows",
+        ("windows/",),
+        workers=1,  # the tests share their installations
+        timeout_s=LONG_S,
+        subject=(*FUNCTIONS, "tiercluster/cluster/", "tiercluster/embedded/", "tiercluster/store/"),
+    ),
+    Stage(
         "commands",
         ("integration/test_benchmarks.py", "integration/test_checkout_commands.py"),
         timeout_s=LONG_S,

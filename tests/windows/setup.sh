@@ -15,7 +15,10 @@ uv pip install --quiet --target python/Lib/site-packages --python-platform windo
     --python-version "$version" --constraints "$project/constraints.txt" \
     --requirements "$project/pyproject.toml" --requirements "$project/tests/windows/requirements.txt"
 echo "Z:$project" > python/Lib/site-packages/project.pth
-rm -f python/DLLs/_wmi.pyd  # it crashes Wine 8, and `platform` can do without it
+
+# Wine 8 crashes in these two, and the standard library can do without them.
+rm -f python/DLLs/_wmi.pyd
+echo 'import _winapi; vars(_winapi).pop("CopyFile2", None)' > python/Lib/site-packages/wine.pth
 
 # Rust's standard library takes random bytes from a DLL that Wine 8 lacks. This stand-in only
 # forwards that function to its predecessor, RtlGenRandom.

@@ -1,0 +1,1 @@
+"""The tests under Wine, and the list of tests that run on Windows."""
