@@ -18,7 +18,12 @@ UV = (sys.executable, "-m", "uv")
 LOCK = ROOT / "constraints.txt"
 STEP_S = 900.0
 # Keys are derived from bytecode and from the inside of objects, which each Python changes.
-SENSITIVE_TESTS = ("tests/unit/memoize", "tests/unit/platforms", "tests/unit/values")
+SENSITIVE_TESTS = (
+    "tests/unit/memoize",
+    "tests/unit/platforms",
+    "tests/unit/values",
+    "tests/upgrade",
+)
 LISTED_SKIP = re.compile(  # these libraries take gigabytes for each Python
     "could not import '(torch|xarray|sentence_transformers|streamlit)|pathlib was rewritten"
 )

@@ -1,5 +1,6 @@
-"""Archive a directory of this version: ``./dev python -m tests.upgrade node|local``.
+"""Archive what this version stores: ``./dev python -m tests.upgrade results|node|local``.
 
+First run ``results`` with each supported Python, since the two directories include those results.
 Never replace the archive of a release.
 """
 
@@ -18,6 +19,7 @@ from tiercluster.tiermap.raft.files import RESERVE_FILE
 
 from .contents import store
 from .releases import HERE, node_on
+from .results import PYTHON, SECRET, run_job
 
 # The node takes a Raft snapshot early, and seems to run in another boot than any reader.
 PRELUDE = """\
@@ -29,22 +31,36 @@ shard.boot_id = lambda: "another boot"
 """
 
 
+def _archive_results() -> None:
+    name = f"results-{tiercluster.__version__}-{PYTHON}"
+    with tempfile.TemporaryDirectory() as place, tiercluster.local(place) as cache:
+        run_job(place)
+        (HERE / f"{name}.json").write_text(run_job(place))
+        tiercluster.export_archive(cache, HERE / f"{name}.zip")
+
+
+def _fill(cache: tiercluster.Client) -> None:
+    store(cache)
+    for path in sorted(HERE.glob(f"results-{tiercluster.__version__}-*.zip")):
+        tiercluster.import_archive(cache, path)
+
+
 def _of_node(place: Path) -> Path:
     data = place / "node"
     with (
         node_on(data, PRELUDE) as address,
-        tiercluster.Client(address, persist=True, timeout=WAIT_TIMEOUT_S) as cache,
+        tiercluster.Client(address, persist=True, hmac_key=SECRET, timeout=WAIT_TIMEOUT_S) as cache,
     ):
         api_of(cache).values.max_entry_bytes = 2**20  # so that a small archive has a large value
-        store(cache)
+        _fill(cache)
     assert (data / "raft/snapshot").exists()
     (data / "raft" / RESERVE_FILE).unlink()
     return data
 
 
 def _of_local_cache(place: Path) -> Path:
-    with tiercluster.local(place, size="64MiB", persist=True) as cache:
-        store(cache)
+    with tiercluster.local(place, size="64MiB", persist=True, hmac_key=SECRET) as cache:
+        _fill(cache)
     data = LocalDirectory(place).path / "store"
     (data / "reserve").unlink()
     return data
@@ -53,8 +69,11 @@ def _of_local_cache(place: Path) -> Path:
 def main() -> None:
     makers = {"node": _of_node, "local": _of_local_cache}
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("kind", choices=makers)
+    parser.add_argument("kind", choices=["results", *makers])
     kind = parser.parse_args().kind
+    if kind == "results":
+        _archive_results()
+        return
     path = HERE / f"{kind}-{tiercluster.__version__}.tar.gz"
     with tempfile.TemporaryDirectory() as place:
         data = makers[kind](Path(place))

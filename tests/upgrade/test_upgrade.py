@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import tarfile
 from itertools import product
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import tiercluster
+from tests import ROOT
 from tests.harness.process import WAIT_TIMEOUT_S, environment, python_output
 from tiercluster.common.formats import FORMATS, FORMATS_FILE
 from tiercluster.common.interpreter import python_command
@@ -19,9 +21,11 @@ from tiercluster.store.local_directory import LocalDirectory
 
 from .contents import verify
 from .releases import HERE, node_on
+from .results import PYTHON, SECRET, verify_results
 
 ARCHIVES = sorted(path.name for path in HERE.glob("node-*.tar.gz"))
 LOCAL_ARCHIVES = sorted(path.name for path in HERE.glob("local-*.tar.gz"))
+RELEASES = sorted(path.name.split("-")[1] for path in HERE.glob(f"results-*-{PYTHON}.zip"))
 REFUSAL = "written by a newer tiercluster (format 'map' is at version 99"
 NEXT_PROTOCOL = "from tiercluster.common import codec; codec.PROTOCOL += 1\n"
 
@@ -76,6 +80,34 @@ def test_the_local_cache_of_a_release_still_has_its_values(archive: str, tmp_pat
     unpack(archive, tmp_path)
     with tiercluster.local(tmp_path) as cache:
         verify(cache)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_functions_still_hit_in_the_local_cache_of_a_release(release: str, tmp_path: Path) -> None:
+    unpack(f"local-{release}.tar.gz", tmp_path)
+    verify_results(tmp_path, release)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", RELEASES)
+def test_functions_still_hit_in_the_directory_of_a_release(release: str, tmp_path: Path) -> None:
+    with node_on(unpack(f"node-{release}.tar.gz", tmp_path)) as address:
+        verify_results(address, release)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", RELEASES)
+def test_functions_still_hit_in_the_export_of_a_release(release: str, tmp_path: Path) -> None:
+    with tiercluster.local(tmp_path, hmac_key=SECRET) as cache:
+        tiercluster.import_archive(cache, HERE / f"results-{release}-{PYTHON}.zip")
+    verify_results(tmp_path, release)
+
+
+def test_this_version_has_recorded_hits_for_each_supported_python() -> None:
+    pythons = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
+    paths = [HERE / f"results-{tiercluster.__version__}-py{python}.json" for python in pythons]
+    calls = [call for path in paths for call in json.loads(path.read_text()).values()]
+    assert {call["found"] for call in calls} == {"hit"}
 
 
 def test_the_present_formats_have_an_archive(tmp_path: Path) -> None:

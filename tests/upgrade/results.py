@@ -1,0 +1,38 @@
+"""The default keys and results of cached functions, as releases have stored them.
+
+Keys depend on the bytecode, so each version of Python has its own archive and list of keys.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+import tempfile
+from pathlib import Path
+
+from tests.harness.process import WAIT_TIMEOUT_S, environment, output_of
+
+from .releases import HERE
+
+PYTHON = f"py{sys.version_info.major}.{sys.version_info.minor}"
+SECRET = "the secret of all archives in this directory"
+
+
+def run_job(store: str | Path) -> str:
+    """Run ``shop/job.py`` in a new checkout against a directory or address, and return its JSON."""
+    with tempfile.TemporaryDirectory() as home:
+        checkout = shutil.copytree(HERE / "shop", Path(home, "checkout"))
+        (checkout / "pyproject.toml").write_text('[project]\nname = "shop"\n')
+        (checkout / "data").mkdir()
+        (checkout / "data/sales.csv").write_text("tea,2")
+        env = environment(
+            TIERCLUSTER_HMAC_KEY=SECRET, TIERCLUSTER_CACHED="strict", SHOP_REGION="north"
+        )
+        return output_of([sys.executable, "job.py", str(store)], env, WAIT_TIMEOUT_S, checkout)
+
+
+def verify_results(store: str | Path, release: str) -> None:
+    """Check that each call has the key that it had in this release, and hits the same result."""
+    expected = json.loads((HERE / f"results-{release}-{PYTHON}.json").read_text())
+    assert json.loads(run_job(store)) == expected
