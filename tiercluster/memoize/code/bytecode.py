@@ -183,6 +183,8 @@ def analyze(code: CodeType) -> Code:
     strings = set(_strings(code, steps))
     mentioned = words | strings
     words.update(use.name for use in uses if use.is_global)
+    if ("PUSH_EXC_INFO", "POP_TOP") in pairwise(step.name for step in steps):  # a bare ``except:``
+        words.add("BaseException")
     for nested in (step.argument for step in steps if type(step.argument) is CodeType):
         inner = analyze(nested)
         uses += (use.knowing(nested.co_freevars) for use in inner.uses)
@@ -292,6 +294,8 @@ def _without_class_notes(steps: list[_Step]) -> list[_Step]:
 
 
 def _digest(code: CodeType, steps: Sequence[_Step]) -> bytes:
+    # Each loop implies this instruction, and patch releases of Python 3.13 place it differently.
+    steps = [step for step in steps if step.name != "GET_ITER"]
     offsets = [step.offset for step in steps]
     body = [
         (name, bisect_left(offsets, argument) if effect is None else _constant(argument))
