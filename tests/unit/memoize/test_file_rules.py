@@ -10,6 +10,7 @@ import pytest
 from tests.harness.projects import Project
 from tiercluster.memoize.code import origins
 from tiercluster.memoize.inputs import files
+from tiercluster.memoize.inputs.named_files import MAX_CLIMB
 from tiercluster.memoize.reach import packages
 
 from .test_traces import defined, home, write
@@ -109,13 +110,14 @@ def test_a_large_package_names_files_like_a_small_one(
         ("lib.has('../outside.json')", "../outside.json"),
         ("polars.read_csv('new.csv').item()", "new.csv"),
         ("polars.read_csv(n).item()", "given.csv"),
+        ("polars.read_csv(f'data/a{len(n)}.csv').item()", "data/a9.csv"),
         ("polars.read_csv('data/new*.csv').item()", "data/new1.csv"),
     ],
 )
 def test_a_file_that_a_library_or_native_code_has_not_found_counts(
     project: Project, read: str, name: str
 ) -> None:
-    body = f"try: return {read}\n except Exception: return 0"
+    body = f"try: return {read}\n except: return 0"
     app = defined(project, body, above=WITH_LIBRARY)
     assert not app.f("given.csv")
     assert app.f.explain("given.csv")
@@ -210,7 +212,8 @@ def test_many_calls_can_write_into_one_directory(
     project: Project, caplog: pytest.LogCaptureFixture, spelling: type, save: str, folder: str
 ) -> None:
     source = f"import time\n{save}\n@cache.cached\ndef g(out, n):\n RUNS.append(n)\n"
-    source += " os.makedirs(out, exist_ok=True), save(os.path.join(out, f'{n}.csv'), 'a')"
+    source += " polars.scan_csv, os.makedirs(out, exist_ok=True)\n"
+    source += " save(os.path.join(out, f'{n}.csv'), 'a')"
     app = defined(project, "pass", above=source)
     for n in (1, 2, 3, 1, 2, 3):
         app.g(spelling(folder), n)
@@ -225,7 +228,7 @@ def test_a_directory_whose_use_is_not_seen_counts_as_a_whole(
     project: Project, spelling: type
 ) -> None:
     Path("raw/a").mkdir(parents=True)
-    app = defined(project, "return 1")
+    app = defined(project, "return bool(polars.scan_csv)")
     for change in (Path("raw/a/b.xyz").touch, lambda: Path("raw/a/b.xyz").write_text("1")):
         app.f(spelling("raw/a"))
         assert app.f.explain(spelling("raw/a"))
@@ -237,7 +240,9 @@ def test_a_directory_whose_use_is_not_seen_counts_as_a_whole(
 def test_the_other_files_count_in_a_directory_that_is_written_to(
     project: Project, call: str
 ) -> None:
-    inner = "@cache.cached\ndef g(folder): (folder / 'summary.json').write_text('1')"
+    inner = (
+        "@cache.cached\ndef g(folder): polars.scan_csv, (folder / 'summary.csv').write_text('1')"
+    )
     app = defined(project, call, above=inner)
     given = Path("data") if call == "g(n)" else 1
     app.f(given)
@@ -247,11 +252,50 @@ def test_the_other_files_count_in_a_directory_that_is_written_to(
 
 
 def test_a_file_that_arrives_during_a_run_is_not_taken_for_its_output(project: Project) -> None:
-    body = "(n / 'summary.json').write_text('1'), meanwhile()"
+    body = "polars.scan_csv, (n / 'summary.json').write_text('1'), meanwhile()"
     app = defined(project, body, "untracked=['meanwhile']")
     app.meanwhile = lambda: os.link("data/a1.csv", "data/arrived.csv")
     app.f(Path("data"))
     assert "changed while it was running" in app.f.explain(Path("data")).detail
+
+
+@pytest.mark.parametrize(
+    ("body", "name"),
+    [("numpy.save('vectors', 1)", "vectors.npy"), ("(DATA / chr(120)).write_text('1')", "data/x")],
+)
+def test_an_output_with_a_derived_name_is_written_again(
+    project: Project, body: str, name: str
+) -> None:
+    app = defined(project, body)
+    app.f()
+    assert app.f.explain()
+    os.remove(name)
+    assert not app.f.explain()
+
+
+def test_the_output_of_an_inner_hit_may_be_overwritten(project: Project) -> None:
+    inner = "OUT = 'last.txt'\n@cache.cached\ndef g(n): Path(OUT).write_text(str(n))"
+    app = defined(project, "g(0), g(1)", above=inner)
+    app.g(0), app.f()
+    assert app.f.explain()
+    Path("last.txt").write_text("2")
+    assert app.f.explain().changed == ("output file last.txt",)
+
+
+def test_a_directory_that_is_only_mentioned_is_no_input(project: Project) -> None:
+    app = defined(project, "os.makedirs(n, exist_ok=True)")
+    app.f("data/parts")
+    write(2)
+    assert app.f.explain("data/parts")
+
+
+def test_a_name_is_sought_only_so_far_above_a_path(project: Project) -> None:
+    for levels, is_noticed in ((MAX_CLIMB, True), (MAX_CLIMB + 1, False)):
+        above = f"DEEP = Path('data{'/x' * levels}')"
+        app = defined(project, "polars.read_csv(DEEP.parents[-2] / 'a1.csv')", above=above)
+        app.f()
+        write(levels)
+        assert bool(app.f.explain()) is not is_noticed
 
 
 # --- colleagues -----------------------------------------------------------------------------------
@@ -265,6 +309,7 @@ def test_a_file_that_arrives_during_a_run_is_not_taken_for_its_output(project: P
         "[file.read_text() for file in (ROOT.parent / 'only_ada').glob('*.csv')]",
         "[file.read_text() for file in (ROOT / 'link').resolve().glob('*.csv')]",
         "[file.resolve().read_text() for file in ROOT.glob('*.txt')]",
+        "polars.read_csv(ROOT.parent / 'own' / 'a.csv').columns",
         "lib.resolved(ROOT / 'link')",
         "(ROOT / 'link').resolve().name",
     ],
@@ -272,11 +317,12 @@ def test_a_file_that_arrives_during_a_run_is_not_taken_for_its_output(project: P
 def test_nobody_gets_the_paths_or_rows_of_a_colleague(
     project: Project, tmp_path: Path, read: str
 ) -> None:
-    source = f"from pathlib import Path\nfrom caches import cache\n{WITH_LIBRARY}"
+    source = f"import polars\nfrom pathlib import Path\nfrom caches import cache\n{WITH_LIBRARY}"
     source += f"ROOT = Path(__file__).parent\n@cache.cached\ndef f(): return {read}"
     for name in ("ada", "bob"):
         app = project.load(source, {"../sets/a.csv": "1", f"../only_{name}/a.csv": "1"}, "shop")
         (tmp_path / name).mkdir()
+        (project.checkout.parent / "own").symlink_to(tmp_path / name)
         (tmp_path / name / "a.csv").write_text(name)
         (project.checkout / "link").symlink_to(tmp_path / name)
         (project.checkout / "a.txt").symlink_to(tmp_path / name / "a.csv")

@@ -12,7 +12,7 @@ import stat
 import sys
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
-from fnmatch import fnmatch
+from fnmatch import fnmatch, fnmatchcase
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -70,16 +70,16 @@ def tree(directory: str, left_out: Collection[str]) -> bytes:
 
     Args:
         directory: It need not exist.
-        left_out: The `suffix_of` the files that are not to be hashed.
+        left_out: Wildcard patterns for the relative paths of files that are not to be hashed.
 
     Raises:
         SerializationError: There are more than `MAX_FILES`.
         NoValidator: A file cannot be hashed.
     """
     _, regular = _walk(directory, with_directories=True)
-    kept = {path: status for path, status in regular.items() if suffix_of(path) not in left_out}
-    below = ((path[len(directory) :].lstrip("/"), digest) for path, digest in hashes(kept).items())
-    return digest_of(sorted(below))
+    names = {path: path[len(directory) :].lstrip("/") for path in regular}
+    kept = {path: regular[path] for path in regular if not matches_any(names[path], left_out)}
+    return digest_of(sorted((names[path], digest) for path, digest in hashes(kept).items()))
 
 
 def stamps_below(directory: str) -> dict[str, object]:
@@ -88,9 +88,8 @@ def stamps_below(directory: str) -> dict[str, object]:
     return {path: stamp_of(status) for path, status in regular.items()}
 
 
-def suffix_of(path: str) -> str:
-    """Return a file's suffix, such as ``.csv``, or a dot if it has none."""
-    return os_path.splitext(path)[1] or "."
+def matches_any(name: str, patterns: Iterable[str]) -> bool:
+    return any(fnmatchcase(name, pattern) for pattern in patterns)
 
 
 def _walk(

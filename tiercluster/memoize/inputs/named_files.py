@@ -31,6 +31,7 @@ from .files import EXISTENCE_TESTS, MAX_FILES, Listing, is_searchable
 
 MAX_SEARCHED: Final = 1000  # items of a value that may be names, and places that may be directories
 MIN_SECRET_CHARS: Final = 8  # a shorter secret may be a part of a name by chance
+MAX_CLIMB: Final = 4  # directories above a path in which a name is sought
 MAX_GUESSED: Final = 100  # matches of a helper's f-string; of more, the call's arguments choose
 
 _NAMELESS = (float, int, bool, type(None))
@@ -59,9 +60,9 @@ _WRITER = lazy_pattern(
     r"|to_(csv|json|excel|pickle|parquet|file|hdf|netcdf|feather|zarr|disk|raster)" + _WORKERS
 )
 _OF_DIRECTORY = frozenset(("cwd", "getcwd", "abspath", "realpath", "resolve", "absolute"))
-_OF_LINKS = frozenset(("resolve", "realpath", "readlink"))
+_OF_PARENT = frozenset(("parent", "parents", "dirname"))
 _OF_PATHLIB = frozenset(("read_text", "read_bytes", "write_text", "write_bytes"))  # these are seen
-_FAILED_READ = lazy_pattern(r"(FileNotFound|OS|\w*IO)Error|(IO)?Exception")
+_FAILED_READ = lazy_pattern(r"(FileNotFound|OS|\w*IO|)Error|(IO|Base|)Exception")
 _PLAIN_PATH = lazy_pattern(r"[\w./@-]+")
 _USUAL_SUFFIXES = (
     *NATIVE_SUFFIXES,
@@ -221,10 +222,6 @@ class Names:
         return may_write(self.words, self._written)
 
     @cached_property
-    def resolves_links(self) -> bool:
-        return not _OF_LINKS.isdisjoint(self.words)
-
-    @cached_property
     def uses_home(self) -> bool:
         has_tilde = any(text.startswith("~") for text in self.texts)
         return has_tilde or "home" in self.words or "HOME" in self.texts
@@ -275,6 +272,32 @@ class Names:
     def _names_in_values(self) -> set[str]:
         return {os_path.basename(text.rstrip("/")) for text in (*self._held, *self.given)}
 
+    def has_stem_of(self, path: str) -> bool:
+        """Return whether a string names this file, except perhaps for its suffix."""
+        return PurePath(path).stem in self._stems
+
+    @cached_property
+    def _stems(self) -> set[str]:
+        return {os_path.splitext(segment)[0] for segment in self._last_segments}
+
+    def as_in_other_calls(self, name: str) -> str:
+        """Return a pattern for what calls with other arguments would name this output.
+
+        For ``f(3)``, ``plot3.png`` gives ``plot*.png``. Empty if no argument is in the name.
+        """
+        stem, suffix = os_path.splitext(name)
+        stems = {PurePath(text).stem for text in self.given} - {""}
+        pieces = sorted(filter(stem.__contains__, stems), key=len, reverse=True)
+        if not pieces or name in self._written:
+            return ""
+        fixed = re.split("|".join([*map(re.escape, pieces), r"\d+"]), stem)
+        return "*".join(map(glob.escape, fixed)) + glob.escape(suffix)
+
+    def in_lists(self) -> list[str]:
+        """Return the file names in the arguments that are lists, whose items are used alike."""
+        lists = [value for value in self._arguments.values() if type(value) is list]
+        return list(filter(has_usual_name, strings_in(lists)))
+
     def is_argument(self, path: str) -> bool:
         """Return whether this name is a whole argument, and not only an item of one."""
         return path in (_expanded(_text_of(value)) for value in self._arguments.values())
@@ -282,15 +305,6 @@ class Names:
     def spells_segment(self, name: str) -> bool:
         """Return whether this name is one of the components of a path in a string."""
         return any(name in text.split("/") for text in self.texts)
-
-    def is_only_in_record(self, path: str) -> bool:
-        """Return whether only a field of an argument names this file, as in a configuration."""
-        return os_path.basename(path) in self._names_in_records
-
-    @cached_property
-    def _names_in_records(self) -> set[str]:
-        nested = self.given.difference(map(_text_of, self._arguments.values()))
-        return set(map(os_path.basename, nested)) - self._names_in_code
 
     @cached_property
     def _names_in_code(self) -> set[str]:
@@ -312,11 +326,33 @@ class Names:
         found = dict.fromkeys(["", *filter(os_path.isdir, self._paths[:MAX_SEARCHED])])
         steps = sorted((one for one in self.texts if _may_be_directory(one)), key=self._rank)
         newest = list(found)
+        for step in steps:
+            if step in self._written and self._outer_places:
+                newest += filter(os_path.isdir, self._further_out(step, found))
+        found.update(dict.fromkeys(newest))
         for _ in range(2):  # as in ``ROOT / "data" / "raw"``
             below = (os_path.join(place, _expanded(step)) for step, place in product(steps, newest))
             newest = list(filter(os_path.isdir, islice(below, MAX_SEARCHED)))
             found.update(dict.fromkeys(newest))
         return list(found)
+
+    @cached_property
+    def _outer_places(self) -> list[str]:
+        """The home and the directories above the paths, if the code may build a path from them."""
+        found = [os_path.expanduser("~")] if self.uses_home else []
+        if self._may_open and not _OF_PARENT.isdisjoint(self.words):
+            starts = self._paths[:MAX_GUESSED]
+            if not _OF_DIRECTORY.isdisjoint(self.words):
+                starts = [*starts, os_path.abspath("")]
+            for start in starts:
+                found += map(slashed, PurePath(start).parents[:-1][:MAX_CLIMB])
+        return list(dict.fromkeys(found))
+
+    def _further_out(self, name: str, places: Iterable[str]) -> list[str]:
+        """Return a name joined to each of the `_outer_places`, unless a nearer place has it."""
+        if any(os_path.exists(os_path.join(place, name)) for place in places):
+            return []
+        return [os_path.join(place, name) for place in self._outer_places]
 
     def _rank(self, text: str) -> tuple[bool, bool, str]:
         return "/" not in text, text not in self._own, text
@@ -348,6 +384,9 @@ class Names:
         for text in sorted(self.given | set(self._with_suffixes())):
             if may_name_file(text):
                 yield self._exactly(text)
+        for value in self._arguments.values():  # a name need not have a suffix
+            if type(value) is str and self.may_read and value.isidentifier():
+                yield self._exactly(value)
         for text in sorted(self._written):
             if may_name_file(text):
                 yield self._guess(text)
@@ -398,6 +437,8 @@ class Names:
     def _exactly(self, name: str) -> Guess:
         paths = self._in_places(name)
         found = list(filter(os_path.isfile, paths))
+        if not found and self._outer_places:
+            found = list(filter(os_path.isfile, self._further_out(name, ())))
         is_absent = not found and _is_clearly_path(name)
         return Guess(Extent.ONE, found, absent=paths if is_absent else ())
 
@@ -415,7 +456,9 @@ class Names:
         listings = self._listings(pattern)
         samples = (sorted(islice(listing.files(), MAX_GUESSED + 1)) for listing in listings)
         paths = list(chain.from_iterable(samples))
-        return Guess(Extent.SOME, paths, sampled=listings if len(paths) > MAX_GUESSED else ())
+        may_grow = self.survives_failed_read and pattern.endswith(_USUAL_SUFFIXES)
+        sampled = listings if len(paths) > MAX_GUESSED else ()
+        return Guess(Extent.SOME, paths, listings if may_grow else (), sampled=sampled)
 
     def _matching(self, pattern: str) -> Guess:
         found = {listing: listing.paths() for listing in self._listings(pattern)}

@@ -35,7 +35,7 @@ from .named_files import (
     strings_in,
 )
 from .outputs import named_outputs
-from .traces import STATE_BYTES, Input, Kind, Root, Surroundings, settings_digest
+from .traces import HASHED, STATE_BYTES, Input, Kind, Root, Surroundings, settings_digest
 from .watching import Read, Reader, Watch
 
 MAX_HASHED_BYTES: Final = 2**30  # of files that were only maybe read; more count by their outlines
@@ -169,10 +169,10 @@ class Recording:
         self._add_outputs(result)
         self._add_trees()
         self._add_present()
-        hashed = (self._absolute(one.name) for one in self._files.values() if one.kind is Kind.FILE)
+        hashed = (self._absolute(one.name) for one in self._files.values() if one.kind in HASHED)
         self._states = files.states(hashed)
         for file in self._files.values():
-            if file.kind is not Kind.FILE:
+            if file.kind not in HASHED:
                 self._states[self._absolute(file.name)] = self._state_of(file)
         # Only now: a change between this test and the hashing would go into the trace.
         if name := next(self._changed_inputs(), None):
@@ -193,8 +193,9 @@ class Recording:
         for path, file in self._files.items():
             if file.kind in (Kind.FILE, Kind.OUTLINE) and self._has_changed(path):
                 yield file.name
-        for _, name in self._changes_in_trees():
-            yield name
+        for path, name in self._changes_in_trees():
+            if not (path in self._outputs or path in self._watch.written or path in self._keyed):
+                yield name
 
     # --- directories that are passed as a `Path` ------------------------------------------------
 
@@ -204,27 +205,32 @@ class Recording:
             start = self._absolute(directory)
             differences = files.stamps_below(start).items() ^ tree.stamps.items()
             for path in sorted({path for path, _ in differences}):
-                if files.suffix_of(path) not in tree.outputs and not self._watch.leaves_out(path):
-                    yield self._real(path), os_path.join(directory, os_path.relpath(path, start))
+                name = os_path.relpath(path, start)
+                if not (files.matches_any(name, tree.outputs) or self._watch.leaves_out(path)):
+                    yield self._real(path), os_path.join(directory, name)
 
     def _add_trees(self) -> None:
-        """Add each directory, without the kinds of files that the run has written there.
+        """Add each directory, without the files that other calls of the function would write there.
 
-        Other calls of the function will write more of those. Any that it reads count one by one.
+        A directory that the run has written to is left out if the run has no unseen readers.
         """
-        for directory, tree in self._trees.items():
+        has_unseen_readers = self._names.may_read or bool(self._watch.commands)
+        for directory, tree in list(self._trees.items()):
             path = self._real(self._absolute(directory))
-            written = chain(self._outputs, self._watch.written, self._keyed & self._altered.keys())
-            below = (output for output in written if output.startswith(f"{path}/"))
-            tree.outputs.update(map(files.suffix_of, below))
-            self._files = {  # the tree stands for the others, which keeps the trace small
-                real: file
-                for real, file in self._files.items()
-                if self._absolute(file.name) not in tree.stamps
-                or files.suffix_of(real) in tree.outputs
-            }
-            suffixes = "/".join(sorted(tree.outputs))
-            self._files[path] = File(directory, kind=Kind.TREE, pattern=suffixes)
+            written = [
+                output.removeprefix(f"{path}/")
+                for output in chain(self._outputs, self._watch.written)
+                if output.startswith(f"{path}/")
+            ]
+            if written and not has_unseen_readers:
+                del self._trees[directory]
+                continue
+            tree.outputs.update(filter(None, map(self._names.as_in_other_calls, written)))
+            if not (written or tree.outputs):  # the tree stands for its files, in a smaller trace
+                for name in tree.stamps:
+                    self._files.pop(self._real(name), None)
+            patterns = "\n".join(sorted(tree.outputs))
+            self._files[path] = File(directory, kind=Kind.TREE, pattern=patterns)
 
     # --- what Python has opened -----------------------------------------------------------------
 
@@ -268,7 +274,7 @@ class Recording:
             is_named = self._absolute(name) in named
             if reader is Reader.USER or is_named or self._may_be_setting(path, name):
                 self._add_if_absent(path, name)
-        for name in filter(self._may_have_missed, self._named_absent):
+        for name in self._maybe_missed():
             self._add_if_absent(self._real(self._absolute(name)), name)
 
     def _may_be_setting(self, path: str, name: str) -> bool:
@@ -277,17 +283,26 @@ class Recording:
         A library also looks for its own files, and tries whether a private text is a path.
         """
         is_file_name = self._names.is_in_code(name) or has_usual_name(os_path.basename(name))
-        return self._is_near(path) and is_file_name
+        is_above = f"{self._watch.directory}/".startswith(f"{os_path.dirname(path)}/")
+        return is_file_name and (is_above or self._is_near(path))
 
-    def _may_have_missed(self, name: str) -> bool:
-        """Return whether native code or a worker may have looked in vain for a named file.
+    def _maybe_missed(self) -> list[str]:
+        """Return the named absent files that native code or another process may have looked for.
 
-        An argument may be private, so a test for some file is not enough to store it. A
-        configuration also names the files that later steps of the program will write.
+        An argument may be private, so a test for some file is not enough to store it. And if the
+        arguments name a file that was found, the others are usually the outputs of later steps.
         """
         names = self._names
-        is_tested = names.tests_existence and names.is_in_code(name)
-        return is_tested or (names.survives_failed_read and not names.is_only_in_record(name))
+        if not self._named_absent:
+            return []
+        in_code = list(filter(names.is_in_code, self._named_absent))
+        missed = [name for name in self._named_absent if name in self._watch.commands]
+        if names.tests_existence or names.survives_failed_read:
+            missed += in_code
+        found = [path for path in chain(self._files, self._keyed) if os_path.isfile(path)]
+        if names.survives_failed_read:
+            missed += self._named_absent if all(map(names.is_in_code, found)) else names.in_lists()
+        return missed
 
     def _add_if_absent(self, path: str, name: str) -> None:
         is_own = os_path.exists(path) or path in self._watch.written or path in self._watch.made
@@ -364,7 +379,7 @@ class Recording:
             self._real(path) for one in guesses if one.extent is Extent.ONE for path in one.files
         }
         for directory in self._named_as_a_whole(guesses, listed):
-            guesses += self._guesses_in(directory)
+            guesses += self._guesses_in(directory, has_found=bool(exact))
         if self._names.may_read:
             for listing in listed:
                 guesses += (
@@ -414,18 +429,19 @@ class Recording:
             if self._counts(path) and not any(one.startswith(f"{path}/") for one in known)
         ]
 
-    def _guesses_in(self, directory: str) -> Iterator[Guess]:
+    def _guesses_in(self, directory: str, *, has_found: bool) -> Iterator[Guess]:
         """Guess what native code has read in a directory that is named as a whole.
 
         A library that has opened files there, such as a model's settings, uses Python for all but
-        the weights. An argument whose use is not seen at all stands for every file, like a `Path`.
+        the weights. An argument whose use is not seen at all stands for every file, like a `Path`,
+        unless the call ``has_found`` another file that explains its reader.
         """
         names = self._names
         start = f"{self._real(directory)}/"
         is_opened = any(path.startswith(start) for path in list(self._watch.read))
         is_written = any(path.startswith(start) for path in list(self._watch.written))
-        is_path = may_name_file(directory) or names.may_read or bool(self._watch.commands)
-        is_unseen = is_path and names.is_argument(directory) and not (is_opened or is_written)
+        is_read = (names.may_read and not has_found) or directory in self._watch.commands
+        is_unseen = is_read and names.is_argument(directory) and not (is_opened or is_written)
         if directory in self._trees and not self._altered:
             return
         if not (names.may_read or is_unseen) or not (is_opened or names.can_search(directory)):
@@ -493,8 +509,14 @@ class Recording:
         """
         outputs: dict[str, File] = {}
         for name in filter(self._is_written, self._possible_outputs()):
-            is_kept = self._names.is_in_value(self._absolute(name))
-            outputs[self._real(name)] = File(name, kind=Kind.FILE if is_kept else Kind.PRESENCE)
+            path = self._real(name)
+            if name in self._watch.outputs or self._names.is_in_value(self._absolute(name)):
+                outputs[path] = File(name, kind=Kind.OUTPUT)
+            elif path not in self._watch.read_back:  # which is usually a scratch file
+                outputs[path] = File(name, kind=Kind.PRESENCE)
+        for directory in self._names.directories:  # a native writer may have made or filled it
+            if self._is_output(path := self._real(directory)) and not self._watch.written:
+                outputs[path] = File(directory, kind=Kind.PRESENCE)
         if self._names.tests_existence:  # the next run may skip the download, and read this
             for path, name in list(self._watch.read_back.items()):
                 if self._names.covers(self._absolute(name)) and os_path.isfile(path):
@@ -508,14 +530,19 @@ class Recording:
             texts = [text for text in texts if self._names.may_write or not is_remote(text)]
         if texts:
             for name in named_outputs(texts, self._is_written, self._written_below):
-                outputs[self._real(name)] = File(name)
+                outputs[self._real(name)] = File(name, kind=Kind.OUTPUT)
         self._outputs = outputs.keys() - self._keyed - self._files.keys()
         self._files.update((path, outputs[path]) for path in sorted(self._outputs))
 
     def _possible_outputs(self) -> Iterator[str]:
+        for path in sorted(self._watch.written):
+            is_beside = self._is_near(path) and self._names.has_stem_of(path)
+            if is_beside or self._names.directory_above(path):
+                yield path
         yield from self._named
+        yield from sorted(self._watch.outputs)
         for path, name in self._altered.items():
-            if self._is_made(path) or self._names.spells_out(name):
+            if self._is_made(path) or self._names.has_stem_of(name):
                 yield name
 
     def _written_below(self, directories: Iterable[str]) -> Iterator[str]:
@@ -533,20 +560,20 @@ class Recording:
     # --- links ----------------------------------------------------------------------------------
 
     def _resolved_links(self) -> list[str]:
-        """Return the named links that the run may have resolved, such as ``data`` or ``latest``.
+        """Return the links that the run has resolved, such as ``data`` or ``latest``.
 
-        It then knows its files by the link's target, which may be another one at a hit.
+        It then knows its files by the link's target, which may be another one at a hit. A library
+        resolves many links of its own, so only those are returned that the call names and uses.
         """
-        used = [file.name for file in self._files.values()]
-        used += (listing.directory for listing in self._listings)
-        if not (used or self._names.resolves_links):
-            return []
-        named = chain(self._names.places, self._named, self._watch.present, self._listed_names())
-        links = sorted({link for name in named for link in self._links_in(name)})
-        if self._names.resolves_links or not links:
-            return links
-        above = {path for name in used for path in _upwards(self._absolute(name))}
-        return [link for link in links if self._real(self._absolute(link)) in above]
+        found = {link for name in list(self._watch.links) for link in self._links_in(name)}
+        if self._files or self._listings:
+            named = chain(self._names.places, self._named, self._listed_names())
+            if links := {link for name in named for link in self._links_in(name)}:
+                used = [file.name for file in self._files.values()]
+                used += (listing.directory for listing in self._listings)
+                above = {path for name in used for path in _upwards(self._absolute(name))}
+                found.update(link for link in links if self._real(self._absolute(link)) in above)
+        return sorted(found)
 
     def _links_in(self, name: str) -> Iterator[str]:
         """Yield the links on the way to a path, except those on the way to the program."""

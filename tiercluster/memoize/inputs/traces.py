@@ -57,6 +57,7 @@ class Kind(StrEnum):
     """What an input is; the value names it in explanations."""
 
     FILE = "file"
+    OUTPUT = "output file"  # the run has written it
     OUTLINE = "size or time of the file"  # see `files.outline`
     PRESENCE = "existence of"  # the run has only tested for the file, or has written it
     LINK = "target of the link"  # the run has resolved it
@@ -71,8 +72,9 @@ class Kind(StrEnum):
     SECRET = "secret"
 
 
+HASHED: Final = (Kind.FILE, Kind.OUTPUT)
 ON_DISK: Final = frozenset(
-    (Kind.FILE, Kind.OUTLINE, Kind.PRESENCE, Kind.LINK, Kind.TREE, Kind.LISTING)
+    (*HASHED, Kind.OUTLINE, Kind.PRESENCE, Kind.LINK, Kind.TREE, Kind.LISTING)
 )
 
 
@@ -90,7 +92,7 @@ class Input:
 
     Attributes:
         name: A path or a name, encoded like a file's.
-        pattern: That of a `Listing`, the suffixes that a tree leaves out with slashes between them,
+        pattern: That of a `Listing`, the patterns that a tree leaves out (one on each line),
             the distributions of a library, or the owner of a secret.
         states: The beginnings of the hashes with which the result is still right.
         version: That of a library, for messages.
@@ -283,7 +285,7 @@ class Surroundings(NamedTuple):
     def states(self, inputs: Sequence[Input]) -> list[bytes | None]:
         """Return the present state of each input, or None if it is unknown. This reads files."""
         hashes: dict[str, bytes] = {}
-        if paths := [self.path_of(file) for file in inputs if file.kind is Kind.FILE]:
+        if paths := [self.path_of(file) for file in inputs if file.kind in HASHED]:
             with suppress(NoValidator):
                 hashes = files.states(paths)  # together, since they are hashed in parallel
         found = [self._state(wanted, hashes) for wanted in inputs]
@@ -292,7 +294,7 @@ class Surroundings(NamedTuple):
     def _state(self, wanted: Input, hashes: Mapping[str, bytes]) -> bytes | None:
         name = os.fsdecode(wanted.name)
         match wanted.kind:
-            case Kind.FILE:
+            case Kind.FILE | Kind.OUTPUT:
                 state = hashes.get(self.path_of(wanted))
             case Kind.OUTLINE:
                 state = files.outline(self.path_of(wanted))
@@ -355,12 +357,18 @@ class Surroundings(NamedTuple):
             match one.kind:
                 case Kind.FILE | Kind.OUTLINE:
                     watching.note_files([name])
-                case Kind.PRESENCE | Kind.LINK:
+                case Kind.OUTPUT:
+                    for watch in watching.watches_of_file(name):
+                        watch.note_output(name)
+                case Kind.LINK:
+                    for watch in watching.watches_of_file(name):
+                        watch.note_link(name)
+                case Kind.PRESENCE:
                     for watch in watching.watches_of_file(name):
                         watch.note_present(name)
                 case Kind.TREE:
                     for watch in watching.watches_of_file(name):
-                        watch.note_tree(name, os.fsdecode(one.pattern).split("/"))
+                        watch.note_tree(name, os.fsdecode(one.pattern).splitlines())
                 case Kind.LISTING:
                     for watch in watching.watches_of_file(name):
                         watch.note_listing(self._listing(one), Reader.USER)
@@ -378,11 +386,11 @@ class Surroundings(NamedTuple):
 ANYWHERE: Final = Surroundings("", frozenset(), dict)  # without a checkout or options
 
 
-def _tree(directory: str, suffixes: str) -> bytes | None:
+def _tree(directory: str, patterns: str) -> bytes | None:
     if not os_path.isdir(directory):
         return files.ABSENT
     with suppress(NoValidator, SerializationError):
-        return files.tree(directory, suffixes.split("/"))
+        return files.tree(directory, patterns.splitlines())
     return None
 
 

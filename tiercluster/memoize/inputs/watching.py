@@ -12,9 +12,10 @@ from __future__ import annotations
 import copy
 import ctypes
 import os
+import stat
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -88,7 +89,7 @@ class Tree(NamedTuple):
 
     Attributes:
         stamps: Those of its files at that time.
-        outputs: The suffixes of the files that inner cached calls write there.
+        outputs: Wildcard patterns for the files that other calls may write there.
     """
 
     stamps: dict[str, object]
@@ -111,6 +112,8 @@ class Watch:
         read_back: Those in ``written`` that it has then read, with their names.
         absent: The names at which it has looked for a file or a directory, and found none.
         present: The names at which the user's code has tested for one, and found it.
+        links: The symbolic links that the user's code has resolved.
+        outputs: The names of the files that inner cached calls have written, or would have.
         trees: The directories that it may read as a whole, and that are not in its key.
         made: The directories that it has created.
         listings: What it has found in directories.
@@ -137,6 +140,8 @@ class Watch:
         self.read_back: dict[str, str] = {}
         self.absent: dict[str, Reader] = {}
         self.present: set[str] = set()
+        self.links: set[str] = set()
+        self.outputs: set[str] = set()
         self.trees: dict[str, Tree] = {}
         self.made: set[str] = set()
         self.listings: dict[Listing, Listed] = {}
@@ -197,6 +202,15 @@ class Watch:
         if self._has_room(len(self.present)):
             self.present.add(self._from_start(name))
 
+    def note_link(self, name: str) -> None:
+        if self._has_room(len(self.links)):
+            self.links.add(self._from_start(name))
+
+    def note_output(self, name: str) -> None:
+        self.note_write(name)
+        if self._has_room(len(self.outputs)):
+            self.outputs.add(self._from_start(name))
+
     def note_tree(self, name: str, outputs: Iterable[str] = ()) -> None:
         from_start = self._from_start(name)
         if from_start not in self.trees and self._has_room(len(self.trees)):
@@ -206,7 +220,7 @@ class Watch:
                 stamps = files.stamps_below(os_path.abspath(name))
             self.trees[from_start] = Tree(stamps, set())
         if tree := self.trees.get(from_start):
-            tree.outputs.update(filter(None, outputs))
+            tree.outputs.update(outputs)
 
     def note_directory(self, name: str) -> None:
         if not os_path.exists(name) and self._has_room(len(self.made)):
@@ -566,22 +580,26 @@ class _WatchedLookup:
         try:
             found = self._look_up(path, *args, **options)
         except (FileNotFoundError, NotADirectoryError):
-            self._note(path, options, is_found=False)
+            self._note(path, options, found=None)
             raise
         if found is False:  # as from `os.access`
-            self._note(path, options, is_found=False)
+            self._note(path, options, found=None)
         elif self._in_context() or self._of_threads:
-            self._note(path, options, is_found=True)
+            self._note(path, options, found)
         return found
 
-    def _note(self, path: Any, options: dict[str, Any], *, is_found: bool) -> None:
+    def _note(self, path: Any, options: dict[str, Any], found: object) -> None:
         if not self._is_finalizing() and _watches():
             frame = sys._getframe(1).f_back
-            if frame is None or (is_found and not _is_users_test(frame)):
+            is_link = stat.S_ISLNK(getattr(found, "st_mode", 0))
+            noted = _RESOLVERS if is_link else files.EXISTENCE_TESTS
+            if frame is None or (found and not _is_called_by_user(frame, noted)):
                 return
             with _deferring_bugs(), suppress(TypeError, ValueError, OSError):  # as for audits
-                if is_found:
-                    _on_present(os.fsdecode(path))
+                if found:
+                    note = Watch.note_link if is_link else Watch.note_present
+                    for watch in watches_of_file(name := os.fsdecode(path)):
+                        note(watch, name)
                 else:
                     _on_absent(frame, os.fsdecode(path), options.get("dir_fd"))
 
@@ -595,18 +613,13 @@ class _WatchedLookup:
         return self._name
 
 
-def _is_users_test(frame: FrameType | None) -> bool:
-    """Return whether this frame works for a call like ``path.exists()`` in the user's code."""
+def _is_called_by_user(frame: FrameType | None, functions: Collection[str]) -> bool:
+    """Return whether a frame works for one of these standard functions, called by the user."""
     called = ""
     while frame is not None and _role_of(frame.f_code.co_filename) == "standard":
         called = frame.f_code.co_name
         frame = frame.f_back
-    return called in files.EXISTENCE_TESTS and _reader_at(frame, Reader.LIBRARY) is not None
-
-
-def _on_present(name: str) -> None:
-    for watch in watches_of_file(name):
-        watch.note_present(name)
+    return called in functions and _reader_at(frame, Reader.LIBRARY) is not None
 
 
 def _on_absent(frame: FrameType, name: str, descriptor: int | None) -> None:

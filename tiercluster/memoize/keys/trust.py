@@ -233,7 +233,7 @@ class _Named:
         if len(one.states) > MAX_STATES or len(one.name + one.pattern) > MAX_NAME_CHARS:
             return False
         match one.kind:
-            case Kind.FILE | Kind.OUTLINE | Kind.PRESENCE | Kind.LINK:
+            case Kind.FILE | Kind.OUTPUT | Kind.OUTLINE | Kind.PRESENCE | Kind.LINK:
                 return not one.pattern and self._allows_file(one) and self._count(one)
             case Kind.TREE:
                 path = self._path_of(one)
