@@ -22,7 +22,7 @@ from tiercluster.memoize.catalog.records import MAX_SYMBOLS, Digests, Record
 from tiercluster.memoize.catalog.reports import Explanation, Reason, visible
 from tiercluster.memoize.catalog.versions import python_of
 from tiercluster.memoize.hashing.columns import SCALARS
-from tiercluster.memoize.inputs.traces import Input, Trace, unpacked
+from tiercluster.memoize.inputs.traces import Input, Kind, Trace, unpacked
 from tiercluster.memoize.keys.arguments import Argument, ClassOf
 from tiercluster.memoize.keys.default_keys import Call, listed
 from tiercluster.memoize.keys.function_keys import FunctionKeys
@@ -215,7 +215,8 @@ class Explainer:
         if had_result and self._api.space.encode_key(call.key) not in entries:
             return []
         if entries:
-            return (yield from self._fewest_changes(call, entries.values()))
+            changed = yield from self._fewest_changes(call, entries.values())
+            return changed or _outputs_of(entries.values())  # which the run has just restored
         changed = yield from self._differences(call, records)
         return [label for label in changed if not label.startswith("argument ")]
 
@@ -249,6 +250,13 @@ class Explainer:
         known = [one for one in records if one.version in in_code]
         found = [_changed_inputs(one, inputs, own) + in_code[one.version] for one in known]
         return min(found, key=len, default=[])
+
+
+def _outputs_of(entries: Iterable[Envelope]) -> list[str]:
+    """Return the labels of the files that the runs of these results have written or tested for."""
+    traces = [unpacked(entry.metadata.trace) or Trace() for entry in entries]
+    inputs = [recorded for trace in traces for recorded in trace.inputs]
+    return sorted({file.label for file in inputs if file.kind in (Kind.OUTPUT, Kind.PRESENCE)})
 
 
 def _changed_inputs(record: Record, now: Digests, python: str) -> list[str]:
