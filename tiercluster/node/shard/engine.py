@@ -632,13 +632,14 @@ class ShardEngine:
 
     def _tier_stats(self, place: int) -> TierStats:
         store = self.store
-        hits = self.verbs.hits
+        hits = list(self.verbs.hits)
+        hits[COLD] += self.parts.hits
         tier = self._sized[place]
         return TierStats(
             entries=store.count(place) + (len(store.parts) if place == COLD else 0),
             bytes=tier.size_bytes,
             capacity_bytes=tier.capacity,
-            hits=hits[place] + (self.parts.hits if place == COLD else 0),
+            hits=hits[place],
             # A lookup that ends in a later tier is a miss in this one.
             misses=sum(hits[place + 1 :]) + self.verbs.misses,
             note=self._recovery.note(place),

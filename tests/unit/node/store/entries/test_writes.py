@@ -209,6 +209,14 @@ def test_an_answer_never_has_a_body_above_the_limit() -> None:
     assert values.sizes == (len(huge),) * 2 + (LEFT_OUT,) * 7  # type: ignore[union-attr]
 
 
+def test_a_read_of_a_large_value_is_a_miss_in_the_tiers_before_the_disk() -> None:
+    """A node's hit ratio is all its hits over its lookups in hot, and must not exceed 100%."""
+    world = World()
+    world.shard.store.parts.counts["hits"] += 1
+    tiers = world.shard.stats(world.now).tiers
+    assert [(tier.hits, tier.misses) for tier in tiers] == [(0, 1), (0, 1), (1, 0)]
+
+
 def test_hits_misses_and_writes_are_counted() -> None:
     world = World()
     world.store("k", b"v")
