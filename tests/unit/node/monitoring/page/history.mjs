@@ -73,7 +73,7 @@ const three = [
 assert.equal(page.headline(three, 9), "n2 and n3/cold are down, n1/warm is drained");
 assert.deepEqual(page.troubles(three, "n1"), [three[2]]);
 assert.equal(
-  page.headline([found("lacks_copies", "n1"), found("out_of_sync", "n1")], 9),
+  page.headline(["lacks_copies", "out_of_sync", "at_risk"].map((kind) => found(kind, "n1")), 9),
   "n1 is missing replicas",
 );
 const lost = found("no_quorum", "", "critical", "there is no quorum");

@@ -14,6 +14,7 @@ const WORDS = {
   lacks_copies: "missing replicas",
   no_room: "missing replicas",
   out_of_sync: "missing replicas",
+  at_risk: "missing replicas",
   stopping: "stopping",
   draining: "draining",
   node_drained: "drained",

@@ -76,7 +76,9 @@ function about(node, ills, told, { events }) {
     const since = events.findLast((event) => event.ref === node.id)?.time ?? told.time;
     return `${node.state.toLowerCase()} for ${duration(told.time - since)}: ${node.reason}`;
   }
-  if (ills.length) return ills.map((one) => one.text.replace(`${node.id} `, "")).join(" · ");
+  const prefix = `${node.id} `;
+  const texts = ills.map(({ text }) => (text.startsWith(prefix) ? text.slice(prefix.length) : text));
+  if (texts.length) return texts.join(" · ");
   if (aside(node.tiers)) return `${aside(node.tiers)} · ${node.address}`;
   const roles = [node.id === told.leader && "leader", node.id === told.node && "this node"];
   return [...roles, node.address].filter(Boolean).join(" · ");
