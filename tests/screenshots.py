@@ -1,15 +1,20 @@
 """Takes the screenshots of the dashboard in docs/images: `./dev python -m tests.screenshots`.
 
-Three real nodes serve reads for a minute, while one disk fails and recovers, a tier is drained, and
-another disk fails for good. Needs Chromium.
+Three real nodes store 2 GiB of results of cached functions, and serve them while a disk fails.
+The functions sleep in place of real work. Needs Chromium, and 8 GB of disk space.
 """
 
 from __future__ import annotations
 
 import base64
+import importlib
 import random
+import sys
 import tempfile
 import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 from tests import ROOT
@@ -19,33 +24,76 @@ from tiercluster import Client
 
 IMAGES = ROOT / "docs" / "images"
 FILES = {"light": "page.png", "dark": "page-dark.png"}
-WIDTH, SCALE, MARGIN = 1080, 1.5, 16
-SIZES = {"hot": "1MiB", "warm": "2MiB", "cold": "64MiB"}  # so that all three hold something
-KEYS, READS_PER_S = 8000, 100
-STEP_S = 16  # of traffic before and after each command
-STORY = (
-    "fault inject n1/cold --kind eio --for 8",
-    "tier drain n3/warm --wait",
-    "fault inject n2/cold --kind eio",
-)
-EXPECTED = {"n2/cold": "DOWN", "n3/warm": "DRAINED"}
+WIDTH = 1080
+HEIGHT = 1400
+SCALE = 1.5
+MARGIN = 16
+SIZES = {"hot": "64MiB", "warm": "64MiB", "cold": "16GiB"}  # the defaults on a large disk
+TIMEOUT_S = 120
+THREADS = 32
+PAUSE_S = 0.1  # between two reads
+STEP_S = 10  # of reads, between two looks at the dashboard
+REPAIR_S = 400  # the longest wait for the other nodes to restore the replicas
+BROKEN = "n2/cold"
+RESULTS = {"load_month": 12, "train_model": 8, "extract_text": 600}  # by function
+PIPELINE = """
+import time
+from numpy.random import default_rng
+
+def load_month(month):
+    time.sleep(30)
+    return default_rng(month).random(17_000_000)
+
+def train_model(seed):
+    time.sleep(40)
+    return default_rng(seed).random(6_000_000)
+
+def extract_text(number):
+    time.sleep(1)
+    return default_rng(number).bytes(200_000).hex()
+"""
+
+Call = Callable[[], object]
 
 
-def value() -> bytes:
-    """2 KiB that compress to about half."""
-    return random.randbytes(1024).hex().encode()
+def cached_calls(cache: Client, directory: str) -> list[Call]:
+    """Import the pipeline as a user's module, and return one call for each of its results."""
+    Path(directory, "pipeline.py").write_text(PIPELINE)
+    sys.path.insert(0, directory)
+    pipeline = importlib.import_module("pipeline")
+    calls: list[Call] = []
+    for name, count in RESULTS.items():
+        function = cache.cached(getattr(pipeline, name))
+        calls += [partial(function, number) for number in range(count)]
+    return calls
 
 
-def read_for(seconds: float, cache: Client) -> None:
-    """Low numbers are popular, and a few keys are new."""
+def run_all(calls: Sequence[Call], threads: int) -> None:
+    with ThreadPoolExecutor(threads) as pool:
+        for _ in pool.map(lambda call: call(), calls):
+            pass
+
+
+def read_for(seconds: float, calls: Sequence[Call]) -> None:
     until = time.monotonic() + seconds
     while time.monotonic() < until:
-        cache.get_or_set(f"report:{int(1.2 * KEYS * random.random() ** 4)}", value)
-        time.sleep(1 / READS_PER_S)
+        random.choice(calls)()
+        time.sleep(PAUSE_S)
+
+
+def read_until_repaired(browser: Browser, calls: Sequence[Call]) -> None:
+    """Keep reading until the broken disk is the only problem that the dashboard shows."""
+    for _ in range(REPAIR_S // STEP_S):
+        read_for(STEP_S, calls)
+        headline = browser.run("document.getElementById('headline').textContent")
+        print(headline, flush=True)
+        if headline == f"{BROKEN} is down":
+            return
+    raise SystemExit("the cluster has not settled: try again on a quiet machine")
 
 
 def save_screenshots(browser: Browser) -> None:
-    """From the headline down to the legend of the tiers."""
+    """Save the page from the headline down to the legend of the tiers."""
     bottom = browser.run("document.getElementById('legend').getBoundingClientRect().bottom")
     browser.call("Emulation.setScriptExecutionDisabled", value=True)  # both show the same moment
     clip = {"x": 0, "y": 0, "width": WIDTH, "height": round(bottom) + MARGIN, "scale": SCALE}
@@ -64,19 +112,18 @@ def main() -> None:
         tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory,
         Browser(Path(directory, "profile")) as browser,
         ClusterUnderTest(Path(directory, "cluster"), sizes=SIZES) as cluster,
-        cluster.client(on_error="miss") as cache,
+        cluster.client(timeout=TIMEOUT_S) as cache,
     ):
         cluster.wait_until_stable()
-        cache.set_many({f"report:{number}": value() for number in range(KEYS)})
-        browser.open(f"http://127.0.0.1:{cluster.ports['n1'].http}/", WIDTH, 1000)
-        read_for(STEP_S, cache)
-        for command in STORY:
-            done = cluster.order(*command.split())
-            assert done.code == 0, done.err
-            read_for(STEP_S, cache)
-        unusual = {ref: state for ref, state in cluster.states().items() if state != "UP"}
-        if unusual != EXPECTED:
-            raise SystemExit(f"expected {EXPECTED}, found {unusual}: try again on a quiet machine")
+        calls = cached_calls(cache, directory)
+        run_all(calls, THREADS)
+        run_all(calls, threads=2)
+        browser.open(f"http://127.0.0.1:{cluster.ports['n1'].http}/", WIDTH, HEIGHT)
+        read_for(STEP_S, calls)
+        done = cluster.order("fault", "inject", BROKEN, "--kind", "eio")
+        assert done.code == 0, done.err
+        read_until_repaired(browser, calls)
+        browser.wait_for("!document.getElementById('functions').hidden")
         save_screenshots(browser)
 
 
