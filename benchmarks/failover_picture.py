@@ -1,31 +1,39 @@
 """Runs the demo, and draws what its clients saw: `python benchmarks/failover_picture.py [--save]`.
 
-Prints one SVG file, self-contained and for light and dark pages; `--save` makes it the README's.
+Prints an SVG file for light and dark pages. `--save` makes it the README's picture, and keeps the
+measurements in `failover.json`, from which `--redraw` draws it again.
 
-    flags      each moment with its name, and how long after the first one it was
-    panels     reads per second, and their latency
-    band       the states of the tier that was broken
+    flags      the steps of the failover
+    panels     reads per second, their latency, and the rate at which replicas are restored
+    bands      when the disk was out of service, and when the demo read its costly results back
 """
 
 from __future__ import annotations
 
 import argparse
 import io
+import json
 import math
+import os
 import sys
-import time
-from collections.abc import Callable, Sequence
+import threading
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
+import numpy
 from matplotlib import style
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
+from tiercluster import Client
+from tiercluster.cli.lab.demo import results
 from tiercluster.cli.lab.demo.command import staged
 from tiercluster.cli.lab.demo.report import DemoReport
-from tiercluster.cli.lab.demo.show import REF
+from tiercluster.cli.lab.demo.show import REF, STEADY_S
 from tiercluster.cli.lab.demo.traffic import DemoClient
 from tiercluster.cli.lab.load import Call
 from tiercluster.cli.lab.measuring import Latencies, Narrator
@@ -33,33 +41,22 @@ from tiercluster.client.admin import Admin
 from tiercluster.common.clock import monotonic
 
 PICTURE = Path(__file__).parents[1] / "docs" / "images" / "failover.svg"
-TITLE = f"{REF} fails over and recovers"
-SLOT_S = 0.1  # reads are counted in slots of this length
-# In points:
-WIDTH = 630  # of a panel
-GAP = 30  # between two panels
-ROW = 16  # the height of a line of flags, or of a band
-LETTER = 5.4 / WIDTH  # an average letter, as a share of the time axis
+SAVED = Path(__file__).with_name("failover.json")
+TITLE = "A disk fails in a three-node cluster"
+FOOTER = "Reads can dip at the fault, and while those cores verify results or refill the new disk."
+SLOT_S = 0.25  # reads are counted, and nodes are asked for their status, at this interval
+LEAD_S = 2.0  # shown before the first error
 PAPER = "#ffffff"
 INK = "#1c2330"
 GRID = "#e4e8ee"
 BLUE = "#2f74d0"
 PALE_BLUE = "#9cc3f5"
 ORANGE = "#c77700"
-STATES = {
-    "UP": "#bfe5c8",
-    "DOWN": "#f2a5a0",
-    "RECOVERING": "#a9dbe8",
-}
-IN_THE_DARK = {PAPER: "#12161d", INK: "#eef2f8", GRID: "#262d38", PALE_BLUE: "#24476f"} | dict(
-    zip(STATES.values(), ("#245a36", "#8a2b2b", "#1f5a68"), strict=True)
-)
+IN_THE_DARK = {PAPER: "#12161d", INK: "#eef2f8", GRID: "#262d38", PALE_BLUE: "#24476f"}
 STYLE: dict[str, Any] = {
     "svg.fonttype": "none",  # text stays text
     "text.parse_math": False,
-    "font.size": 9,
-    "axes.titlesize": 9,
-    "axes.titlelocation": "left",
+    "font.size": 10,
     "axes.edgecolor": GRID,
     "grid.color": GRID,
     "legend.frameon": False,
@@ -68,93 +65,142 @@ STYLE: dict[str, Any] = {
 }
 
 
-class Mark(NamedTuple):
-    """A named moment, in seconds since the first read."""
-
-    at: float
-    text: str
+Span = tuple[float, float]  # a start and an end, in seconds
 
 
 class Scene(NamedTuple):
-    """The recording of one failure, to be drawn as a panel.
+    """The measurements of a run. Times are seconds since the left edge of the picture.
 
     Attributes:
-        slots: The reads that ended in each time slot.
-        states: The states of the broken tier.
+        summary: The line below the title.
+        rates: Reads per second, for each slot of `SLOT_S`.
+        repairs: Replicas restored per second, for each slot.
+        latencies_s: For each named percentile, its value in each slot; None if no read ended.
+        flags: The label and the time of each step, in order.
+        bands: For each named activity, when it went on.
     """
 
     summary: str
-    slots: Sequence[Latencies]
-    marks: Sequence[Mark]
-    states: Sequence[Mark]
-
-    @property
-    def seconds(self) -> float:
-        return len(self.slots) * SLOT_S
+    rates: list[float]
+    repairs: list[float]
+    latencies_s: dict[str, list[float | None]]
+    flags: dict[str, float]
+    bands: dict[str, list[Span]]
 
 
 # --- Measuring ------------------------------------------------------------------------------------
 
 
 def play() -> Scene:
-    """Run the demo, and keep every read of its clients."""
-    reads: list[Call] = []
+    """Run the demo, and record its clients' reads and the work that competes with them."""
+    reads: list[Span] = []
+    checks: list[Span] = []
     read = DemoClient.read
+    count_costly = results.count_costly
 
-    def recorded(client: DemoClient, keys: list[str]) -> Call:
+    def recorded_read(client: DemoClient, keys: list[str]) -> Call:
         call = read(client, keys)
-        reads.append(call._replace(result=None))
+        reads.append((call.began, call.ended))
         return call
 
-    with staged(Narrator(to_stderr=True)) as show, patch.object(DemoClient, "read", recorded):
+    def recorded_check(client: Client) -> int:
+        began = monotonic()
+        kept = count_costly(client)
+        checks.append((began, monotonic()))
+        return kept
+
+    with (
+        staged(Narrator(to_stderr=True)) as show,
+        patch.object(DemoClient, "read", recorded_read),
+        patch.object(results, "count_costly", recorded_check),
+        _watch_repairs([plan.listen for plan in show.cluster]) as restored,
+    ):
         report = show.run()
-        with Admin([plan.listen for plan in show.cluster]) as admin:
-            events = [event for event in admin.events(0) if event.ref == str(REF)]
     if not report.is_good:
         sys.exit(f"the demo failed: {'; '.join(report.problems())}")
-    began = min(call.began for call in reads)
-    began_by_wall = began + time.time() - monotonic()
-    changes = [Mark(event.time - began_by_wall, event.to_state) for event in events]
-    seen = report.total
-    summary = (
-        f"{report.clients} clients, {seen.reads:,} reads: {seen.failed_reads} failed, "
-        f"{seen.wrong} stale"
-    )
-    return Scene(summary, _slots(reads, began), _marks(report, began), [Mark(0, "UP"), *changes])
+    return _scene(report, reads, checks, restored)
 
 
-def _slots(reads: Sequence[Call], began: float) -> list[Latencies]:
-    """Without the last slot, which is incomplete."""
-    last = int((max(call.ended for call in reads) - began) / SLOT_S)
-    slots = [Latencies() for _ in range(last + 1)]
-    for call in reads:
-        slots[int((call.ended - began) / SLOT_S)].record(call.ended - call.began)
-    return slots[:last]
+@contextmanager
+def _watch_repairs(addresses: Sequence[str]) -> Iterator[dict[float, int]]:
+    """Yield a dict that collects, by time, how many replicas the nodes have restored so far."""
+    restored: dict[float, int] = {}
+    stopping = threading.Event()
+
+    def watch() -> None:
+        with Admin(addresses) as admin:
+            while not stopping.wait(SLOT_S):
+                statuses = list(map(admin.status_of, addresses))
+                counts = [status.count("backfilled_entries") for status in statuses if status]
+                if len(counts) == len(addresses):
+                    restored[monotonic()] = sum(counts)
+
+    with ThreadPoolExecutor(1) as pool:
+        watching = pool.submit(watch)
+        try:
+            yield restored
+        finally:
+            stopping.set()
+        watching.result()
 
 
-def _marks(report: DemoReport, began: float) -> list[Mark]:
-    moments = report.moments
-    named = {
-        "first error": moments.first_error,
-        "committed": moments.committed,
-        "last client rerouted": max(moments.routed),
-        "healed": moments.healed,
-        "in service": moments.enabled,
+def _scene(
+    report: DemoReport, reads: Sequence[Span], checks: Sequence[Span], restored: dict[float, int]
+) -> Scene:
+    origin = report.moments.first_error - LEAD_S
+    seconds = report.moments.enabled + STEADY_S - origin
+    slots = [Latencies() for _ in range(int(seconds / SLOT_S))]
+    for began, ended in reads:
+        number = math.floor((ended - origin) / SLOT_S)
+        if 0 <= number < len(slots):
+            slots[number].record(ended - began)
+    edges = origin + SLOT_S * numpy.arange(len(slots) + 1)
+    restored_by_edge = numpy.interp(edges, list(restored), list(restored.values()))
+    bands = {
+        "disk is out of service": [(report.moments.committed, report.moments.enabled)],
+        "demo verifies results": checks,
     }
-    return sorted(Mark(at - began, text) for text, at in named.items())
+    total = report.total
+    return Scene(
+        summary=f"{total.reads:,} reads in the demo: {total.failed_reads} failed, {total.wrong} "
+        f"stale. The nodes and {report.clients} clients share {os.cpu_count()} cores.",
+        rates=[slot.count / SLOT_S for slot in slots],
+        repairs=(numpy.diff(restored_by_edge) / SLOT_S).round().tolist(),
+        latencies_s={
+            "p99": [slot.percentile(99) for slot in slots],
+            "median": [slot.percentile(50) for slot in slots],
+        },
+        flags={label: at - origin for label, at in _flags(report).items()},
+        bands={
+            name: [(began - origin, ended - origin) for began, ended in spans]
+            for name, spans in bands.items()
+        },
+    )
+
+
+def _flags(report: DemoReport) -> dict[str, float]:
+    moments = report.moments
+    committed = _duration(moments.committed - moments.first_error)
+    routed = _duration(max(moments.routed) - moments.first_error)
+    failover = f"Raft takes it out after {committed}; all clients know after {routed}"
+    return {
+        f"First error on the disk of {REF.node}": moments.first_error,
+        failover: moments.committed,
+        "The disk is replaced": moments.healed,
+        "Back in service": moments.enabled,
+    }
 
 
 # --- Drawing --------------------------------------------------------------------------------------
 
 
 def draw(scene: Scene) -> str:
-    """An SVG document."""
+    """Return the picture as an SVG document."""
     with style.context(["default", STYLE]):
-        figure = Figure(figsize=(WIDTH / 72, 1))
+        figure = Figure(figsize=(8.6, 5.4))
         _draw_panels(figure, scene)
         svg = io.StringIO()
-        metadata = {"Title": TITLE, "Date": None}
-        figure.savefig(svg, format="svg", bbox_inches="tight", pad_inches=0.25, metadata=metadata)
+        figure.savefig(svg, format="svg", metadata={"Title": TITLE, "Date": None})
     # matplotlib writes each colour into a style attribute, where a style sheet can find it.
     dark = "".join(
         f'[style*="{part}: {light}"]{{{part}:{dark}!important}}'
@@ -167,94 +213,64 @@ def draw(scene: Scene) -> str:
 
 
 def _draw_panels(figure: Figure, scene: Scene) -> None:
-    """Draw panel below panel. Saving fits the page around them."""
-    top = 0.0  # in points
+    """Draw the panels, with their labels in the margins, where no line can cross them."""
+    figure.text(0.02, 0.94, TITLE, size=14, weight="bold")
+    figure.text(0.02, 0.89, scene.summary)
+    figure.text(0.02, 0.025, FOOTER)
+    figure.subplots_adjust(left=0.24, right=0.88, top=0.86, bottom=0.13, hspace=0.32)
+    heights = (4, 4, 4, 2.5, 2)
+    flags, rates, latency, repairs, bands = figure.subplots(5, sharex=True, height_ratios=heights)
+    _draw_flags(flags, scene)
+    _draw_rates(rates, scene.rates, "reads\nper second")
+    _draw_rates(repairs, scene.repairs, "replicas restored\nper second")
+    _draw_latency(latency, scene)
+    _draw_bands(bands, scene)
+    figure.align_ylabels([rates, latency, repairs])
+    for axes in (rates, latency, repairs, bands):
+        axes.set(xlim=(0, len(scene.rates) * SLOT_S), axisbelow=True)
+        axes.grid(axis="y")
+        for at in scene.flags.values():
+            axes.axvline(at, color=INK, linewidth=0.6)
 
-    def panel(title: str, height: float) -> Axes:
-        nonlocal top
-        axes = figure.add_axes((0, (top - height) / 72, 1, height / 72))
-        axes.set(title=title, xlim=(0, scene.seconds), axisbelow=True)
-        axes.tick_params(labelbottom=False)
-        for mark in scene.marks:
-            axes.axvline(mark.at, color=INK, linewidth=0.6, linestyle="--")
-        top -= height + GAP
-        return axes
 
-    _flags(panel, scene)
-    _rates(panel("reads per second", 90), scene)
-    _latency(panel("read latency", 72), scene)
-    _band(panel("tier state", ROW), scene)
-
-
-def _flags(panel: Callable[[str, float], Axes], scene: Scene) -> None:
-    marks = [
-        Mark(mark.at, f"{mark.text} +{_duration(mark.at - scene.marks[0].at)}") if number else mark
-        for number, mark in enumerate(scene.marks)
-    ]
-    rows = _flag_rows(marks, LETTER * scene.seconds)
-    count = max(rows, default=0) + 1
-    axes = panel(scene.summary, ROW * count)
+def _draw_flags(axes: Axes, scene: Scene) -> None:
+    """Draw each flag lower than the one before, so that its pole stays below earlier labels."""
+    bottom = len(scene.flags)
     axes.set_axis_off()
-    axes.set_ylim(count, 0)
-    axes.annotate(TITLE, (0, ROW * count + 22), xycoords="axes points", size=14, weight="bold")
-    for mark, row in zip(marks, rows, strict=True):
-        side = "right" if mark.at / scene.seconds + LETTER * len(mark.text) > 1 else "left"
-        paper = {"facecolor": PAPER, "linewidth": 0, "pad": 0}
-        x = mark.at + LETTER * scene.seconds * (1 if side == "left" else -1)
-        axes.text(x, row + 0.5, mark.text, ha=side, va="center", bbox=paper)
+    axes.set_ylim(bottom, 0)
+    for row, (label, at) in enumerate(scene.flags.items()):
+        axes.vlines(at, row + 0.2, bottom + 1, color=INK, linewidth=0.6, clip_on=False)
+        axes.annotate(label, (at, row + 0.5), (4, 0), textcoords="offset points", va="center")
 
 
-def _flag_rows(marks: Sequence[Mark], letter_s: float) -> list[int]:
-    """A row for each flag, below those whose text it would cover. A letter takes ``letter_s``."""
-    rows: list[int] = []
-    for mark in marks:
-        above = [
-            row
-            for row, earlier in zip(rows, marks, strict=False)
-            if earlier.at + letter_s * (len(earlier.text) + 2) > mark.at
-        ]
-        rows.append(max(above, default=-1) + 1)
-    return rows
-
-
-def _rates(axes: Axes, scene: Scene) -> None:
-    rates = [slot.count / SLOT_S for slot in scene.slots]
-    axes.stairs(rates, [n * SLOT_S for n in range(len(rates) + 1)], fill=True, color=PALE_BLUE)
-    axes.set_ylim(0, max(1, 1.1 * max(rates)))
+def _draw_rates(axes: Axes, rates: Sequence[float], label: str) -> None:
+    edges = [number * SLOT_S for number in range(len(rates) + 1)]
+    axes.stairs(rates, edges, fill=True, color=PALE_BLUE)
+    axes.set_ylabel(label, rotation=0, ha="right", va="center", color=INK)
     axes.yaxis.set_major_formatter("{x:,g}")
-    axes.grid(axis="y")
 
 
-def _latency(axes: Axes, scene: Scene) -> None:
-    """A slot without answered reads is a gap in the curves."""
-    seen = []
-    for name, percent, colour in (("median", 50, BLUE), ("p99", 99, ORANGE)):
-        took = [slot.percentile(percent) or math.nan for slot in scene.slots]
-        axes.plot([n * SLOT_S for n in range(len(took))], took, color=colour, label=name)
-        seen += [math.log10(seconds) for seconds in took if seconds > 0]
-    low = math.floor(min(seen, default=-3))
-    high = math.floor(max(seen, default=-3)) + 1
-    axes.set(ylim=(10**low, 10**high), yscale="log")
-    axes.yaxis.set_major_formatter(lambda seconds, _: _duration(seconds))
+def _draw_latency(axes: Axes, scene: Scene) -> None:
+    """Draw the percentiles. A slot without answered reads is a gap in the curves."""
+    middles = [(number + 0.5) * SLOT_S for number in range(len(scene.rates))]
+    powers = []
+    for (name, values), colour in zip(scene.latencies_s.items(), (ORANGE, BLUE), strict=True):
+        axes.plot(middles, [seconds or math.nan for seconds in values], color=colour, label=name)
+        powers += [math.floor(math.log10(seconds)) for seconds in values if seconds]
+    ticks = [10**power for power in range(min(powers), max(powers) + 2)]
+    axes.set_yscale("log")
+    axes.set_yticks(ticks, map(_duration, ticks))
+    axes.set_ylabel("read\nlatency", rotation=0, ha="right", va="center", color=INK)
     axes.minorticks_off()
-    axes.grid(axis="y")
-    axes.legend(loc="lower right", bbox_to_anchor=(1, 1), ncols=2, borderaxespad=0)
+    axes.legend(loc="center left", bbox_to_anchor=(1, 0.5), handlelength=1, borderpad=0)
 
 
-def _band(axes: Axes, scene: Scene) -> None:
-    ends = [mark.at for mark in scene.states[1:]] + [scene.seconds]
-    for state, colour in STATES.items():
-        spans = [
-            (mark.at, end - mark.at)
-            for mark, end in zip(scene.states, ends, strict=True)
-            if mark.text == state
-        ]
-        # The edge keeps a state of a few milliseconds visible.
-        axes.broken_barh(spans, (-0.4, 0.8), color=colour, label=state)
-    axes.legend(loc="lower right", bbox_to_anchor=(1, 1), ncols=len(STATES), borderaxespad=0)
-    axes.set_yticks([0], [str(REF)])
-    axes.set_ylim(-0.5, 0.5)
-    axes.tick_params(labelbottom=True)
+def _draw_bands(axes: Axes, scene: Scene) -> None:
+    for row, spans in enumerate(scene.bands.values()):
+        bars = [(began, ended - began) for began, ended in spans]
+        axes.broken_barh(bars, (row - 0.3, 0.6), color=BLUE if row else ORANGE)
+    axes.set_yticks(range(len(scene.bands)), list(scene.bands))
+    axes.set_ylim(len(scene.bands) - 0.5, -0.5)
     axes.xaxis.set_major_formatter("{x:g} s")
 
 
@@ -267,12 +283,15 @@ def _duration(seconds: float) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--save", action="store_true", help=f"write {PICTURE.name}")
-    save = parser.parse_args().save
-    drawn = draw(play())
-    if save:
-        PICTURE.write_text(drawn, encoding="utf-8")
+    parser.add_argument("--redraw", action="store_true", help="draw the saved run again")
+    chosen = parser.parse_args()
+    scene = Scene(**json.loads(SAVED.read_text())) if chosen.redraw else play()
+    if chosen.save:
+        SAVED.write_text(json.dumps(scene._asdict()) + "\n")
+    if chosen.save or chosen.redraw:
+        PICTURE.write_text(draw(scene), encoding="utf-8")
     else:
-        print(drawn)
+        print(draw(scene))
 
 
 if __name__ == "__main__":
