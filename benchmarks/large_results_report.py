@@ -223,10 +223,10 @@ class Bar(NamedTuple):
 
 
 class Panel(NamedTuple):
-    """Our bar comes first."""
+    """A group of bars, ours first. ``note`` is shown to the right of the title."""
 
     title: str
-    better: str
+    note: str
     bars: Sequence[Bar]
 
 
@@ -236,14 +236,14 @@ def panels(figures: Sequence[Figure]) -> Iterator[Panel]:
     bars = [Bar(label_of(server), share, f"{share:.0%}") for server, share in kept.items()]
     total = shown_size(loads[0].total_bytes)
     memory = shown_size(loads[0].memory_bytes)
-    yield Panel(f"Kept of {total}, with {memory} of memory", "higher", bars)
+    yield Panel(f"Kept of {total}, with {memory} of memory", "higher is better", bars)
     for operation in CHARTED:
         timings = [f for f in figures if isinstance(f, Timing) and f.operation == operation]
         first = min(timings, key=lambda timing: timing.size_bytes)
         times = {OURS: first.ours_s}
         times |= {t.peer: t.theirs_s for t in timings if t.size_bytes == first.size_bytes}
         bars = [Bar(with_note(label_of(n), first, n), s, shown_time(s)) for n, s in times.items()]
-        yield Panel(title_of(first), "lower", bars)
+        yield Panel(title_of(first), "lower is better", bars)
 
 
 def label_of(server: str) -> str:
@@ -256,11 +256,10 @@ def chart(setup: Setup, figures: Sequence[Figure]) -> str:
     return svg(title, list(panels(figures)), footer)
 
 
-def svg(title: str, shown: Sequence[Panel], footer: str, above: Sequence[list[str]] = ()) -> str:
-    """An SVG document. Each panel has a linear scale of its own, which starts at zero.
-    ``above``: the shapes of the lines that precede the panels."""
-    shapes = [shape for line in above for shape in line]
-    y = MARGIN + ROW + (ROW * len(above) + GAP if above else 0)
+def svg(title: str, shown: Sequence[Panel], footer: str) -> str:
+    """Return an SVG document. Each panel has a linear scale of its own, which starts at zero."""
+    shapes: list[str] = []
+    y = MARGIN + ROW
     for panel in shown:
         shapes += drawn(panel, y)
         y += ROW * (1 + len(panel.bars)) + GAP
@@ -281,7 +280,7 @@ def svg(title: str, shown: Sequence[Panel], footer: str, above: Sequence[list[st
 
 def drawn(panel: Panel, top: int) -> Iterator[str]:
     yield text(panel.title, MARGIN, top, "title")
-    yield text(f"{panel.better} is better", WIDTH - MARGIN, top, "muted", "end")
+    yield text(panel.note, WIDTH - MARGIN, top, "muted", "end")
     longest = max(bar.value for bar in panel.bars)
     for row, bar in enumerate(panel.bars, 1):
         whose = "ours" if row == 1 else "theirs"

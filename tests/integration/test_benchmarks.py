@@ -29,7 +29,6 @@ SHORT: dict[str, tuple[str, ...]] = {
     "large_results": ("--rounds", "2", "--memory-mib", "32", "--large-mib", "16"),
     "cached_keys": (),
     "local_scripts": ("--rounds", "1", "--writes", "100", "--entries", "100", "--files", "10"),
-    "mapped_results": ("--rounds", "1", "--mb", "10", "--requests", "150"),
     "file_threshold": ("--rounds", "1", "--kb", "1", "3000"),
     "near_cache": ("--rounds", "1", "--writes", "20", "--seconds", "0.5"),
     "node_death": (str(TRACES / "web07.keys.gz"), "--requests", "2000"),
@@ -58,7 +57,7 @@ NEEDS = {
 
 
 def test_every_benchmark_has_arguments_for_a_short_run() -> None:
-    libraries = {"servers", "large_results_report", "everyday"}
+    libraries = {"servers", "large_results_report"}
     assert {path.stem for path in BENCHMARKS.glob("*.py")} - libraries == set(SHORT)
 
 
@@ -155,6 +154,14 @@ def test_whole_jobs_gives_no_time_for_another_output(
     project.run_s("single_call", "cached = lambda function: str.lower")
     with pytest.raises(SystemExit, match="single_call printed 'EUR"):
         project.run_s("single_call", "cached = lambda function: str")
+
+
+def test_the_chart_and_the_table_of_whole_jobs_show_the_saved_times(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.syspath_prepend(str(BENCHMARKS))
+    for path, text in importlib.import_module("whole_jobs").derived().items():
+        assert path.read_text() == text, "run: ./dev python benchmarks/whole_jobs.py --redraw"
 
 
 def test_the_chart_and_the_tables_of_large_results_show_the_saved_run(large_results: Any) -> None:
