@@ -116,7 +116,6 @@ nav:
           - Client: api-client.md
           - AsyncClient: api-async-client.md
           - Local cache: api-local.md
-          - Windows: windows.md
           - Cached functions: api-functions.md
           - Archives: api-archives.md
           - Locks, pipelines and files: api-objects.md
