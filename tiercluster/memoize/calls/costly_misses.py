@@ -57,6 +57,6 @@ class CostlyMisses:
                 self._has_told = True
                 if self._caveats.is_new(_WHAT):
                     self._caveats.warn(
-                        Caveat(_WHAT, listed(changed), "If needless, see untracked=")
+                        Caveat(_WHAT, listed(changed), "To ignore it, list it in untracked=")
                     )
                 return

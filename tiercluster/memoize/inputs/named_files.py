@@ -326,8 +326,9 @@ class Names:
         found = dict.fromkeys(["", *filter(os_path.isdir, self._paths[:MAX_SEARCHED])])
         steps = sorted((one for one in self.texts if _may_be_directory(one)), key=self._rank)
         newest = list(found)
-        for step in steps:
-            if step in self._written and self._outer_places:
+        if self._outer_places:
+            in_code = filter(self._written.__contains__, steps)
+            for step in islice(in_code, MAX_SEARCHED // (len(found) + len(self._outer_places))):
                 newest += filter(os_path.isdir, self._further_out(step, found))
         found.update(dict.fromkeys(newest))
         for _ in range(2):  # as in ``ROOT / "data" / "raw"``

@@ -412,7 +412,7 @@ class Recording:
 
     def _named_as_a_whole(self, guesses: list[Guess], listed: list[Listing]) -> list[str]:
         """The directories to which the code adds no name of its own."""
-        if not (self._names.may_read or self._names.given):
+        if not (self._names.may_read or self._watch.commands):
             return []
         real = {one: self._real(one) for one in self._names.directories}
         if not real:
@@ -514,9 +514,10 @@ class Recording:
                 outputs[path] = File(name, kind=Kind.OUTPUT)
             elif path not in self._watch.read_back:  # which is usually a scratch file
                 outputs[path] = File(name, kind=Kind.PRESENCE)
-        for directory in self._names.directories:  # a native writer may have made or filled it
-            if self._is_output(path := self._real(directory)) and not self._watch.written:
-                outputs[path] = File(directory, kind=Kind.PRESENCE)
+        if self._names.may_write and not self._watch.written:
+            for directory in self._names.directories:  # a native writer may have filled it
+                if self._is_output(path := self._real(directory)):
+                    outputs[path] = File(directory, kind=Kind.PRESENCE)
         if self._names.tests_existence:  # the next run may skip the download, and read this
             for path, name in list(self._watch.read_back.items()):
                 if self._names.covers(self._absolute(name)) and os_path.isfile(path):
