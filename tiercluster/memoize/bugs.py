@@ -36,7 +36,10 @@ TOO_DEEP = Caveat(
 
 
 class FunctionFailed(Exception):
-    """Stands in a procedure for the function's own exception, which thus stays untouched."""
+    """Tells a procedure that the user's function has raised.
+
+    The procedure gets this in place of the real exception, which reaches the user untouched.
+    """
 
 
 def unshielded(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
@@ -45,7 +48,10 @@ def unshielded(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
 
 
 def is_bug(error: Exception) -> bool:
-    """Return False for our documented errors, and for those of `unshielded` and signal handlers."""
+    """Return whether an exception comes from a bug in this library.
+
+    Documented errors do not, and neither do those raised within `unshielded` or a signal handler.
+    """
     frames = [frame for frame, _ in walk_tb(error.__traceback__)]
     return not (
         isinstance(error, TierclusterError | FunctionFailed)
@@ -55,7 +61,10 @@ def is_bug(error: Exception) -> bool:
 
 
 def _is_signal_handler(frame: FrameType, caller: FrameType) -> bool:
-    """Recognize a handler, as of a job's time limit, by its argument: the interrupted frame."""
+    """Return whether a frame runs a signal handler, such as one for a job's time limit.
+
+    A handler is recognized by its argument, which is the interrupted frame.
+    """
     values = list(frame.f_locals.values())
     values += [value[-1] for value in values if type(value) is tuple and value]  # ``*args``
     return not _is_ours(frame) and any(value is caller for value in values)
@@ -91,7 +100,7 @@ def decorating(caveats: Caveats) -> Iterator[None]:
 
 
 def _is_refusal(error: Exception) -> bool:
-    """Return whether a ``raise`` statement of ours has refused a type or a value."""
+    """Return whether this library has raised a TypeError or ValueError on purpose."""
     last: Any = error.__traceback__
     while last.tb_next:
         last = last.tb_next
@@ -102,9 +111,16 @@ def _is_refusal(error: Exception) -> bool:
 def shielded(
     procedure: Procedure[T], caveats: Caveats, fallback: Callable[[Just | None], Procedure[T]]
 ) -> Procedure[T]:
-    """Run a procedure that calls the user's function at most once, by a plain `Compute` step.
+    """Run a procedure, and fall back to another if the first meets a bug of this library.
 
-    After a bug, run ``fallback``. It gets the function's result, or None if that has not run."""
+    Args:
+        procedure: Calls the user's function at most once, by a plain `Compute` step.
+        caveats: Gets the warning about the bug.
+        fallback: Gets the function's result, or None if the function has not run.
+
+    Raises:
+        FunctionFailed: The user's function has raised.
+    """
     attempt = _Attempt()
     try:
         return (yield from intercepted(procedure, Compute, attempt.run))

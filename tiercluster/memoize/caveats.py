@@ -17,8 +17,8 @@ from tiercluster.common.threads import fork_lock
 from .catalog.reports import visible
 
 MAX_REMEMBERED: Final = 4096  # caveats that a process has logged, and does not repeat
-MAX_SUBJECTS: Final = 12  # that one sentence names; the others are counted
-MIN_SUBJECT_CHARS: Final = 40  # that are left of a long one
+MAX_SUBJECTS: Final = 12  # subjects that one sentence names; the others are only counted
+MIN_SUBJECT_CHARS: Final = 40  # a long subject is not shortened below this
 
 _log = logging.getLogger("tiercluster")
 _logged: Recent[tuple[object, Caveat | str], bool] = Recent(MAX_REMEMBERED)
@@ -42,8 +42,13 @@ class Caveat:
 
 
 class Caveats:
-    """The caveats of one function. ``source``: equal for all definitions of that function, as by a
-    factory or a cell that is run again."""
+    """Collects and logs the warnings of one function, each only once in a process.
+
+    Args:
+        function: The function's name, with which each warning begins.
+        source: An identity that stays equal when a factory or a notebook cell defines the function
+            again.
+    """
 
     def __init__(self, function: str, source: object) -> None:
         self._function = abridged(visible(function), MAX_TITLE_CHARS)
@@ -51,7 +56,7 @@ class Caveats:
         self._pending: list[Caveat] = []
 
     def add(self, *caveats: Caveat) -> None:
-        """Keep those for `log` that this process has not logged yet."""
+        """Queue caveats for `log`, except those that this process has already seen."""
         for caveat in filter(self.is_new, caveats):
             with fork_lock():
                 self._pending.append(caveat)
@@ -60,11 +65,11 @@ class Caveats:
         """Return True only the first time that this process asks about a topic."""
         with fork_lock():
             is_new = _logged.get((self._source, topic)) is None
-            _logged.put((self._source, topic), True)
+            _logged.put((self._source, topic), value=True)
         return is_new
 
     def log(self) -> None:
-        """Call this at the end of each call."""
+        """Log the queued caveats. Call this at the end of each call of the function."""
         if not self._pending:
             return
         with fork_lock():
@@ -96,7 +101,11 @@ def _messages(caveats: Iterable[Caveat], room: int) -> list[str]:
 
 
 def _fitted(kinds: Sequence[_Kind], room: int) -> str:
-    """Name fewer subjects until the text fits, and then shorten the last. The remedy stays."""
+    """Format caveats in at most ``room`` characters.
+
+    Fewer subjects are named until the text fits, and then the remaining one is shortened. The
+    remedy stays.
+    """
     for named in range(MAX_SUBJECTS, 0, -1):
         if len(text := _text(kinds, named)) <= room:
             return text

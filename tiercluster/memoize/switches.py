@@ -18,7 +18,11 @@ _mode = ContextVar("tiercluster_cached", default="")
 
 
 def mode() -> str:
-    """`ON`, `OFF` or `REFRESH`. ValueError if the environment variable holds anything else."""
+    """Return the current mode of cached functions: `ON`, `OFF` or `REFRESH`.
+
+    Raises:
+        ValueError: The environment variable has an unknown value.
+    """
     found = _mode.get() or os.environ.get(VARIABLE, "").lower() or ON
     if found not in (ON, OFF, REFRESH, STRICT):
         raise ValueError(f"{VARIABLE} must be on, off, refresh or strict, not {found!r}")
@@ -33,7 +37,8 @@ def cached_off() -> AbstractContextManager[None]:
     """Return a context manager in which cached functions run without the cache.
 
     It applies to the current thread or task. ``TIERCLUSTER_CACHED=off`` does the same for a whole
-    process and its children. Invalidations still take effect."""
+    process and its children. Invalidations still take effect.
+    """
     return _switched(OFF)
 
 
@@ -41,7 +46,8 @@ def cached_refresh() -> AbstractContextManager[None]:
     """Return a context manager in which cached functions always run, and replace their results.
 
     It applies to the current thread or task. ``TIERCLUSTER_CACHED=refresh`` does the same for a
-    whole process and its children."""
+    whole process and its children.
+    """
     return _switched(REFRESH)
 
 

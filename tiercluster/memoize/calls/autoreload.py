@@ -16,19 +16,24 @@ from tiercluster.memoize.reach.reach import Tracked
 
 
 def is_patching(caller: FrameType) -> bool:
+    """Return whether a frame belongs to IPython's code that patches functions in place."""
     return str(caller.f_globals.get("__name__")).startswith("IPython.extensions.deduperreload")
 
 
 def add_rules() -> None:
+    """Teach ``%autoreload`` to update cached functions, if that extension is loaded."""
     rules = getattr(sys.modules.get("IPython.extensions.autoreload"), "UPDATE_RULES", None)
     if isinstance(rules, list) and (_are_alike, _update) not in rules:
         rules.insert(0, (_are_alike, _update))  # before IPython's rule for methods
         rules.append((_has_other_decorator, _rebind))
 
 
-def _unbound(one: Any) -> Any:
-    """Since Python 3.13, `classmethod` binds a cached function as an ordinary method."""
-    return one.__func__ if type(one) is MethodType else one
+def _unbound(function: Any) -> Any:
+    """Return the function of a bound method, and any other object as it is.
+
+    Since Python 3.13, `classmethod` binds a cached function as an ordinary method.
+    """
+    return function.__func__ if type(function) is MethodType else function
 
 
 def _are_alike(old: object, new: object) -> bool:
@@ -42,14 +47,22 @@ def _update(old: object, new: object) -> None:
 
 
 def _has_other_decorator(old: Any, new: Any) -> bool:
-    """Whether `cached` was added to a function or removed from it. IPython replaces a method."""
-    cached = [one for one in (old, new) if issubclass(type(one), Tracked)]
-    return any("." not in getattr(one, "__qualname__", "") for one in cached) and callable(old)
+    """Return whether a reload has added `cached` to a function, or removed it.
+
+    Methods are excluded, because IPython replaces them itself.
+    """
+    cached = [function for function in (old, new) if issubclass(type(function), Tracked)]
+    return any(
+        "." not in getattr(function, "__qualname__", "") for function in cached
+    ) and callable(old)
 
 
 def _rebind(old: Any, new: Any) -> None:
-    """An object cannot change its type, so give the new one to all that have imported the old."""
+    """Replace the old function by the new one in the globals of all the user's modules.
+
+    An update in place is impossible, because an object cannot change its type.
+    """
     for module in list(sys.modules.values()):
         if issubclass(type(module), ModuleType) and is_users(module):
-            known = vars(module)
-            known.update({name: new for name, one in list(known.items()) if one is old})
+            variables = vars(module)
+            variables.update({name: new for name, value in list(variables.items()) if value is old})

@@ -15,7 +15,7 @@ from tiercluster.values.classes import attributes
 
 from .rows import is_default_index, library_of
 
-MAX_COLUMNS: Final = 64  # members of one argument that are searched for a row for each item
+MAX_COLUMNS: Final = 64  # a larger dict or tuple is not searched for columns
 
 Slot = int | str  # the position or the keyword of an argument
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
@@ -30,8 +30,15 @@ class Column(NamedTuple):
 
 
 class Given(NamedTuple):
-    """The arguments of one call, or of one batch. ``slot``: that of the ``items``. These and the
-    ``columns`` take the place of what ``args`` and ``kwargs`` have in their slots."""
+    """The arguments of one call of a batched function, or of one batch of that call.
+
+    Attributes:
+        args: The positional arguments of the original call.
+        kwargs: The keyword arguments of the original call.
+        slot: The position or keyword of the argument that holds the items.
+        items: The items, which replace the original argument in that slot.
+        columns: The arguments in ``split=``, which likewise replace the originals.
+    """
 
     args: tuple[Any, ...]
     kwargs: dict[str, Any]
@@ -40,25 +47,29 @@ class Given(NamedTuple):
     columns: Sequence[Column]
 
     def at(self, positions: Sequence[int]) -> Given:
-        """The batch of the items at these positions."""
+        """Return the batch that has only the items at these positions."""
         items = [self.items[at] for at in positions]
-        columns = [one._replace(value=_take(one.value, positions)) for one in self.columns]
+        columns = [column._replace(value=_take(column.value, positions)) for column in self.columns]
         return self._replace(items=items, columns=columns)
 
     def whole(self) -> Arguments:
+        """Return the arguments with which to call the function for all these items."""
         items = list(self.items)  # the function may change its list
-        return self._with(items, [one.value for one in self.columns])
+        return self._with(items, [column.value for column in self.columns])
 
     def applied_to(self, function: Callable[..., Any]) -> Callable[[], Any]:
         args, kwargs = self.whole()
         return partial(function, *args, **kwargs)
 
     def shared(self) -> Arguments:
-        """What all items have in common."""
+        """Return the arguments that all items share, with placeholders for the others."""
         return self._with([], [... for _ in self.columns])
 
     def each(self) -> Iterator[Arguments]:
-        """The arguments for ``key`` and ``tags``, in which a name stands for one item's share."""
+        """Yield each item's arguments for the options ``key`` and ``tags``.
+
+        The item takes the place of the list, and its row takes the place of each column.
+        """
         args, kwargs, slot, items, columns = self
         for at, item in enumerate(items):
             arguments = _replaced(args, kwargs, slot, item)
@@ -67,12 +78,12 @@ class Given(NamedTuple):
             yield arguments
 
     def identities(self, ignored: Collection[str]) -> list[Any]:
-        """Each item, with its rows of the columns."""
-        columns = [one for one in self.columns if one.name not in ignored]
+        """Return what to hash for each item: the item, with its rows of any columns."""
+        columns = [column for column in self.columns if column.name not in ignored]
         if not columns:
             return self.items
         return [
-            (item, {one.name: _take(one.value, [at]) for one in columns})
+            (item, {column.name: _take(column.value, [at]) for column in columns})
             for at, item in enumerate(self.items)
         ]
 
@@ -90,16 +101,21 @@ def _replaced(args: tuple[Any, ...], kwargs: dict[str, Any], slot: Slot, value: 
 
 
 class BatchParameters:
-    """The parameters of one batched function. ``split``, ``shared``: as in `Client.batched`.
+    """The parameters of one batched function.
 
     Attributes:
-        name: That of the parameter which takes the items.
+        name: The name of the parameter that takes the items.
     """
 
     def __init__(
         self, function: Any, title: str, split: Collection[str], shared: Collection[str]
     ) -> None:
-        """TypeError or ValueError if the function does not have these parameters."""
+        """Check the options ``split`` and ``shared`` of `Client.batched`.
+
+        Raises:
+            TypeError: The function has no parameter for the items.
+            ValueError: An option names an unknown parameter, or the one for the items.
+        """
         listed = signature_of(function, follow_wrapped=True).parameters
         names = list(listed)
         self._position = 1 if names[:1] in (["self"], ["cls"]) else 0
@@ -111,13 +127,18 @@ class BatchParameters:
         self._shared = shared
         by_keyword = (Parameter.KEYWORD_ONLY, Parameter.VAR_KEYWORD)
         self._positional = [name for name in names if listed[name].kind not in by_keyword]
-        takes_any = any(one.kind is Parameter.VAR_KEYWORD for one in listed.values())
+        takes_any = any(parameter.kind is Parameter.VAR_KEYWORD for parameter in listed.values())
         for name in (*split, *shared):
             if name == self.name or not (name in listed or takes_any):
                 raise ValueError(f"{name!r} is not one of the other arguments of {title}")
 
     def given(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Given:
-        """TypeError or ValueError if the items or the columns cannot be split."""
+        """Find the items and the columns among the arguments of a call.
+
+        Raises:
+            TypeError: The items are not a list or a similar iterable.
+            ValueError: A column does not have one row for each item.
+        """
         slot = self._position if len(args) > self._position else self.name
         items: Any = args[slot] if isinstance(slot, int) else kwargs.get(slot)
         # Iterating over these would give characters, keys or column names.
@@ -129,18 +150,18 @@ class BatchParameters:
             )
         given = Given(args, kwargs, slot, list(items), ())
         columns = [
-            self._checked(one, len(given.items))
-            for one in self._others(given)
-            if one.name in self._split and one.value is not None
+            self._checked(column, len(given.items))
+            for column in self._others(given)
+            if column.name in self._split and column.value is not None
         ]
-        return given._replace(columns=sorted(columns, key=lambda one: one.name))
+        return given._replace(columns=sorted(columns, key=lambda column: column.name))
 
     def _checked(self, column: Column, count: int) -> Column:
         value = column.value
         if issubclass(type(value), Iterator | View):
             value = list(value)
         parts = value.values() if isinstance(value, Mapping) else [value]
-        if any(_row_count(one) != count for one in parts):
+        if any(_row_count(part) != count for part in parts):
             raise ValueError(
                 f"{self._title} splits {column.name!r} with its items, so that must have "
                 f"{count} rows"
@@ -148,27 +169,32 @@ class BatchParameters:
         return column._replace(value=value)
 
     def doubtful(self, given: Given) -> list[str]:
-        """The arguments that may have a row for each item, and of which the user has not said so.
+        """Name the arguments that may have a row per item, but are not declared split or shared.
 
-        A single item is paired correctly whatever the answer is: it gets the whole argument, which
-        is also in its key."""
+        There are none in a call with a single item. That item gets the whole argument, which is
+        also in its key, so the pairing is right either way.
+        """
         count = len(given.items)
-        told = {*self._split, *self._shared}
-        others = [one for one in self._others(given) if one.name not in told]
-        return [one.name for one in others if count > 1 and _may_have_rows(one.value, count)]
+        declared = {*self._split, *self._shared}
+        others = [argument for argument in self._others(given) if argument.name not in declared]
+        return [
+            argument.name
+            for argument in others
+            if count > 1 and _may_have_rows(argument.value, count)
+        ]
 
     def _others(self, given: Given) -> Iterator[Column]:
-        """The arguments beside ``self`` and the items. Those in ``*rest`` share that name."""
+        """Yield all arguments but ``self`` and the items. All in ``*rest`` are named ``rest``."""
         for at in range(self._position + 1, len(given.args)):
             name = self._positional[min(at, len(self._positional) - 1)]
             yield Column(name, at, given.args[at])
-        for word, value in given.kwargs.items():
-            if word != given.slot:
-                yield Column(word, word, value)
+        for keyword, value in given.kwargs.items():
+            if keyword != given.slot:
+                yield Column(keyword, keyword, value)
 
 
 def _row_count(value: Any) -> int | None:
-    """That of a sequence, an array or a table; None for anything else."""
+    """Return the number of rows of a sequence, array or table; None for anything else."""
     kind = type(value)
     if issubclass(kind, str | bytes | bytearray):
         return None
@@ -183,15 +209,17 @@ def _row_count(value: Any) -> int | None:
 
 
 def _may_have_rows(value: Any, count: int) -> bool:
-    """Whether it has so many rows, or holds columns that do. Only reading an iterator would tell
-    its length."""
+    """Return whether a value, or a column in it, may have ``count`` rows.
+
+    An iterator may, because only consuming it would tell its length.
+    """
     if issubclass(type(value), Iterator):
         return not isinstance(value, io.IOBase)
     return count in map(_row_count, (value, *_members(value)))
 
 
 def _members(value: Any) -> Collection[Any]:
-    """The possible columns in a small dict, tuple or dataclass."""
+    """Return the members of a small dict, tuple or dataclass, which may be columns."""
     kind = type(value)
     if dataclasses.is_dataclass(kind):
         return attributes(value).values()
@@ -202,7 +230,7 @@ def _members(value: Any) -> Collection[Any]:
 
 
 def _take(value: Any, positions: Sequence[int]) -> Any:
-    """The rows at these positions, in a value of the same kind."""
+    """Return the rows at these positions, in a value of the same kind."""
     if isinstance(value, Mapping):
         return {name: _take(column, positions) for name, column in value.items()}
     if isinstance(value, Sequence):

@@ -59,8 +59,9 @@ from .single_flight import Fate, Outcome, Turn
 
 MAX_BATCH_SIZE: Final = 10_000
 FIRST_READ: Final = 32  # items that are read within one timeout, while their sizes are unknown
-MAX_READ: Final = 1024
-QUICK_SHARE: Final = 0.1  # of the timeout; after a quicker read, the next has twice the items
+MAX_READ: Final = 1024  # items in one bulk read
+# After a read within this fraction of the timeout, the next has twice the items.
+QUICK_SHARE: Final = 0.1
 
 _OPTIONS = (
     *("ttl", "key", "ignore", "hash_by", "depends_on", "untracked", "version", "serializer"),
@@ -80,7 +81,18 @@ class _Lookup(NamedTuple):
 
 
 def batch_caching(first: Any, batch_size: int, progress: bool, options: dict[str, Any]) -> Caching:
-    """Check the arguments of `Client.batched`. TypeError or ValueError."""
+    """Check the arguments of `Client.batched`, and return them as a `Caching`.
+
+    Args:
+        first: The decorator's positional argument: the function, or None.
+        batch_size: The most items in one run of the function.
+        progress: Whether to show a progress bar.
+        options: The other keyword arguments.
+
+    Raises:
+        TypeError: An option is unknown, positional or of the wrong type.
+        ValueError: An option has an invalid value.
+    """
     if first is not None and not callable(first) and not isinstance(first, classmethod):
         raise TypeError(f"batched() takes its options by name, such as batch_size={first!r}")
     if unknown := options.keys() - _OPTIONS:
@@ -89,17 +101,19 @@ def batch_caching(first: Any, batch_size: int, progress: bool, options: dict[str
         raise ValueError(f"batch_size must be 1 to {MAX_BATCH_SIZE}, not {batch_size!r}")
     if progress and not find_spec("tqdm"):
         raise ValueError("progress=True needs tqdm: pip install tqdm")
-    plain = Caching(DEFAULT, None, True, None, Freshness(), (), None)
+    plain = Caching(
+        ttl=DEFAULT, key=None, cache_none=True, unless=None, fresh=Freshness(), tags=(), lock=None
+    )
     batching = Batching(batch_size, progress, _names(options, "split"), _names(options, "shared"))
     if both := set(batching.split) & set(batching.shared):
         raise ValueError(f"{min(both)!r} cannot be both split and shared")
-    others = {name: one for name, one in options.items() if name not in Batching._fields}
+    others = {name: value for name, value in options.items() if name not in Batching._fields}
     return replace(plain, batching=batching, **others)
 
 
 def _names(options: Mapping[str, Any], option: str) -> tuple[str, ...]:
     names = options.get(option, ())
-    if not isinstance(names, list | tuple | set) or any(type(one) is not str for one in names):
+    if not isinstance(names, list | tuple | set) or any(type(name) is not str for name in names):
         raise TypeError(f"{option} must be a list of names, not {names!r}")
     return tuple(names)
 
@@ -107,14 +121,17 @@ def _names(options: Mapping[str, Any], option: str) -> tuple[str, ...]:
 def calls_of(
     api: Api, function: Callable[..., Any], caching: Caching, hits: Hits
 ) -> CachedCalls | UncachedCalls:
-    """The operations of a function under either decorator."""
+    """Return the object that implements a function decorated with `cached` or `batched`.
+
+    A generator function gets a warning, and is never cached.
+    """
     calls = (BatchedCalls if caching.batching else CachedCalls)(api, function, caching, hits)
     if not is_generator(function):
         return calls
     calls.caveats.add(Caveat("is a generator, and runs without the cache", remedy="Return a list"))
     calls.caveats.log()
     uncached = UncachedCalls(function, "it is a generator")
-    uncached.tracking = calls.tracking  # its ``depends_on`` still counts for cached callers
+    uncached.tracking = calls.tracking  # cached callers still inherit its ``depends_on``
     return uncached
 
 
@@ -151,12 +168,15 @@ class BatchedCalls(CachedCalls):
         return (yield from self._results(given, mode))
 
     def invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
-        """Item by item, so that one without a key does not spare the others."""
+        """Delete the results of all items, and return whether there were any.
+
+        The items are handled separately, so that one without a key does not stop the others.
+        """
         given = self._parameters.given(args, kwargs)
         was_there = False
         if not isinstance(default := self._keys.scheme, DefaultKeys):
-            for one in given.each():
-                was_there |= yield from super().invalidate(*one)
+            for arguments in given.each():
+                was_there |= yield from super().invalidate(*arguments)
             return was_there
         for group in (yield from self._if_checkable(self._groups(default, given))) or ():
             was_there |= yield from self._delete_group(group)
@@ -198,19 +218,24 @@ class BatchedCalls(CachedCalls):
     # --- keys -----------------------------------------------------------------------------------
 
     def _shared(self, given: Given) -> Call:
-        """The call without any items. It has no key if the items have custom ones."""
+        """Derive the part of the key that all items share. Custom keys have no such part."""
         return self._keys.scheme.without_items(*given.shared())
 
     def _calls(self, given: Given, shared: Call, mode: object) -> list[Call]:
-        """A call for each item, which stands in the place of the list. This reads files.
-        ``mode``: the `torch_mode` of the caller's thread, which may not be this one."""
-        calls = [Call(*one) for one in given.each()]
+        """Return a `Call` with a complete key for each item. This reads files.
+
+        Args:
+            given: The arguments. In each returned call, the item replaces the list.
+            shared: The result of `_shared`.
+            mode: The `torch_mode` of the caller's thread, which may not be this thread.
+        """
+        calls = [Call(*arguments) for arguments in given.each()]
         items = given.identities(self.tracking.ignored)
         self._keys.scheme.complete_items(shared, self._name, zip(calls, items, strict=True), mode)
         return calls
 
     def _derived(self, given: Given) -> Procedure[tuple[Call, list[Call]]]:
-        """`_shared` and `_calls`, without blocking an event loop."""
+        """Derive the shared call and each item's call, without blocking an event loop."""
         if self._payoff.has_slow_keys:
             yield from own_turn()
         shared = self._shared(given)
@@ -220,12 +245,15 @@ class BatchedCalls(CachedCalls):
         return shared, calls
 
     def _groups(self, default: DefaultKeys, given: Given) -> Procedure[list[str]]:
-        """The group of each item that has a key."""
+        """Return each item's group: the key prefix of its results in all code versions.
+
+        An item without a key is left out.
+        """
         shared = default.group(*given.shared())
         groups = []
-        for one in given.identities(self.tracking.ignored):
+        for item in given.identities(self.tracking.ignored):
             try:
-                groups.append(default.item_group(shared, self._name, one))
+                groups.append(default.item_group(shared, self._name, item))
             except NoKey as error:
                 yield from self._go_without_key(error)
         return groups
@@ -245,7 +273,10 @@ class BatchedCalls(CachedCalls):
         return (yield Compute(given.applied_to(self._function)))
 
     def _can_split(self, given: Given) -> Procedure[bool]:
-        """Return False also without items: only the function knows the type of its empty result."""
+        """Return whether the call can safely be cached item by item.
+
+        A call without items cannot: only the function knows the type of its empty result.
+        """
         yield from ()
         names = self._parameters.doubtful(given)
         self.caveats.add(*map(_doubt_about, names))
@@ -269,7 +300,7 @@ class BatchedCalls(CachedCalls):
             if not found:
                 self._count_miss(shared)
             if len(found) < len(distinct):
-                yield from self._log_miss(next(one for one in calls if one.key not in found))
+                yield from self._log_miss(next(call for call in calls if call.key not in found))
         return _Lookup(keys, found, shared)
 
     def _by_item(self, given: Given, mode: str) -> Procedure[Any]:
@@ -293,22 +324,28 @@ class BatchedCalls(CachedCalls):
         return rows.join(list(_in_order(found, keys)))
 
     def _of_repeated_items(self, call: Call) -> Iterator[Caveat]:
-        """Whoever repeats a prompt for a function that draws by chance wants several samples."""
-        functions = (one for reach in call.reaches for one in reach.functions)
-        for name in sorted(_CHANCE.intersection(name for one in functions for name in _words(one))):
+        """Yield warnings that equal items get one result, if the function uses randomness.
+
+        A user who repeats a prompt for such a function wants several samples.
+        """
+        functions = (function for reach in call.reaches for function in reach.functions)
+        for name in sorted(
+            _CHANCE.intersection(name for function in functions for name in _global_names(function))
+        ):
             if not self.tracking.leaves_out(name):
                 what = "gives equal items one result, although it uses {}"
                 yield Caveat(what, name, "For several samples, pair each item with a number", name)
 
     def _split(self, result: Any, batch: Given) -> list[Row]:
-        beside = [one.value for one in batch.columns]
-        found = rows.split(result, batch.items, beside, self._keys.name)
-        may_count = len(found) > 1 and "enumerate" in _words(innermost(self._function))
+        columns = [column.value for column in batch.columns]
+        found = rows.split(result, batch.items, columns, self._keys.name)
+        may_count = len(found) > 1 and "enumerate" in _global_names(innermost(self._function))
         if may_count and rows.has_positions(found, batch.items):
             raise Unsplittable("returns the position of each item in its batch", result)
         return found
 
     def _read(self, calls: list[Call], called_at: float) -> Procedure[dict[Key, Row]]:
+        """Read the cached rows by key, in bulk reads whose size adapts to their speed."""
         api = self._api
         found = dict[Key, Any]()
         at = 0
@@ -335,8 +372,16 @@ class BatchedCalls(CachedCalls):
         return found
 
     def _rows(self, batch: Given, missed: list[Key], mode: str, total: int) -> Procedure[list[Row]]:
-        """The rows of one batch, out of ``total`` items that the call is missing. The keys are
-        derived anew, as earlier batches may have taken hours."""
+        """Compute and store one batch, and return its rows.
+
+        The keys are derived again, because earlier batches may have taken hours.
+
+        Args:
+            batch: The arguments of the batch.
+            missed: The keys under which its items have missed.
+            mode: See `switches.mode`.
+            total: The number of missing items in the whole call.
+        """
         plan = None
         if mode != switches.OFF:
             plan = yield from shielded(self._plan(batch, missed, mode), self.caveats, nothing)
@@ -359,7 +404,12 @@ class BatchedCalls(CachedCalls):
     def _plan(
         self, batch: Given, missed: list[Key], mode: str
     ) -> Procedure[tuple[Call, list[Call], dict[Key, Row]] | None]:
-        """Return what `_derived` does and the rows that are cached after all; None without keys."""
+        """Derive the keys of a batch again, just before it runs.
+
+        Returns:
+            The shared call, each item's call, and any rows that are cached under changed keys. None
+            if the items have no keys.
+        """
         if (derived := (yield from self._if_checkable(self._derived(batch)))) is None:
             return None
         shared, calls = derived
@@ -454,17 +504,20 @@ def _doubt_about(name: str) -> Caveat:
     )
 
 
-def _words(function: Any) -> set[str]:
-    """The globals that a function names, and their attributes."""
+def _global_names(function: Any) -> set[str]:
+    """Return the names of the globals that a function uses, and of their attributes."""
     uses = analyze(function.__code__).uses if type(function) is FunctionType else ()
-    return {word for use in uses if use.is_global for word in (use.name, *use.path)}
+    return {name for use in uses if use.is_global for name in (use.name, *use.path)}
 
 
 def _traces(
     run: Run | UnwatchedRun, whole: Call, result: Any, items: list[Any]
 ) -> Procedure[list[bytes]]:
-    """One for each item, or none if the function has changed an argument. SerializationError unless
-    their keys still describe the other inputs."""
+    """Return each item's packed trace, or an empty list if the function changed an argument.
+
+    Raises:
+        SerializationError: The items' keys no longer describe the other inputs.
+    """
     try:
         after = yield from run.after()
     except ChangedArgument:
@@ -477,7 +530,10 @@ def _traces(
 
 
 def _in_order(found: Mapping[Any, Row], keys: Sequence[Any]) -> Iterator[Row]:
-    """A repeated item gets a copy, so that changing one result does not change another."""
+    """Yield the row of each key.
+
+    A repeated item gets a copy, so that changing one result does not change another.
+    """
     seen = set()
     for key in keys:
         row = found[key]

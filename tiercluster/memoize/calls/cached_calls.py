@@ -89,8 +89,14 @@ _misses = logging.getLogger("tiercluster.misses")
 
 
 def function_and_ttl(first: Any, ttl: TTL | Default) -> tuple[Any, TTL | Default]:
-    """Interpret the first argument of `cached`: it is the function in ``@cached``, and the TTL in
-    ``@cached(60)``. Returns the function (None in the second form) and the TTL."""
+    """Interpret the first argument of `cached`, as in ``@cached`` or ``@cached(60)``.
+
+    Returns:
+        The function (None in the second form), and the TTL.
+
+    Raises:
+        TypeError: The TTL was given twice.
+    """
     if callable(first) or isinstance(first, classmethod):
         return first, ttl
     if first is not DEFAULT and ttl is not DEFAULT:
@@ -109,8 +115,11 @@ class Batching(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Caching:
-    """The options of one `Client.cached` decorator, which documents them. Pickled cached functions
-    refer to this class and to `Freshness` by name, so moving either breaks existing pickles."""
+    """The options of one `Client.cached` decorator, which documents them.
+
+    Pickled cached functions refer to this class and to `Freshness` by name, so moving either breaks
+    existing pickles.
+    """
 
     ttl: TTL | Default
     key: KeyMaker
@@ -127,7 +136,8 @@ class Caching:
     untracked: Sequence[str] = ()
     serializer: str | Serializer | None = None
     previews: bool = True
-    home: Home | None = None  # found where it was decorated: a worker may lack those directories
+    # The script's project, determined at decoration because a worker may lack its directories.
+    home: Home | None = None
     batching: Batching | None = None
 
     def allows(self, value: Any) -> bool:
@@ -168,26 +178,39 @@ class Freshness:
         return self.stale_s > 0 or self.early > 0
 
     def lifetime_s(self, ttl_s: float | None, draw: float) -> float | None:
-        """The TTL to store a result with: ``ttl_s`` less the jitter, plus the time for which it may
-        be served stale. ``draw`` is a random number from 0 to 1."""
+        """Return the TTL to store a result with: less the jitter, plus the stale period.
+
+        Args:
+            ttl_s: The function's TTL; None for no expiry.
+            draw: A random number from 0 to 1.
+        """
         if ttl_s is None or ttl_s <= 0:
             return ttl_s
         return ttl_s * (1 - self.jitter * draw) + self.stale_s
 
     def is_due(self, left_s: float, cost_s: float, draw: float) -> bool:
-        """Whether this reader should renew a result that expires in ``left_s`` and took ``cost_s``
-        to compute; ``draw`` is random, above 0 and at most 1.
+        """Return whether this reader should recompute a cached result now.
 
         This is XFetch: renewal gets more likely as expiry nears, and for costlier results. So one
         of many readers renews it shortly before it is outdated, without asking the others.
         ``early`` = 1 is optimal; higher values renew earlier. A. Vattani, F. Chierichetti, K.
-        Lowenstein: Optimal Probabilistic Cache Stampede Prevention. PVLDB 8(8), 2015."""
+        Lowenstein: Optimal Probabilistic Cache Stampede Prevention. PVLDB 8(8), 2015.
+
+        Args:
+            left_s: The time until the result expires.
+            cost_s: The time that the result took to compute.
+            draw: A random number above 0 and at most 1.
+        """
         return left_s - self.stale_s <= -cost_s * self.early * math.log(draw)
 
 
 class AgedResult(NamedTuple):
-    """A cached result with what `Freshness.is_due` needs: the seconds until it expires
-    (``left_s``), and the seconds that it took to compute (``cost_s``)."""
+    """A cached result with the times that `Freshness.is_due` needs.
+
+    Attributes:
+        left_s: The time until the result expires.
+        cost_s: The time that the result took to compute.
+    """
 
     value: Any
     left_s: float
@@ -196,7 +219,13 @@ class AgedResult(NamedTuple):
 
 class CachedCalls:
     """The operations of one decorated function: call, refresh, invalidate, explain and so on.
-    `CachedFunction` and `AsyncCachedFunction` run the procedures that these return."""
+
+    `CachedFunction` and `AsyncCachedFunction` run the procedures that these return.
+
+    Attributes:
+        tracking: The options that say which inputs belong in the key.
+        caveats: The function's warnings, which the caller must log after each operation.
+    """
 
     def __init__(
         self, api: Api, function: Callable[..., Any], caching: Caching, hits: Hits | None = None
@@ -214,12 +243,12 @@ class CachedCalls:
         serializer = "" if caching.serializer is None else api.values.name
         self._keys = FunctionKeys(
             function,
-            caching.key,
-            caching.tags,
-            caching.version,
-            self.tracking,
-            caching.home,
-            serializer,
+            key=caching.key,
+            tags=caching.tags,
+            version=caching.version,
+            tracking=self.tracking,
+            home=caching.home,
+            serializer=serializer,
             has_ttl=caching.ttl is not DEFAULT and self._ttl_s is not None,
         )
         api = api_for_results(api, self._keys.caveats)
@@ -243,27 +272,27 @@ class CachedCalls:
         is_batched = caching.batching is not None
         self._variants = Variants(api, self._keys)
         results = Results(
-            api,
-            self._keys,
-            trust,
-            self._explainer,
-            self._variants,
-            given,
-            hashed,
+            api=api,
+            keys=self._keys,
+            trust=trust,
+            explainer=self._explainer,
+            variants=self._variants,
+            given=given,
+            hashed=hashed,
             is_batched=is_batched,
         )
         self._decorated = Decorated(
-            api,
-            function,
-            caching,
-            self._keys,
-            self._catalog,
-            results,
-            CostlyMisses(self._explainer, self.caveats),
+            api=api,
+            function=function,
+            caching=caching,
+            keys=self._keys,
+            catalog=self._catalog,
+            results=results,
+            misses=CostlyMisses(self._explainer, self.caveats),
         )
 
     def _kept_for(self) -> str:
-        """Return why the function must stay cached even if that loses time; empty if nothing."""
+        """Return why the function must stay cached even if that is slower; empty if it need not."""
         functions = self._function, innermost(self._function)
         persist = self._caching.persist
         reasons = {
@@ -278,8 +307,10 @@ class CachedCalls:
         return self._keys.key(args, kwargs)
 
     def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
-        """Return the cached result for these arguments, renewing it if it is due. On a miss, call
-        the function and cache its result."""
+        """Return the cached result for these arguments, renewing it if it is due.
+
+        On a miss, call the function and cache its result.
+        """
         mode = switches.mode()
         fallback = partial(self._after_bug, args, kwargs, mode)
         return shielded(self._call(args, kwargs, mode), self.caveats, fallback)
@@ -336,6 +367,7 @@ class CachedCalls:
         return True
 
     def _if_checkable(self, derivation: Procedure[T]) -> Procedure[T | None]:
+        """Run the derivation of a key. Warn and return None if an input cannot be checked."""
         try:
             return (yield from derivation)
         except NoValidator as error:
@@ -354,7 +386,8 @@ class CachedCalls:
         deadline = first_read_deadline(api)
         claim = Claim(api, call.key)
         encoded_key = claim.encoded_key
-        # With a lock another caller may compute, and after imports the key may be another.
+        # The read does not claim the key if there is a lock, since another caller may compute, nor
+        # if pending imports may still change the key.
         fetch = api.fetch if self._lock or call.awaited_modules else claim.fetch
         if not fresh.renews:
             found = yield from api.or_recompute(
@@ -377,6 +410,7 @@ class CachedCalls:
         return (yield from claims.withdrawn_on_error([claim], missed))
 
     def _missed(self, call: Call, claim: Claim, began: float, deadline: float) -> Procedure[Any]:
+        """Look for the result after learned imports and in other variants, or else compute it."""
         if not call.variant:
             fuller = yield from self._if_checkable(self._with_imports(call))
             if fuller is not None and fuller.key != call.key:
@@ -400,13 +434,16 @@ class CachedCalls:
         return _with_imports(self._keys, self._catalog, call)
 
     def _log_miss(self, call: Call) -> Procedure[None]:
-        """The root logger's level does not turn this on, because it takes several requests."""
+        """Log the reason for a miss, if the logger ``tiercluster.misses`` is enabled.
+
+        The root logger's level does not turn this on, because it takes several requests.
+        """
         if _misses.level and _misses.isEnabledFor(logging.INFO):
             with suppress(TierclusterError):
                 _misses.info("%s", (yield from with_one_timeout(self._explainer.miss(call))))
 
     def _counted(self, loader: CallLoader, began: float, outcome: Outcome) -> Any:
-        """The outcome's value, which counts as a hit if another caller has computed it."""
+        """Count a hit if another caller computed the value, or else a miss. Return the value."""
         if outcome.fate is Fate.FOUND:
             self._hits.note(
                 self._catalog.start, loader.call.version, monotonic() - began, loader.call.key
@@ -416,13 +453,18 @@ class CachedCalls:
         return outcome.value
 
     def _count_miss(self, call: Call) -> None:
-        """Take a key that is slow again off the time saved. A quick one is not worth a report."""
+        """Subtract the time for deriving a missed key from the statistic of time saved.
+
+        This is done only if the previous key was slow, too. A quick key is not worth a report.
+        """
         if self._payoff.is_alert:
             self._hits.note(self._catalog.start, call.version, call.check_s)
 
     def _read_with_age(self, encoded_key: bytes, fetch: Fetch) -> Procedure[AgedResult | None]:
-        """Read a result with the remaining TTL and the cost that decide about its renewal; None on
-        a miss. This bypasses the near cache, which provides neither."""
+        """Read a result with its remaining TTL and its cost; None on a miss.
+
+        This bypasses the near cache, which provides neither.
+        """
         read = GetOp((encoded_key,), meta=True)
         metadata = yield from fetch(read)
         found = read.found(0)
@@ -434,10 +476,12 @@ class CachedCalls:
 
     def _renew(self, aged: AgedResult, loader: CallLoader) -> Procedure[Outcome]:
         """Recompute a result that is due, unless another caller is doing so or has just done so.
+
         Never waits for the lock: without it, the cached result is returned.
 
         If the function raises, the lock is left to expire. Other callers keep getting the cached
-        result until then, instead of each running a function that is failing."""
+        result until then, instead of each running a function that is failing.
+        """
         lock = self._lock or RENEWED_LOCK
         hold, turn = lock.attempt(self._api, loader.encoded_key)
         encoded_key = self._api.space.encode_key(loader.call.key)
@@ -562,8 +606,11 @@ class CachedCalls:
         yield from self._catalog.clear()
 
     def _clear_results(self) -> Procedure[int]:
-        """Invalidate the results and claims for all arguments, and no other keys. They are found by
-        a shared tag, by the pattern of the key template, or by the prefix of the default keys."""
+        """Invalidate the results and claims for all arguments, and no other keys.
+
+        They are found by a shared tag, by the pattern of the key template, or by the prefix of the
+        default keys.
+        """
         api = self._api
         keys = self._keys
         if keys.own_tag is not None:
@@ -574,7 +621,7 @@ class CachedCalls:
 
 
 class UncachedCalls:
-    """Stands in for the `CachedCalls` of a function that is never cached, for this reason."""
+    """Replaces `CachedCalls` for a function that is never cached. Operations raise `NoKey`."""
 
     tracking = Tracking()
 
@@ -590,7 +637,7 @@ class UncachedCalls:
 
 
 class Decorated(NamedTuple):
-    """What all calls of one function share."""
+    """The objects that all calls of one cached function share."""
 
     api: Api
     function: Callable[..., Any]
@@ -602,10 +649,17 @@ class Decorated(NamedTuple):
 
 
 class CallLoader:
-    """The `Loader` for one call. It runs the function, and has the result stored if the key still
-    describes what the function has read. Otherwise later calls would get a result of other inputs.
+    """The `Loader` for one call, which runs the function and stores its result.
 
-    ``claim``: the one that the read has made, if any."""
+    The result is stored only if the key still describes what the function has read. Otherwise later
+    calls would get a result of other inputs.
+
+    Args:
+        decorated: The function and its shared objects.
+        call: The call that has missed.
+        ttl_s: The TTL of the result.
+        claim: The claim that the missed read has made on the key, if any.
+    """
 
     def __init__(
         self, decorated: Decorated, call: Call, ttl_s: float | None, claim: Claim | None
@@ -618,7 +672,7 @@ class CallLoader:
 
     @property
     def encoded_key(self) -> bytes:
-        """That of the first variant, so that callers with any variant share one lock."""
+        """The key of the call's first variant, so that callers of all variants share one lock."""
         first = self._decorated.keys.scheme.in_variant(self.call, 0)
         return self.api.space.encode_key(first.key)
 
@@ -650,8 +704,11 @@ class CallLoader:
         return Load(self._decorated.results, [self.call], Turn(), self._ttl_s).can_prepare()
 
     def _follow_key(self) -> Procedure[bool]:
-        """After a wait for the lock, look at the files again: if its holder has written any, or has
-        imported a module, the result is under another key. True if so."""
+        """Derive the key again after a wait for the lock, and return whether it has changed.
+
+        If the lock's holder has written an input file or imported a module, its result is under
+        another key.
+        """
         keys = self._decorated.keys
         old = self.call
         if not (old.looks_outside or old.awaited_modules):
@@ -708,8 +765,13 @@ def why_uncached(error: TierclusterError) -> str:
 
 
 def objection(decorated: Decorated, value: Any, is_unchanged: bool) -> str:
-    """Why a result is not to be stored; empty if it is. ``is_unchanged``: its key still described
-    the inputs when the function began."""
+    """Return why a result must not be stored; empty if it may be.
+
+    Args:
+        decorated: The function and its options.
+        value: The result.
+        is_unchanged: Whether the key still described the inputs when the function began.
+    """
     if inspect.iscoroutine(value):
         remedy = "Put the decorator directly on the async def"
         decorated.keys.caveats.add(Caveat("returns a coroutine, which is not cached", "", remedy))
@@ -722,7 +784,7 @@ def objection(decorated: Decorated, value: Any, is_unchanged: bool) -> str:
 
 
 def _with_imports(keys: FunctionKeys, catalog: Catalog, call: Call) -> Procedure[Call]:
-    """The call after the imports that a run with its inputs has carried out; itself if none."""
+    """Import the modules that an earlier run of this call imported, and return the new call."""
     if not call.awaited_modules:
         return call
     noted = yield from catalog.imports(keys.scheme.imports_id([call]))

@@ -57,16 +57,16 @@ from tiercluster.values.serialization import (
 
 T = TypeVar("T")
 
-INTERRUPTED_S: Final = 0.05  # that an interrupted read may take to remove its claim
-CLAIM_TRIES: Final = 3  # to claim a key while others delete it
-MAX_BULK_KEYS: Final = 512  # in one operation, which has to end within one timeout
+INTERRUPTED_S: Final = 0.05  # how long an interrupted read may take to remove its claim
+CLAIM_TRIES: Final = 3  # attempts to claim a key that others keep deleting
+MAX_BULK_KEYS: Final = 512  # keys in one operation, which has to end within one timeout
 MAX_ATTACHED_BYTES: Final = 2**18  # no records are added beyond this, as they travel in the header
 
 _FLAGS = bytes((ENVELOPE,))
 
 
 class State(Enum):
-    """Where a claim stands in the picture above."""
+    """The state of a claim; see the diagram in the module's docstring."""
 
     NONE = auto()
     ASKED = auto()  # our placeholder may have been stored
@@ -110,7 +110,7 @@ class Claim:
         return self.state in _TAKEN
 
     def fetch(self, read: GetOp) -> Procedure[dict[int, Metadata]]:
-        """`Api.fetch` for a read of the key, which the store is asked to claim if it is absent."""
+        """Read the key as `Api.fetch` does, and have the store claim the key if it is absent."""
         read.claim = self.token
         self.state = State.ASKED
         try:
@@ -129,7 +129,8 @@ class Claim:
     def move_to(self, key: Key, *, is_exclusive: bool) -> Procedure[bool]:
         """Claim another key instead; False if that fails, or the old claim was no longer intact.
 
-        The new claim is made before the old one is checked, so no invalidation falls between."""
+        The new claim is made before the old one is checked, so no invalidation falls between.
+        """
         old = DeleteOp((self.encoded_key,), self.version)
         self.key = key
         self.encoded_key = self._api.space.encode_key(key)
@@ -164,8 +165,14 @@ def take(api: Api, claims: Sequence[Claim], *, is_exclusive: bool = False) -> Pr
     """Claim the keys, so that any later invalidation makes `store` fail.
 
     A claim is not taken if the store fails, has no room for a placeholder, or the key keeps
-    changing between two requests. ``is_exclusive``: the caller holds the single-flight lock, and
-    the key has missed under it."""
+    changing between two requests.
+
+    Args:
+        api: The client's operations.
+        claims: The claims, whose states are updated.
+        is_exclusive: The caller holds the single-flight lock, and the key has missed under that
+            lock.
+    """
     for portion in in_portions(_having(State.NONE, claims)):
         _set_state(State.ASKED, portion)
         yield from api.best_effort(with_one_timeout(_take(api, portion, is_exclusive)), None)
@@ -214,7 +221,8 @@ def _share_entries(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
     """Let each key's existing entry serve as its claim, even if the entry reads as a miss.
 
     Only the manifest of an evicted result is replaced, if it may expire during the computation:
-    its node has given it a day."""
+    its node has given it a day.
+    """
     yield (peek := PeekOp(_keys_of(claims), with_heads=True))
     evicted = []
     for at, claim in enumerate(claims):
@@ -251,7 +259,7 @@ def _claim_dead_entries(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
 
 
 def _is_lasting(ttl_s: float | None) -> bool:
-    """Whether an entry with so much time left can serve as a claim."""
+    """Return whether an entry with this remaining TTL lasts long enough to serve as a claim."""
     return ttl_s is None or ttl_s > CLAIM_S / 2
 
 
@@ -259,7 +267,7 @@ def _is_lasting(ttl_s: float | None) -> bool:
 
 
 class Entry(NamedTuple):
-    """What is to replace a claimed entry, and the record that is stored with it."""
+    """An encoded result to store under a claim, and its record for the catalog."""
 
     claim: Claim
     data: bytes | Large
@@ -295,7 +303,17 @@ def store(
     """Store the entries of one request, which leaves each claim STORED or BROKEN.
 
     After an error, this may be repeated for the claims that are still taken, because it cannot
-    overwrite a newer value. ``cost_s``: what each took to compute."""
+    overwrite a newer value.
+
+    Args:
+        api: The client's operations.
+        entries: One group from `in_requests`.
+        ttl_s: The TTL of the results.
+        cost_s: The time that each result took to compute.
+
+    Raises:
+        Unavailable: The store has no room, or cannot be reached.
+    """
     claim, data, flags, record = entries[0]
     if isinstance(data, Large):
         version = yield from api.store_large_once(
@@ -339,7 +357,8 @@ def withdrawn_on_error(claims: Sequence[Claim], procedure: Procedure[T]) -> Proc
 def withdraw(claims: Sequence[Claim]) -> Procedure[None]:
     """Remove our placeholders that no result has replaced; otherwise they would stay for CLAIM_S.
 
-    The store's errors are ignored, so that they cannot hide the function's result or exception."""
+    The store's errors are ignored, so that they cannot hide the function's result or exception.
+    """
     ours = (State.ASKED, State.OWN)
     for portion in in_portions([claim for claim in claims if claim.state in ours]):
         with suppress(TierclusterError):  # the claims will expire

@@ -18,7 +18,8 @@ from tiercluster.store.steps import Procedure, with_one_timeout
 from .explanations import Explainer
 from .variants import PRECIOUS_S
 
-MAX_SEARCHES: Final = 16  # in a row for one version; after those, only one in so many runs has any
+# The reason is sought after the first N costly runs of a code version, then after every Nth.
+MAX_SEARCHES: Final = 16
 
 _WHAT = "was computed again after a change of {}"
 
@@ -30,7 +31,7 @@ class CostlyMisses:
         self._explainer = explainer
         self._caveats = caveats
         self._version = ""
-        self._runs = 0  # the costly ones of that version
+        self._runs = 0  # the number of costly runs of that code version
         self._has_told = False
 
     def note_run(self, calls: Sequence[Call], cost_s: float, total: int = 1) -> Procedure[None]:
@@ -51,7 +52,7 @@ class CostlyMisses:
                 yield from with_one_timeout(self._search(calls, PRECIOUS_S / total))
 
     def _search(self, calls: Sequence[Call], least_cost_s: float) -> Procedure[None]:
-        """Look at a few items of a batch, since some may be new."""
+        """Find the changed input, and warn. Try three items of a batch, since some may be new."""
         for call in dict.fromkeys((calls[0], calls[len(calls) // 2], calls[-1])):
             if changed := (yield from self._explainer.changes(call, least_cost_s)):
                 self._has_told = True

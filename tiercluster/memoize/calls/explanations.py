@@ -62,7 +62,7 @@ _SECRET_TEXT = lazy_pattern(
 
 
 class Hit(NamedTuple):
-    """The key of a result that a call would get, and those of its advisories that have changed."""
+    """The key that a call would hit, and the libraries and secrets that have changed since."""
 
     key: Key
     changed: Sequence[Input]
@@ -77,16 +77,23 @@ class Explainer:
         self._keys = keys
         self.catalog = Catalog(api, keys.prefix)
         self._recent: deque[Record] = deque(maxlen=MAX_COMPARED)  # saves a scan at each miss
-        self._unstored = Recent[Key, str](MAX_COMPARED)  # why, by key
+        self._unstored = Recent[Key, str](MAX_COMPARED)  # why each result was not stored
 
     def note_unstored(self, call: Call, why: str) -> None:
-        """Only in this process: a record would cost a write at each call of such a function."""
+        """Remember why the result of a call was not stored.
+
+        The reason stays in this process: a record would cost a write at each call of such a
+        function.
+        """
         self._unstored.put(self._keys.scheme.in_variant(call, 0).key, why)
 
     def record_of(
         self, call: Call, arguments: str, size_bytes: int, metadata: Metadata, ttl_s: float | None
     ) -> Record:
-        """Describe a result. Call this before its write, so it never seems to expire too early."""
+        """Build the catalog record of a result.
+
+        Call this before the result is written, so that it never seems to have expired too early.
+        """
         return Record(
             namespace=self._api.space.name,
             function=self._keys.prefix.removesuffix(":"),
@@ -107,7 +114,13 @@ class Explainer:
     def note_stored(
         self, records: Mapping[Key, Record], symbols: dict[str, bytes], flags: int
     ) -> Procedure[None]:
-        """Note that these results of one version were stored. ``flags``: those of their entries."""
+        """Remember stored results for later explanations, and add their version to the catalog.
+
+        Args:
+            records: The records by their results' keys, all of one code version.
+            symbols: The fingerprints of that version's code and globals, by label.
+            flags: The flags of the results' entries.
+        """
         self._recent.extend(records.values())
         firsts = (f"{key[:-1]!s}0" if records[key].version else key for key in records)
         for key in filter(self._unstored.get, firsts):
@@ -115,7 +128,7 @@ class Explainer:
         return self.catalog.add_version(next(iter(records.values())), symbols, flags)
 
     def _outdated(self, call: Call, entry: Envelope | None) -> Procedure[list[str]]:
-        """The inputs that have changed since this result was stored."""
+        """Return the labels of the traced inputs that have changed since a result was stored."""
         if entry is None or not entry.metadata.trace:
             return []
         if (trace := unpacked(entry.metadata.trace)) is None:
@@ -165,7 +178,10 @@ class Explainer:
         return min(changes, key=len, default=[])
 
     def _would_hit(self, call: Call, encoded_key: bytes, entry: Envelope) -> Procedure[bool]:
-        """Try to load a result. A large one is downloaded only if it is a pickle."""
+        """Return whether a stored result is up to date and can be loaded.
+
+        A large result is downloaded for this only if it is a pickle.
+        """
         if (yield from self._outdated(call, entry)):
             return False
         if not isinstance(self._api.values, ResultCodec):
@@ -191,7 +207,7 @@ class Explainer:
         records, is_invalidated = yield from self.catalog.group(call.key, MAX_COMPARED)
         if is_invalidated:
             return self.said("invalidated")
-        if own := [one for one in records if one.key == encode_key(call.key)]:
+        if own := [record for record in records if record.key == encode_key(call.key)]:
             return (yield from self._gone(own[0]))
         if records:
             changed = (yield from self._differences(call, records)) or ["its inputs"]
@@ -203,9 +219,10 @@ class Explainer:
         return self.said("never computed", detail, changed)
 
     def changes(self, call: Call, least_cost_s: float) -> Procedure[list[str]]:
-        """Return the inputs that have changed since these arguments got so costly a result.
+        """Return the inputs that have changed since these arguments last had a costly result.
 
-        There are none if the result has only expired, or was evicted or invalidated.
+        A result is costly if it took at least ``least_cost_s``. The list is empty if the result has
+        only expired, or was evicted or invalidated.
         """
         records, is_invalidated = yield from self.catalog.group(call.key, MAX_COMPARED)
         if is_invalidated or all(record.cost_s < least_cost_s for record in records):
@@ -221,9 +238,11 @@ class Explainer:
         return [label for label in changed if not label.startswith("argument ")]
 
     def said(self, reason: Reason, detail: str = "", changed: Sequence[str] = ()) -> Explanation:
+        """Build an `Explanation` for this function."""
         return Explanation(self._keys.name, reason, detail, tuple(changed))
 
     def _gone(self, record: Record) -> Procedure[Explanation]:
+        """Explain why a result that has a record is no longer stored."""
         if not (yield from self._api.tags.valid({0: record.tokens}, self._api.end_of_call())):
             return self.said("invalidated", "by one of its tags")
         if record.ttl_s is not None and record.age_s >= record.ttl_s:
@@ -232,14 +251,19 @@ class Explainer:
         return self.said("no longer stored", f"{when}, then evicted, deleted or lost")
 
     def _differences(self, call: Call, records: Sequence[Record]) -> Procedure[list[str]]:
-        """The labels in which the call differs from the most similar record, or else the newest.
-        Code cannot be compared across versions of Python, so records of this one come first."""
+        """Return the labels of the inputs in which a call differs from the most similar record.
+
+        Ties go to the newest record. Code cannot be compared across versions of Python, so records
+        of the running version are preferred.
+        """
         own = python_of(call.version)
-        records = sorted(records, key=lambda one: (python_of(one.version) != own, -one.stored_at))
+        records = sorted(
+            records, key=lambda record: (python_of(record.version) != own, -record.stored_at)
+        )
         inputs = shortened(call.inputs)
         symbols = shortened(self._keys.scheme.symbols(call))
         in_code: dict[str, list[str]] = {call.version: []}
-        for version in (one.version for one in records):
+        for version in (record.version for record in records):
             if version in in_code:
                 continue
             if own and (other := python_of(version)) not in ("", own):
@@ -247,8 +271,8 @@ class Explainer:
             elif len(in_code) <= MAX_COMPARED_VERSIONS:
                 then = yield from self.catalog.symbols(version)
                 in_code[version] = _changed(then or symbols, symbols) or ["its code or globals"]
-        known = [one for one in records if one.version in in_code]
-        found = [_changed_inputs(one, inputs, own) + in_code[one.version] for one in known]
+        known = [record for record in records if record.version in in_code]
+        found = [_changed_inputs(record, inputs, own) + in_code[record.version] for record in known]
         return min(found, key=len, default=[])
 
 
@@ -267,7 +291,10 @@ def _changed_inputs(record: Record, now: Digests, python: str) -> list[str]:
 
 
 def _changed(then: Digests, now: Digests) -> list[str]:
-    """Labels that only one side has mostly follow from a change in one that both have."""
+    """Return the labels whose hashes differ, or else those that were added or removed.
+
+    An added or removed label mostly follows from a change under a label that both sides have.
+    """
     old = dict(then)
     new = dict(now)
     differing = [label for label in new if old.get(label, new[label]) != new[label]]
@@ -278,14 +305,20 @@ def _changed(then: Digests, now: Digests) -> list[str]:
 
 
 def preview(call: Call, hashed: tuple[type, ...]) -> str:
-    """The call's arguments in short. Of those whose classes are ``hashed`` by the user's functions,
-    or that a custom key leaves out, nothing is shown: they may be left out for being secret."""
+    """Format a call's arguments briefly, for listings.
+
+    Values that the key leaves out are not shown, because they may be secret.
+
+    Args:
+        call: The call. If it has a custom key, only that key is shown.
+        hashed: The classes in ``hash_by=``, whose instances are shown only by class name.
+    """
     if not call.group:
         return _cut(visible(decode_text(encode_key(call.key))), MAX_PREVIEW_CHARS)
     shown = [
-        f"{one.name}={'***' if _may_be_secret(one) else _short(one.value, hashed)}"
-        for one in call.arguments[:MAX_PREVIEW_CHARS]
-        if type(one.value) is not ClassOf
+        f"{argument.name}={'***' if _may_be_secret(argument) else _short(argument.value, hashed)}"
+        for argument in call.arguments[:MAX_PREVIEW_CHARS]
+        if type(argument.value) is not ClassOf
     ]
     return _cut(visible(", ".join(shown)), MAX_PREVIEW_CHARS)
 
@@ -300,14 +333,17 @@ def _is_secret_name(name: str) -> bool:
 
 
 def _names_secret(items: Sequence[Any]) -> bool:
-    """Whether this is like ``["--password", word]``, or a header's name and value."""
+    """Return whether an item names a secret that follows it, as in ``["--password", text]``."""
     return any(
-        type(one) is str and _SECRET_NAME().search(one[:MAX_VALUE_CHARS]) for one in items[:-1]
+        type(item) is str and _SECRET_NAME().search(item[:MAX_VALUE_CHARS]) for item in items[:-1]
     )
 
 
 def _short(value: Any, hashed: tuple[type, ...]) -> str:
-    """Never an object's own `repr`, which may be slow, fail, or show a password."""
+    """Format one value briefly, without secrets.
+
+    An object's own `repr` is never used: it may be slow, fail, or show a password.
+    """
     kind: Any = type(value)
     if issubclass(kind, hashed) or hasattr(kind, "__cache_key__"):
         return f"<{kind.__name__}>"
@@ -320,7 +356,7 @@ def _short(value: Any, hashed: tuple[type, ...]) -> str:
     if issubclass(kind, FunctionType | type):
         return str(value.__name__)
     if kind in (list, tuple) and len(value) <= MAX_PREVIEW_ITEMS and not _names_secret(value):
-        items = ", ".join(_short(one, (*hashed, list, tuple)) for one in value)
+        items = ", ".join(_short(item, (*hashed, list, tuple)) for item in value)
         return f"[{items}]" if kind is list else f"({items})"
     if kind in (list, tuple, dict, set, frozenset, bytes):
         return f"<{kind.__name__} of {len(value):,}>"

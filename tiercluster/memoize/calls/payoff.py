@@ -16,21 +16,24 @@ from typing import Final, NamedTuple
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import COSTLY_S
 
-NOTICED_S: Final = 0.002  # a quicker check is never looked at
+NOTICED_S: Final = 0.002  # a quicker check of the inputs is ignored
 SLOW_S: Final = 0.01  # a quicker check does not end caching
 VERY_SLOW_S: Final = 0.1  # with such checks, a streak is one call shorter
 PATIENCE_S: Final = 1.0  # the sum of noticed checks at which even quick ones are worth a warning
 REAL_WAIT_S: Final = 0.03  # one run that waits so long keeps its function cached for good
 STREAK: Final = 3  # calls in a row with slow checks, which are judged together
-CHECKS_OF_MISS: Final = 2  # an uncached run is slow if it takes longer than these
+CHECKS_OF_MISS: Final = 2  # an uncached run is slow if it takes longer than this many checks
 BACKOFF: Final = 4  # multiplies the stake whenever the cache comes back
-REGRET: Final = 20  # the stake after a costly uncached run, in times what a hit would have saved
+# After a costly uncached run, the stake is this multiple of the time that a hit would have saved.
+REGRET: Final = 20
 
 
 class State(Enum):
+    """Whether caching a function saves time; see the diagram in the module's docstring."""
+
     PAYING = auto()
-    LOSING = auto()  # but the function is still cached
-    ASIDE = auto()
+    LOSING = auto()  # caching loses time, but the function is still cached
+    ASIDE = auto()  # the function runs uncached
 
 
 class RunTime(NamedTuple):
@@ -45,7 +48,16 @@ class RunTime(NamedTuple):
 
 
 class Check(NamedTuple):
-    """The check of one call. If its ``run`` is None, that is ``items`` times the one of ``key``."""
+    """The time that one call has spent on deriving its key and checking its inputs.
+
+    Attributes:
+        seconds: The processor time of the check.
+        began: The monotonic time at which the check began.
+        ended: The monotonic time at which the check ended.
+        run: How long the function ran; None if that must be read from the catalog.
+        key: The result whose record has the run time in that case.
+        items: The number of items in a batched call, by which the recorded time is multiplied.
+    """
 
     seconds: float
     began: float
@@ -56,15 +68,17 @@ class Check(NamedTuple):
 
 
 class Payoff:
-    """The balance of one function in one process.
+    """Weighs one function's time for checking inputs against its run time, in one process.
 
     Attributes:
-        is_alert: The latest check was slow, so even a quick one has to be noted.
+        state: The current verdict.
+        is_alert: The latest check was slow, so the next must be reported even if it is quick.
         has_slow_keys: The latest key took over `NOTICED_S`. Its call may still be running.
-        is_pinned: A run has had a real wait, in whichever process.
-        check_s: What checking its inputs took in the latest streak.
+        is_pinned: The function stays cached for good, because a run in some process has waited for
+            `REAL_WAIT_S`.
+        check_s: The shortest check in the latest streak (consecutive calls with slow checks).
         run_s: The longest run in that streak.
-        stake_s: What checks must have wasted before caching counts as losing.
+        stake_s: The time that checks must have wasted before the state becomes LOSING.
     """
 
     def __init__(self) -> None:
@@ -75,19 +89,20 @@ class Payoff:
         self.check_s = 0.0
         self.run_s = 0.0
         self.stake_s = 0.0
-        self._wasted_s = 0.0  # since the last slow run
-        self._waited_s = 0.0
-        self._computed_s = 0.0
+        self._wasted_s = 0.0  # the time of the checks since the last slow run
+        self._waited_s = 0.0  # the total time of the runs that mostly waited
+        self._computed_s = 0.0  # the total time of the other runs
         self._patience_s = PATIENCE_S
         self._streak: list[Check] = []
         self._alert_since = 0.0
 
     @property
     def may_cost_money(self) -> bool:
+        """Whether the function waits, as it would for a paid service."""
         return self.is_pinned or self._waited_s > self._computed_s
 
     def extend_streak(self, check: Check) -> list[Check]:
-        """Return the streak if this check completes it."""
+        """Add a check, and return the consecutive slow checks once there are enough to judge."""
         if self.state is State.ASIDE:
             return []
         if check.seconds <= SLOW_S or not self.is_alert:
@@ -99,8 +114,8 @@ class Payoff:
         elif check.began >= self._alert_since:
             self._streak.append(check)
         streak = self._streak
-        is_plain = all(earlier.seconds > VERY_SLOW_S for earlier in streak)
-        if len(streak) < (STREAK - 1 if is_plain else STREAK):
+        are_very_slow = all(earlier.seconds > VERY_SLOW_S for earlier in streak)
+        if len(streak) < (STREAK - 1 if are_very_slow else STREAK):
             return []
         self._streak = []
         return streak
@@ -113,7 +128,7 @@ class Payoff:
         return self._patience_s <= 0
 
     def note_streak(self, check_s: float, runs: Sequence[RunTime]) -> None:
-        """Judge some calls, each of whose checks took at least ``check_s``."""
+        """Update the verdict from the runs of calls whose checks each took at least ``check_s``."""
         if self.state is State.ASIDE:
             return
         self.check_s = check_s
@@ -133,6 +148,7 @@ class Payoff:
             self.raise_stake(run.seconds - self.check_s)
 
     def raise_stake(self, stake_s: float) -> None:
+        """Require at least this much wasted time before caching stops, and update the state."""
         self.stake_s = max(self.stake_s, stake_s)
         if self._wasted_s <= self.stake_s:
             self.state = State.PAYING

@@ -37,7 +37,11 @@ SEE_THE_LOG: Final = "it ran, but its result could not be stored; see the logger
 
 
 class Computed(NamedTuple):
-    """A result that may be stored. ``call``: with the inputs as the function has left them."""
+    """A result that may be stored.
+
+    Attributes:
+        call: The call, with the key for its inputs as they are after the run.
+    """
 
     value: Any
     call: Call
@@ -50,7 +54,11 @@ Computation = Callable[[Sequence[Metadata | None]], Procedure[Sequence[Computed 
 
 
 class _Encoded(NamedTuple):
-    """A result with the bytes and flags of its entry. ``at``: the position of its call."""
+    """A result with the bytes and flags of its entry.
+
+    Attributes:
+        at: The position of the result's call in the `Load`.
+    """
 
     at: int
     result: Computed
@@ -69,12 +77,12 @@ class _Write(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Results:
-    """What it takes to store the results of one function.
+    """The objects and options that are needed to store the results of one function.
 
     Attributes:
-        given: The metadata that they have in common.
-        hashed: As for `preview`; None if the arguments are not to be shown.
-        is_batched: The function is under `Client.batched`.
+        given: The metadata that all the results have in common.
+        hashed: The classes in ``hash_by=``, which previews hide; None for no previews at all.
+        is_batched: The function is decorated with `Client.batched`.
     """
 
     api: Api
@@ -96,7 +104,13 @@ class Results:
 class Load:
     """Computes and stores the results of some calls, by one run of their function.
 
-    ``claimed``: the claims of the calls, if their reads have made any."""
+    Args:
+        results: The function's shared objects.
+        calls: A single call, or the items of a batch.
+        turn: The caller's state of the single-flight lock.
+        ttl_s: The TTL of the results.
+        claimed: The claims of the calls, if their reads have made any.
+    """
 
     def __init__(
         self,
@@ -158,7 +172,7 @@ class Load:
         return [outcomes[at] for at in range(len(results))]
 
     def _prepare(self) -> Procedure[list[Metadata | None]]:
-        """Take the claims, and return the argument of the `Computation`."""
+        """Take the claims and read the tags. Return each call's metadata, or None on failure."""
         turn = self._turn
         tags = [self._results.keys.tags(call.args, call.kwargs) for call in self._calls]
         yield from claims.take(self._api, self._claims, is_exclusive=turn.is_exclusive)
@@ -174,12 +188,12 @@ class Load:
         return list(map(prepared.get, range(len(tags))))
 
     def _move(self, claim: Claim, after: Call) -> Procedure[Call | None]:
-        """Claim the key that a call has now that its function has written files that are in it.
+        """Move a claim to the call's new key, after the function wrote files that the key covers.
 
-        So the result hits for as long as those stay as the function has left them.
+        The result then hits for as long as those files stay as the function has left them.
 
         Returns:
-            The call in its variant there; None if the claim has failed.
+            The call with the variant chosen under the new key; None if the claim has failed.
         """
         (choice,) = yield from self._results.variants.choose([after])
         is_moved = yield from claim.move_to(choice.call.key, is_exclusive=self._turn.is_exclusive)
@@ -245,7 +259,11 @@ class Load:
 
 
 class _Writer(NamedTuple):
-    """Stores encoded results, now or after an outage. ``symbols``: those of their version."""
+    """Stores encoded results, now or after an outage.
+
+    Attributes:
+        symbols: The fingerprints of the code and globals that computed the results, by label.
+    """
 
     api: Api
     explainer: Explainer
@@ -272,7 +290,12 @@ class _Writer(NamedTuple):
             yield from self.explainer.note_stored(records, self.symbols, stored[0].entry.flags)
 
     def keep(self, write: _Write, end: Callable[[], None]) -> bool:
-        """Leave a costly result with the gate, if this is an outage and there is room."""
+        """Queue a costly result to be stored after an outage, and return whether it was queued.
+
+        Args:
+            write: The result. The client's `Gate` keeps a copy, if it has room.
+            end: Called once the result has been stored or given up.
+        """
         gate = self.api.gate
         entry, metadata, record = write
         is_costly = metadata.cost_s >= COSTLY_S or entry.flags & PERSISTENT
@@ -286,7 +309,10 @@ class _Writer(NamedTuple):
         return gate.keep(Kept(record.size_bytes, metadata.cost_s, entry.claim.store_id, store, end))
 
     def late(self, write: _Write, kept_at: float) -> Procedure[bool]:
-        """Store a result for the rest of its TTL, unless this client has tried to invalidate it."""
+        """Store a result after an outage for the rest of its TTL, and return whether that worked.
+
+        The result is dropped if this client has tried to invalidate it meanwhile.
+        """
         api = self.api
         claim = write.entry.claim
         ttl_s = None if self.ttl_s is None else self.ttl_s - (monotonic() - kept_at)
@@ -301,7 +327,10 @@ class _Writer(NamedTuple):
 
 
 def _copied(data: bytes | Large) -> bytes | Large:
-    """The buffers of a large result are the memory of its arrays, which the caller may change."""
+    """Return encoded data that shares no memory with the result.
+
+    The buffers of a large result are the memory of its arrays, which the caller may change.
+    """
     if isinstance(data, Large):
         return data._replace(buffers=[bytes(buffer) for buffer in data.buffers])
     return data

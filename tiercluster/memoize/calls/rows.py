@@ -21,8 +21,13 @@ _INFERRED = frozenset(("bool", "int64", "float64", "str", "object"))
 
 
 class Unsplittable(Exception):
-    """The result for some items is not made of what each would get in another batch. The message
-    follows the function's name. ``result``: that of the batch, if one batch has shown this."""
+    """An item's result may depend on its batch, so the call cannot be cached item by item.
+
+    The message is worded to follow the function's name.
+
+    Attributes:
+        result: The result of the batch, if a single batch has shown the problem.
+    """
 
     def __init__(self, why: str, result: Any = None) -> None:
         super().__init__(why)
@@ -30,8 +35,10 @@ class Unsplittable(Exception):
 
 
 class _Form(NamedTuple):
-    """How to get one item's share of a result, and how to join shares. A share is a copy, because
-    the function may fill the same array again for the next batch."""
+    """How to take one item's share out of a type of result, and how to join shares.
+
+    A share is a copy, because the function may fill the same array again for the next batch.
+    """
 
     share: Callable[[Any, int], Any]
     join: Callable[[list[Any]], Any]
@@ -41,9 +48,20 @@ def library_of(value: Any) -> str:
     return package_of(type(value))
 
 
-def split(result: Any, items: Sequence[Any], beside: Sequence[Any], function: str) -> list[Row]:
-    """TypeError or ValueError unless the result has a row for each item. `Unsplittable` if it is
-    not clear which. ``beside``: the arguments that were split with the items."""
+def split(result: Any, items: Sequence[Any], columns: Sequence[Any], function: str) -> list[Row]:
+    """Split the result of a batch into one row for each item.
+
+    Args:
+        result: What the function has returned.
+        items: The items of the batch.
+        columns: The arguments that were split with the items.
+        function: The function's name, for messages.
+
+    Raises:
+        TypeError: The result's type has no rows.
+        ValueError: The numbers of rows and items differ.
+        Unsplittable: It is unclear which row belongs to which item.
+    """
     kind = f"{library_of(result)}.{type(result).__name__}"
     if kind not in _FORMS or not getattr(result, "ndim", 1):
         raise TypeError(
@@ -54,9 +72,9 @@ def split(result: Any, items: Sequence[Any], beside: Sequence[Any], function: st
     count = count_of(result)
     if count != len(items):
         raise ValueError(f"{function} returned {count} results for {len(items)} items")
-    if type(result) is tuple and count > 1 and all(_is_column(one, count) for one in result):
+    if type(result) is tuple and count > 1 and all(_is_column(member, count) for member in result):
         raise Unsplittable("returns a tuple that may hold columns instead of rows", result)
-    if library_of(result) == "pandas" and _has_labels(result, items, beside):
+    if library_of(result) == "pandas" and _has_labels(result, items, columns):
         kind += _LABELLED
     if library_of(result) == "scipy":
         result = result.tocsr()  # not all formats can be sliced
@@ -64,7 +82,7 @@ def split(result: Any, items: Sequence[Any], beside: Sequence[Any], function: st
 
 
 def count_of(result: Any) -> int:
-    """The number of its rows. A sparse matrix has no `len`."""
+    """Return the number of rows in a result, even in a sparse matrix, which has no `len`."""
     return len(result) if isinstance(result, list | tuple) else int(result.shape[0])
 
 
@@ -79,15 +97,15 @@ def is_default_index(index: Any) -> bool:
     return is_range and (index.start, index.stop) == (0, len(index))
 
 
-def _has_labels(result: Any, items: Sequence[Any], beside: Sequence[Any]) -> bool:
-    """Whether the index of a pandas result belongs to the items, or only numbers the rows."""
+def _has_labels(result: Any, items: Sequence[Any], columns: Sequence[Any]) -> bool:
+    """Return True if a pandas result's index identifies the items; False if it numbers rows."""
     index = result.index
     if is_default_index(index):
         return False
     labels = index.tolist()
-    inherited = [one.index for one in beside if hasattr(type(one), "iloc")]
-    keys = [one for one in items if type(one) in (str, int)]
-    for known in (keys, *(one.tolist() for one in inherited if not is_default_index(one))):
+    inherited = [column.index for column in columns if hasattr(type(column), "iloc")]
+    keys = [item for item in items if type(item) in (str, int)]
+    for known in (keys, *(other.tolist() for other in inherited if not is_default_index(other))):
         if labels == known:
             return True
         if len(known) == len(labels) and set(known) == set(labels):
@@ -97,39 +115,43 @@ def _has_labels(result: Any, items: Sequence[Any], beside: Sequence[Any]) -> boo
     is_counting = labels == list(range(len(items)))
     if index.name is None and is_counting:
         return False
-    if index.name is not None and (not is_counting or _counts([[one] for one in items])):
+    if index.name is not None and (not is_counting or _counts([[item] for item in items])):
         return True
     raise Unsplittable("returns an index of numbers that may depend on the batch", result)
 
 
 def has_positions(rows: Sequence[Row], items: Sequence[Any]) -> bool:
-    """Whether some field of the rows counts them from 0 or 1, and the items do not."""
-    return _counts([element(row) for row in rows]) and not _counts([[one] for one in items])
+    """Return whether the rows hold their positions in the batch, which the items do not."""
+    return _counts([element(row) for row in rows]) and not _counts([[item] for item in items])
 
 
 def _counts(records: Sequence[Any]) -> bool:
-    fields = zip(*(list(_fields(one)) for one in records), strict=False)
-    numbers = [list(one) for one in fields if {*map(type, one)} == {int}]
-    return any(one == [*range(start, start + len(records))] for one in numbers for start in (0, 1))
+    """Return whether some field numbers the records consecutively, from 0 or 1."""
+    fields = zip(*(list(_fields(record)) for record in records), strict=False)
+    numbers = [list(field) for field in fields if {*map(type, field)} == {int}]
+    return any(
+        field == [*range(start, start + len(records))] for field in numbers for start in (0, 1)
+    )
 
 
 def _fields(record: Any, levels: int = 2) -> Iterator[Any]:
     if type(record).__name__ == "DataFrame":
         yield from (record[name].to_numpy().tolist()[0] for name in record.columns)
     elif isinstance(record, dict | list | tuple) and levels:
-        for one in record.values() if isinstance(record, dict) else record:
-            yield from _fields(one, levels - 1)
+        members = record.values() if isinstance(record, dict) else record
+        for member in members:
+            yield from _fields(member, levels - 1)
     elif levels < 2:
         yield record
 
 
 def is_row(value: Any) -> bool:
-    """False for what something else has stored under a custom key."""
+    """Return whether a cached value is a row. A custom key may hold another writer's value."""
     return type(value) is list and len(value) == 2 and type(value[0]) is str and value[0] in _FORMS
 
 
 def element(row: Row) -> Any:
-    """What indexing the result would give; for a table or a sparse matrix, one with one row."""
+    """Return a row as ``result[i]`` would be. Tables and sparse matrices keep both axes."""
     kind, share = row
     if kind in SEQUENCES or kind.startswith("scipy.") or hasattr(type(share), "columns"):
         return share
@@ -137,14 +159,18 @@ def element(row: Row) -> Any:
 
 
 def join(rows: Sequence[Row]) -> Any:
-    """`Unsplittable` if the rows, which may come from different batches, do not fit together."""
+    """Join rows, which may come from different batches, into one result.
+
+    Raises:
+        Unsplittable: The rows differ in type, shape, columns or dtypes.
+    """
     kind = rows[0][0]
     shares = [row[1] for row in rows]
     if any(row[0] != kind for row in rows):
         raise Unsplittable("returns different types for different batches")
-    if kind not in SEQUENCES and len({one.shape for one in shares}) > 1:
+    if kind not in SEQUENCES and len({share.shape for share in shares}) > 1:
         raise Unsplittable("returns rows of different shapes for different batches")
-    if hasattr(type(shares[0]), "columns") and len({_column_names(one) for one in shares}) > 1:
+    if hasattr(type(shares[0]), "columns") and len({_column_names(share) for share in shares}) > 1:
         raise Unsplittable("returns different columns for different batches")
     return _FORMS[kind].join(shares)
 
@@ -164,35 +190,38 @@ def _numbered_pandas(shares: list[Any]) -> Any:
 def _labelled_pandas(shares: list[Any]) -> Any:
     pandas = import_module("pandas")
     is_frame = shares[0].ndim == 2
-    dtypes = {tuple(one.dtypes) if is_frame else (one.dtype,) for one in shares}
+    dtypes = {tuple(share.dtypes) if is_frame else (share.dtype,) for share in shares}
     if len(dtypes) == 1:
         return pandas.concat(shares)
     if not is_frame:
         return _pandas_column(shares)
-    joined = pandas.concat([one.iloc[:, :0] for one in shares])
+    joined = pandas.concat([share.iloc[:, :0] for share in shares])
     for at, name in enumerate(shares[0].columns):
-        column = _pandas_column([one.iloc[:, at] for one in shares])
+        column = _pandas_column([share.iloc[:, at] for share in shares])
         joined.insert(at, name, column.array, allow_duplicates=True)
     return joined.set_axis(shares[0].columns, axis="columns")
 
 
 def _pandas_column(parts: list[Any]) -> Any:
-    """A batch without a missing value has integers where another has floats, and a batch with
-    nothing but None has objects. So infer the dtype again, from the values of all."""
+    """Concatenate one-row Series, and infer the dtype again if their dtypes differ.
+
+    A batch without a missing value has integers where another has floats, and a batch with nothing
+    but None has objects.
+    """
     pandas = import_module("pandas")
-    dtypes = {one.dtype for one in parts}
+    dtypes = {part.dtype for part in parts}
     if len(dtypes) == 1:
         return pandas.concat(parts)
     if not _INFERRED.issuperset(map(str, dtypes)):
         raise Unsplittable("returns different dtypes for different batches")
-    index = parts[0].index.append([one.index for one in parts[1:]])
-    return pandas.Series([one.tolist()[0] for one in parts], index, name=parts[0].name)
+    index = parts[0].index.append([part.index for part in parts[1:]])
+    return pandas.Series([part.tolist()[0] for part in parts], index, name=parts[0].name)
 
 
 def _polars(shares: list[Any]) -> Any:
     polars = import_module("polars")
     is_frame = hasattr(type(shares[0]), "columns")
-    frames = shares if is_frame else [one.to_frame() for one in shares]
+    frames = shares if is_frame else [share.to_frame() for share in shares]
     try:
         joined = polars.concat(frames, how="vertical_relaxed", rechunk=True)
     except polars.exceptions.PolarsError as error:

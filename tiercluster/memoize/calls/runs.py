@@ -31,7 +31,7 @@ from tiercluster.store.steps import FileWork, OwnTurn, Procedure
 
 from .payoff import NOTICED_S
 
-_FRESH_POSITION: Final = 623  # in the state of NumPy's generator, when it has just been imported
+_FRESH_POSITION: Final = 623  # the field ``pos`` of NumPy's generator right after the import
 _DRAWS = "uses the global generator of {}: the seed is not in the key, and a hit draws nothing"
 _TOO_MANY = Caveat(
     f"uses more than {MAX_WATCHED:,} files, and will not notice changes of the rest",
@@ -43,7 +43,7 @@ _numpy_states = Recent[bytes, bytes](1)
 
 
 def run_of(keys: FunctionKeys, call: Call) -> Run | UnwatchedRun:
-    """Begin a run, just before the function is called within its ``watching``."""
+    """Begin a run. Call the function right afterwards, inside the run's ``watching()``."""
     if isinstance(keys.scheme, DefaultKeys):
         return Run(keys, keys.scheme, call)
     return UnwatchedRun(call)
@@ -72,7 +72,7 @@ class UnwatchedRun:
 
 
 class Run:
-    """A run under a default key."""
+    """A run under a default key, which records what the function reads and checks its inputs."""
 
     def __init__(self, keys: FunctionKeys, default: DefaultKeys, call: Call) -> None:
         self._keys = keys
@@ -80,9 +80,9 @@ class Run:
         self._call = call
         self._untracked: set[str] = set()  # the patterns that have left something out
         self._modules = sys.modules.copy() if call.awaited_modules else {}
-        self._workers = Workers() if any(one.unimported for one in call.reaches) else None
+        self._workers = Workers() if any(reach.unimported for reach in call.reaches) else None
         self._caveats = list(default.check_memos(call, {}))
-        # No method of ours: that would be a cycle, which keeps the arguments in memory.
+        # A bound method here would form a reference cycle, and keep the arguments in memory.
         leaves_out = partial(_leaves_out, default, default.paths_left_out(call), self._untracked)
         self._watch = Watch(leaves_out)
         for directory in call.trees:
@@ -96,8 +96,11 @@ class Run:
     # --- the key --------------------------------------------------------------------------------
 
     def after(self) -> Procedure[Call]:
-        """The call with the files as the function has left them. SerializationError if an argument
-        or any other input has changed meanwhile."""
+        """Check the inputs after the run, and return the call with the key for its files now.
+
+        Raises:
+            SerializationError: An argument or another input has changed during the run.
+        """
         if self._call.check_s > NOTICED_S:
             yield from own_turn()
         default = self._default
@@ -109,7 +112,7 @@ class Run:
         return after
 
     def _check_imports(self, call: Call) -> None:
-        """SerializationError if the function may have run a module that is still not imported."""
+        """Raise SerializationError if the function may have run a module that is not imported."""
         has_workers = self._workers is not None and self._workers.have_existed()
         for reach in call.reaches:
             failed = reach.unimported & self._watch.imports
@@ -132,7 +135,11 @@ class Run:
             yield from catalog.add_imports(self._default.imports_id(calls), modules, ttl_s)
 
     def after_imports(self, late: ImportedLate) -> Procedure[Call]:
-        """For when `after` has raised ``late``: the call with the code that it has imported."""
+        """Return the call with a key that covers the modules that the run has imported.
+
+        Raises:
+            ImportedLate: No key is certain to be right. This is ``late``, which `after` has raised.
+        """
         default = self._default
         if not self._modules:
             raise late
@@ -148,8 +155,16 @@ class Run:
     # --- the trace ------------------------------------------------------------------------------
 
     def traces(self, after: Call, result: Any, items: Sequence[Any] = ()) -> Procedure[list[bytes]]:
-        """The packed trace of the result, or that of each of the ``items`` of a batch. ``after``:
-        what `after` has returned. SerializationError if an input has changed during the run."""
+        """Return the packed trace of the result, or one trace for each item of a batch.
+
+        Args:
+            after: The call that `after` has returned.
+            result: What the function has returned.
+            items: The items of the batch; empty for a single call.
+
+        Raises:
+            SerializationError: An input has changed during the run.
+        """
         default = self._default
         self._caveats += self._findings(default, after)
         self._note_earlier_settings(after)
@@ -178,13 +193,16 @@ class Run:
         return [packed[of_item] for of_item in inputs]
 
     def _note_earlier_settings(self, call: Call) -> None:
-        """Add the variables from which an earlier run may have made a client that this run used."""
+        """Record the environment variables that libraries read in earlier runs of this code.
+
+        This run may have reused an API client that was configured from them.
+        """
         for reach in call.reaches:
             for name in settings_read_by(reach.functions, reach.words):
                 self._watch.note_variable(name, os.environ.get(name), Reader.LIBRARY)
 
     def _findings(self, default: DefaultKeys, after: Call) -> Iterator[Caveat]:
-        """The caveats that only a run can show, so that a hit must repeat them."""
+        """Yield the warnings that only a run can reveal. They are stored, for hits to repeat."""
         for reach in after.reaches_after or after.own_reaches:
             yield from (caveat for caveat in reach.warnings if caveat.what == OWN_CHANGE)
         yield from default.unreached(after, self._watch.unpickled)
@@ -193,7 +211,7 @@ class Run:
                 yield Caveat(_DRAWS, name, "Pass it a seed for a generator of its own", option)
 
     def _settings(self) -> Iterator[str]:
-        """The values of the variables that the user's code has read, which may name files."""
+        """Yield the environment values that the user's code has read, since they may name files."""
         for name, (value, reader) in list(self._watch.variables.items()):
             is_setting = environment.may_be_named(name) and not is_secret(name, value)
             if value and is_setting and reader is Reader.USER:
@@ -208,9 +226,11 @@ def _leaves_out(default: DefaultKeys, ignored: tuple[str, ...], used: set[str], 
 
 
 def own_turn() -> Procedure[None]:
-    """Precede a slow check, so that those of many tasks do not stall an event loop together.
+    """Let the event loop run before a slow check, so that many checks in a row do not stall it.
 
-    In a thread, a check would miss torch's modes, and other tasks could change what it reads."""
+    The check cannot move to a thread: it would miss torch's modes there, and other tasks could
+    change what it reads.
+    """
     if not switches.is_strict():
         yield OwnTurn(0.0)
 
@@ -226,37 +246,44 @@ def completed(keys: FunctionKeys, call: Call) -> Procedure[Call]:
 
 
 def _generator_states() -> dict[str, Any]:
-    """By module, of those that are loaded."""
+    """Return the states of the loaded global random generators, by module name."""
     states = {}
     for name, (read, _) in _GENERATORS.items():
-        if known := globals_in(sys.modules.get(name)):
+        if namespace := globals_in(sys.modules.get(name)):
             with suppress(KeyError, RuntimeError):  # it is still being imported, or is faked
-                states[name] = read(known)
+                states[name] = read(namespace)
     return states
 
 
 def _drawn_from(before: dict[str, Any]) -> Iterator[str]:
+    """Yield the modules whose global random generators were used since these states were read."""
     for name, state in _generator_states().items():
         is_fresh = _GENERATORS[name][1]
         if state != before[name] if name in before else not is_fresh(globals_in(sys.modules[name])):
             yield name
 
 
-def _state_in_random(known: dict[str, Any]) -> object:
-    """Read the usual generator's memory, which is quicker than the 625 integers of `getstate`."""
-    owner: Any = getattr(known["getstate"], "__self__", None)
-    if type(owner) is not known["Random"]:
-        return known["getstate"]()
-    return _native_fields(owner, known["_random"].Random), owner.gauss_next
+def _state_in_random(namespace: dict[str, Any]) -> object:
+    """Return the state of the global generator of `random`, given that module's globals.
+
+    Reading the usual generator's memory is quicker than the 625 integers of `getstate`.
+    """
+    owner: Any = getattr(namespace["getstate"], "__self__", None)
+    if type(owner) is not namespace["Random"]:
+        return namespace["getstate"]()
+    return _native_fields(owner, namespace["_random"].Random), owner.gauss_next
 
 
-def _state_in_numpy(known: dict[str, Any]) -> bytes:
-    """`get_state` would take a sixth of a small miss. The usual generator has all of its state
-    within two objects, so it is asked again only if a byte of those has changed."""
-    get_state = known["get_state"]
-    bits = known["get_bit_generator"]()
+def _state_in_numpy(namespace: dict[str, Any]) -> bytes:
+    """Return the state of NumPy's global generator, given the globals of `numpy.random`.
+
+    `get_state` would take a sixth of a small miss. The usual generator has all of its state within
+    two objects, so it is asked again only if a byte of those has changed.
+    """
+    get_state = namespace["get_state"]
+    bits = namespace["get_bit_generator"]()
     owner = getattr(get_state, "__self__", None)
-    if type(owner) is not known["RandomState"] or type(bits) is not known["MT19937"]:
+    if type(owner) is not namespace["RandomState"] or type(bits) is not namespace["MT19937"]:
         return pickle.dumps(get_state(legacy=False))
     fields = _native_fields(owner, type(owner)) + _native_fields(bits, type(bits))
     if (state := _numpy_states.get(fields)) is None:
@@ -265,13 +292,13 @@ def _state_in_numpy(known: dict[str, Any]) -> bytes:
 
 
 def _native_fields(item: object, kind: type) -> bytes:
-    """Return the memory that an object has as a ``kind``, without its reference count and type."""
+    """Return the bytes of an object's C struct, without its reference count and type."""
     return ctypes.string_at(id(item), kind.__basicsize__)[object.__basicsize__ :]
 
 
-def _is_fresh_in_torch(known: dict[str, Any]) -> bool:
-    fresh = known["Generator"]().manual_seed(known["initial_seed"]())
-    return bool(known["equal"](fresh.get_state(), known["get_rng_state"]()))
+def _is_fresh_in_torch(namespace: dict[str, Any]) -> bool:
+    fresh = namespace["Generator"]().manual_seed(namespace["initial_seed"]())
+    return bool(namespace["equal"](fresh.get_state(), namespace["get_rng_state"]()))
 
 
 # From a module's globals: the state of its generator, and whether that is unused since the import.

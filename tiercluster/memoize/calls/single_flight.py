@@ -89,7 +89,11 @@ class Fate(Enum):
 
 
 class Outcome(NamedTuple):
-    """``why``: the reason for `Fate.UNSTORED`, if `explain` can give one."""
+    """The value that a miss has produced, and whether it was stored.
+
+    Attributes:
+        why: The reason for `Fate.UNSTORED`, if `explain` can give one.
+    """
 
     value: Any
     fate: Fate
@@ -106,13 +110,13 @@ class Loader(Protocol):
         """The key that names the lock."""
 
     def read(self) -> Procedure[Just | None]:
-        """The cached value, if there is one by now."""
+        """Return the cached value, if there is one by now."""
 
     def load(self, turn: Turn) -> Procedure[Outcome]:
         """Compute the value, and try to cache it. A failing cluster only leaves it uncached."""
 
     def can_prepare(self) -> Procedure[bool]:
-        """After `Fate.UNPREPARED`: whether the next caller would fare better."""
+        """Return whether claiming the key and reading its tags works again, after a failure."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +139,8 @@ class Turn:
     ) -> Procedure[list[Metadata] | None]:
         """Return ``given`` with the tokens of each value's tags, which are all read together.
 
-        Returns None if that fails: the values cannot be cached."""
+        Returns None if that fails: the values cannot be cached.
+        """
         if not any(tags):
             return [given] * len(tags)
         # The tokens are read before the value is computed. Otherwise:
@@ -153,8 +158,11 @@ class Turn:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Record our lock in `_enclosing_holds` while the function runs. If the function asks for
-        the same key again, the inner call can then see that it would be waiting for itself."""
+        """Record our lock in `_enclosing_holds` while the function runs.
+
+        If the function asks for the same key again, the inner call can then see that it would be
+        waiting for itself.
+        """
         token = _enclosing_holds.set(
             (*_enclosing_holds.get(), self.hold) if self.hold else _enclosing_holds.get()
         )
@@ -165,19 +173,22 @@ class Turn:
                 _enclosing_holds.reset(token)
 
     def end(self) -> None:
-        """After `Fate.KEPT`, when the value has been stored or given up."""
+        """Give up the lock once a value kept through an outage has been stored or dropped."""
         if self.hold is not None:
             self.hold.give_up()
 
     def retrying(
         self, api: Api, store: Callable[[bool], Procedure[T]], cost_s: float
     ) -> Procedure[T]:
-        """Run ``store``, which is told whether this is a retry. If callers may be waiting for the
-        value, retry the write through a failover; otherwise each of them would recompute.
+        """Run ``store``, which is told whether this is a retry.
+
+        If callers may be waiting for the value, retry the write through a failover; otherwise each
+        of them would recompute.
 
         The retries last no longer than the computation took (``cost_s``), since recomputing would
         then be quicker, and at most RETRY_TIMEOUT_S. A lock of fixed duration gets no retries,
-        and neither does a caller whose `Gate` is shut."""
+        and neither does a caller whose `Gate` is shut.
+        """
         is_awaited = self.is_exclusive and isinstance(self.hold, RollingHold)
         timeout_s = min(cost_s, RETRY_TIMEOUT_S) if is_awaited else 0.0
         until = inf
@@ -205,7 +216,7 @@ class SingleFlightLock:
     longest_s: float
 
     def attempt(self, api: Api, encoded_key: bytes) -> tuple[Hold, Turn]:
-        """The `Hold` for one attempt to lock a key, and the turn with it. Nothing is sent yet."""
+        """Return the `Hold` and the `Turn` for one attempt to lock a key. Nothing is sent yet."""
         name = lock_name(api, encoded_key)
         relies_on: list[bytes] = []
         if self.longest_s > self.ttl_s:
@@ -227,8 +238,13 @@ def get_or_set(
     tags: Iterable[Key] = (),
     persist: bool | None = None,
 ) -> Procedure[Any]:
-    """Return the value of a key; on a miss, compute and store it. This implements
-    `Client.get_or_set`. ValueError for an invalid ``lock``."""
+    """Return the value of a key; on a miss, compute and store it.
+
+    `Client.get_or_set` documents the arguments.
+
+    Raises:
+        ValueError: The ``lock`` is invalid.
+    """
     loader = ValueLoader(api, key, compute, ttl, checked_tags(tags), checked_persist(persist))
     return (yield from api.gate.guarded(_get_or_load(loader, single_flight_lock(lock))))
 
@@ -241,16 +257,17 @@ def _get_or_load(loader: Loader, lock: SingleFlightLock | None) -> Procedure[Any
 
 
 def first_read_deadline(api: Api) -> float:
-    """The monotonic time by which the first read of a call that starts now must end.
+    """Return the monotonic time by which the first read of a call that starts now must end.
 
     With ``on_error="miss"``, a read that takes the whole timeout means that the cluster is not
     answering. `load_missing` then computes at once, instead of losing more time on the lock.
-    Otherwise there is no such limit: callers wait for each holder of a fixed lock in turn."""
+    Otherwise there is no such limit: callers wait for each holder of a fixed lock in turn.
+    """
     return api.end_of_call() if api.options.swallows else inf
 
 
 class ValueLoader:
-    """The `Loader` of `get_or_set`. ``compute``: a function without arguments, or the value."""
+    """The `Loader` of `get_or_set`, for a function without arguments or a ready value."""
 
     def __init__(
         self,
@@ -283,15 +300,19 @@ class ValueLoader:
             return Outcome(value, Fate.UNPREPARED)
         cost_s = monotonic() - began
         store = partial(self._store, value, prepared[0]._replace(cost_s=cost_s))
-        is_stored = yield from self.api.best_effort(turn.retrying(self.api, store, cost_s), False)
+        storing = turn.retrying(self.api, store, cost_s)
+        is_stored = yield from self.api.best_effort(storing, fallback=False)
         return Outcome(value, Fate.STORED if is_stored else Fate.UNSTORED)
 
     def can_prepare(self) -> Procedure[bool]:
         return (yield from Turn().read_tokens(self.api, [self._tags], self._given)) is not None
 
     def _store(self, value: Any, metadata: Metadata, is_retry: bool) -> Procedure[bool]:
-        """Try once to store the value; True if the key now has one. A retry does not overwrite an
-        existing value, which is either our earlier write or a newer one."""
+        """Try once to store the value, and return whether the key now has one.
+
+        A retry does not overwrite an existing value, which is either our earlier write or a newer
+        one.
+        """
         if is_retry and (yield from self.api.exists(self._key)):
             return True
         return (yield from self.api.put(self._key, value, self._ttl_s, metadata, is_fill=True))
@@ -303,29 +324,32 @@ def load_missing(
     """Compute and store a value after a miss, with single flight if there is a ``lock``.
 
     ``deadline`` comes from `first_read_deadline`; once it has passed, the lock is skipped. A caller
-    waits for others until that deadline plus the longest time that the lock may be held."""
+    waits for others until that deadline plus the longest time that the lock may be held.
+    """
     if lock is not None and monotonic() < deadline:
         return SingleFlight(loader, lock, deadline + lock.longest_s).load()
     return loader.load(Turn())
 
 
 def lock_name(api: Api, encoded_key: bytes) -> bytes:
-    """The encoded key of the single-flight lock for this key."""
+    """Return the encoded key of the single-flight lock for this key."""
     return api.space.locks().prefix + SINGLE_FLIGHT_MARK + xxh3_128_digest(encoded_key)
 
 
 def failure_marker_name(api: Api, encoded_key: bytes, fence: int) -> bytes:
-    """The encoded key of the marker that says: the lock's holder with this ``fence`` stored no
-    value. The fence keeps the marker from applying to later holders."""
+    """Return the encoded key of the marker that says that a lock's holder stored no value.
+
+    The holder's ``fence`` keeps the marker from applying to later holders.
+    """
     return api.space.locks().prefix + FAILED_MARK + xxh3_128_digest(encoded_key) + b"%d" % fence
 
 
 class SingleFlight:
-    """One caller's part in a single flight: it takes the lock and computes, or waits for the
-    holder.
+    """One caller in a single flight, which takes the lock and computes, or waits for the holder.
 
     The wait ends at ``_wait_until`` (monotonic seconds), and the caller then computes without the
-    lock. Setting that time to ``-inf`` ends the wait early."""
+    lock. Setting that time to ``-inf`` ends the wait early.
+    """
 
     def __init__(self, loader: Loader, lock: SingleFlightLock, deadline: float) -> None:
         self._loader = loader
@@ -335,12 +359,11 @@ class SingleFlight:
         self._wait_until = deadline
         self._lock_version = 0  # at the last poll; 0: the lock was free
         self._began = monotonic()
-        self._patience_s = 0.0  # see `_tolerating_outage`
-        self._retry_until = inf  # while the cluster answers
+        self._patience_s = 0.0  # how long failures of the cluster are tolerated
+        self._retry_until = inf  # when to stop retrying; infinite while the cluster answers
 
     def load(self) -> Procedure[Outcome]:
-        """Get the value, whoever computes it: try the lock whenever it looks free, and poll in
-        between."""
+        """Get the value, whoever computes it: poll, and try the lock whenever it looks free."""
         pause = PAUSE_S
         turn = Turn()
         while monotonic() < self._wait_until:
@@ -361,7 +384,8 @@ class SingleFlight:
         Failures are tolerated for a while; otherwise one failover would make all waiting callers
         compute. The longer the caller has waited, the costlier the function must be, so the longer
         that is, up to RETRY_TIMEOUT_S. Then the wait ends: the caller computes the value, or with
-        ``on_error="raise"`` raises the error."""
+        ``on_error="raise"`` raises the error.
+        """
         try:
             result = yield from with_deadline(self._wait_until, procedure)
         except AccessDenied:  # a caller that may only read takes no lock
@@ -382,7 +406,8 @@ class SingleFlight:
         """Return the value if it has been stored by now; otherwise check the lock, and return None.
 
         The wait ends if the holder has left a failure marker. It also ends if the holder is a
-        function that has called us, directly or not, because waiting for it would be a deadlock."""
+        function that has called us, directly or not, because waiting for it would be a deadlock.
+        """
         if (found := (yield from self._loader.read())) is not None:
             return found
         api = self._api
@@ -396,16 +421,20 @@ class SingleFlight:
         yield peek
         self._lock_version = peek.versions[0]
         is_ours = any(
-            one.encoded_key == name and one.fence == self._lock_version > 0
-            for one in _enclosing_holds.get()
+            hold.encoded_key == name and hold.fence == self._lock_version > 0
+            for hold in _enclosing_holds.get()
         )
         if is_ours or peek.versions[1] > 0:
             self._wait_until = -inf
         return None
 
     def _try_under_lock(self, hold: Hold, turn: Turn) -> Procedure[Outcome | None]:
-        """Ask for the lock once, and load the value if it is granted. None means to go on waiting:
-        the lock was not granted, or expired before the computation began."""
+        """Ask for the lock once, and load the value if it is granted.
+
+        Returns:
+            None if the caller must go on waiting: the lock was not granted, or expired before the
+            computation began.
+        """
         outcome = None
         try:
             if (yield from self._tolerating_outage(hold.acquire(self._lock.ttl_s))):
@@ -416,11 +445,14 @@ class SingleFlight:
                 hold.give_up()
 
     def _load_under(self, hold: Hold, turn: Turn) -> Procedure[Outcome | None]:
-        """Read the key again and, if it is still missing, compute the value. Then release the lock,
-        with a failure marker if the function raised or its value is not cacheable.
+        """Read the key again and, if it is still missing, compute the value.
+
+        Then release the lock, with a failure marker if the function raised or its value is not
+        cacheable.
 
         Without the second read, a value that the previous holder stored after our miss would be
-        computed again. None if the lock expired during that read."""
+        computed again. None if the lock expired during that read.
+        """
         try:
             found = yield from self._loader.read()
             if found is not None or monotonic() >= hold.ends:
@@ -442,21 +474,25 @@ class SingleFlight:
         return outcome
 
     def _is_cacheable(self, fate: Fate) -> Procedure[bool]:
-        """Whether the value was cached, or the next holder's value would be. If not, the waiting
-        callers gain nothing from the lock, and are told so by a failure marker.
+        """Return whether the value was cached, or the next holder's value would be.
+
+        If not, the waiting callers gain nothing from the lock, and are told so by a failure marker.
 
         A failover at the start of a long function leaves this value uncached, but is probably over
-        by now. Then only one of the waiting callers should compute next, not all of them."""
+        by now. Then only one of the waiting callers should compute next, not all of them.
+        """
         if fate is Fate.UNPREPARED:
             return (yield from self._loader.can_prepare())
         return fate is not Fate.UNSTORED
 
     def _release(self, hold: Hold, *, has_failed: bool = False) -> Procedure[None]:
-        """Release the lock, after leaving a failure marker if ``has_failed``. Log a warning if a
-        renewed lock was lost on the way.
+        """Release the lock, after leaving a failure marker if ``has_failed``.
+
+        Log a warning if a renewed lock was lost on the way.
 
         Cluster errors are ignored, so that they cannot replace the function's result or exception.
-        The client's background thread retries the release."""
+        The client's background thread retries the release.
+        """
         end = monotonic() + self._api.options.timeout
         with suppress(TierclusterError):
             if has_failed and hold.fence:
@@ -468,22 +504,36 @@ class SingleFlight:
 
 
 def _stays_locked(hold: Hold, outcome: Outcome) -> bool:
-    """Whether the lock stays until `Turn.end`, or until its short time is up. If it were released
-    before the kept value is stored, a waiting caller would compute that again."""
+    """Return whether to keep the lock, because the value will be stored after an outage.
+
+    The lock then stays until `Turn.end`, or until it expires. If it were released earlier, a
+    waiting caller would compute the value again.
+    """
     return outcome.fate is Fate.KEPT and isinstance(hold, RollingHold)
 
 
 def try_lock(name: bytes, lock_s: float) -> Procedure[int]:
-    """Ask once for a lock that is neither renewed nor released, such as a failure marker. A node's
-    crash may end it early. Returns its version, or 0 if another caller has it."""
+    """Ask once for a lock that is neither renewed nor released, such as a failure marker.
+
+    A node's crash may end the lock early.
+
+    Returns:
+        The lock's version, or 0 if another caller has the lock.
+    """
     add = OnceStoreOp(Mode.ADD, (name,), (b"",), RAW_FLAGS, lock_s)
     yield add
     return add.versions[0]
 
 
 def single_flight_lock(lock: bool | float | None) -> SingleFlightLock | None:
-    """Check the ``lock`` argument of a call: True for a renewed lock, or a number of seconds for a
-    fixed one. Returns None if no lock is wanted; ValueError for an invalid argument."""
+    """Check the ``lock`` argument of a call, and return None if no lock is wanted.
+
+    Args:
+        lock: True for a renewed lock, or a number of seconds for a fixed one.
+
+    Raises:
+        ValueError: The argument is invalid.
+    """
     if not lock:
         return None
     if lock is True:

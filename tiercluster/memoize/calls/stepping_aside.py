@@ -26,7 +26,7 @@ from tiercluster.values.keys import Key
 from .payoff import SLOW_S, Check, Payoff, RunTime, State
 
 MAX_RECALLED: Final = 1000  # records among which a costly result is sought
-MAX_INNER: Final = 256  # inner functions whose balance outlives their decoration
+MAX_INNER: Final = 256  # nested functions whose `Payoff` is kept for their next decoration
 ASYNC: Final = "it is async, and may cost money"
 
 _ASIDE = "runs without the cache until a run is slow: {}"
@@ -39,7 +39,11 @@ _inner_payoffs = Recent[object, Payoff](MAX_INNER)
 
 
 def payoff_of(function: object, *options: object) -> Payoff:
-    """Return a new balance. An inner function keeps its own, as each call may decorate it anew."""
+    """Return the `Payoff` for a function that is being decorated with these options.
+
+    A nested function keeps its earlier one, since each call of the outer function decorates it
+    anew.
+    """
     code = getattr(function, "__code__", None)
     if "<locals>" not in getattr(code, "co_qualname", ""):
         return Payoff()
@@ -50,7 +54,10 @@ def payoff_of(function: object, *options: object) -> Payoff:
 
 
 class Referee:
-    """Watches whether caching one function pays. ``kept_for``: why it must stay cached, if so."""
+    """Measures whether caching one function saves time, and warns or stops caching if not.
+
+    A function with a reason in ``kept_for``, such as a TTL, only gets the warning.
+    """
 
     def __init__(
         self, api: Api, keys: FunctionKeys, catalog: Catalog, payoff: Payoff, kept_for: str
@@ -62,8 +69,11 @@ class Referee:
         self._kept_for = kept_for
 
     def is_aside(self) -> bool:
-        """Return whether a call is to run uncached. None does within another cached function, which
-        learns of some files only from this one's key and trace."""
+        """Return whether a call is to run uncached.
+
+        A call within another cached function never does, because the outer function learns of some
+        files only from this function's key and trace.
+        """
         return self._payoff.state is State.ASIDE and not is_watched()
 
     def times(self) -> str:
@@ -90,8 +100,16 @@ class Referee:
             yield from self._api.gate.guarded(self._catalog.pin())
 
     def review(self, call: Call, began: float, key: Key, items: int = 1) -> Procedure[None]:
-        """Take note of a finished call, whose run took ``items`` times that of the result at
-        ``key``. Under the strict switch, nothing depends on the speed of the machine."""
+        """Record the times of a finished call, and judge whether caching still pays.
+
+        This does nothing under the strict switch, where the machine's speed must not matter.
+
+        Args:
+            call: The call, with its measured times.
+            began: The monotonic time at which the call began.
+            key: A result whose record has the run time, in case the call does not.
+            items: The number of items in a batched call, by which that time is multiplied.
+        """
         if switches.is_strict():
             return
         run = _run_time(*call.run_times) if call.run_times else None
@@ -126,7 +144,7 @@ class Referee:
             self._warn(_BLOCKS, call, self.times())
 
     def _try_stepping_aside(self, call: Call) -> Procedure[None]:
-        """Step aside, unless what other processes have seen speaks against it."""
+        """Stop caching, unless the run times that other processes recorded speak against it."""
         payoff = self._payoff
         stake_s, is_pinned = yield from self._catalog.stake_and_pin()
         runs = yield from self._recalled(call)
@@ -146,6 +164,7 @@ class Referee:
             self._warn(_LOSES, call, _times(call.check_s, run_s))
 
     def _recalled(self, call: Call) -> Procedure[list[RunTime]]:
+        """Return the run times that the catalog has for the call's code version."""
         records = yield from self._catalog.records(MAX_RECALLED)
         return [_recorded(record) for record in records if record.version == call.version]
 

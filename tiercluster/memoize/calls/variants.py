@@ -26,7 +26,7 @@ from tiercluster.store.steps import Just, Procedure
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import MANIFEST, Envelope
 
-MAX_VARIANTS: Final = 4  # of one call
+MAX_VARIANTS: Final = 4  # results that are kept for one call
 PRECIOUS_S: Final = 1.0  # users notice when a result that took so long is computed again
 MAX_SEARCHED: Final = 256  # calls whose variants are asked for at once
 
@@ -77,7 +77,12 @@ def survey(api: Api, encoded_keys: Sequence[bytes]) -> Procedure[dict[bytes, Sto
 
 
 class Choice(NamedTuple):
-    """A call in the variant whose result is ``found``, or else in the one for a new result."""
+    """The variant that was chosen for a call.
+
+    Attributes:
+        call: The call, with the key of that variant.
+        found: The variant's result; None if a new result is to be stored there.
+    """
 
     call: Call
     found: Just | None = None
@@ -104,7 +109,10 @@ class Variants:
         return [self._scheme.in_variant(call, variant).key for variant in range(1, count)]
 
     def choose(self, calls: Sequence[Call]) -> Procedure[list[Choice]]:
-        """Choose in bulk. Nothing is read until the function has met an unusable result."""
+        """Find a variant with a usable result for each call, or else one to store a result in.
+
+        Nothing is read until the function has met an unusable result.
+        """
         choices = [*map(Choice, calls)]
         if self._scheme.has_variants and self._scheme.has_outdated:
             for start in range(0, len(calls), MAX_SEARCHED):
@@ -143,7 +151,12 @@ class Variants:
 
 
 def _vacancy(taken: Mapping[int, Stored], here: bytes) -> int:
-    """Return the variant for a new result from the place ``here``. ``taken`` is oldest first."""
+    """Return the variant in which to store a new result.
+
+    Args:
+        taken: The stored variants, oldest first.
+        here: The writer's `Surroundings.place`, which identifies its checkout.
+    """
     places = {variant: stored.trace.place for variant, stored in taken.items()}
     bulky = [variant for variant in taken if places[variant] == here and taken[variant].is_bulky]
     free = [variant for variant in range(MAX_VARIANTS) if variant not in taken]

@@ -96,8 +96,8 @@ from .versions import current_versions
 T = TypeVar("T")
 
 MAX_MARKED: Final = 10_000  # results that `Catalog.clear` marks as invalidated
-MAX_WRITE_S: Final = 2.0  # that a caller waits for a write here, however long its timeout is
-REWRITE_S: Final = 60.0  # between two tries to add the same version
+MAX_WRITE_S: Final = 2.0  # the longest wait for a write to the catalog, whatever the timeout
+REWRITE_S: Final = 60.0  # the interval between two tries to add the same version
 USE_KEPT_S: Final = 400 * 24 * 3600.0  # how long the time of a hit is remembered
 BATCH: Final = 1000  # keys that are asked for at once
 
@@ -107,12 +107,14 @@ ENDING_BYTES: Final = 84
 VERSION_IN_KEY: Final = slice(-49, -33)
 
 _SPACE = Space(CATALOG)
-_MARK = b""
+_MARK = b""  # the tombstone that replaces the record of an invalidated result
 DEFAULT_KEY = re.compile(rb"[^{]*(\{[0-9a-f]{32}\}:[0-9a-f]{16}:[0-9a-f]{32})")
 
 
 @dataclass(frozen=True, slots=True)
 class Symbols:
+    """The short hashes of the code and globals in one version of a function, by label."""
+
     digests: Digests
 
 
@@ -125,7 +127,7 @@ class Imports:
 
 @dataclass(frozen=True, slots=True)
 class Uncached:
-    """The latest reason for which a call ran uncached. ``noted_at``: a Unix time."""
+    """The latest reason for which a call ran uncached, with the Unix time of that call."""
 
     namespace: Annotated[bytes, Size(MAX_USER_NAMESPACE_BYTES)]
     function: Annotated[str, Size(MAX_KEY_BYTES - len(":{"))]
@@ -134,7 +136,7 @@ class Uncached:
 
 
 def shortened(digests: Mapping[str, bytes]) -> Digests:
-    """Enough of each fingerprint to tell that it has changed."""
+    """Truncate labels and fingerprints for storage. Four bytes suffice to show a change."""
     return tuple(
         (visible(label.replace("\0", "."))[:MAX_LABEL_CHARS], digest[:4])
         for label, digest in islice(digests.items(), MAX_SYMBOLS)
@@ -142,11 +144,12 @@ def shortened(digests: Mapping[str, bytes]) -> Digests:
 
 
 class Catalog:
-    """The entries of one function. ``prefix``: that of its default keys. A failed write is not
-    reported: it only leaves a gap in the listings.
+    """Reads and writes the catalog entries of the function whose keys begin with ``prefix``.
+
+    A failed write is not reported: it only leaves a gap in the listings.
 
     Attributes:
-        start: What the keys of these entries begin with.
+        start: The common prefix of the keys of these catalog entries.
     """
 
     def __init__(self, api: Api, prefix: str) -> None:
@@ -158,7 +161,7 @@ class Catalog:
         self._uncached = "", 0.0  # the same for `note_uncached`
 
     def attachment(self, record: Record) -> Attachment:
-        """The entry of a record, which is stored by the same request as its result."""
+        """Return the entry of a record, to be stored by the same request as its result."""
         ttl_s = _extended(record.ttl_s, record.kept_s)
         return Attachment(_record_key(self.start, record.key), packed(record), ttl_s)
 
@@ -166,7 +169,12 @@ class Catalog:
         self, record: Record, symbols: Mapping[str, bytes], flags: int
     ) -> Procedure[None]:
         """Store the `Symbols` of a result's version, unless that was tried within REWRITE_S.
-        ``flags``: those of the result's entry, with which they last as long."""
+
+        Args:
+            record: The record of the result.
+            symbols: The fingerprints of the code and globals, by label.
+            flags: The flags of the result's entry, which make the symbols last equally long.
+        """
         now = monotonic()
         if not symbols or (self._added[0] == record.version and now <= self._added[1]):
             return
@@ -187,7 +195,13 @@ class Catalog:
     def add_imports(
         self, call: str, modules: Sequence[str], ttl_s: float | None
     ) -> Procedure[None]:
-        """``call``: from `DefaultKeys.imports_id`. ``ttl_s``: that of its result."""
+        """Record which modules a call has imported while it ran.
+
+        Args:
+            call: The call's `DefaultKeys.imports_id`.
+            modules: The names of the user's modules.
+            ttl_s: The TTL of the call's result.
+        """
         data = packed(Imports(tuple(modules[:MAX_SYMBOLS])))
         kind = bytes((RAW | PERSISTENT | cost_flags(COSTLY_S),))
         return _note(self._imports_key(call), data, kind, _extended(ttl_s, BRIEFLY_KEPT_S))
@@ -211,12 +225,14 @@ class Catalog:
         return _note(_pin_key(self.start), b"1")
 
     def stake_and_pin(self) -> Procedure[tuple[float, bool]]:
+        """Return the seconds stored by `note_stake`, and whether `pin` was called."""
         stake = _stake_key(self.start)
         pin = _pin_key(self.start)
         counts = yield from read_entries([stake, pin], parse_count)
         return counts[stake] / 1e6, counts[pin] > 0
 
     def imports(self, call: str) -> Procedure[Sequence[str]]:
+        """Return the modules that `add_imports` has recorded; none if the read fails."""
         with suppress(TierclusterError):
             (found,) = (yield from read_entries([self._imports_key(call)], _imports)).values()
             return found.modules if found else ()
@@ -226,7 +242,7 @@ class Catalog:
         return _SPACE.encode_key(f"{self.start}i{call}")
 
     def invalidate(self, keys: Sequence[Key]) -> Procedure[None]:
-        """Replace the records of these results, and so their previews, by a mark."""
+        """Replace the records of these results by tombstones, which also erases their previews."""
         return self._mark([_record_key(self.start, key) for key in keys])
 
     def _mark(self, encoded_keys: Sequence[bytes]) -> Procedure[None]:
@@ -235,7 +251,7 @@ class Catalog:
                 yield StoreOp(Mode.SET, encoded_keys, [_MARK] * count, RAW_FLAGS * count, KEPT_S)
 
     def clear(self, on_keys: OnKeys = ignore_keys) -> Procedure[None]:
-        """Delete all records, and mark as many as can be found within one timeout."""
+        """Delete all records, and leave tombstones for as many as are found within one timeout."""
         found: list[bytes] = []
         with suppress(TierclusterError):
             scan = scans.all_keys(self._own, f"{self.start}r", MAX_MARKED)
@@ -245,8 +261,11 @@ class Catalog:
         yield from self._mark(found)
 
     def clear_results(self, on_keys: OnKeys = ignore_keys) -> Procedure[int]:
-        """`clear`, and delete the results too, without knowing the function: those with custom keys
-        are found only by their records. Returns how many."""
+        """Delete the function's results and records, and return the number of results.
+
+        This works without the function itself, so results with custom keys are found only by their
+        records.
+        """
         count = yield from scans.delete_prefix(self._api, self._prefix + "{", on_keys)
         default_versions = set[bytes]()  # whose other records need not be read
         scan = scans.KeyScan(self._own, f"{self.start}r", None, None)
@@ -267,15 +286,19 @@ class Catalog:
         return (yield from read_entries([own], _record))[own]
 
     def group(self, key: Key, most: int) -> Procedure[tuple[list[Record], bool]]:
-        """The records for the same arguments as this key, and whether it was invalidated: by its
-        own mark, or by that of another version if no record is left."""
+        """Read up to ``most`` other records for the same arguments as a key, and the key's own.
+
+        Returns:
+            The records, and whether the key was invalidated. It was if it has a tombstone, or if
+            another version has one and no record is left.
+        """
         own = _record_key(self.start, key)
         others: list[bytes] = []
         if DEFAULT_KEY.fullmatch(encode_key(key)):
             start = _SPACE.text(own).partition("}")[0] + "}"
             others = yield from scans.all_keys(self._own, start, most)
         entries = yield from read_entries([own, *({*others} - {own})], _record_or_mark)
-        found = [one for one in entries.values() if isinstance(one, Record)]
+        found = [entry for entry in entries.values() if isinstance(entry, Record)]
         return found, entries[own] == _MARK or (_MARK in entries.values() and not found)
 
     def records(self, most: int | None = None) -> Procedure[list[Record]]:
@@ -287,7 +310,12 @@ class Catalog:
         return symbols.digests if symbols else None
 
     def results(self, *known: str, on_keys: OnKeys = ignore_keys) -> Procedure[list[CachedResult]]:
-        """Return the stored results, newest first. ``known``: as for `current_versions`."""
+        """Return the stored results, newest first.
+
+        Args:
+            *known: Code versions that the caller knows to be current.
+            on_keys: Called with the number of keys in each step, to show progress.
+        """
         records: list[Record] = []
         found: list[Record] = []
         for keys in in_batches((yield from scans.all_keys(self._own, f"{self.start}r"))):
@@ -322,7 +350,7 @@ class Catalog:
 
 
 def namespaces(api: Api) -> Procedure[set[bytes]]:
-    """Those that have any entry here."""
+    """Return the namespaces that have any entry in the catalog."""
     scan = scans.KeyScan(api_for(api, CATALOG), "", None, None)
     scopes = set[bytes]()
     while not scan.is_done:
@@ -332,16 +360,23 @@ def namespaces(api: Api) -> Procedure[set[bytes]]:
 
 
 def delete_namespace(api: Api, on_keys: OnKeys = ignore_keys) -> Procedure[int]:
-    """Delete all keys of a namespace, then its entries here. Return the number of the former."""
+    """Delete a namespace's keys and then its catalog entries. Return the number of keys."""
     count = yield from scans.delete_prefix(api, "", on_keys)
     yield from scans.delete_prefix(api_for(api, CATALOG), scope_prefix(api.space.name), on_keys)
     return count
 
 
 def add_hits(start: str, hits: Mapping[Key, int], more: int, spent_s: float) -> Procedure[None]:
-    """Count the hits on these keys, and ``more`` on others, for the function with this
-    `Catalog.start`. A hit whose cost is unknown has saved the average of the others.
-    ``spent_s`` is taken off the time saved."""
+    """Add to a function's counters of hits and of time saved.
+
+    A hit whose cost is unknown is taken to have saved the average of the others.
+
+    Args:
+        start: The function's `Catalog.start`.
+        hits: The number of hits by key.
+        more: The number of further hits, whose keys were not kept.
+        spent_s: The time that the cache has taken, which is subtracted from the time saved.
+    """
     keys = [_record_key(start, key) for key in hits]
     entries = yield from read_entries(keys, _record)
     records = zip(hits.values(), map(entries.get, keys), strict=True)
@@ -354,7 +389,12 @@ def add_hits(start: str, hits: Mapping[Key, int], more: int, spent_s: float) -> 
 
 
 def note_uses(versions: Iterable[tuple[str, str]], *, persist: bool) -> Procedure[None]:
-    """Note that these versions, each after its function's `Catalog.start`, are in use now."""
+    """Record that code versions are in use now, so that `prune` keeps their results.
+
+    Args:
+        versions: Pairs of a function's `Catalog.start` and a version.
+        persist: Whether to store the times as persistent entries.
+    """
     if keys := [_SPACE.encode_key(f"{start}t{version}") for start, version in versions if version]:
         flags = bytes((RAW | COST | (PERSISTENT if persist else 0),))
         now = b"%d" % (time.time() * 1e6)
@@ -365,7 +405,7 @@ def note_uses(versions: Iterable[tuple[str, str]], *, persist: bool) -> Procedur
 
 
 def note_names(encoded_keys: Iterable[bytes]) -> list[str]:
-    """Return the keys of the `Symbols`, `Imports` and uses among these, without NAMESPACE."""
+    """Select the keys of `Symbols`, `Imports` and last-use times, and strip their namespace."""
     names = (_SPACE.text(key).partition(":")[2] for key in encoded_keys if b"{" not in key)
     return [*filter(NOTE_NAME.fullmatch, names)]
 
@@ -388,7 +428,7 @@ def note_key(namespace: bytes, name: str) -> bytes:
 
 
 def attachment_of(record: Record, left_s: float | None) -> Attachment:
-    """Return the entry of an imported record. ``left_s``: the TTL that its result has left."""
+    """Return the entry of an imported record, whose result expires in ``left_s``."""
     key = _record_key(_start(record.namespace, f"{record.function}:"), record.key)
     return Attachment(key, packed(record), _extended(left_s, record.kept_s))
 
@@ -397,7 +437,10 @@ def attachment_of(record: Record, left_s: float | None) -> Attachment:
 
 
 def api_for(api: Api, namespace: bytes) -> Api:
-    """With no pending invalidations: those of the catalog must not take the room of real ones."""
+    """Return an `Api` for another namespace that does not queue failed invalidations.
+
+    Invalidations of catalog entries must not take the room of real ones in that queue.
+    """
     return Api(api.options, Space(namespace), Swallowed(), None, api.holds)
 
 
@@ -411,7 +454,10 @@ def _start(namespace: bytes, prefix: str) -> str:
 
 
 def _record_key(start: str, key: Key) -> bytes:
-    """It is in the slot of the result. The record of a default key has the same ``{tag}``."""
+    """Return the key of a result's record, which is in the same slot as the result.
+
+    The record of a default key has the same ``{tag}``.
+    """
     encoded = encode_key(key)
     if found := DEFAULT_KEY.fullmatch(encoded):
         return b"%b%br%b" % (_SPACE.prefix, start.encode(), found[1])
@@ -435,6 +481,7 @@ def _stake_key(start: str) -> bytes:
 def _note(
     key: bytes, data: bytes, flags: bytes = RAW_FLAGS, ttl_s: float | None = KEPT_S
 ) -> Procedure[None]:
+    """Write a catalog entry, waiting at most MAX_WRITE_S and ignoring failures."""
     write = StoreOp(Mode.SET, (key,), (data,), flags, ttl_s)
     write.until = monotonic() + MAX_WRITE_S
     with suppress(TierclusterError):
@@ -454,8 +501,11 @@ def packed(entry: Record | Symbols | Imports | Uncached) -> bytes:
 
 
 def _record(encoded_key: bytes, data: bytes | None) -> Record | None:
-    """Nodes check rights by the key. A record that names another namespace than its key does could
-    make `prune` delete the results there."""
+    """Parse a record; None if it is invalid or does not belong under this key.
+
+    Nodes check rights by the key. A record that names another namespace than its key does could
+    make `prune` delete the results there.
+    """
     record = unpacked(Record, data)
     if record is None or record.namespace.startswith(b"\0"):  # an internal one has no functions
         return None
@@ -476,7 +526,7 @@ def _imports(encoded_key: bytes, data: bytes | None) -> Imports | None:
 
 
 def parse_uncached(encoded_key: bytes, data: bytes | None) -> Uncached | None:
-    """As with a record, it must name the function that its key does."""
+    """Parse an `Uncached`; None if it is invalid or names another function than its key."""
     note = unpacked(Uncached, data)
     if note is None or note.namespace.startswith(b"\0"):
         return None
@@ -501,10 +551,11 @@ class ShortGetOp(GetOp):
 def read_entries(
     encoded_keys: Sequence[bytes], parse: Callable[[bytes, bytes | None], T]
 ) -> Procedure[dict[bytes, T]]:
-    """What ``parse`` makes of each entry, by key.
+    """Read entries in batches, and return ``parse(key, data)`` for each key.
 
     Each reply has a timeout of its own, and is dropped once it is parsed. Otherwise a batch of the
-    largest values would take gigabytes, and fail."""
+    largest values would take gigabytes, and fail.
+    """
     found = dict[bytes, T]()
     left = deque(encoded_keys)
     while left:
@@ -527,7 +578,7 @@ def in_batches(items: Sequence[T]) -> Iterator[Sequence[T]]:
 
 
 def stored(api: Api, records: Sequence[Record]) -> Procedure[list[Record]]:
-    """Return those of a batch whose results are there, with valid tags. No value is read."""
+    """Return the records whose results still exist and have valid tags. No value is read."""
     if not records:
         return []
     keys = [api.space.encode_key(record.key) for record in records]
@@ -556,7 +607,12 @@ def invalidated(api: Api, heads: Iterable[bytes]) -> Procedure[set[bytes]]:
 
 
 def peek_results(api: Api, encoded_keys: Sequence[bytes]) -> Procedure[tuple[PeekOp, list[bool]]]:
-    """For each key: it has an entry, which is neither a claim nor a manifest without its parts."""
+    """Check which keys hold a complete result, without reading the values.
+
+    Returns:
+        The finished operation, and a flag for each key. The flag is False for a missing entry, a
+        claim, and a large value that has lost parts.
+    """
     yield (peek := PeekOp(encoded_keys, with_heads=True))
     entries = [*zip(peek.keys, peek.versions, peek.heads, peek.flags, strict=True)]
     manifests = {

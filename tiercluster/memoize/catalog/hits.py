@@ -15,11 +15,15 @@ from tiercluster.values.keys import Key
 from .catalog import add_hits, note_uses
 
 MAX_PRICED: Final = 256  # keys of one function whose costs are looked up for one report
-_OTHERS = ""  # no key is empty
+_OTHERS = ""  # collects the hits beyond MAX_PRICED keys; no real key is empty
 
 
 class Hits:
-    """Shared by all threads of a client. ``pending``: by `Catalog.start`, then by key."""
+    """Counts the hits of all threads of a client.
+
+    Attributes:
+        pending: The unreported hits, by the function's `Catalog.start` and then by key.
+    """
 
     def __init__(self, *, persists_uses: bool = False) -> None:
         self._persists_uses = persists_uses
@@ -41,16 +45,17 @@ class Hits:
             self.report_soon()
 
     def report(self, timeout_s: float) -> Procedure[None]:
-        """Add the pending hits to the catalog. If that fails they are dropped, since a second try
-        could count them twice."""
+        """Add the pending hits to the catalog.
+
+        If that fails they are dropped, since a second try could count them twice.
+        """
         with fork_lock():
             pending, self.pending = self.pending, defaultdict(Counter)
             by_version = self._spent_s
             self._spent_s = defaultdict(float)
         spent_s = defaultdict[str, float](float)
-        uses = defaultdict[str, list[tuple[str, str]]](
-            list
-        )  # by namespace, whose rights may differ
+        # One write for each namespace, because the client's rights may differ between them.
+        uses = defaultdict[str, list[tuple[str, str]]](list)
         for (start, version), seconds in by_version.items():
             spent_s[start] += seconds
             uses[start.partition(":")[0]].append((start, version))

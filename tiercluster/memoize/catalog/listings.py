@@ -43,7 +43,8 @@ from .reports import FunctionStats, without_hash
 from .versions import current_versions
 
 MAX_CHECKED: Final = 50  # functions in a limited listing; each takes a few round trips
-MAX_HELD_KEYS: Final = 20_000  # sorted by function at once: a cluster's scan mixes the functions
+# Keys that are collected and then sorted by function, since a cluster's scan mixes functions.
+MAX_HELD_KEYS: Final = 20_000
 
 _START = re.compile(re.escape(Space(CATALOG).prefix) + rb"[0-9a-f]*:[0-9a-f]{16}:")
 
@@ -52,8 +53,8 @@ class Function:
     """What a listing has found out about one function so far.
 
     Attributes:
-        name: Its full name; empty until a valid entry has told it.
-        api: That of its namespace, once it has a name.
+        name: The function's full name; empty until a valid entry has been read.
+        api: The `Api` for the function's namespace, once the name is known.
     """
 
     def __init__(self, api: Api, start: bytes) -> None:
@@ -62,8 +63,8 @@ class Function:
         self._start = start
         self._uncached: Uncached | None = None
         self._newest: dict[str, Record] = {}  # of the records that were read, by version
-        self._seen_versions: set[bytes] = set()  # in the keys, whatever is stored under them
-        self._default_versions: set[bytes] = set()  # a record has shown that its key is a default
+        self._seen_versions: set[bytes] = set()  # versions in catalog keys, valid or not
+        self._default_versions: set[bytes] = set()  # versions known to have default keys
         self._results = 0
         self._bytes_by_version = Counter[str]()
 
@@ -77,7 +78,7 @@ class Function:
 
     @property
     def current(self) -> frozenset[str]:
-        """Its `current_versions`, after `Listing.find_current`."""
+        """The function's current code versions. Valid after `Listing.find_current`."""
         return current_versions(self._newest.values())
 
     @property
@@ -95,12 +96,15 @@ class Function:
 
     @property
     def rivals(self) -> set[bytes]:
-        """The versions of which an unread record could change the `leader`."""
+        """The other code versions, whose unread records may be newer than the `leader`'s."""
         return self._seen_versions - {self.leader}
 
     def identify(self, keys: Sequence[bytes]) -> Procedure[dict[bytes, list[bytes]]]:
-        """Read as few of these entries as tell its name, and a record of each new version. Return
-        the keys of the records by version."""
+        """Read just enough entries to learn the function's name, and a record of each new version.
+
+        Returns:
+            The keys of the records, by version.
+        """
         if (note_key := self._start + b"u") in keys:
             notes = yield from read_entries([note_key], catalog.parse_uncached)
             if note := notes[note_key]:
@@ -116,7 +120,7 @@ class Function:
         return by_version
 
     def count(self, keys: Sequence[bytes]) -> Procedure[None]:
-        """Add the results that these entries describe to its figures, if they are stored."""
+        """Add the number and size of the stored results that these catalog keys describe."""
         for version, record_keys in (yield from self.identify(keys)).items():
             for batch in in_batches(record_keys):
                 if version in self._default_versions:
@@ -178,7 +182,7 @@ class Function:
         return records
 
     def _count_by_keys(self, version: str, keys: Sequence[bytes]) -> Procedure[list[bytes]]:
-        """Count the stored results of these records, but return those whose size is unknown."""
+        """Count stored results without reading records. Return the record keys of unknown sizes."""
         prefix = self.api.space.starting_with(f"{self.name}:")
         result_keys = [prefix + key[-ENDING_BYTES:] for key in keys]
         peek, are_there = yield from catalog.peek_results(self.api, result_keys)
@@ -202,8 +206,10 @@ Visit = Callable[[Function, Sequence[bytes]], Procedure[object]]  # gets sorted 
 
 
 class Listing:
-    """One listing of the functions in the namespace of ``api``, or ``everywhere``. Its memory does
-    not grow with the number of results, and only each of its steps has a timeout."""
+    """One listing of the functions in the namespace of ``api``, or in all namespaces.
+
+    Its memory does not grow with the number of results, and only each of its steps has a timeout.
+    """
 
     def __init__(
         self, api: Api, *, everywhere: bool = False, on_keys: OnKeys = ignore_keys
@@ -215,7 +221,10 @@ class Listing:
         self._functions: dict[bytes, Function] = {}  # by the start of their entries' keys
 
     def functions(self, visit: Visit = Function.identify) -> Procedure[list[Function]]:
-        """Show ``visit`` all entries, in portions, and return the functions that have a name."""
+        """Pass each function's catalog keys to ``visit``, in portions, and return the functions.
+
+        A function whose name no valid entry has revealed is left out.
+        """
         scan = scans.KeyScan(self._own, self._scope, None, None)
         while not scan.is_done:
             keys: list[bytes] = []
@@ -228,8 +237,11 @@ class Listing:
         return [function for function in self._functions.values() if function.name]
 
     def find_current(self, functions: Collection[Function]) -> Procedure[None]:
-        """Settle which versions of these functions are current. The records of the version that
-        seems to be the newest are read only if another version turns out to be newer."""
+        """Determine which code versions of these functions are current.
+
+        The records of the version that seems to be the newest are read only if another version
+        turns out to be newer.
+        """
         first = {function: function.rivals for function in functions}
         yield from self._find_newest(first)
         overtaken = {function: function.rivals - first[function] for function in functions}
@@ -245,8 +257,12 @@ class Listing:
         return _largest_first(found)
 
     def limited_stats(self, most: int) -> Procedure[tuple[list[FunctionStats], bool]]:
-        """Return `stats` from the first ``most`` entries, for the `MAX_CHECKED` functions that seem
-        largest and are read in time; and whether that has left anything out."""
+        """Compute `stats` with bounded effort, from the first ``most`` catalog entries.
+
+        Returns:
+            The figures of up to `MAX_CHECKED` functions that seem largest and are read in time, and
+            whether anything was left out.
+        """
         until = monotonic() + self._api.options.timeout / 2
         keys = yield from scans.all_keys(self._own, self._scope, most)
         groups = dict(self._by_function(keys))
@@ -291,7 +307,7 @@ class Listing:
 
 
 def is_named(full: str, name: str) -> bool:
-    """Return whether a function has this name, which may lack its module and its place."""
+    """Return whether ``name`` matches a full name. It may omit the module and the ``@`` suffix."""
     return name in (full, without_hash(full)) or f".{full.partition('@')[0]}".endswith(f".{name}")
 
 

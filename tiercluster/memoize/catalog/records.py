@@ -19,10 +19,11 @@ from tiercluster.values.serialization import COSTLY_S, unseal
 
 T = TypeVar("T")
 
-MAX_SYMBOLS: Final = 1000  # of a version, and inputs of a result; a change of others is not named
+# Hashes that are stored per version and per result; explanations cannot name any others.
+MAX_SYMBOLS: Final = 1000
 MAX_LABEL_CHARS: Final = 200
 MAX_ENTRY_BYTES: Final = 2**20
-MAX_ENTRY_ITEMS: Final = 3 * MAX_SYMBOLS + 20  # in its CBOR: a symbol has three
+MAX_ENTRY_ITEMS: Final = 3 * MAX_SYMBOLS + 20  # CBOR items in an entry; a symbol takes three
 KEPT_S: Final = 7 * 24 * 3600.0  # how long the record of a costly result outlives it
 BRIEFLY_KEPT_S: Final = 600.0  # the same for a cheap one, of which there may be millions
 
@@ -33,9 +34,17 @@ Digests = tuple[tuple[Label, Annotated[bytes, Size(4)]], ...]
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """What is known of one result. ``stored_at``: a Unix time. ``tokens``: those of its tags, in an
-    envelope without a value. ``inputs``: see `Call`. ``busy_s``: the time of its run on an idle
-    machine; None if the run mostly waited."""
+    """The catalog's description of one result.
+
+    Attributes:
+        version: The version of the function's code; empty for a custom key.
+        arguments: A preview of the arguments.
+        stored_at: The Unix time of the write.
+        cost_s: The time that the result took to compute.
+        tokens: The tokens of the result's tags, in an envelope without a value.
+        inputs: The shortened `Call.inputs`.
+        busy_s: The time that the run would take on an idle machine; None if it mostly waited.
+    """
 
     namespace: Annotated[bytes, Size(MAX_USER_NAMESPACE_BYTES)]
     function: Annotated[str, Size(MAX_KEY_BYTES - len(":{"))]  # `prune` scans with this ending
@@ -56,7 +65,7 @@ class Record:
 
     @property
     def kept_s(self) -> float:
-        """How long it outlives its result, to explain the miss."""
+        """How long the record outlives its result, so that a miss can be explained."""
         return KEPT_S if self.cost_s >= COSTLY_S else BRIEFLY_KEPT_S
 
 
@@ -81,6 +90,7 @@ def _plain(data: bytes | None) -> Any:
 
 
 def unpacked(kind: type[T], data: bytes | None) -> T | None:
+    """Parse a catalog entry as a ``kind``; None if it is missing or invalid."""
     try:
         entry: T = _form_of(kind).unpack(_plain(data))
     except ValueError:  # a mark, from another release, or forged

@@ -146,10 +146,10 @@ def cells(row: CachedResult | FunctionStats, names: Mapping[str, str]) -> tuple[
 
 
 def visible(text: str) -> str:
-    """Without control characters: whoever can write to the cache has chosen the text."""
+    """Escape control characters, since any writer of the cache may have chosen the text."""
     if text.isprintable():
         return text
-    return "".join(one if one.isprintable() else repr(one)[1:-1] for one in text)
+    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
 
 
 def duration(seconds: float) -> str:
@@ -166,7 +166,7 @@ class Table(list[R]):
         self._headings = headings
 
     def _lines(self) -> list[Sequence[str]]:
-        lines: list[Sequence[str]] = [[one.lstrip("#") for one in self._headings]]
+        lines: list[Sequence[str]] = [[heading.lstrip("#") for heading in self._headings]]
         names = short_names(row.name for row in self if isinstance(row, FunctionStats))
         lines += (cells(row, names) for row in self[:MAX_PRINTED_ROWS])
         if (more := len(self) - MAX_PRINTED_ROWS) > 0:
@@ -186,15 +186,17 @@ class Table(list[R]):
 
 
 def summary_html(kind: str, name: str, facts: Mapping[str, object]) -> str:
-    """How a notebook shows one object."""
-    return _html((kind, kind), [(kind, name), *((one, str(fact)) for one, fact in facts.items())])
+    """Return an HTML table of facts about one object, for display in a notebook."""
+    return _html(
+        (kind, kind), [(kind, name), *((label, str(fact)) for label, fact in facts.items())]
+    )
 
 
 def _html(headings: Sequence[str], lines: Sequence[Sequence[str]]) -> str:
     from html import escape  # noqa: PLC0415 - only notebooks need it
 
     def row(tag: str, line: Sequence[str]) -> str:
-        sides = ("right" if one[0] == "#" else "left" for one in headings)
+        sides = ("right" if heading[0] == "#" else "left" for heading in headings)
         cell = f'<{tag} style="text-align: {{}}">{{}}</{tag}>'
         return f"<tr>{''.join(map(cell.format, sides, map(escape, line)))}</tr>"
 

@@ -21,15 +21,21 @@ def version_of(digest: bytes) -> str:
 
 
 def python_of(version: str) -> str:
-    """Such as ``3.11``; empty for the version of a custom key."""
+    """Return the Python release in a code version, such as ``3.11``; empty for a custom key."""
     found = re.match("0([0-9])([0-9]{2})", version)
     return f"{found[1]}.{int(found[2])}" if found else ""
 
 
 def current_versions(records: Iterable[Record], *known: str) -> frozenset[str]:
-    """For each Python, the ``known`` version or else that of the newest record. A function that has
-    a custom key now has no other."""
-    ordered = [*(one.version for one in sorted(records, key=lambda one: one.stored_at)), *known]
+    """Return the current code version for each release of Python.
+
+    That is the ``known`` version, or else the version of the newest record. If the function now has
+    a custom key, only the empty version is current.
+    """
+    ordered = [
+        *(record.version for record in sorted(records, key=lambda record: record.stored_at)),
+        *known,
+    ]
     if ordered and not ordered[-1]:
         return frozenset([""])
-    return frozenset({python_of(one): one for one in ordered if one}.values())
+    return frozenset({python_of(version): version for version in ordered if version}.values())

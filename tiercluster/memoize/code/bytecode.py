@@ -22,7 +22,7 @@ from blake3 import blake3
 
 MAX_CODES: Final = 4096  # code objects whose analysis is cached
 ITEM: Final = "[]"  # a subscript in the path of a `Use`
-PARAMETER: Final = "\x01"  # in an f-string's field, before the parameter that fills it
+PARAMETER: Final = "\x01"  # precedes a parameter's name in a field of an f-string template
 
 _FLAGS = (
     inspect.CO_VARARGS
@@ -65,8 +65,13 @@ class Lookup(Enum):
 
 
 class Selector(NamedTuple):
-    """One step of a route. If it ``is_variable``, the ``key`` is the name of a parameter or a
-    closure variable that the code never assigns."""
+    """One attribute access or lookup in a chain such as ``config.rates[year]`` (a *route*).
+
+    Attributes:
+        key: The attribute's name, or the key that is looked up.
+        is_variable: The ``key`` is instead the name of a parameter or closure variable that holds
+            the key, and that the code never assigns.
+    """
 
     lookup: Lookup
     key: Any
@@ -95,14 +100,14 @@ class Use(NamedTuple):
     route: Route = ()
 
     def knowing(self, variables: Collection[str]) -> Use:
-        """Return this use with its route cut off at the first key that is another variable."""
+        """Return this use with its route cut at the first variable key not in ``variables``."""
         if not self.route:
             return self
         known = takewhile(lambda step: not step.is_variable or step.key in variables, self.route)
         return self._replace(route=tuple(known))
 
     def inside(self) -> Use:
-        """Return the use of the module's variable that the path begins with."""
+        """Turn a use of ``module.x.y`` into the use of ``x.y`` inside that module."""
         is_attribute = self.route and self.route[0].lookup is Lookup.ATTRIBUTE
         route = self.route[1:] if is_attribute else ()
         return self._replace(name=self.path[0], path=self.path[1:], route=route)
@@ -114,8 +119,16 @@ class Use(NamedTuple):
 
 
 class Import(NamedTuple):
-    """An import inside a function. ``variable`` gets what ``path`` leads to: from the module if
-    ``is_from``, otherwise from its top-level package."""
+    """An import statement inside a function, for one variable that it assigns.
+
+    Attributes:
+        module: The module's name as written.
+        level: The number of leading dots.
+        is_from: Whether the statement is ``from ... import``.
+        path: The attributes that lead to the imported value: from the module if ``is_from``,
+            otherwise from its top-level package.
+        variable: The name that is assigned.
+    """
 
     module: str
     level: int
@@ -153,7 +166,11 @@ class Code(NamedTuple):
 
 
 class _Step(NamedTuple):
-    """An instruction. ``effect``: on the depth of the stack; None for a jump."""
+    """A bytecode instruction, normalized across versions of Python.
+
+    Attributes:
+        effect: The change of the stack's depth; None for a jump.
+    """
 
     name: str
     argument: Any
@@ -170,10 +187,11 @@ def digest_of(described: Any) -> bytes:
 
 @lru_cache(MAX_CODES)
 def analyze(code: CodeType) -> Code:
+    """Return the hash of a code object, and the variables, imports and strings that it uses."""
     steps = _without_class_notes(list(_steps(code)))
     course = tuple(_course(steps, code.co_freevars))
-    uses = [one for one, _ in course if isinstance(one, Use)]
-    imports = [one for one, _ in course if isinstance(one, Import)]
+    uses = [event for event, _ in course if isinstance(event, Use)]
+    imports = [event for event, _ in course if isinstance(event, Import)]
     stores = ("STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR")
     assigned = {step.argument for step in steps if step.name in stores}
     rebound = {step.argument for step in steps if step.name == "STORE_DEREF"}
@@ -193,7 +211,7 @@ def analyze(code: CodeType) -> Code:
         rebound |= inner.rebound
         incremented |= inner.incremented
         words |= inner.words
-        strings.update(one.replace(PARAMETER, "") for one in inner.strings)  # it has its own
+        strings.update(text.replace(PARAMETER, "") for text in inner.strings)  # it has its own
         mentioned |= inner.mentioned
         size += inner.size
     unchanged = {*parameters_of(code), *code.co_freevars} - rebound
@@ -221,7 +239,11 @@ def parameters_of(code: CodeType) -> tuple[str, ...]:
 
 
 def _course(steps: Sequence[_Step], cells: Collection[str]) -> Iterator[tuple[Use | Import, bool]]:
-    """A step is certain if no jump or return before it can skip it. Exceptions do not count."""
+    """Yield the variable uses and imports in order, each with whether every run reaches it.
+
+    Every run reaches an instruction that no earlier jump or return can skip. Exceptions are
+    ignored.
+    """
     certain_from = 0.0  # an offset
     for at, step in enumerate(steps):
         is_certain = step.offset >= certain_from
@@ -230,7 +252,7 @@ def _course(steps: Sequence[_Step], cells: Collection[str]) -> Iterator[tuple[Us
         if step.name in _LOADS:
             yield _use(steps, at), is_certain
         elif step.name == "IMPORT_NAME":
-            yield from ((one, is_certain) for one in _imports(steps, at))
+            yield from ((imported, is_certain) for imported in _imports(steps, at))
         elif step.name in ("RETURN_VALUE", "RETURN_CONST"):
             certain_from = math.inf
         elif step.effect is None:
@@ -238,9 +260,15 @@ def _course(steps: Sequence[_Step], cells: Collection[str]) -> Iterator[tuple[Us
 
 
 def shifts_arguments(code: CodeType, name: str, leading: int, wrapped: Collection[str]) -> bool:
-    """Whether a wrapper may pass the arguments in ``name`` on at other positions, as in
-    ``f(session, *args)``. ``leading``: how many precede them in its own call. ``wrapped``: its
-    names for the function, since ``retry(f, *args)`` shifts nothing."""
+    """Return whether a wrapper may pass ``*args`` on at other positions: ``f(session, *args)``.
+
+    Args:
+        code: The wrapper's code.
+        name: The name of its ``*args`` parameter.
+        leading: The number of positional arguments before ``*args`` in a call of the wrapper.
+        wrapped: The wrapper's names for the wrapped function, since ``retry(f, *args)`` shifts
+            nothing.
+    """
     steps = list(_steps(code))
     for at, step in enumerate(steps):
         if type(step.argument) is CodeType and name in step.argument.co_freevars:
@@ -260,34 +288,42 @@ def shifts_arguments(code: CodeType, name: str, leading: int, wrapped: Collectio
 
 
 def _steps(code: CodeType) -> Iterator[_Step]:
-    """The instructions, with values in place of indexes: a docstring shifts those."""
+    """Yield the instructions with values in place of indexes, which a docstring would shift."""
     extra = 0  # the effect of the fillers since the last step
-    for one in dis.get_instructions(code):
-        effect = dis.stack_effect(one.opcode, one.arg) + extra
+    for instruction in dis.get_instructions(code):
+        effect = dis.stack_effect(instruction.opcode, instruction.arg) + extra
         extra = 0
-        name = _SYNONYMS.get(one.opname, one.opname)
+        name = _SYNONYMS.get(instruction.opname, instruction.opname)
         if name in _FILLERS:
             extra = effect
         elif opnames := _FAST.findall(name):  # Python 3.13 merges two that are on one line
-            variables = one.argval if len(opnames) > 1 else (one.argval,)
-            effect -= dis.stack_effect(one.opcode, one.arg)
+            variables = instruction.argval if len(opnames) > 1 else (instruction.argval,)
+            effect -= dis.stack_effect(instruction.opcode, instruction.arg)
             for opname, variable in zip(opnames, variables, strict=True):
                 yield _Step(
-                    opname, variable, effect + (1 if opname == "LOAD_FAST" else -1), one.offset
+                    opname,
+                    variable,
+                    effect + (1 if opname == "LOAD_FAST" else -1),
+                    instruction.offset,
                 )
                 effect = 0
-        elif one.opcode in _JUMPS:
-            yield _Step(name, one.argval, None, one.offset)
-        elif one.opcode in dis.hasconst:
-            yield _Step(name, code.co_consts[one.arg or 0], effect, one.offset)
+        elif instruction.opcode in _JUMPS:
+            yield _Step(name, instruction.argval, None, instruction.offset)
+        elif instruction.opcode in dis.hasconst:
+            yield _Step(name, code.co_consts[instruction.arg or 0], effect, instruction.offset)
         elif name in ("BINARY_OP", "BINARY_SUBSCR"):
-            yield _Step("BINARY_OP", one.argrepr or ITEM, effect, one.offset)
+            yield _Step("BINARY_OP", instruction.argrepr or ITEM, effect, instruction.offset)
         else:
-            yield _Step(name, one.argval if one.opcode in _NAMED else one.arg, effect, one.offset)
+            yield _Step(
+                name,
+                instruction.argval if instruction.opcode in _NAMED else instruction.arg,
+                effect,
+                instruction.offset,
+            )
 
 
 def _without_class_notes(steps: list[_Step]) -> list[_Step]:
-    """The body of a class assigns its docstring and its line number."""
+    """Drop the instructions by which a class body assigns its docstring and line number."""
     notes = (("STORE_NAME", "__doc__"), ("STORE_NAME", "__firstlineno__"))
     stores = {at for at, step in enumerate(steps) if step[:2] in notes}
     return [step for at, step in enumerate(steps) if at not in stores and at + 1 not in stores]
@@ -318,7 +354,7 @@ def _constant(value: Any) -> Any:
         case tuple():
             return tuple(map(_constant, value))
         case frozenset():
-            return ["set", *sorted(digest_of(_constant(one)) for one in value)]
+            return ["set", *sorted(digest_of(_constant(member)) for member in value)]
         case slice():
             return ["slice", _constant((value.start, value.stop, value.step))]
     return value
@@ -339,7 +375,7 @@ def _strings(code: CodeType, steps: Sequence[_Step]) -> Iterator[str]:
         if step.name == "LOAD_CONST" and at not in pieces:
             is_many = type(step.argument) in (tuple, frozenset)
             values = step.argument if is_many else (step.argument,)
-            yield from (one for one in values if type(one) is str)
+            yield from (value for value in values if type(value) is str)
         elif step.name == "BUILD_STRING":
             spans = list(_spans(steps, at))[::-1]
             pieces.update(start for start, end in spans if end - start == 1)
@@ -347,8 +383,10 @@ def _strings(code: CodeType, steps: Sequence[_Step]) -> Iterator[str]:
 
 
 def _spans(steps: Sequence[_Step], at: int) -> Iterator[tuple[int, int]]:
-    """Where each piece of the f-string that is built ``at`` begins and ends, from the last one on.
-    Each has added one value to the stack."""
+    """Yield the range of instructions for each piece of an f-string, last piece first.
+
+    The instruction ``at`` builds the string. Each piece has added one value to the stack.
+    """
     for _ in range(steps[at].argument):
         end = at
         added = 0
@@ -359,7 +397,11 @@ def _spans(steps: Sequence[_Step], at: int) -> Iterator[tuple[int, int]]:
 
 
 def _piece(steps: Sequence[_Step], parameters: Collection[str]) -> str:
-    """Literal text, a field with `PARAMETER`, a name and a format, or ``{}`` for any other."""
+    """Return one piece of an f-string as template text.
+
+    Literal text stays. A field with a parameter gets the marker `PARAMETER`, the name and the
+    format. Any other field becomes ``{}``.
+    """
     match [step[:2] for step in steps]:
         case [("LOAD_CONST", text)]:
             return str(text)
@@ -373,13 +415,15 @@ def _piece(steps: Sequence[_Step], parameters: Collection[str]) -> str:
 
 
 def _is_target(before: _Step, step: _Step) -> bool:
-    """Whether these begin ``x.a += ...``."""
+    """Return whether two instructions begin an augmented assignment such as ``x.a += 1``."""
     return before[:2] == ("COPY", 1) and step.name == "LOAD_ATTR"
 
 
 def _use(steps: Sequence[_Step], start: int) -> Use:
-    """Follow the value that is loaded at ``start`` to the instruction that consumes it. Whatever is
-    not recognized is a read."""
+    """Follow the value that is loaded at ``start`` to the instruction that consumes it.
+
+    Whatever is not recognized is a read.
+    """
     load = steps[start]
     access = Access.READ
     path: list[str] = []
@@ -478,7 +522,7 @@ def _is_write(load: _Step, above: int, step: _Step, after: _Step) -> bool:
 
 
 def _imports(steps: Sequence[_Step], at: int) -> Iterator[Import]:
-    """One for each variable that the import statement at ``at`` assigns."""
+    """Yield an `Import` for each variable that the import statement at ``at`` assigns."""
     level, names, module = (step.argument for step in steps[at - 2 : at + 1])
     path: tuple[str, ...] = ()
     for step in steps[at + 1 :]:

@@ -21,7 +21,7 @@ from tiercluster.platforms.paths import os_path
 from .bytecode import digest_of
 from .origins import MAX_MODULES, globals_in, is_users_package
 
-PYTHON: Final = "Python"  # in place of a library's name
+PYTHON: Final = "Python"  # used as a library's name to mean the interpreter
 
 
 class Version(NamedTuple):
@@ -60,8 +60,8 @@ def library_version(package: str, distributions: str = "") -> Version:
 
     Args:
         package: A top-level package, or `PYTHON`.
-        distributions: Those of an earlier `Version`. If they are still installed, no others are
-            searched for the package.
+        distributions: The distribution names from an earlier `Version`. If these are still
+            installed, no others are searched for the package.
     """
     if package == PYTHON:
         return Version(f"{sys.version_info.major}.{sys.version_info.minor}")
@@ -108,7 +108,7 @@ def _on_disk(package: str, distributions: str, stamp: object) -> Version:
 
 
 def _records_in(directory: str) -> dict[str, str]:
-    """Return the path of each installer's record in a directory, by its distribution's name."""
+    """Return the paths of a directory's ``.dist-info`` and ``.egg-info``, by distribution."""
     with suppress(OSError):
         return {
             _normalized(name.rpartition(".")[0].partition("-")[0]): os_path.join(directory, name)

@@ -31,7 +31,7 @@ from tiercluster.values.classes import (
 
 from .projects import Home, home_at, is_project
 
-MAX_MODULES: Final = 4096  # whose origin is remembered
+MAX_MODULES: Final = 4096  # modules whose origin is cached
 STANDARD_LIBRARY: Final = os_path.dirname(inspect.__file__) + "/"
 THIS_LIBRARY: Final = os_path.dirname(os_path.dirname(os_path.dirname(__file__))) + "/"
 _INSTALLED = ("/site-packages/", "/dist-packages/")
@@ -40,7 +40,7 @@ _adopted: set[str] = set()  # see `adopt_package`
 
 
 def globals_in(module: object) -> dict[str, Any]:
-    """Empty for anything but a module. Unlike `vars`, this does not load a lazy one."""
+    """Return a module's globals without loading a lazy module; empty for any other object."""
     is_module = issubclass(type(module), ModuleType)
     known: dict[str, Any] = _MODULE_DICT.__get__(module) if is_module else {}
     return known
@@ -69,7 +69,10 @@ def directories_of(package: str) -> list[str]:
 
 
 def is_users(thing: FunctionType | type | ModuleType) -> bool:
-    """Whether this is the user's own code, which counts by its contents and not by its name."""
+    """Return whether this is the user's own code, whose contents are hashed into keys.
+
+    Of a library's code, only the name is hashed.
+    """
     if issubclass(type(thing), ModuleType):  # first: `isinstance` would load a lazy module
         return _is_users_module(globals_in(thing))
     if isinstance(thing, FunctionType):
@@ -85,17 +88,17 @@ def is_users(thing: FunctionType | type | ModuleType) -> bool:
 
 
 def is_users_frame(frame: FrameType) -> bool:
-    """`is_users` for the code that runs in this frame."""
+    """Return whether a frame runs the user's own code."""
     return _is_users_module(frame.f_globals)
 
 
-def _is_users_module(known: Mapping[str, Any]) -> bool:
-    package = _package_of(known)
+def _is_users_module(namespace: Mapping[str, Any]) -> bool:
+    package = _package_of(namespace)
     if package in SCRIPTS or package in _adopted:
         return True
     # A submodule of an extension has no file of its own.
-    for one in (known, globals_in(sys.modules.get(package))):
-        if path := one.get("__file__") or next(iter(one.get("__path__", ())), None):
+    for candidate in (namespace, globals_in(sys.modules.get(package))):
+        if path := candidate.get("__file__") or next(iter(candidate.get("__path__", ())), None):
             return not _is_library(package, slashed(str(path)))
     return package not in sys.stdlib_module_names
 
@@ -112,7 +115,7 @@ def _is_library(package: str, path: str) -> bool:
 
 @lru_cache(MAX_MODULES)
 def _installed_in(directory: str) -> frozenset[str]:
-    """The top-level packages that an installer has put into this directory."""
+    """Return the top-level packages that an installer has put into this directory."""
     found = set[str]()
     with suppress(OSError, ValueError):
         for record in Path(directory).glob("*.dist-info/RECORD"):
@@ -120,12 +123,12 @@ def _installed_in(directory: str) -> frozenset[str]:
     return frozenset(found)
 
 
-def _package_of(known: Mapping[str, Any]) -> str:
-    return str(known.get("__name__")).partition(".")[0]
+def _package_of(namespace: Mapping[str, Any]) -> str:
+    return str(namespace.get("__name__")).partition(".")[0]
 
 
 def is_users_package(name: str) -> bool:
-    """`is_users` for a top-level package, without importing it."""
+    """Return whether a top-level package is the user's own, without importing it."""
     if (module := sys.modules.get(name)) is not None:
         return _is_users_module(globals_in(module) or {"__name__": name})
     if (spec := find_spec(name)) is None:
@@ -136,7 +139,7 @@ def is_users_package(name: str) -> bool:
 
 
 def innermost(function: Any) -> Any:
-    """The function inside all decorators, partials and bound methods."""
+    """Return the function inside all decorators, partials and bound methods."""
     while isinstance(function := inspect.unwrap(function), partial):
         function = function.func
     return getattr(function, "__func__", function)
@@ -149,8 +152,10 @@ def _globals_of(function: Any) -> Mapping[str, Any]:
 
 
 def adopt_package(function: Any) -> None:
-    """Count an installed package as the user's if it is decorating its own function right now. An
-    application is often installed on its workers, and must have the same keys as its checkout."""
+    """Treat an installed package as the user's if it is decorating its own function right now.
+
+    An application is often installed on its workers, and must have the same keys as its checkout.
+    """
     known = _globals_of(function)
     frame = inspect.currentframe()
     while frame is not None and frame.f_globals is not known:
@@ -160,28 +165,33 @@ def adopt_package(function: Any) -> None:
         _adopted.add(_package_of(known))
 
 
-def module_name(known: Mapping[str, Any]) -> str:
-    """The name of the module with these globals, the same in every process."""
-    name = known.get("__name__") or SCRIPT
+def module_name(namespace: Mapping[str, Any]) -> str:
+    """Return the name of the module with these globals, the same in every process."""
+    name = namespace.get("__name__") or SCRIPT
     return SCRIPT if name in SCRIPTS else POSIX_NAMES.get(name) or str(name)
 
 
 def home_of(function: Any) -> Home:
-    """That of the function's script or of the working directory of its notebook, which tells apart
-    programs that are all called ``__main__``. Empty for a function of a module."""
+    """Return the location of the script or notebook that defines a function.
+
+    This tells apart programs that are all called ``__main__``. A notebook's location is its working
+    directory. For a function of an imported module, the `Home` is empty.
+    """
     script = script_of(function)
     return home_at(os_path.abspath(file_of(script) or "")) if script else Home()
 
 
 def script_of(function: Any) -> Mapping[str, Any]:
-    """The globals of a function of a script or notebook. Empty for a function of a module."""
+    """Return the globals of the script or notebook that defines a function; empty for a module."""
     known = _globals_of(function)
     return known if module_name(known) == SCRIPT else {}
 
 
 def checkout_of(function: Any) -> str:
-    """The directory of the project whose module defines this function, with a final slash. Empty
-    for a script, whose `Home` has it."""
+    """Return the root directory of the project that defines a function, with a final slash.
+
+    The result is empty for a function of a script, whose `Home` has that directory.
+    """
     known = _globals_of(function)
     name = module_name(known)
     file = known.get("__file__")
@@ -200,23 +210,31 @@ def _checkout(module: str, file: str) -> str:
 
 
 def portable(path: str, checkout: str) -> str:
-    """A path without the location of the checkout, if it is inside. No real path has a NUL."""
+    """Return a path in a form that is the same in every checkout of the project.
+
+    The checkout's directory is replaced by a NUL, which no real path has. A path outside the
+    checkout is unchanged.
+    """
     name = slashed(path)
     is_inside = checkout and (name + "/").startswith(checkout)
     return "\0" + name[len(checkout) - 1 :] if is_inside else path
 
 
 def file_of(script: Mapping[str, Any]) -> str | None:
-    """The path of the script with these globals, or None. It falls back to the loader's path,
-    because Python deletes ``__file__`` after the script's last line, while threads and exit
-    handlers still run."""
+    """Return the path of the script with these globals, or None.
+
+    It falls back to the loader's path, because Python deletes ``__file__`` after the script's last
+    line, while threads and exit handlers still run.
+    """
     file: str | None = script.get("__file__") or getattr(script.get("__loader__"), "path", None)
     return file and (None if file == "<stdin>" else os_path.normpath(file))
 
 
 def class_identity(kind: type, may_be_replaced: bool) -> list[str | None]:
     """Identify a class by its module and name, and a script's class also by the script's `Home`.
-    For a copy in a worker process, both come from its label (`label_script_classes`)."""
+
+    For a copy in a worker process, both come from its label (`label_script_classes`).
+    """
     if native_base(kind) is kind:
         return [kind.__module__, kind.__qualname__]
     if module_of(kind) != SCRIPT:
@@ -228,26 +246,34 @@ def class_identity(kind: type, may_be_replaced: bool) -> list[str | None]:
 
 
 def _name_of(kind: type, may_be_replaced: bool) -> str:
-    """``may_be_replaced``: accept a class of the user's from before a reload or a rerun."""
+    """Return the name by which a class can be looked up, as ``module:qualname``.
+
+    Args:
+        kind: The class.
+        may_be_replaced: Accept a class of the user's whose name now belongs to a newer class, after
+            a reload or the rerun of a cell.
+    """
     found = class_named(name := f"{module_of(kind)}:{kind.__qualname__}")
     is_known = found is kind or (may_be_replaced and found is not None and is_users(kind))
     return name if is_known else name_of(kind)
 
 
 def _script_name(script: Mapping[str, Any]) -> str | None:
-    """The name in the `Home` of the script with these globals, or else of the running one."""
+    """Return the `Home.name` of the script with these globals, or else of the running script."""
     file = file_of(script or vars(sys.modules[SCRIPT]))
     return file and home_at(os_path.abspath(file)).name
 
 
 def label_script_classes(within: Any = None, outer: str = "") -> None:
-    """Let worker processes derive the same keys as the script for instances of its classes. Each
-    class at the script's top level, or nested in such a class, gets a *label*: an attribute with
-    the names of the class and of the script.
+    """Let worker processes derive the same keys as the script for instances of its classes.
+
+    Each class at the script's top level, or nested in such a class, gets a *label*: an attribute
+    with the names of the class and of the script.
 
     joblib's workers get pickled copies of these classes, which cannot be looked up by name and have
     lost even the ``<locals>`` in their names. The label travels with a copy, so that workers derive
-    the same keys as the script."""
+    the same keys as the script.
+    """
     for name, kind in list(vars(sys.modules[SCRIPT] if within is None else within).items()):
         is_class = issubclass(type(kind), type)  # `isinstance` would run the code of a proxy
         if is_class and module_of(kind) == SCRIPT and kind.__qualname__ == outer + name:
@@ -256,8 +282,10 @@ def label_script_classes(within: Any = None, outer: str = "") -> None:
 
 
 def label_script_class(kind: type) -> None:
-    """Label one class, which the script must define, now or in a moment, under the class's own
-    name. See `label_script_classes`."""
+    """Give one class the label that `label_script_classes` describes.
+
+    The script must define the class, now or in a moment, under the class's own name.
+    """
     if not vars(kind).get("_is_protocol"):  # a Protocol would require the label of its instances
         with suppress(TypeError):  # not written in Python
             set_label(kind, _script_name({}))

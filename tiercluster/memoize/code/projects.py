@@ -19,9 +19,9 @@ from typing import Final, NamedTuple
 from tiercluster.platforms.paths import os_path, slashed
 from tiercluster.platforms.portable import system
 
-MAX_HOMES: Final = 256  # that are remembered
-MAX_CLONES: Final = 8  # in a chain of checkouts, each a clone of the next
-NAME_CHARS: Final = 12  # of a hash that names a repository
+MAX_HOMES: Final = 256  # paths whose `Home` is cached
+MAX_CLONES: Final = 8  # links that are followed in a chain of local clones
+NAME_CHARS: Final = 12  # the length of a hash that names a repository
 
 _PROJECT_FILES = (".git", "pyproject.toml", "setup.py")
 _REMOTE = re.compile(r'^\[remote "(.+)"\]\n(?:[^\[\n].*\n|\n)*?\s*url *= *(.+)', re.MULTILINE)
@@ -42,9 +42,9 @@ class Home(NamedTuple):
 
 @lru_cache(MAX_HOMES)
 def home_at(path: str) -> Home:
-    """``path``: the absolute one of a script, or of a notebook's working directory."""
-    above = [one for one in (Path(path), *Path(path).parents) if one.name]
-    folders = [one for one in above if is_project(one, path)]
+    """Return the `Home` for the absolute path of a script, or of a notebook's directory."""
+    above = [folder for folder in (Path(path), *Path(path).parents) if folder.name]
+    folders = [folder for folder in above if is_project(folder, path)]
     # A pyproject.toml without a name mostly configures a tool for a part of a repository.
     for folder in folders:
         for file, name_of in (("pyproject.toml", _declared_name), (".git", _repository_name)):
@@ -65,7 +65,8 @@ def is_project(folder: str | Path, code: str) -> bool:
 def _is_trusted(file: Path, code: str) -> bool:
     """Whether the file exists, and has an owner who could edit the code anyway.
 
-    In a shared folder such as /tmp, anybody can put a ``.git`` above the scripts of others."""
+    In a shared folder such as /tmp, anybody can put a ``.git`` above the scripts of others.
+    """
     try:
         status = os.lstat(file)
         if status.st_uid in (0, system.geteuid()):
@@ -90,7 +91,10 @@ def _declared_name(folder: Path) -> str:
 
 
 def _repository_name(folder: Path) -> str:
-    """Only the end of the origin's URL counts: it is the same for SSH, HTTPS and forks."""
+    """Return a name for a Git repository that is the same in all its clones.
+
+    Only the last segment of the origin's URL is used: it is the same for SSH, HTTPS and forks.
+    """
     for _ in range(MAX_CLONES):
         repository = _repository_of(folder)
         if not (origin := _origin_of(repository)):
@@ -102,21 +106,28 @@ def _repository_name(folder: Path) -> str:
 
 
 def _origin_of(repository: Path) -> str:
-    """The URL of the remote "origin", or else of the first remote. Empty if there is none."""
+    """Return the URL of the remote "origin", or else of the first remote; empty if none."""
     urls: dict[str, str] = dict(_REMOTE.findall(_text_of(repository / "config")))
     url = urls.get("origin") or next(iter(urls.values()), "")
     return url.strip('" ').rstrip("/").removesuffix("/.git")
 
 
 def _repository_of(folder: Path) -> Path:
-    """In a worktree, ``.git`` is a file that leads to the repository in two steps."""
+    """Return the Git directory of a checkout.
+
+    In a worktree, ``.git`` is a file that leads to the repository in two steps.
+    """
     link = _text_of(folder / ".git").removeprefix("gitdir:").strip()
     own = folder / (link or ".git")
     return Path(os_path.normpath(own / _text_of(own / "commondir").strip()))
 
 
 def _name_without_origin(repository: Path) -> str:
-    """The oldest commit in its reflog, or else its location; before any commit, its folder."""
+    """Name a repository that has no remote.
+
+    The name is the oldest commit in the reflog, or else a hash of the location. Before any commit,
+    it is the name of the folder.
+    """
     if oldest := _LOG_ENTRY.match(_text_of(repository / "logs/HEAD")):
         return oldest[1][:NAME_CHARS]
     if any(os_path.exists(repository / name) for name in ("index", "packed-refs")):
@@ -125,7 +136,7 @@ def _name_without_origin(repository: Path) -> str:
 
 
 def _text_of(path: Path) -> str:
-    """Empty unless it is a file that can be read."""
+    """Return the text of a file; empty if the path is not a readable file."""
     with suppress(OSError, ValueError):
         return path.read_text("utf-8", "replace") if path.is_file() else ""
     return ""

@@ -21,9 +21,15 @@ _GENERATORS = ("default_rng", "RandomState", "Random", "SeedSequence")
 
 
 class Argument(NamedTuple):
-    """``slot``: its position or its keyword, which stands for it in the key. ``name``: for people.
-    ``default``: that of its parameter, or `Parameter.empty`. ``is_matched``: False if a wrapper
-    hides which parameter it goes to."""
+    """One argument of a call.
+
+    Attributes:
+        slot: The position or keyword that identifies the argument in the key.
+        name: The name to show in messages.
+        value: The value that was passed, or the default.
+        default: The parameter's default, or `Parameter.empty`.
+        is_matched: False if a wrapper hides which parameter gets the argument.
+    """
 
     slot: int | str
     name: str
@@ -33,7 +39,7 @@ class Argument(NamedTuple):
 
 
 def signature_of(function: Callable[..., Any], *, follow_wrapped: bool) -> inspect.Signature:
-    """The function's signature, or ``(*args, **kwargs)`` if it has none that can be inspected."""
+    """Return a function's signature, or ``(*args, **kwargs)`` if it cannot be inspected."""
     try:
         return inspect.signature(function, follow_wrapped=follow_wrapped)
     except ValueError:  # not written in Python
@@ -67,7 +73,10 @@ def require_class(cached: Any, args: Sequence[Any]) -> None:
 
 
 def _is_class_method(cached: Any, owner: str, name: str) -> bool:
-    """Ask the class, or go by the parameter ``cls`` if the class cannot be found by its name."""
+    """Return whether a cached function is wrapped in `classmethod`.
+
+    If its class cannot be found by name, a first parameter named ``cls`` decides.
+    """
     if owner.endswith("<locals>"):
         return False
     found: Any = sys.modules.get(cached.__module__)
@@ -83,10 +92,15 @@ class Parameters:
 
     Calls are matched to the outermost signature: a decorator's wrapper may have other defaults than
     the function inside it, and can tell a positional argument from a keyword. The inner signature
-    only lends its names to the wrapper's ``*args``."""
+    only lends its names to the wrapper's ``*args``.
+    """
 
     def __init__(self, function: Callable[..., Any], ignored: Collection[str]) -> None:
-        """ValueError if the function cannot take one of the ``ignored`` arguments."""
+        """Inspect the function's signature.
+
+        Raises:
+            ValueError: The function cannot take one of the ``ignored`` arguments.
+        """
         self._outer = signature_of(function, follow_wrapped=False)
         self._inner = signature_of(function, follow_wrapped=True)
         self._listed = list(self._outer.parameters.values())
@@ -95,11 +109,11 @@ class Parameters:
         self._names = list(self._outer.parameters)
         self._defaults = [parameter.default for parameter in self._listed]
         inner = self._inner.parameters.values()
-        self._inner_names = [one.name for one in inner if one.kind in _POSITIONAL]
+        self._inner_names = [parameter.name for parameter in inner if parameter.kind in _POSITIONAL]
         self._is_shifted = hasattr(inspect.unwrap(function, stop=_shifts), "__wrapped__")
-        self._is_simple = all(one.kind in _POSITIONAL for one in self._listed)
+        self._is_simple = all(parameter.kind in _POSITIONAL for parameter in self._listed)
         self.names = {*self._outer.parameters, *self._inner.parameters}
-        takes_any = any(one.kind is one.VAR_KEYWORD for one in inner)
+        takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in inner)
         if not takes_any and (unknown := set(ignored) - self.names):
             raise ValueError(
                 f"ignore names {min(unknown)!r}, which is not an argument; "
@@ -107,24 +121,30 @@ class Parameters:
             )
 
     def arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Argument]:
-        """The same for ``f(1)`` and ``f(x=1)``, with defaults. TypeError if they do not fit. Of an
-        ignored ``self`` the class remains, as the method may call any of its code."""
+        """Return the arguments that belong in the key, including defaults.
+
+        The result is the same for ``f(1)`` and ``f(x=1)``. An ignored ``self`` is replaced by its
+        class, because the method may call any code of that class.
+
+        Raises:
+            TypeError: The arguments do not fit the signature.
+        """
         values = args
         if kwargs or not self._is_simple or len(args) != len(self._listed):
             values = list(_bound(self._outer, args, kwargs).values())
         elif not self._ignored:  # the usual call
             return list(map(Argument, self._slots, self._names, args, self._defaults))
         found: list[Argument] = []
-        for at, (one, value) in enumerate(zip(self._listed, values, strict=True)):
-            name = one.name
-            kind = one.kind
-            default = one.default
-            if kind is not one.VAR_POSITIONAL and kind is not one.VAR_KEYWORD:
+        for at, (parameter, value) in enumerate(zip(self._listed, values, strict=True)):
+            name = parameter.name
+            kind = parameter.kind
+            default = parameter.default
+            if kind is not parameter.VAR_POSITIONAL and kind is not parameter.VAR_KEYWORD:
                 found.append(Argument(self._slots[at], name, value, default))
             elif name in self._ignored and self._outer == self._inner:
                 continue
-            elif kind is one.VAR_KEYWORD:
-                found += [Argument(word, word, item) for word, item in value.items()]
+            elif kind is parameter.VAR_KEYWORD:
+                found += [Argument(keyword, keyword, item) for keyword, item in value.items()]
             else:
                 is_matched = not self._is_shifted and fits(self._inner, args, kwargs)
                 names = dict(enumerate(self._inner_names)) if is_matched else {}
@@ -135,19 +155,24 @@ class Parameters:
         if not self._ignored:
             return found
         return [
-            one._replace(value=ClassOf(type(one.value))) if one.name in self._ignored else one
-            for one in found
-            if one.name not in self._ignored or one.name == "self"
+            argument._replace(value=ClassOf(type(argument.value)))
+            if argument.name in self._ignored
+            else argument
+            for argument in found
+            if argument.name not in self._ignored or argument.name == "self"
         ]
 
     def by_name(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-        """All arguments, also the ignored ones."""
+        """Return all arguments by parameter name, including the ignored ones."""
         inner = _bound(self._inner, args, kwargs) if fits(self._inner, args, kwargs) else {}
         return inner | _bound(self._outer, args, kwargs)
 
 
 def _slot_of(parameter: Parameter, position: int) -> int | str:
-    """Return a slot that lets a required parameter be renamed, and an optional one inserted."""
+    """Return what identifies a parameter in the key: its position if required, else its name.
+
+    So a required parameter can be renamed, and an optional one inserted.
+    """
     is_required = parameter.default is Parameter.empty and parameter.kind in _POSITIONAL
     return position if is_required else f"={parameter.name}"
 
@@ -162,16 +187,16 @@ def fits(signature: inspect.Signature, args: Sequence[Any], kwargs: Mapping[str,
 
 
 class ClassOf(NamedTuple):
-    """What remains of an ignored ``self``."""
+    """The class of an ignored ``self``, which replaces the instance in the key."""
 
     kind: type
 
 
 def seed_parameters(function: Any) -> frozenset[str]:
-    """The variables that the function passes straight to the maker of a random generator."""
+    """Return the local names that a function uses as seeds, as in ``default_rng(seed)``."""
     if not isinstance(function, FunctionType):
         return frozenset()
-    uses = [one for one, _ in analyze(function.__code__).course if isinstance(one, Use)]
+    uses = [event for event, _ in analyze(function.__code__).course if isinstance(event, Use)]
     return frozenset(
         seed.name
         for maker, seed in pairwise(uses)
@@ -190,7 +215,7 @@ def _shifts(wrapper: Any) -> bool:
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):  # not assigned yet
             held[name] = cell.cell_contents
-    wrapped = [name for name, one in held.items() if one is wrapper.__wrapped__]
+    wrapped = [name for name, value in held.items() if value is wrapper.__wrapped__]
     rest = inspect.getargs(code).varargs
     return rest is not None and shifts_arguments(code, rest, code.co_argcount - is_object, wrapped)
 

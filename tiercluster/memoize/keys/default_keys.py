@@ -65,7 +65,7 @@ from tiercluster.values.keys import Key
 
 from .arguments import Argument, ClassOf, Parameters, seed_parameters
 
-MAX_REACHES: Final = 64  # kept by one function, for the classes and functions in its arguments
+MAX_REACHES: Final = 64  # reaches of classes and functions in arguments that one function caches
 MAX_NAMED: Final = 3  # files or variables in one message
 
 _TORCH_MODE = "no_grad or autocast of PyTorch"
@@ -82,7 +82,11 @@ _memo_inputs: WeakKeyDictionary[Any, Recent[object, bytes]] = WeakKeyDictionary(
 
 
 class ImportedLate(SerializationError):
-    """The function has imported code that its key lacks. ``changed``: the symbols that differ."""
+    """The function has imported code during its run that its key does not cover.
+
+    Attributes:
+        changed: The labels of the code and variables whose hashes now differ.
+    """
 
     def __init__(self, modules: Iterable[str], changed: Iterable[str]) -> None:
         super().__init__(
@@ -93,7 +97,12 @@ class ImportedLate(SerializationError):
 
 
 class NoKey(SerializationError):
-    """No key can be derived for a call. ``brief`` holds nothing of the arguments' values."""
+    """No key can be derived for a call.
+
+    Attributes:
+        brief: The reason without any argument values, which is safe to store.
+        why: The reason in full.
+    """
 
     def __init__(self, function: str, brief: str, detail: str = "") -> None:
         super().__init__(f"{function} cannot be cached: {brief}{detail}")
@@ -110,25 +119,31 @@ _Hashed = Sequence[tuple[Argument, Fingerprint]]
 
 
 class Call:
-    """One call of a cached function, and what its key is made of. With a custom key, only the first
-    three attributes are set.
+    """One call of a cached function, and what its key is made of.
+
+    With a custom key, only ``args``, ``kwargs`` and ``key`` are set.
 
     Attributes:
         key: Empty until `DefaultKeys.complete` has read the files and URLs, if there are any.
-        reaches: That of the function, of what the arguments choose, and of the code in them.
-        reaches_after: The `own_reaches` after a run that has changed them.
-        inputs: The fingerprints of the arguments and of what is outside the program, by label.
-        hashed: The arguments that can change. In a batch, each item has a list of its own.
-        paths: Those in the arguments.
-        modules: Those of the objects in the arguments, once the function has run.
-        has_tensors: The arguments do, as in `Description`.
+        group: The start of the key, which depends only on the function's name and arguments.
+        version: The part of the key that stands for the function's code and globals.
+        arguments: The arguments that the key covers.
+        reaches: The reachable code and variables: first the function's, then the parts of variables
+            that arguments select, then those of classes and functions in the arguments.
+        reaches_after: The new `own_reaches`, if the run has changed them.
+        inputs: The fingerprints of the arguments and of external inputs, by label.
+        hashed: The mutable arguments with their fingerprints, to be compared after the run. In a
+            batch, each item has a list of its own.
+        paths: The file paths found in the arguments.
+        modules: The modules that define the objects in the arguments. Set after the run.
+        has_tensors: Whether the arguments hold PyTorch tensors.
         files: The hash of each file in the key, by path.
-        absent: The paths in the key at which there is nothing.
+        absent: The paths in the key that do not exist.
         trees: The ``paths`` that are or may become directories, if the key leaves out their files.
-        variant: See `variants`.
-        check_s: The processor time that its key and the check of its trace have taken.
-        files_s: How much of that was for files.
-        checked_at: When its key was ready, or its files were checked.
+        variant: The key's last digit, which selects one of several results (`calls/variants.py`).
+        check_s: The processor time spent on deriving the key and checking the trace.
+        files_s: The part of ``check_s`` that was spent on files.
+        checked_at: The monotonic time at which the key was ready, or the files were checked.
         run_times: If the function has run, the ``cost_s`` and ``busy_s`` for its record.
     """
 
@@ -178,31 +193,39 @@ class Call:
         self.checked_at = monotonic()
 
     def including(self, items: Sequence[Call]) -> Call:
-        """A copy that also has the arguments, code and files of these items of a batch."""
+        """Return a copy that also has the arguments, code and files of these items of a batch."""
         whole = copy(self)
         calls = [self, *items]
-        whole.arguments = [*self.arguments, *(one for call in items for one in call.arguments[:1])]
-        whole.reaches = list(dict.fromkeys(one for call in calls for one in call.reaches))
-        whole.hashed = [one for call in calls for one in call.hashed]
+        whole.arguments = [
+            *self.arguments,
+            *(item for call in items for item in call.arguments[:1]),
+        ]
+        whole.reaches = list(dict.fromkeys(reach for call in calls for reach in call.reaches))
+        whole.hashed = [hashed for call in calls for hashed in call.hashed]
         whole.paths = [path for call in calls for path in call.paths]
         whole.absent = [path for call in calls for path in call.absent]
         whole.trees = [path for call in calls for path in call.trees]
-        whole.files = {path: one for call in reversed(calls) for path, one in call.files.items()}
+        whole.files = {
+            path: digest for call in reversed(calls) for path, digest in call.files.items()
+        }
         return whole
 
     @property
     def awaited_modules(self) -> set[str]:
-        """The user's modules that this call may import, if they can as well be imported before."""
+        """The user's unloaded modules that the call may import; empty if unsafe to import early."""
         names = {name for reach in self.reaches for name in reach.unimported}
-        return set() if names and any(one.prepares_imports for one in self.reaches) else names
+        return set() if names and any(reach.prepares_imports for reach in self.reaches) else names
 
     @property
     def reaches_tensors(self) -> bool:
-        return bool(self.has_tensors or [one for one in self.reaches if one.has_tensors])
+        return bool(self.has_tensors or [reach for reach in self.reaches if reach.has_tensors])
 
     @property
     def looks_outside(self) -> bool:
-        return bool(self.paths or [one for one in self.reaches if one.paths or one.outsides])
+        """Whether the key depends on files, or on anything in ``depends_on``."""
+        return bool(
+            self.paths or [reach for reach in self.reaches if reach.paths or reach.outsides]
+        )
 
 
 def tracking_of(
@@ -212,9 +235,16 @@ def tracking_of(
     depends_on: Sequence[Dependency],
     untracked: Sequence[str],
 ) -> Tracking:
-    """Check these options of the decorator. TypeError or ValueError."""
+    """Check the options of `Client.cached` that select inputs, and return them as a `Tracking`.
+
+    Raises:
+        TypeError: An option has the wrong type.
+        ValueError: A dependency is invalid.
+    """
     for option, names in (("ignore", ignore), ("untracked", untracked)):
-        if not isinstance(names, list | tuple | set) or any(type(one) is not str for one in names):
+        if not isinstance(names, list | tuple | set) or any(
+            type(name) is not str for name in names
+        ):
             raise TypeError(f"{option} must be a list of names, not {names!r}")
     hash_by = {} if hash_by is None else hash_by
     if not isinstance(hash_by, Mapping) or not all(
@@ -226,16 +256,22 @@ def tracking_of(
 
 
 def listed(names: Sequence[str]) -> str:
-    """The first few names, for a message."""
+    """Join the first few names for a message, and count the rest."""
     more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
     return ", ".join(names[:MAX_NAMED]) + more
 
 
 class DefaultKeys:
-    """Derives the default keys of one function. ``options``: the fingerprints of those options of
-    the decorator that belong to its version. ``checkout``: that of its `Home`, if it has one.
-    ``has_outdated``: a read has met a result that it could not use. ``calls``: those in
-    progress, among which `Trust` finds the one that a read is for."""
+    """Derives the default keys of one function.
+
+    Attributes:
+        function: The user's function.
+        options: The fingerprints of the decorator's options that are part of the version.
+        surroundings: Resolves the inputs of traces in this checkout of the project.
+        has_variants: Always True: a call may have several results (`calls/variants.py`).
+        has_outdated: A read has met an unusable result, so misses now search all variants.
+        calls: The calls in progress, among which `Trust` finds the one that a read is for.
+    """
 
     def __init__(
         self,
@@ -267,7 +303,7 @@ class DefaultKeys:
         self._reaches: Recent[tuple[int, frozenset[str]], Reach] = Recent(MAX_REACHES)
 
     def current(self) -> tuple[Reach, str]:
-        """The function's reach as it is now, and the version that follows from it."""
+        """Return the function's up-to-date reach, and the code version that follows from it."""
         current = self._current
         if current is None or not current[0].is_current():
             self._caveats.add(*import_ahead(self.function, self._tracking.leaves_out))
@@ -285,7 +321,7 @@ class DefaultKeys:
         return {**self.options, **call.reaches[0].symbols}
 
     def surroundings_of(self, call: Call) -> Surroundings:
-        """Return the `surroundings` with the settings that this call names."""
+        """Return the `surroundings` with the environment variables that this call's code names."""
         return Surroundings(self._checkout, self._tracking.untracked, partial(self._settings, call))
 
     def _settings(self, call: Call) -> dict[str, str]:
@@ -298,8 +334,10 @@ class DefaultKeys:
         }
 
     def paths_left_out(self, call: Call) -> tuple[str, ...]:
-        """The paths among the arguments that ``ignore`` or ``hash_by`` speaks for, each with a
-        final slash. The files there are no inputs."""
+        """Return the path arguments that ``ignore`` or ``hash_by`` covers, with final slashes.
+
+        The files at and below these paths are not inputs.
+        """
         if not (self._tracking.ignored or self._tracking.hash_by):
             return ()
         hashed = tuple(self._tracking.hash_by)
@@ -311,27 +349,34 @@ class DefaultKeys:
         )
 
     def names_of(self, call: Call, others: Sequence[Any]) -> Names:
-        """What a call says about files. ``others``: the values that it has besides arguments."""
+        """Collect the strings and paths in a call's code and arguments that may name files.
+
+        Args:
+            call: The call.
+            others: Further values to search, such as the items of a batch.
+        """
         code = getattr(innermost(self.function), "__code__", None)
         paths = {path for reach in call.reaches for path in reach.paths | reach.directories}
         written = {text for reach in call.reaches for text in reach.strings}
         for package in written & sys.modules.keys():  # as in `importlib.resources.files("shop")`
             paths.update(directories_of(package))
-        written.update(one for one in call.absent if "*" in one or one[:1] == "~")  # readers expand
-        values = (*others, *(one.value for one in call.arguments))
+        written.update(
+            path for path in call.absent if "*" in path or path[:1] == "~"
+        )  # readers expand
+        values = (*others, *(argument.value for argument in call.arguments))
         given = {text for value in values for text in strings_in(value)}
         return Names(
             words={word for reach in call.reaches for word in reach.words},
             written=written,
             own=analyze(code).strings if code else (),
-            arguments={one.name: one.value for one in call.arguments},
+            arguments={argument.name: argument.value for argument in call.arguments},
             given=given,
             paths=sorted({*paths, *call.paths}),
             held={text for reach in call.reaches for text in reach.held},
         )
 
     def group(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-        """The start of all keys for these arguments."""
+        """Return the key prefix that the results for these arguments share in all versions."""
         call = Call(args, kwargs)
         self._add_arguments(call, None)
         return call.group
@@ -344,8 +389,15 @@ class DefaultKeys:
             return False
 
     def call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
-        """Derive all of the key that takes no I/O. TypeError if the arguments do not fit the
-        signature, SerializationError if no exact key can be derived."""
+        """Derive as much of the key as is possible without I/O.
+
+        Returns:
+            The call. If its key is still empty, pass it to `complete`.
+
+        Raises:
+            TypeError: The arguments do not fit the signature.
+            SerializationError: No exact key can be derived.
+        """
         began = cpu_time()
         call = Call(args, kwargs)
         reach, call.version = self.current()
@@ -358,7 +410,7 @@ class DefaultKeys:
         if definitions:
             inputs |= self._add_definitions(definitions, reaches, {})
         if reach.askers:
-            texts = (one.value for one in call.arguments if type(one.value) is str)
+            texts = (argument.value for argument in call.arguments if type(argument.value) is str)
             inputs.update(named for text in texts for named in reach.named_by(text))
         if call.reaches_tensors:
             inputs[_TORCH_MODE] = digest_of(torch_mode())
@@ -370,8 +422,11 @@ class DefaultKeys:
         return call
 
     def complete(self, call: Call) -> Call:
-        """Add the files and URLs to the key. This blocks. `NoValidator` if one cannot be
-        checked."""
+        """Add the files and URLs to the call's key, and return the call. This blocks.
+
+        Raises:
+            NoValidator: A URL cannot be checked for changes.
+        """
         began = cpu_time()
         inputs = dict(call.inputs)
         found = dict[str, bytes]()
@@ -441,16 +496,26 @@ class DefaultKeys:
     # --- imports that only some calls carry out (see `imports`) ---------------------------------
 
     def imports_id(self, calls: Sequence[Call]) -> str:
-        """The same for runs that import the same modules, also after an edit of those. ``calls``:
-        one, or the items of a batch."""
+        """Return the id under which the catalog records the modules that a run imports.
+
+        The id stays the same when those modules are edited.
+
+        Args:
+            calls: A single call, or the items of a batch.
+        """
         paths = {path for call in calls for reach in call.reaches for path in reach.sources}
         sources = set(map(self._file_label, paths))
-        inputs = [sorted(one for one in c.inputs.items() if one[0] not in sources) for c in calls]
+        inputs = [
+            sorted(pair for pair in c.inputs.items() if pair[0] not in sources) for c in calls
+        ]
         return digest_of([calls[0].version, inputs]).hex()
 
     def with_imports(self, call: Call, noted: Sequence[str]) -> Call:
-        """Import the modules that such a call has imported before, and derive its key again. Only
-        those that its code names: any writer of the cache can forge a note."""
+        """Import the modules that such a call has imported before, and derive its key again.
+
+        Only modules that the call's code names are imported, because any writer of the cache can
+        forge the list ``noted``.
+        """
         waiting = list(dict.fromkeys(noted))
         while name := next(filter(call.awaited_modules.__contains__, waiting), None):
             waiting.remove(name)
@@ -460,17 +525,25 @@ class DefaultKeys:
         return call
 
     def after_imports(self, call: Call, late: ImportedLate, older: Iterable[object]) -> Call:
-        """The call with the modules that it has just imported. Raises ``late`` unless that is
-        certain to describe what the function has read. ``older``: the modules from before it."""
+        """Derive a call's key again, to cover the modules that its run has just imported.
+
+        Args:
+            call: The call from before the run.
+            late: The error that `after` has raised.
+            older: The modules that were loaded before the run.
+
+        Raises:
+            ImportedLate: The new key is not certain to describe what the function has read.
+        """
         now = self.call(call.args, call.kwargs)
         now.modules = call.modules
-        ids = {id(globals_in(one)) for one in older}
+        ids = {id(globals_in(module)) for module in older}
         importers = {label for reach in call.reaches for label in reach.importers}
         differing = (label for label, _ in now.inputs.items() - call.inputs.items())
         if (
             late.changed <= importers
             and all(label.startswith("code of ") for label in differing)
-            and all(one.adds_only_constants(call.reaches, ids) for one in now.reaches)
+            and all(current.adds_only_constants(call.reaches, ids) for current in now.reaches)
         ):
             return now
         raise late
@@ -482,20 +555,32 @@ class DefaultKeys:
         return self.call(args, kwargs)
 
     def item_group(self, shared: str, name: str, item: Any) -> str:
-        """The `group` of one item of the argument ``name``. ``shared``: that without any items."""
+        """Return the `group` of one item of a batch.
+
+        Args:
+            shared: The group of the call without any items.
+            name: The parameter that takes the items.
+            item: The item.
+        """
         found = self._fingerprint(Argument(name, name, item), self._description(), None)
         return self._group_of([shared, found.settled])
 
     def complete_items(
         self, shared: Call, name: str, items: Iterable[tuple[Call, Any]], mode: object
     ) -> None:
-        """Give each call the key for its item. All else is in ``shared``, the call without any
-        items, so that a model is hashed once and not for each item. ``mode``: the caller's
-        `torch_mode`. Blocks, like `complete`."""
+        """Set the key of each item's call. This blocks, like `complete`.
+
+        Args:
+            shared: The call without any items. It covers all other inputs, so that a model is
+                hashed once and not for each item.
+            name: The parameter that takes the items.
+            items: Each call to complete, with its item.
+            mode: The caller's `torch_mode`.
+        """
         shared = shared if shared.key else self.complete(shared)
         ending = str(shared.key).removeprefix(shared.group)
         walked = dict[int, Reach]()
-        others = [one for one in shared.arguments if one.name != name]
+        others = [argument for argument in shared.arguments if argument.name != name]
         label = f"argument {name}"
         # Describing a string or a number leaves nothing behind, so all of them share a description.
         primitives = LEAVES - self._tracking.hash_by.keys()
@@ -523,8 +608,7 @@ class DefaultKeys:
     def _add_item_inputs(
         self, call: Call, description: Description, walked: dict[int, Reach], mode: object
     ) -> None:
-        """Add the code, files and tensors in an item to its key. ``walked``: as for
-        `_add_definitions`."""
+        """Add the code, files and tensors in an item to the item's key."""
         ending = str(call.key).removeprefix(call.group)
         reaches = list(call.reaches)
         inputs = {**call.inputs, **self._add_definitions(description.definitions, reaches, walked)}
@@ -543,26 +627,36 @@ class DefaultKeys:
     def _add_arguments(
         self, call: Call, reach: Reach | None
     ) -> tuple[dict[str, bytes], Mapping[str, Any]]:
-        """Returns the call's ``inputs``, and the definitions in its arguments. ``reach``: None if
-        only the group is wanted. That leaves out the arguments' caches, so that an invalidation
-        finds an object's results however it has been used."""
+        """Hash a call's arguments, and set its group and inputs.
+
+        Args:
+            call: The call to fill in.
+            reach: The function's reach; None if only the group is wanted. The group leaves out
+                caches inside the arguments, so that an invalidation finds an object's results
+                however the object has been used.
+
+        Returns:
+            The call's ``inputs``, and the classes and functions in its arguments, by label.
+        """
         description = self._description()
         call.arguments = self._parameters.arguments(call.args, call.kwargs)
         inputs: dict[str, bytes] = {}
         given = []
         hashed = []
-        for one in call.arguments:
-            found = self._fingerprint(one, description, reach)
+        for argument in call.arguments:
+            found = self._fingerprint(argument, description, reach)
             if found.refusal and reach is not None:
-                raise self._refusal(one, found.refusal)
-            if one.value is None and one.name in self._seeds and reach is not None:
-                self._caveats.add(Caveat(_UNSEEDED, repr(one.name), "Pass a number", one.name))
-            inputs[f"argument {one.name}"] = found.digest
-            if type(one.value) not in LEAVES:
-                hashed.append((one, found))
+                raise self._refusal(argument, found.refusal)
+            if argument.value is None and argument.name in self._seeds and reach is not None:
+                self._caveats.add(
+                    Caveat(_UNSEEDED, repr(argument.name), "Pass a number", argument.name)
+                )
+            inputs[f"argument {argument.name}"] = found.digest
+            if type(argument.value) not in LEAVES:
+                hashed.append((argument, found))
             # Without its defaults, a call stays in its group when one is edited or added.
-            if one.default is Parameter.empty or not self._is_default(one, found):
-                given.append((one.slot, found.settled))
+            if argument.default is Parameter.empty or not self._is_default(argument, found):
+                given.append((argument.slot, found.settled))
         call.hashed = [hashed]
         call.group = self._group_of(given)
         call.inputs = inputs
@@ -633,7 +727,7 @@ class DefaultKeys:
         return reach
 
     def _chosen(self, call: Call, reach: Reach) -> Chosen:
-        """Read what the arguments choose in the variables of the function's current ``reach``."""
+        """Hash the parts of variables that the arguments select, such as ``RATES[country]``."""
         choices = self._choices
         if choices is None or choices.reach is not reach:
             choices = self._choices = Choices(reach)
@@ -659,22 +753,32 @@ class DefaultKeys:
     def _add_definitions(
         self, definitions: Mapping[str, Any], reaches: list[Reach], walked: dict[int, Reach]
     ) -> dict[str, bytes]:
-        """Append the reach of each definition, and return their ``inputs``. ``walked``: those that
-        this call has checked already, by the definition's id."""
+        """Hash the code of the classes and functions in arguments, and return the hashes by label.
+
+        Args:
+            definitions: The classes and functions, by label.
+            reaches: The call's reaches, to which each definition's reach is appended.
+            walked: The reaches that this call has already checked, by the definition's id.
+        """
         inputs = {}
         ordered = sorted(definitions.items())
-        for _, one in ordered:
-            if id(one) not in walked:
-                walked[id(one)] = self._reach_in_argument(one, reaches)
-            reaches.append(walked[id(one)])
-        for label, one in ordered:
+        for _, definition in ordered:
+            if id(definition) not in walked:
+                walked[id(definition)] = self._reach_in_argument(definition, reaches)
+            reaches.append(walked[id(definition)])
+        for label, definition in ordered:
             # `isinstance` tells a class from an identical one that has replaced it.
-            known_as = [reach.classes.get(id(one)) for reach in reaches]
-            inputs[f"code of {label}"] = digest_of([walked[id(one)].digest, known_as])
+            known_as = [reach.classes.get(id(definition)) for reach in reaches]
+            inputs[f"code of {label}"] = digest_of([walked[id(definition)].digest, known_as])
         return inputs
 
     def _reach_in_argument(self, definition: Any, others: Sequence[Reach]) -> Reach:
-        """``others``: those of the call so far, beginning with the function's."""
+        """Return the reach of a class or function in an argument, reusing it if still current.
+
+        Args:
+            definition: The class or function.
+            others: The call's reaches so far, beginning with the cached function's.
+        """
         introspected = frozenset(others[0].mentioned.intersection(INTROSPECTED))
         with_large = [reach for reach in others if reach.origin.large]
         beside = max(with_large, key=lambda reach: len(reach.summarized), default=None)
@@ -688,7 +792,7 @@ class DefaultKeys:
         return reach
 
     def _probed(self, call: Call) -> dict[str, bytes]:
-        """The fingerprints of the variables, packages and functions in ``depends_on``."""
+        """Return the fingerprints of the variables, packages and functions in ``depends_on``."""
         found = {}
         labels = Labels()
         for outside in _outsides(call):
@@ -709,15 +813,23 @@ class DefaultKeys:
     def check_memos(
         self, call: Call, guessed: Mapping[str, bytes], seen: Mapping[str, bytes] = _NONE
     ) -> Iterator[Caveat]:
-        """Whether `functools.cache` may hand the function a value from before a change, which would
-        then be stored as a new result and outlive the process. Clearing that memo is not for us to
-        do: it may hold a singleton.
+        """Yield a warning for each helper whose `functools.cache` may hold an outdated value.
 
-        Call this before the run, and again afterwards with the states of the other inputs: those
-        that it has ``seen`` itself, and the ``guessed`` ones, which a memo may stand in for."""
+        Such a value would be stored in a new result, and outlive the process. We must not clear the
+        helper's cache, which may hold a singleton. Call this before the run, and again afterwards
+        with the inputs that the run has revealed.
+
+        Args:
+            call: The call.
+            guessed: The states of inputs that the run was not seen to read, perhaps because a
+                helper had cached them.
+            seen: The states of the inputs that the run has read itself.
+        """
         rules = self._tracking.untracked, *self._tracking.hash_by  # the hash depends on these
-        shared = [one for one in call.inputs.items() if one[0].startswith(("environment ", "URL "))]
-        for memo, digest in (one for reach in call.reaches for one in reach.memos.items()):
+        shared = [
+            pair for pair in call.inputs.items() if pair[0].startswith(("environment ", "URL "))
+        ]
+        for memo, digest in (pair for reach in call.reaches for pair in reach.memos.items()):
             known = _memo_inputs.get(memo)
             is_filled = memo.cache_info().currsize
             since = "its first call" if known is None and is_filled else ""
@@ -739,8 +851,13 @@ class DefaultKeys:
     # --- after the function has run -------------------------------------------------------------
 
     def check_arguments(self, call: Call) -> None:
-        """`ChangedArgument` if one is no longer as the key describes it. A hit would not change it,
-        and the program would go on with other data. This hashes the arguments a second time."""
+        """Hash the arguments again after the run, to check that the function has not changed them.
+
+        A hit would not repeat such a change, so the program would go on with other data.
+
+        Raises:
+            ChangedArgument: An argument is no longer as the key describes it.
+        """
         pairs = [pair for hashed in call.hashed for pair in self._hashed_again(call, hashed)]
         if not pairs:
             return
@@ -756,7 +873,10 @@ class DefaultKeys:
     def _hashed_again(
         self, call: Call, hashed: _Hashed
     ) -> Iterator[tuple[str, Fingerprint, Fingerprint]]:
-        """Each name, with the old and the new fingerprint. A default is a variable of the reach."""
+        """Yield each argument's name with its fingerprints from before and after the run.
+
+        Default values are skipped, because they are checked as variables of the reach.
+        """
         description = self._description()
         for argument, before in hashed:
             try:
@@ -768,8 +888,12 @@ class DefaultKeys:
         call.modules |= description.modules
 
     def after(self, call: Call) -> Call:
-        """The call with the outside as it is now, to be completed like a new one.
-        SerializationError if something else has changed the code or the variables."""
+        """Check the code and variables after a run, and return the call as `probed_again` does.
+
+        Raises:
+            ImportedLate: The run has imported code that the key does not cover.
+            SerializationError: Something other than the function has changed code or variables.
+        """
         if not (outdated := [reach for reach in call.reaches if not reach.is_current()]):
             return self.probed_again(call)
         try:
@@ -789,6 +913,10 @@ class DefaultKeys:
         return self.probed_again(call)
 
     def probed_again(self, call: Call) -> Call:
+        """Return a copy of a call with ``depends_on`` evaluated again, to pass to `complete`.
+
+        A call without external inputs is returned as it is.
+        """
         if not call.looks_outside:
             return call
         now = copy(call)
@@ -797,8 +925,11 @@ class DefaultKeys:
         return now
 
     def check_files(self, before: Call, after: Call, watch: Watch) -> None:
-        """SerializationError if anything in the key has changed during the call but the files that
-        the function has made."""
+        """Check that the inputs in the key are unchanged after a run, except for its own output.
+
+        Raises:
+            SerializationError: An input has changed that is not a file made by the function.
+        """
         changed = [
             label
             for label, digest in before.inputs.items()
@@ -814,7 +945,10 @@ class DefaultKeys:
             )
 
     def unreached(self, call: Call, unpickled: Iterable[tuple[str, str]]) -> Iterator[Caveat]:
-        """A saved model holds only the names of the user's transformers, not their code."""
+        """Yield a warning for each class or function that the run unpickled and the key lacks.
+
+        A saved model holds only the names of the user's transformers, not their code.
+        """
         for home, path in sorted(unpickled):
             if (module := sys.modules.get(home)) is None or not is_users(module):
                 continue
@@ -834,7 +968,7 @@ def _time_of(function: Callable[..., object], *args: object) -> float:
 
 
 def _outsides(call: Call) -> Iterable[Outside]:
-    return dict.fromkeys(one for reach in call.reaches for one in reach.outsides)
+    return dict.fromkeys(outside for reach in call.reaches for outside in reach.outsides)
 
 
 def _is_output(path: str, before: Call, after: Call, watch: Watch) -> bool:
@@ -846,5 +980,5 @@ def _is_output(path: str, before: Call, after: Call, watch: Watch) -> bool:
     # very path. In a directory that was there, it may be an input that has arrived meanwhile.
     if path in before.files or real in watch.read:
         return False
-    is_named = any(f"{path}/".startswith(f"{one}/") for one in before.absent)
+    is_named = any(f"{path}/".startswith(f"{absent}/") for absent in before.absent)
     return is_named or (after.files[path] == files.DIRECTORY and bool(watch.written))

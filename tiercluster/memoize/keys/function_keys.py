@@ -56,7 +56,7 @@ class FunctionKeys:
         prefix: The start of all its default keys, in all versions. `clear` deletes by it.
         caveats: Its warnings.
         scheme: Derives the keys.
-        advisories: Its libraries and secrets.
+        advisories: Reports changes of the libraries and secrets that the function uses.
         template: The key template, if ``key`` is one.
         own_tag: A tag added to every result if `clear` could not recognize the results by their
             keys; otherwise None.
@@ -73,8 +73,22 @@ class FunctionKeys:
         serializer: str = "",
         has_ttl: bool = False,
     ) -> None:
-        """ValueError or TypeError for an invalid template, tag or version. ``home``: see
-        `home_of`. ``serializer``: its name, if the function has one of its own."""
+        """Check the decorator's options, and choose the kind of key.
+
+        Args:
+            function: The user's function.
+            key: The option of `Client.cached`.
+            tags: The templates of the tags.
+            version: The option of `Client.cached`.
+            tracking: The result of `tracking_of`.
+            home: The location of the function's script, from `home_of`.
+            serializer: The serializer's name, if the function has its own.
+            has_ttl: Whether the decorator sets a TTL.
+
+        Raises:
+            TypeError: The key, a tag or the version has the wrong type.
+            ValueError: A template or tag is invalid, or options conflict.
+        """
         if not (key is None or isinstance(key, str) or callable(key)):
             raise TypeError(f"key must be a template, a function or None, not {key!r}")
         if not (version is None or type(version) in (int, str)):
@@ -104,7 +118,13 @@ class FunctionKeys:
         self.template = None
         if key is None:
             self.scheme = DefaultKeys(
-                function, self.name, self.prefix, tracking, options, self.caveats, checkout
+                function,
+                self.name,
+                self.prefix,
+                tracking=tracking,
+                options=options,
+                caveats=self.caveats,
+                checkout=checkout,
             )
         else:
             arguments = self._arguments_for([key] if isinstance(key, str) else [])
@@ -118,14 +138,16 @@ class FunctionKeys:
         checked_tags(self._with_own_tag(self._tags))
 
     def _arguments_for(self, templates: Sequence[str]) -> _TemplateArguments:
-        """Check the fields of these templates, and build the binder that supplies their values for
-        each call."""
+        """Check the fields of these templates, and return the binder that supplies their values."""
         names = {name for template in templates for name in self._names_in(template)}
         return _TemplateArguments(self._function, self._inner_signature, names)
 
     def _names_in(self, template: str) -> Iterator[str]:
-        """The parameters that a template's fields refer to by name. ValueError for one that the
-        function does not have, so that a typo fails at decoration."""
+        """Yield the parameters that a template's fields refer to by name.
+
+        Raises:
+            ValueError: The function has no such parameter. So a typo fails at decoration.
+        """
         for _, field, _, _ in unshielded(lambda: list(Formatter().parse(template))):
             name = _ATTRIBUTE_OR_ITEM.split(field or "", maxsplit=1)[0]
             if not name or name.isdigit():
@@ -137,17 +159,20 @@ class FunctionKeys:
             yield name
 
     def key(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Key:
-        """The key for these arguments, the same for ``f(1)`` and ``f(x=1)``."""
+        """Return the key for these arguments, the same for ``f(1)`` and ``f(x=1)``."""
         call = self.scheme.call(args, kwargs)
         return call.key or self.scheme.complete(call).key
 
     def pattern(self, template: KeyTemplate) -> re.Pattern[str]:
-        """Matches every key that the template can produce for this ``version``, for `clear`."""
+        """Return a pattern for every key that the template can produce for this ``version``."""
         return re.compile(template.pattern() + re.escape(self._suffix))
 
     def tags(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Key, ...]:
-        """The tags of a call's result. Unlike keys, tag templates are formatted without escaping,
-        so that they equal the strings that users pass to `invalidate_tag`."""
+        """Return the tags of a call's result.
+
+        Unlike keys, tag templates are formatted without escaping, so that they equal the strings
+        that users pass to `invalidate_tag`.
+        """
         if not self._tags:
             return self._with_own_tag(())
         bound = self._for_tags.bound(args, kwargs)
@@ -162,7 +187,8 @@ class FunctionKeys:
 class CustomKeys:
     """Derives the keys that ``key=`` prescribes, with the interface of `DefaultKeys`.
 
-    Such a key is complete at once, and has no group, version, variants or imports."""
+    Such a key is complete at once, and has no group, version, variants or imports.
+    """
 
     has_variants = False
     has_outdated = False
@@ -193,7 +219,10 @@ class CustomKeys:
             raise NoKey(self._name, brief, f" ({error})") from error
 
     def is_unchanged(self, call: Call) -> bool:
-        """Always True for a key function, which is called only once for each call."""
+        """Return whether the arguments still give the call's key.
+
+        Always True for a key function, which is called only once for each call.
+        """
         try:
             return callable(self._key) or self._key_for(call.args, call.kwargs) == call.key
         except SerializationError:
@@ -237,7 +266,11 @@ Scheme = DefaultKeys | CustomKeys
 
 
 def _prefix(name: str, function: Callable[..., Any], home: str) -> str:
-    """The name, and a hash if others have that name too: those of other scripts, or lambdas."""
+    """Return the start of a function's default keys.
+
+    It is the function's name, plus a hash for lambdas and functions of scripts, whose names are not
+    unique.
+    """
     code = getattr(innermost(function), "__code__", None)
     body = analyze(code).digest if code and name.endswith("<lambda>") else None
     if home or body:
@@ -252,7 +285,8 @@ class _TemplateArguments:
     The function may be wrapped by other decorators, whose wrappers can have other defaults or
     supply some arguments themselves. So the outermost wrapper that lists all of the names, and has
     no ``*args`` or ``**kwargs``, provides the signature; failing that, the ``inner`` function does.
-    The defaults of outer wrappers take precedence."""
+    The defaults of outer wrappers take precedence.
+    """
 
     def __init__(self, function: Any, inner: inspect.Signature, names: set[str]) -> None:
         self._signature = inner
@@ -260,16 +294,23 @@ class _TemplateArguments:
         while isinstance(function, FunctionType) and hasattr(function, "__wrapped__"):
             own = signature_of(function, follow_wrapped=False)
             listed = own.parameters.values()
-            defaults = {one.name: one.default for one in listed if one.default is not one.empty}
+            defaults = {
+                parameter.name: parameter.default
+                for parameter in listed
+                if parameter.default is not parameter.empty
+            }
             self._defaults = defaults | self._defaults
-            is_open = any(one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD) for one in listed)
+            is_open = any(
+                parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+                for parameter in listed
+            )
             if not is_open and names <= own.parameters.keys():
                 self._signature = own
                 break
             function = function.__wrapped__
 
     def bound(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> inspect.BoundArguments:
-        """The call's arguments by name, with defaults; TypeError if they do not fit."""
+        """Return the call's arguments by name, with defaults; TypeError if they do not fit."""
         bound = unshielded(self._signature.bind, *args, **kwargs)
         for name, default in self._defaults.items():
             bound.arguments.setdefault(name, default)
@@ -278,8 +319,10 @@ class _TemplateArguments:
 
 
 class _Converted(NamedTuple):
-    """The text of a field after ``!s``, ``!r`` or ``!a``. The wrapper lets `format_field` tell it
-    from an argument that is a string."""
+    """The text of a field after ``!s``, ``!r`` or ``!a``.
+
+    The wrapper lets `format_field` tell it from an argument that is a string.
+    """
 
     text: str
 
@@ -309,8 +352,12 @@ class KeyTemplate(Formatter):
     """
 
     def __init__(self, template: str) -> None:
-        """ValueError if two fields have no punctuation between them, because a key would not show
-        where the first one ends."""
+        """Parse a template.
+
+        Raises:
+            ValueError: Two fields have no punctuation between them, so a key would not show where
+                the first one ends.
+        """
         self._template = template
         self._texts = [""]  # the literal texts before, between and after the fields
         for text, field, _, _ in self.parse(template):
@@ -325,24 +372,26 @@ class KeyTemplate(Formatter):
         self._unsafe = re.compile(f"[%{self._separators}\ud800-\udfff]")
 
     def pattern(self) -> str:
-        """A regular expression for all keys that this template can produce."""
+        """Return a regular expression for all keys that this template can produce."""
         return f"[^{self._separators}]*".join(map(re.escape, self._texts))
 
     def filled(self, args: Sequence[Any], named: Mapping[str, Any], suffix: str) -> str:
-        """The key for these arguments. One of invalid length is hashed instead of refused, because
-        the arguments may be untrusted input."""
+        """Return the key for these arguments.
+
+        A key of invalid length is hashed instead of refused, because the arguments may be untrusted
+        input.
+        """
         key = self.vformat(self._template, args, named)
         if not 0 < len(encode_text(key + suffix)) <= MAX_KEY_BYTES:
             key = f"%k{fingerprint(key)}".join(self._texts)
         return key + suffix
 
     def convert_field(self, value: Any, conversion: str | None) -> Any:
-        """Apply ``!s``, ``!r`` or ``!a``, and mark the result so that `format_field` does not treat
-        it as a string argument."""
+        """Apply ``!s``, ``!r`` or ``!a``, and mark the result as converted for `format_field`."""
         return _Converted(super().convert_field(value, conversion)) if conversion else value
 
     def format_field(self, value: Any, format_spec: str) -> str:
-        """The text of one field, as in the table above."""
+        """Return the text of one field, as in the table in the class's docstring."""
         if type(value) is _Converted:
             return self._escaped(format(value.text, format_spec))
         if module_of(type(value)) == "numpy" and _NUMPY_SCALAR.fullmatch(type(value).__name__):

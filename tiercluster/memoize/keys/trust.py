@@ -53,13 +53,14 @@ from .advisories import MAX_REMEMBERED
 from .default_keys import Call, DefaultKeys
 from .function_keys import FunctionKeys
 
-MAX_STATES: Final = 3  # of one input: as it was, absent, and empty
-MAX_DEPTH: Final = 8  # of a pattern, which a visitor may have passed as an argument
-MAX_REPEATS: Final = 8  # of one file or listing, which a run may record under several names
+MAX_STATES: Final = 3  # accepted states of one input: as it was, absent, and empty
+MAX_DEPTH: Final = 8  # directory levels in a glob pattern, which may be an untrusted argument
+MAX_REPEATS: Final = 8  # how often a trace may list one file or listing, under different names
 
-_OF_PROCESS = secrets.token_bytes()  # the secret of a user who cannot keep one
+_OF_PROCESS = secrets.token_bytes()  # the signing key if none can be kept on the disk
 _OF_ANY_DIRECTORY = frozenset(f"*{suffix}" for suffix in ("", *NATIVE_SUFFIXES))
-_OF_ANY_PICKLE = (Kind.PICKLED, PYTHON.encode())  # default keys show that version anyway
+# Any trace may check the version of Python, which default keys reveal anyway.
+_OF_ANY_PICKLE = (Kind.PICKLED, PYTHON.encode())
 _OF_FILES = (Kind.FILE, Kind.OUTLINE)
 # The standard library reads these public tables for the user's code.
 _TIME_ZONES = tuple(os_path.join(directory, "") for directory in zoneinfo.TZPATH)
@@ -68,10 +69,11 @@ _TEMPLATE = re.compile(r".*(\{\}|[*?]).*\.\w+")  # without a suffix, it may be a
 
 
 class _Comparison(NamedTuple):
-    """A check of some advisories.
+    """The cached outcome of comparing a result's libraries and secrets with the current ones.
 
     Attributes:
-        call: If they include secrets, the call at whose end the check is void.
+        call: If secrets were compared, the call during which the outcome is valid.
+        is_unchanged: Whether all were the same.
     """
 
     call: ref[Call] | None
@@ -85,19 +87,24 @@ class Trust:
         self._api = api
         self._keys = keys
         self._calls = WeakValueDictionary[bytes, Call]()
-        # Most pickles of a function ask the same, which needs a signature only the first time.
+        # Most pickles of a function need the same library versions. The signature is verified only
+        # the first time that these are checked.
         self._usual_versions: tuple[Input, ...] = ()
         self._compared = Recent[tuple[Input, ...], _Comparison](MAX_REMEMBERED)
 
     def signed(self, call: Call, data: bytes) -> bytes:
-        """A packed trace with its signature, which `unpacked` passes over."""
-        if _without_inputs(data):  # anybody's is followed, and equal ones are checked only once
+        """Return a packed trace with its signature appended. `unpacked` ignores the signature."""
+        # Such a trace needs no signature, and equal bytes are checked only once.
+        if _without_inputs(data):
             return data + bytes(SIGNATURE_BYTES)
         return signed_trace(self._secrets[0], encode_key(call.key), data)
 
     def accepts(self, encoded_key: bytes, data: bytes) -> Procedure[bool]:
-        """Whether a result with this trace is a hit. If so, do what its run would have done: warn,
-        and let the enclosing runs see its inputs."""
+        """Return whether a result with this stored trace is a hit.
+
+        If so, repeat the warnings of its run, and report its inputs to the cached functions that
+        are running around this call.
+        """
         scheme = self._keys.scheme
         if (trace := unpacked(data[:-SIGNATURE_BYTES])) is None:
             return False
@@ -134,8 +141,13 @@ class Trust:
         return last is not None and last.is_unchanged
 
     def objections(self, call: Call, data: bytes, trace: Trace) -> list[str]:
-        """The labels of the inputs that make a result miss. ``data``: the stored form of its trace.
-        This reads files."""
+        """Return the labels of the inputs that make a result miss. This reads files.
+
+        Args:
+            call: The reader's call.
+            data: The trace as it is stored, with its signature.
+            trace: The same trace, parsed.
+        """
         if not self._is_signed(call, data) and (refused := self._refused(call, trace.inputs)):
             return [f"{refused.label} (unchecked: the writer does not share your {VARIABLE})"]
         began = cpu_time()
@@ -144,6 +156,7 @@ class Trust:
         return list(dict.fromkeys(recorded.change for recorded in changed))
 
     def _holds(self, encoded_key: bytes, data: bytes, trace: Trace) -> Procedure[bool]:
+        """Return whether a trace may be checked, and all its inputs are unchanged."""
         if trace.inputs == self._usual_versions:
             return not self._keys.scheme.surroundings.changed(trace.inputs)
         if (call := self._call_at(encoded_key)) is None:
@@ -157,7 +170,10 @@ class Trust:
         return True
 
     def _refused(self, call: Call, inputs: Sequence[Input]) -> Input | None:
-        """Return an input that a stranger may not ask about. A custom key names none."""
+        """Return the first input that an untrusted trace may not make us check, or None.
+
+        Under a custom key, only the version of Python may be checked.
+        """
         asked = [wanted for wanted in inputs if (wanted.kind, wanted.name) != _OF_ANY_PICKLE]
         asked.sort(key=lambda wanted: wanted.kind is not Kind.LISTING)
         if not asked or not isinstance(default := self._keys.scheme, DefaultKeys):
@@ -165,12 +181,13 @@ class Trust:
         return next(filterfalse(_Named(default, call, asked).allows, asked), None)
 
     def _call_at(self, encoded_key: bytes) -> Call | None:
+        """Return the call in progress that has this key, if any."""
         if not isinstance(default := self._keys.scheme, DefaultKeys):
             return Call((), {}, encoded_key.removeprefix(self._api.space.prefix))
         if call := self._calls.get(encoded_key[:-1]):  # in whichever variant
             return call
-        alive = filter(None, (one() for one in default.calls.copy()))
-        calls = {self._api.space.encode_key(one.key)[:-1]: one for one in alive if one.key}
+        alive = filter(None, (reference() for reference in default.calls.copy()))
+        calls = {self._api.space.encode_key(call.key)[:-1]: call for call in alive if call.key}
         self._calls.update(calls)  # all at once, for the other items of a batch
         return calls.get(encoded_key[:-1])
 
@@ -181,7 +198,7 @@ class Trust:
 
     @cached_property
     def _secrets(self) -> tuple[bytes, ...]:
-        """Those of the client, then the user's own. The first one signs."""
+        """The client's signing keys, followed by the user's local ones. The first key signs."""
         # Imported late: a client that checks no trace needs nothing of a local cache.
         from tiercluster.calls.local_secret import LocalSecret, existing_keys  # noqa: PLC0415
         from tiercluster.store import local_directory  # noqa: PLC0415
@@ -195,7 +212,7 @@ class Trust:
 
 
 def _without_inputs(packed: bytes) -> Trace | None:
-    """Return a small trace if it has no inputs. A large one is not worth parsing again."""
+    """Parse a trace, and return it if it has no inputs. A large one is skipped, to save time."""
     trace = unpacked(packed) if len(packed) <= MAX_KEPT_BYTES else None
     return trace if trace and not trace.inputs else None
 
@@ -209,59 +226,72 @@ def signed_trace(secret: bytes, key: bytes, data: bytes) -> bytes:
 
 
 class _Named:
-    """What one call names in its code, globals and arguments, and in the variables named there."""
+    """Decides which inputs an untrusted trace may list: only those that the reader's call names.
+
+    The names come from the call's code, globals and arguments, and from the environment variables
+    that those mention.
+    """
 
     def __init__(self, default: DefaultKeys, call: Call, inputs: Sequence[Input]) -> None:
         self._surroundings = default.surroundings_of(call)
         self._inputs = inputs
         self._trees = set(map(os_path.abspath, call.trees))
         self._names = default.names_of(call, ())
-        asked = {os.fsdecode(one.name) for one in inputs if one.kind is Kind.VARIABLE}
+        asked = {
+            os.fsdecode(recorded.name) for recorded in inputs if recorded.kind is Kind.VARIABLE
+        }
         self._variables = self._named_among(asked) if asked else asked
         if settings := list(filter(environment.may_be_named, self._variables)):
             self._names = default.names_of(call, list(map(os.getenv, settings)))
         self._spellings = self._names.spellings()
         # As in the command "sort data/a.txt".
-        self._spellings |= {word for one in self._spellings for word in one.split() if "." in word}
-        self._segments = {part for one in self._spellings for part in one.split("/")}
+        self._spellings |= {
+            word for text in self._spellings for word in text.split() if "." in word
+        }
+        self._segments = {part for text in self._spellings for part in text.split("/")}
         self._segments.update(("", os.curdir, os.pardir), files.working_directory().split("/"))
         self._listed: set[str] = set()
         self._repeats = Counter[tuple[int, int, bytes]]()
 
-    def allows(self, one: Input) -> bool:
+    def allows(self, recorded: Input) -> bool:
         """Whether the call's own run might record this input. Ask once for each, listings first."""
-        if len(one.states) > MAX_STATES or len(one.name + one.pattern) > MAX_NAME_CHARS:
+        if (
+            len(recorded.states) > MAX_STATES
+            or len(recorded.name + recorded.pattern) > MAX_NAME_CHARS
+        ):
             return False
-        match one.kind:
+        match recorded.kind:
             case Kind.FILE | Kind.OUTPUT | Kind.OUTLINE | Kind.PRESENCE | Kind.LINK:
-                return not one.pattern and self._allows_file(one) and self._count(one)
+                return (
+                    not recorded.pattern and self._allows_file(recorded) and self._count(recorded)
+                )
             case Kind.TREE:
-                path = self._path_of(one)
+                path = self._path_of(recorded)
                 is_named = path in self._trees or bool(self._names.directory_above(path))
-                is_allowed = is_named and self._allows_file(one)
-                return is_allowed and self._count(replace(one, pattern=b""))
+                is_allowed = is_named and self._allows_file(recorded)
+                return is_allowed and self._count(replace(recorded, pattern=b""))
             case Kind.LISTING:
-                return self._allows_listing(one) and self._count(one)
+                return self._allows_listing(recorded) and self._count(recorded)
             case Kind.VARIABLE:
-                return os.fsdecode(one.name) in self._variables
+                return os.fsdecode(recorded.name) in self._variables
             case Kind.SETTINGS | Kind.CHECKOUT:  # the reader chooses what these stand for
-                return self._kinds[one.kind] == 1
+                return self._kinds[recorded.kind] == 1
             case Kind.UNTRACKED:
                 return True
             case Kind.PICKLED | Kind.LIBRARY | Kind.SECRET:  # a hit would tell what is here
                 return False
             case _:
-                assert_never(one.kind)
+                assert_never(recorded.kind)
 
     @cached_property
     def _kinds(self) -> Counter[Kind]:
-        return Counter(one.kind for one in self._inputs)
+        return Counter(recorded.kind for recorded in self._inputs)
 
-    def _count(self, one: Input) -> bool:
+    def _count(self, recorded: Input) -> bool:
         """Count a file or a listing. False if the trace has it too often, under whatever names."""
-        if (status := files.status_of(self._surroundings.path_of(one))) is None:
+        if (status := files.status_of(self._surroundings.path_of(recorded))) is None:
             return True
-        work = status.st_dev, status.st_ino, one.pattern
+        work = status.st_dev, status.st_ino, recorded.pattern
         self._repeats[work] += 1
         return self._repeats[work] <= MAX_REPEATS
 
@@ -285,23 +315,23 @@ class _Named:
         is_named = any(word.lower().endswith(library) for word in self._names.words)
         return name not in os.environ or (bool(library) and is_named)
 
-    def _allows_file(self, one: Input) -> bool:
-        if not (path := self._path_of(one)):
+    def _allows_file(self, recorded: Input) -> bool:
+        if not (path := self._path_of(recorded)):
             return False
-        if self._is_named(one, path) or path in self._side_files:
+        if self._is_named(recorded, path) or path in self._side_files:
             return True
         if path.startswith(_TIME_ZONES) or _MEDIA_TYPES.fullmatch(path):
             return True
-        directory, name = os_path.split(os.fsdecode(one.name))
+        directory, name = os_path.split(os.fsdecode(recorded.name))
         is_open = self._is_spelled(directory) and not _holds_home(os_path.dirname(path))
         matches = not name.startswith(".") and any(map(partial(fnmatchcase, name), self._templates))
         return (is_open and matches) or path in self._listed
 
-    def _allows_listing(self, one: Input) -> bool:
-        path = self._path_of(one)
-        if not path or _holds_home(path) or not self._is_named(one, path):
+    def _allows_listing(self, recorded: Input) -> bool:
+        path = self._path_of(recorded)
+        if not path or _holds_home(path) or not self._is_named(recorded, path):
             return False
-        pattern = os.fsdecode(one.pattern)
+        pattern = os.fsdecode(recorded.pattern)
         may_descend = "rglob" in self._names.words or "**" in self._segments
         is_deep = may_descend or self._names.directory_above(path)
         rest = pattern.removeprefix("**/") if is_deep else pattern
@@ -309,49 +339,61 @@ class _Named:
             return False
         if "**" in pattern and not files.is_searchable(path):
             return False
-        if any(one.endswith(rest) for one in self._spellings if rest != "*"):
+        if any(text.endswith(rest) for text in self._spellings if rest != "*"):
             self._listed.update(Listing(path, pattern).paths())  # the call's own pattern names them
         return True
 
-    def _path_of(self, one: Input) -> str:
-        """Its absolute path. Empty for a file of the kernel, which may have no end, and for a
-        detour such as ``private/../data``, which would test for the first directory."""
-        name = os.fsdecode(one.name)
-        whole = os_path.join(files.working_directory(), self._surroundings.path_of(one))
+    def _path_of(self, recorded: Input) -> str:
+        """Return the absolute path of an input; empty if the path must not be checked.
+
+        A file of the kernel is refused, because it may have no end. So is a detour such as
+        ``private/../data``, which would reveal whether the first directory exists.
+        """
+        name = os.fsdecode(recorded.name)
+        whole = os_path.join(files.working_directory(), self._surroundings.path_of(recorded))
         path = os_path.normpath(re.sub("^/+", "/", whole))
         is_direct = (
             "\0" not in name and name in ("", os_path.normpath(name)) and not is_remote(name)
         )
         return path if is_direct and not files.is_of_kernel(f"{path}/") else ""
 
-    def _is_named(self, one: Input, path: str) -> bool:
+    def _is_named(self, recorded: Input, path: str) -> bool:
         """Whether the call spells out a path, or names a directory in which it is not hidden."""
-        if self._is_spelled(os.fsdecode(one.name)):
+        if self._is_spelled(os.fsdecode(recorded.name)):
             return True
         above = self._names.directory_above(path)
         return bool(above) and "/." not in path[len(above) - 1 :]
 
     def _is_spelled(self, name: str) -> bool:
+        """Return whether each segment of a path occurs in the call or the working directory."""
         return self._segments.issuperset(name.split("/"))
 
     @cached_property
     def _templates(self) -> list[str]:
-        return [one.replace("{}", "*") for one in self._segments if _TEMPLATE.fullmatch(one)]
+        return [
+            segment.replace("{}", "*") for segment in self._segments if _TEMPLATE.fullmatch(segment)
+        ]
 
     @cached_property
     def _patterns(self) -> set[str]:
-        found = {Listing.of(one, "").pattern for one in self._spellings} | _OF_ANY_DIRECTORY
-        return {one for one in found if one.count("/") < MAX_DEPTH and os.pardir not in one}
+        found = {Listing.of(text, "").pattern for text in self._spellings} | _OF_ANY_DIRECTORY
+        return {
+            pattern
+            for pattern in found
+            if pattern.count("/") < MAX_DEPTH and os.pardir not in pattern
+        }
 
     @cached_property
     def _side_files(self) -> set[str]:
-        """Those of the files in the trace, each of which must be allowed in its turn."""
-        paths = (self._path_of(one) for one in self._inputs if one.kind in _OF_FILES)
+        """The companion files of the traced files, which must each be allowed themselves."""
+        paths = (self._path_of(recorded) for recorded in self._inputs if recorded.kind in _OF_FILES)
         return {side for path in paths for side in files.side_files(path)}
 
 
 def _holds_home(directory: str) -> bool:
-    """Whether this is the home or above it, and the program does not work there. Most paths lead
-    through these, so spelling them out names nothing in them."""
+    """Return whether a directory is or contains the user's home, and is not the working one.
+
+    Most paths lead through such directories, so mentioning them gives no access to their files.
+    """
     is_above = os_path.expanduser("~/").startswith(os_path.join(directory, ""))
     return is_above and directory != files.working_directory()

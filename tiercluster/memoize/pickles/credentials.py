@@ -1,6 +1,6 @@
 """Finds the credentials in a pickled result, which every reader of the cache could export.
 
-    anywhere              a line of ours, or the value of a secret environment variable
+    anywhere              a client token, or the value of a secret environment variable
     in a dict or a pair   a credential's name, with a value in the form of a key or a header
     in an attribute       also any text under a name like ``password``, a URL or form with a login
     in a cookie           the ID of a session, if it was sent, or is kept to be sent
@@ -26,7 +26,7 @@ from tiercluster.values.classes import attributes
 from .pickling import Dump
 
 MAX_NAME_CHARS: Final = 48
-MAX_VALUE_CHARS: Final = 8192  # that are looked at
+MAX_VALUE_CHARS: Final = 8192  # only this much of a value is searched
 MAX_TOKENS: Final = 16  # with more different values, a name like "token" is a column of data
 
 _PASSWORDS = (
@@ -78,7 +78,10 @@ def credential_in(dump: Dump) -> str:
 
 
 def _is_secret_variable(name: str, value: str) -> bool:
-    """Return False for a password like "postgres", which a result may hold for other reasons."""
+    """Return whether an environment variable is a secret distinctive enough to search for.
+
+    A password like "postgres" is not, since a result may hold that word for other reasons.
+    """
     if _LOGIN().search(value):
         return True
     is_distinctive = _KEY().fullmatch(value) or _STRONG_PASSWORD().fullmatch(value)
@@ -88,15 +91,19 @@ def _is_secret_variable(name: str, value: str) -> bool:
 
 
 def _has_session_in_jar(dump: Dump) -> bool:
-    """The jar of a response does not count: many public pages give each visitor a session."""
+    """Return whether the pickle holds a session cookie in a cookie jar.
+
+    The jar of a response is ignored: many public pages give each visitor a session.
+    """
     jars = sys.modules.get("http.cookiejar")
     if jars is None or "http" not in dump.packages or b"set-cookie" in dump.stream:
         return False
-    cookies = (one for one in dump.objects if type(one) is jars.Cookie)
-    return any(_SESSION_COOKIE().match(f"{one.name}={one.value}") for one in cookies)
+    cookies = (item for item in dump.objects if type(item) is jars.Cookie)
+    return any(_SESSION_COOKIE().match(f"{cookie.name}={cookie.value}") for cookie in cookies)
 
 
 def _named_credential(dump: Dump) -> str:
+    """Return the dict key or attribute name under which a pickle holds a credential, if any."""
     likely = {text for text in dump.texts if text[-3:] in _ENDINGS and len(text) <= MAX_NAME_CHARS}
     names = {text: name for text in likely if (name := _credential_name(text))}
     if not names:
@@ -115,15 +122,17 @@ def _named_credential(dump: Dump) -> str:
 
 
 def _credential_name(text: str | bytes) -> str:
-    """Return the text as our lists would spell it; empty unless it ends with one of their names."""
+    """Return a name in lower case with underscores if it suggests a credential; else empty."""
     name = _text(text).lower().replace("-", "_")
     is_listed = name.isidentifier() and name.endswith(_NAMES)
     return name if is_listed and not CURSOR().search(name) else ""
 
 
 def _entries(objects: Sequence[Any], names: Collection[Any]) -> Iterator[tuple[Any, Any]]:
-    """Yield each name with its value, from dicts and from pairs. A header may have two spellings
-    of its name before the value."""
+    """Yield each of these names with its value, from the dicts and pairs among the objects.
+
+    A header may have two spellings of its name before the value.
+    """
     if not names:
         return
     for item in objects:
@@ -145,7 +154,10 @@ def _has_form_of_credential(name: str, value: str) -> bool:
 
 
 def _is_random_token(value: str) -> bool:
-    """Return False for what a tokenizer may have cut from a text: words, names and dates."""
+    """Return whether a string looks like an access token, unlike a word, a name or a date.
+
+    A tokenizer's output is also called "token", and must not be taken for a credential.
+    """
     if not _KEY().fullmatch(value) or _IDENTIFIER().fullmatch(value):
         return False
     return not all(map(_WORDS().fullmatch, _LONG_RUN().findall(value)))

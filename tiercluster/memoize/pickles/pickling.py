@@ -59,7 +59,7 @@ from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import stays_in_band
 
 PROTOCOL: Final = 5
-MAX_STATE_DEPTH: Final = 4  # of the containers in which an object's pickle may hold its attributes
+MAX_STATE_DEPTH: Final = 4  # levels of containers searched for an object's attributes
 
 _SCALARS = frozenset((type(None), bool, int, float, str, bytes))
 _INERT = (type(Lock()), type(RLock()), Logger)  # a class that restores itself may make these anew
@@ -86,29 +86,42 @@ class Dump(NamedTuple):
 
 
 def dump(value: Any, *, is_guarded: bool) -> Dump:
-    """Raises whatever the value's classes raise. ``is_guarded``: `WouldBeLost` if the value would
-    not come back the same; otherwise each class decides what is kept."""
+    """Pickle a value. Exceptions from the value's own classes propagate.
+
+    Args:
+        value: The result to pickle.
+        is_guarded: Whether to check for losses. Otherwise each class decides what is kept.
+
+    Raises:
+        WouldBeLost: The check has found that the value would not come back the same.
+    """
     file = io.BytesIO()
     arrays: list[list[Buffer]] = []
     pickler = (_GuardedPickler if is_guarded else _Pickler)(file, arrays)
     pickler.dump(value)
     pickler.dump(pickler.expected.copy())  # mostly references to what the first one holds
-    held = [one for _, one in pickler.memo.copy().values()]
+    held = [item for _, item in pickler.memo.copy().values()]
     pickler.check(value, held)
     texts = [item for item in held if type(item) is str or type(item) is bytes]
     if "pathlib" in pickler.packages:
         texts += [str(item) for item in held if issubclass(type(item), PurePath)]
-    return Dump(file.getvalue(), [one for [one] in arrays], pickler.packages, texts, held)
+    return Dump(file.getvalue(), [array for [array] in arrays], pickler.packages, texts, held)
 
 
 def load(stream: bytes, arrays: Iterable[Buffer]) -> Any:
-    """Only for a stream whose signature is valid. Raises whatever the value's classes raise."""
+    """Unpickle a value. The caller must have verified the stream's signature.
+
+    Exceptions from the value's own classes propagate.
+
+    Raises:
+        WouldBeLost: A class has not restored one of its attributes.
+    """
     unpickler = pickle.Unpickler(io.BytesIO(stream), buffers=arrays)  # noqa: S301
     value = unpickler.load()
     for item, expected in unpickler.load():
         found = attributes(item)
-        for name, one in expected.items():
-            if name not in found or not _is_same(found[name], one):
+        for name, attribute in expected.items():
+            if name not in found or not _is_same(found[name], attribute):
                 raise WouldBeLost(f"{type(item).__qualname__} does not restore its {name!r}")
     return value
 
@@ -124,9 +137,10 @@ def _is_same(found: Any, expected: Any) -> bool:
 
 
 class _Pickler(pickle.Pickler):
-    """Notes the packages that it meets, and names the user's definitions as all processes can.
+    """A pickler that refers to the user's classes and functions by names valid in any process.
 
     Attributes:
+        packages: The top-level packages of the classes and functions in the pickle.
         expected: Objects, each with attributes that its class's own code must restore.
     """
 
@@ -157,10 +171,12 @@ class _Pickler(pickle.Pickler):
         return NotImplemented
 
     def check(self, value: Any, held: Sequence[Any]) -> None:
-        """Look at the whole value. ``held``: all the objects in it."""
+        """Check the pickled value as a whole, given all objects in it. A hook for subclasses."""
 
 
 class _GuardedPickler(_Pickler):
+    """A pickler that raises `WouldBeLost` for a value that would not come back the same."""
+
     def __init__(self, file: io.BytesIO, arrays: list[list[Buffer]]) -> None:
         super().__init__(file, arrays)
         self._sentinels = _Sentinels()
@@ -201,17 +217,24 @@ class _GuardedPickler(_Pickler):
         return self._by_its_hooks(item) if _hooks_of(kind) else NotImplemented
 
     def check(self, value: Any, held: Sequence[Any]) -> None:
-        """An ``object()`` is of use only by its identity. If the user's own objects hold
-        it, the user may hold it elsewhere, too. A library's are its own affair."""
+        """Refuse an unnamed ``object()`` in the result's containers or in the user's objects.
+
+        Only the identity of such an object matters, and the user may hold the original elsewhere.
+        One inside a library's object is left to that library.
+        """
         if not self._tokens:
             return
         own = set(filter(is_users, self._met))
-        states = [attributes(one) for one in held if type(one) in own]
+        states = [attributes(item) for item in held if type(item) in own]
         if _not_within([[value], *states], self._tokens) != self._tokens:
             raise WouldBeLost("a copy of a plain object() is another object; make it a global")
 
     def _by_its_hooks(self, item: Any) -> Any:
-        """The object's own reduction; `WouldBeLost` if that lacks an attribute that matters."""
+        """Return the ``__reduce__`` value of an object that customizes its pickling.
+
+        Raises:
+            WouldBeLost: That value lacks an attribute that matters.
+        """
         kind: Any = type(item)
         reduce = copyreg.dispatch_table.get(kind)
         reduced: Any = reduce(item) if reduce else item.__reduce_ex__(PROTOCOL)
@@ -233,23 +256,30 @@ class _GuardedPickler(_Pickler):
         return reduced
 
     def _expect_added(self, item: Any, held: Mapping[str, Any], reduced: tuple[Any, ...]) -> None:
-        """A value such as 1 or None may be in the reduction for another reason."""
+        """Have `load` verify the scalar attributes that the user added to a library's object.
+
+        Finding a value such as 1 or None in the reduction proves nothing: it may be there for
+        another reason.
+        """
         state = reduced[2] if len(reduced) > 2 and type(reduced[2]) is dict else {}
         kind: type = type(item)
         added = {
-            name: one
-            for name, one in held.items()
-            if type(one) in _SCALARS and name not in state and _is_added(kind, name, one)
+            name: value
+            for name, value in held.items()
+            if type(value) in _SCALARS and name not in state and _is_added(kind, name, value)
         }
         if added:
             self.expected.append((item, added))
 
     def _entrust(self, kind: type, reduced: tuple[Any, ...]) -> None:
-        """A library may note things on its own tables, and note them again when it is loaded, as
-        statsmodels does with a formula."""
+        """Exempt the state that a library's ``__setstate__`` gets from the checks for losses.
+
+        A library may set attributes on its own tables, and set them again when it is loaded, as
+        statsmodels does with a formula.
+        """
         state = reduced[2] if len(reduced) > 2 else None
         if type(state) is dict and "__setstate__" in _hooks_of(kind) and not is_users(kind):
-            self._entrusted.update({id(one): one for one in state.values()})
+            self._entrusted.update({id(value): value for value in state.values()})
 
 
 # --- what a class leaves out ----------------------------------------------------------------------
@@ -257,15 +287,18 @@ class _GuardedPickler(_Pickler):
 
 @lru_cache(MAX_CLASSES)
 def _hooks_of(kind: type) -> Mapping[str, Any]:
-    """The ways in which a class takes over its pickling, each with the class that defines it."""
+    """Return the pickling methods that a class overrides, each with the class that defines it."""
     bases = reversed(kind.__mro__[:-1])
     found: dict[str, Any] = {name: base for base in bases for name in _HOOKS if name in vars(base)}
     return found | {"copyreg": kind} if kind in copyreg.dispatch_table else found
 
 
 def _without_other_constructor(kind: Any, reduced: tuple[Any, ...]) -> tuple[Any, ...]:
-    """Python's own classes call a subclass with the arguments that their own constructor takes.
-    An exception that formats its message would do so twice, and most others would not load."""
+    """Rewrite a reduction so that loading bypasses the constructor of a standard type's subclass.
+
+    Python's own classes call a subclass with the arguments that their own constructor takes. An
+    exception that formats its message would do so twice, and most others would not load.
+    """
     hooks = _hooks_of(kind)
     owner = hooks.get("__reduce_ex__") or hooks.get("__reduce__")
     if reduced[0] is not kind or "copyreg" in hooks or owner is None or not is_standard(owner):
@@ -279,10 +312,14 @@ def _without_other_constructor(kind: Any, reduced: tuple[Any, ...]) -> tuple[Any
 
 @lru_cache(MAX_CLASSES)
 def _converts_its_contents(kind: type) -> bool:
-    """Whether the user's subclass of a built-in type would be given its contents a second time, as
-    a `str` that adds a prefix or a `dict` that converts its values."""
+    """Return whether unpickling would convert the contents of a built-in's subclass again.
+
+    Examples are a user's `str` that adds a prefix, and a `dict` that converts its values.
+    """
     base = native_base(kind)
-    own = {name for one in kind.__mro__ if one not in base.__mro__ for name in vars(one)}
+    own = {
+        name for ancestor in kind.__mro__ if ancestor not in base.__mro__ for name in vars(ancestor)
+    }
     has_hooks = not own.isdisjoint((*_HOOKS, "__getnewargs__", "__getnewargs_ex__"))
     if base not in _BUILT_IN or not is_users(kind) or has_hooks or kind in copyreg.dispatch_table:
         return False
@@ -290,6 +327,7 @@ def _converts_its_contents(kind: type) -> bool:
 
 
 def _with_contents_as_they_are(item: Any) -> tuple[Any, ...]:
+    """Return a reduction that restores the contents by the built-in base class's methods."""
     kind: type = type(item)
     base: Any = native_base(kind)
     reduced: Any = (*item.__reduce_ex__(PROTOCOL), None, None, None)
@@ -300,8 +338,11 @@ def _with_contents_as_they_are(item: Any) -> tuple[Any, ...]:
 
 
 def _check_finalizer(kind: type) -> None:
-    """A copy would close or delete what the original owns. A library is trusted with that, unless
-    pickle would copy the number of an open file."""
+    """Raise `WouldBeLost` if instances of a class may own a resource.
+
+    A copy would close or delete what the original owns. A library is trusted to handle that, unless
+    pickle would copy a file descriptor.
+    """
     owner = next((base for base in kind.__mro__ if "__del__" in vars(base)), None)
     if owner is not None and is_users(owner):
         raise WouldBeLost(f"{kind.__qualname__} has a __del__ method, so it may own a resource")
@@ -311,15 +352,18 @@ def _check_finalizer(kind: type) -> None:
 
 
 def _state_of(item: Any) -> dict[str, Any]:
-    """The attributes of an object that the user's code pickles, without those that are caches:
-    cached properties, and the private ones of an object that is hashed by its value."""
+    """Return the attributes that the user's own pickling methods must preserve.
+
+    Caches are left out: cached properties, and the private attributes of an object that is hashed
+    by its value.
+    """
     kind: Any = type(item)
     remade = _INERT if _restores_itself(kind) else ()
     is_value = kind.__hash__ not in (None, object.__hash__)
     return {
-        name: one
-        for name, one in attributes(item).items()
-        if not issubclass(type(one), remade)
+        name: value
+        for name, value in attributes(item).items()
+        if not issubclass(type(value), remade)
         if not isinstance(getattr(kind, name, None), cached_property)
         if not (is_value and name.startswith("_") and name not in _fields_of(kind))
     }
@@ -330,18 +374,18 @@ def _restores_itself(kind: type) -> bool:
 
 
 def _may_derive(kind: type, held: Any) -> bool:
-    """Whether the class may work out this number or flag again. `load` checks that it has."""
+    """Return whether a class may recompute an omitted number or flag. `load` verifies that."""
     return _restores_itself(kind) and type(held) in _SCALARS - {str, bytes}
 
 
 def _omitted(held: Mapping[str, Any], reduced: tuple[Any, ...]) -> list[str]:
-    """The names of the attributes whose values are nowhere in the reduction."""
+    """Return the names of the attributes whose values are nowhere in the reduction."""
     missing = _not_within([reduced[1:3]], set(map(id, held.values())))
-    return [name for name, one in held.items() if id(one) in missing]
+    return [name for name, value in held.items() if id(value) in missing]
 
 
 def _not_within(containers: list[Any], ids: set[int]) -> set[int]:
-    """Those ids whose objects are not in the containers, nor in the plain containers in those."""
+    """Return the ids whose objects are not in the containers, nor in nested plain containers."""
     for _ in range(MAX_STATE_DEPTH):
         if not ids:
             break
@@ -357,8 +401,10 @@ def _members(container: Any) -> Iterable[Any]:
 
 
 def _is_added(kind: type, name: str, held: Any) -> bool:
-    """Whether the user has put this attribute on an object that a library pickles. A library
-    knows what it can leave out of its own."""
+    """Return whether the user has put this attribute on an object that a library pickles.
+
+    A library knows which of its own attributes it can leave out.
+    """
     if package_of(type(held)) in _packages_of(kind) - {"builtins"} and not is_users(type(held)):
         return False
     return _is_users_name(kind, name)
@@ -382,7 +428,7 @@ def _own_slots(classes: Iterable[type]) -> set[str]:
 
 def _assigns(namespaces: Iterable[Mapping[str, Any]], name: str) -> bool:
     """Whether a function in one of these assigns to an attribute of this name."""
-    members = chain.from_iterable(list(one.values()) for one in namespaces)
+    members = chain.from_iterable(list(namespace.values()) for namespace in namespaces)
     return any(
         step.opname == "STORE_ATTR" and step.argval == name
         for code in chain.from_iterable(map(code_of, members))
@@ -402,7 +448,9 @@ def _packages_of(kind: type) -> frozenset[str]:
 def _fields_of(kind: type) -> list[str]:
     defined = definitions(kind)
     declared = (defined.get(name) for name in _FIELDS)
-    return [str(name) for one in declared if type(one) in (dict, tuple) for name in one or ()]
+    return [
+        str(name) for fields in declared if type(fields) in (dict, tuple) for name in fields or ()
+    ]
 
 
 def _full_name(kind: type) -> str:
@@ -410,7 +458,10 @@ def _full_name(kind: type) -> str:
 
 
 def _class_by_name(kind: type) -> Any:
-    """Pickle would look in ``__main__``, which in a worker is another program."""
+    """Return a reduction that finds a class by name; NotImplemented if pickle's own will do.
+
+    Pickle would look in ``__main__``, which in a worker is another program.
+    """
     generic = vars(kind).get("__pydantic_generic_metadata__")
     if generic and generic["origin"]:  # ``Page[Item]`` is a class that no module needs to hold
         return getitem, (generic["origin"], generic["args"])
@@ -432,27 +483,29 @@ def _script() -> Mapping[str, Any]:
 
 
 class _Sentinels:
-    """Finds the objects that mean something by their identity, such as ``MISSING = object()`` or
-    the global generator of NumPy. Such an object is equal only to itself, holds only scalars, and
-    is a global of the user's, or of the module of a class in the pickle."""
+    """Finds objects whose identity matters, such as ``MISSING = object()``.
+
+    NumPy's global generator is another example. Such an object is equal only to itself, holds only
+    scalars, and is a global of the user's, or of the module of a class in the pickle.
+    """
 
     def __init__(self) -> None:
         self._searched: set[str] = set()
         self._namespaces: list[tuple[str, str, dict[str, Any]]] = []  # module, prefix, contents
-        self._ids: set[int] = set()  # of all that they hold
+        self._ids: set[int] = set()  # the ids of all values in those namespaces
         self._places = defaultdict[int, list[tuple[str, str]]](list)  # by id
         self._indexed = 0  # so many of the namespaces are in ``_places``
         for module in (SCRIPT, *sorted(_users_modules(len(sys.modules)))):
             self._search(module)
 
     def search_around(self, kind: type) -> None:
-        """Also look in this class and its module."""
+        """Add a class and its module to the namespaces that are searched for sentinels."""
         self._search(module_of(kind))
         if "<locals>" not in kind.__qualname__:
             self._add(module_of(kind), f"{kind.__qualname__}.", vars(kind))
 
     def by_name(self, item: Any) -> tuple[Any, ...] | None:
-        """The reduction of a sentinel; None for any other object."""
+        """Return the reduction that looks a sentinel up by name; None for any other object."""
         kind: Any = type(item)
         if id(item) not in self._ids or kind.__eq__ is not object.__eq__:
             return None
@@ -464,8 +517,11 @@ class _Sentinels:
         return None
 
     def place_of_made(self, kind: type) -> tuple[str, str] | None:
-        """The module and path of a class that a global has made for itself, as a registry of units
-        does. The library's own pickle would tie the object to another registry."""
+        """Return the module and attribute path of a class that a global object created, or None.
+
+        A registry of units creates such classes. The library's own pickle would tie their instances
+        to another registry.
+        """
         if native_base(kind) is not object or class_named(_full_name(kind)) is kind:
             return None
         for maker in vars(kind).values():
@@ -488,8 +544,10 @@ class _Sentinels:
         self._ids.update(map(id, contents.values()))
 
     def _places_of(self, item: Any) -> list[tuple[str, str]]:
-        """Return each module and name of an object. Few pickles need that, and a large project has
-        many globals, so they are indexed only now."""
+        """Return each module and name that refers to an object.
+
+        Few pickles need that, and a large project has many globals, so they are indexed only now.
+        """
         for module, prefix, contents in self._namespaces[self._indexed :]:
             for name, value in contents.items():
                 self._places[id(value)].append((module, f"{prefix}{name}"))
@@ -498,7 +556,7 @@ class _Sentinels:
 
 
 def _is_constant(item: Any, module: str, name: str, held: Mapping[str, Any]) -> bool:
-    """Not an ordinary variable of the user's, such as a buffer that the function has filled."""
+    """Return whether a global is a constant, unlike a buffer that the function has filled."""
     if module != SCRIPT and module not in _users_modules(len(sys.modules)):
         return True
     is_named_so = name.rpartition(".")[2].isupper()
@@ -508,9 +566,13 @@ def _is_constant(item: Any, module: str, name: str, held: Mapping[str, Any]) -> 
 
 @lru_cache(1)
 def _users_modules(count: int) -> frozenset[str]:
-    """``count``: of all modules, so that the answer is kept until the next import."""
+    """Return the names of the user's loaded modules, without the script.
+
+    Args:
+        count: The number of all loaded modules, so that the answer is cached until the next import.
+    """
     loaded = sys.modules.copy().items()
-    found = (name for name, one in loaded if globals_in(one) and is_users(one))
+    found = (name for name, module in loaded if globals_in(module) and is_users(module))
     return frozenset(found) - {SCRIPT, "__mp_main__"}
 
 

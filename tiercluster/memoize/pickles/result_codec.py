@@ -38,8 +38,9 @@ from tiercluster.values.signed import VARIABLE, Binding, Pickled, Secret
 from . import pickling
 from .credentials import credential_in
 
-MAX_FAILURES: Final = 100  # of reads, which are remembered for explanations
-MAX_SEARCHED_BYTES: Final = 64 * 1024  # for paths, at each end of a native object's state
+MAX_FAILURES: Final = 100  # failed reads that are remembered for explanations
+# Bytes at each end of a native object's state that are searched for paths.
+MAX_SEARCHED_BYTES: Final = 64 * 1024
 CLOCK_LAG_S: Final = 0.02  # the times of files come from a coarser clock
 
 _SET_SECRET = f"set {VARIABLE} to a secret that all its readers share, or pass hmac_key="
@@ -52,7 +53,7 @@ _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 
 
 class _NotStored(CannotWrite, Unlogged):
-    """A caveat has told the user."""
+    """A result cannot be stored. This is not logged, because a warning has told the user."""
 
 
 class Draft(NamedTuple):
@@ -92,8 +93,11 @@ def _plain_draft(data: bytes | Large, flags: int) -> Draft:
 
 
 def api_for_results(api: Api, caveats: Caveats) -> Api:
-    """``api`` with a `ResultCodec`, if its serializer is the default one. A function that asks for
-    pickle gets one as well, if there is a secret to sign with."""
+    """Return an `Api` that encodes values with a `ResultCodec`, where that applies.
+
+    It applies to the default serializer, and to pickle if there is a secret to sign with. Otherwise
+    ``api`` is returned as it is.
+    """
     values = api.values
     secret = api.options.secret
     name = values.name if values.is_built_in else ""
@@ -105,8 +109,14 @@ def api_for_results(api: Api, caveats: Caveats) -> Api:
 
 
 class ResultCodec(ValueCodec):
-    """``is_guarded``: pickle only what the safe codec cannot store, and refuse what would be lost.
-    Otherwise pickle everything, as its classes choose."""
+    """Encodes results with the safe codec, or as signed pickles.
+
+    Args:
+        secret: Signs and verifies pickles. With None, no pickle is written or loaded.
+        caveats: Gets a warning for a result that cannot be stored.
+        is_guarded: Pickle only what the safe codec cannot store, and refuse what would be lost.
+            Otherwise pickle everything, as its classes choose.
+    """
 
     def __init__(self, secret: Secret | None, caveats: Caveats, *, is_guarded: bool) -> None:
         super().__init__("cbor")
@@ -188,7 +198,7 @@ class ResultCodec(ValueCodec):
             raise
 
     def take_failure(self, encoded_key: bytes) -> str:
-        """Why this key could not be read just now, if so. That is then forgotten."""
+        """Return and forget why this key's value could not be decoded; empty if it could."""
         if why := self._failures.get(encoded_key):
             self._failures.put(encoded_key, "")
         return why or ""
@@ -237,11 +247,16 @@ def _has_changed(since: float, path: str) -> bool:
 
 
 def _watch_for_late_classes() -> Callable[[], bool]:
-    """Returns a test of whether the safe codec has since named a class of a library that this call
-    has imported. That codec imports nothing, so the next process could not read the result."""
+    """Return a test for whether the safe codec has since stored a class of a late import.
+
+    A late import is a library that this call has imported. The safe codec imports nothing, so the
+    next process could not read such a result.
+    """
     scope = current_scope.get()
     if scope is None or len(sys.modules) <= scope.modules_before:
         return lambda: False
     scope.stored_classes.clear()
     late = set(islice(sys.modules.copy(), scope.modules_before, None))
-    return lambda: any(module_of(one) in late and not is_users(one) for one in scope.stored_classes)
+    return lambda: any(
+        module_of(kind) in late and not is_users(kind) for kind in scope.stored_classes
+    )
