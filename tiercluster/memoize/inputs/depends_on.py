@@ -25,38 +25,53 @@ _URL_SECRETS = re.compile(r"(?<=//)[^/]*@|[?#].*")
 
 
 class NoValidator(Unavailable):
-    """It is not known whether the resource at a URL, or what is in a file, has changed."""
+    """A URL or a file cannot be checked for changes."""
 
 
 class Outside:
-    """The dependencies of one function, whose parameters are ``parameters``.
+    """The external dependencies that one function declares in ``depends_on``.
 
     Attributes:
-        code: The functions, classes and modules whose reach counts.
-        arguments: The names of the call's arguments that the functions take.
+        code: The listed functions, classes and modules whose code is hashed into the key.
+        arguments: The cached function's parameters that the listed functions take.
     """
 
     def __init__(self, dependencies: Sequence[Dependency], parameters: Collection[str]) -> None:
-        """TypeError or ValueError for an invalid dependency."""
+        """Sort the dependencies by kind.
+
+        Args:
+            dependencies: The value of ``depends_on``.
+            parameters: The names of the cached function's parameters.
+
+        Raises:
+            TypeError: The option or a dependency has the wrong type.
+            ValueError: A dependency names an unknown package, URL scheme or argument.
+        """
         if not isinstance(dependencies, list | tuple):
             raise TypeError(f"depends_on must be a list, not {dependencies!r}")
         self.code: list[Any] = []
         self._paths: list[str] = []
         self._urls: list[str] = []
         self._probes: list[tuple[str, Callable[..., Any], Sequence[str]]] = []
-        for one in dependencies:
-            if isinstance(one, str):
-                self._add_text(one)
-            elif isinstance(one, os.PathLike):
-                self._paths.append(os.fspath(one))
-            elif isinstance(one, type | ModuleType):
-                self.code.append(one)
-                if not is_users(one):
-                    self._add_library(one.__module__ if isinstance(one, type) else one.__name__)
-            elif callable(one) and not inspect.iscoroutinefunction(one):
-                self._add_function(one, parameters)
+        for dependency in dependencies:
+            if isinstance(dependency, str):
+                self._add_text(dependency)
+            elif isinstance(dependency, os.PathLike):
+                self._paths.append(os.fspath(dependency))
+            elif isinstance(dependency, type | ModuleType):
+                self.code.append(dependency)
+                if not is_users(dependency):
+                    self._add_library(
+                        dependency.__module__
+                        if isinstance(dependency, type)
+                        else dependency.__name__
+                    )
+            elif callable(dependency) and not inspect.iscoroutinefunction(dependency):
+                self._add_function(dependency, parameters)
             else:
-                raise TypeError(f"depends_on takes strings, paths and plain functions, not {one!r}")
+                raise TypeError(
+                    f"depends_on takes strings, paths and plain functions, not {dependency!r}"
+                )
         self.arguments = {name for _, _, names in self._probes for name in names}
 
     def _add_text(self, text: str) -> None:
@@ -77,7 +92,7 @@ class Outside:
                 self._paths.append(os_path.expanduser(text))
 
     def _add_library(self, module: str) -> None:
-        """Its code is not followed, so its version stands for that."""
+        """Depend on the version of a module's library, since a library's code is not hashed."""
         name = module.partition(".")[0]
         if name not in sys.stdlib_module_names:
             version = str(library_version(name))
@@ -88,34 +103,48 @@ class Outside:
             own = list(inspect.signature(function).parameters.values())
         except ValueError:  # not written in Python
             own = []
-        own = [one for one in own if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)]
+        own = [
+            parameter
+            for parameter in own
+            if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+        ]
         unknown = [
-            one.name for one in own if one.default is one.empty and one.name not in parameters
+            parameter.name
+            for parameter in own
+            if parameter.default is parameter.empty and parameter.name not in parameters
         ]
         name = getattr(function, "__name__", type(function).__name__)
         if unknown and name == "<lambda>":
             raise ValueError(f"a lambda in depends_on takes {unknown[0]!r}, which is no argument")
         if not unknown:
-            names = [one.name for one in own if one.name in parameters]
+            names = [parameter.name for parameter in own if parameter.name in parameters]
             self._probes.append((f"result of {name}()", function, names))
         if own and name != "<lambda>":  # the cached function may call it with other arguments
             self.code.append(function)
 
     def values(self, arguments: Mapping[str, Any] | None) -> Iterator[tuple[str, Any]]:
-        """The label and current value of each variable, package and function. Without
-        ``arguments``, the functions that need them are left out."""
+        """Yield the label and current value of each environment variable, package and function.
+
+        Args:
+            arguments: The call's arguments by name. With None, functions that need them are
+                skipped.
+        """
         for label, probe, names in self._probes:
             if arguments is not None or not names:
                 yield label, unshielded(probe, **{name: (arguments or {})[name] for name in names})
 
     def paths(self) -> Iterator[str]:
-        """The files and directories. A pattern without a match stands for itself."""
+        """Yield the files and directories, with globs expanded. An unmatched glob is kept."""
         for path in self._paths:
             matches = [] if os_path.exists(path) else glob.glob(path, recursive=True)
             yield from sorted(map(slashed, matches or [path]))
 
     def validators(self) -> Iterator[tuple[str, str]]:
-        """The label and the ETag of each URL. `NoValidator` if a server does not tell."""
+        """Yield the label of each URL with its ETag or Last-Modified header. This blocks.
+
+        Raises:
+            NoValidator: A server cannot be reached, or sends neither header.
+        """
         for url in self._urls:
             label = f"URL {_URL_SECRETS.sub('', url)}"
             yield label, _validator(url, label)

@@ -1,4 +1,4 @@
-"""Environment variables as inputs: which of them count, and by what."""
+"""Decides which environment variables are inputs, and hashes them without their secrets."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def may_be_credential(text: str) -> bool:
 
 
 def value_digest(value: str | None) -> bytes:
-    """The hash of a variable's value, without the password in a URL."""
+    """Hash a variable's value, without the password if the value is a URL."""
     return digest_of(value and _CREDENTIALS_IN_URL().sub(r"\1@", value))
 
 
@@ -56,14 +56,24 @@ def selects_service(name: str) -> bool:
 
 
 def may_be_named(name: str) -> bool:
-    """Whether a program that has this word in its code probably means the variable."""
+    """Return whether this name in a program probably means the environment variable.
+
+    Names of the shell's session, such as ``PATH`` or ``USER``, often mean something else.
+    """
     return name not in _OF_SESSION
 
 
 def named_settings(words: Collection[str], strings: Collection[str]) -> dict[str, str]:
-    """The variables that code with these attributes and strings may pick from a copy of the whole
-    environment: by their names, as the fields of a settings class, or by a prefix."""
-    prefixes = tuple(one.upper() for one in strings if one.endswith("_") and one[0].isalpha())
+    """Return the variables that some code may pick from a copy of the whole environment.
+
+    A variable matches by its name, as a field of a settings class, or by a prefix. Secrets are left
+    out.
+
+    Args:
+        words: The names of the attributes and globals that the code reads.
+        strings: The strings in the code and its variables.
+    """
+    prefixes = tuple(text.upper() for text in strings if text.endswith("_") and text[0].isalpha())
     return {
         name: value
         for name, value in os.environ.items()
@@ -78,7 +88,7 @@ def is_dotenv(path: str) -> bool:
 
 
 def dotenv_digest(text: str) -> bytes:
-    """The hash of a ``.env`` file without the values of its secrets."""
+    """Hash the text of a ``.env`` file without the values of its secrets."""
     return digest_of([_without_secret(line) for line in text.splitlines()])
 
 

@@ -39,7 +39,7 @@ from tiercluster.platforms.portable import system
 from .depends_on import NoValidator
 
 MAX_DIGESTS: Final = 200_000  # files whose hash is remembered
-MAX_HASHERS: Final = 8  # processes of one program; further threads take turns
+MAX_HASHERS: Final = 8  # helper processes of one program; further threads take turns
 TABLE: Final = "tiercluster-file-hashes"  # beside the default directory of a local cache
 
 _KERNEL = ("/proc/", "/sys/")
@@ -50,9 +50,16 @@ _idle: list[Hasher] = []
 
 
 def hashes(files: Mapping[str, os.stat_result]) -> dict[str, bytes]:
-    """The hash of each regular file that still exists, by path. It costs nothing if the status is
-    that of a file that was hashed before. `NoValidator` if a file cannot be read without harm."""
-    found = {path: known for path, one in files.items() if (known := _digests.get(stamp_of(one)))}
+    """Return the hash of each regular file that still exists, by path.
+
+    A file is not read again if its status shows that it was hashed before.
+
+    Raises:
+        NoValidator: A file cannot be read, or not without side effects.
+    """
+    found = {
+        path: known for path, status in files.items() if (known := _digests.get(stamp_of(status)))
+    }
     if not (new := [path for path in files if path not in found]):
         return found
     # The files of /proc never change their stamps, and have no size.
@@ -104,7 +111,7 @@ def _table_path(user: int) -> str:
 
 
 def _shared_name(path: str, status: os.stat_result) -> bytes:
-    """A path that means the same in another process, unlike ``data.csv`` or ``/dev/stdin``."""
+    """Return a path that means the same in another process, unlike ``a.csv`` or ``/dev/stdin``."""
     real = os_path.realpath(path)
     # Reading one of the kernel's restricted files can be an action: /proc/kmsg is consumed.
     if real.startswith(_KERNEL) and not status.st_mode & stat.S_IROTH:
@@ -113,7 +120,12 @@ def _shared_name(path: str, status: os.stat_result) -> bytes:
 
 
 def _ask(questions: list[Question]) -> list[Answer]:
-    """OSError or EOFError if no process starts, or it dies. One that is interrupted is dropped."""
+    """Have a helper process hash some files. An interrupted helper is not used again.
+
+    Raises:
+        OSError: No process can be started, or its pipe is broken.
+        EOFError: The process has died.
+    """
     with _turns[threading.get_native_id() % MAX_HASHERS]:
         with suppress(IndexError, OSError, EOFError):  # there is none, or it has ended since
             return _ask_of(_idle.pop(), questions)
@@ -138,7 +150,10 @@ def _close_idle() -> None:
 
 
 def _begin_anew() -> None:
-    """The child of a fork must not read its parent's answers, or wait for its parent's threads."""
+    """Drop the inherited locks and helper processes after a fork.
+
+    The child of a fork must not read its parent's answers, or wait for its parent's threads.
+    """
     _turns[:] = [threading.RLock() for _ in _turns]
     _close_idle()
 

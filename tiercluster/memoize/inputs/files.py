@@ -1,4 +1,4 @@
-"""The state of files and directories, by which they count as inputs of cached functions.
+"""Reads the states of files and directories, to detect changes in a cached function's inputs.
 
 See docs/decisions/0064-files-as-inputs.md.
 """
@@ -31,16 +31,17 @@ from .depends_on import NoValidator
 from .environment import dotenv_digest, is_dotenv
 from .file_hashes import hashes
 
-MAX_FILES: Final = 100_000  # in one directory and those below it
+MAX_FILES: Final = 100_000  # entries in one directory tree
 MAX_DOTENV_BYTES: Final = 2**20
-# In place of a hash.
+# States of a path that are used in place of the hash of its contents.
 DIRECTORY: Final = b"directory"
 ABSENT: Final = b""
 EMPTY: Final = blake3().digest(DIGEST_BYTES)
 EXISTENCE_TESTS: Final = frozenset(("exists", "lexists", "isfile", "is_file", "isdir", "is_dir"))
 
 _NO_DATA = re.compile(r"__pycache__|\.git|\.DS_Store|\.ipynb_checkpoints|tiercluster-\d+")
-_MOUNTS = ("/run/media/", "/System/Volumes/")  # data disks, below those directories
+# Data disks that are mounted below system directories.
+_MOUNTS = ("/run/media/", "/System/Volumes/")
 _SOFTWARE = tuple(
     f"{prefix}/{folder}/"
     for prefix in ("/usr", "/usr/local", sys.prefix, sys.base_prefix)
@@ -48,6 +49,7 @@ _SOFTWARE = tuple(
 )
 _CODE = re.compile(r"\.(py|pyc|pyd|so)$|\.(egg|dist)-info/|/<[^/]*>$|/\.git/")
 _LOGS = ("-wal", ".wal")  # only they hold SQLite's and DuckDB's last commits
+# Formats that have no companion files.
 _SINGLE = (".csv", ".tsv", ".txt", ".json", ".jsonl", ".parquet", ".png", ".jpg", ".wav")
 # The files that make up one data set with the file of this suffix.
 _COMPANIONS = {
@@ -58,9 +60,16 @@ _COMPANIONS = {
 
 
 def contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
-    """The hash of the file at this path, or of each file below it, by path. Empty if there is none.
-    SerializationError for a directory with more than `MAX_FILES`, `NoValidator` for a pipe or a
-    device, and as in `hashes`."""
+    """Return the hash of a file, or of each file below a directory, by path.
+
+    Args:
+        path: The file or directory. If nothing is there, the result is empty.
+        with_directories: Whether to descend into a directory, or to ignore it.
+
+    Raises:
+        SerializationError: The directory holds more than `MAX_FILES`.
+        NoValidator: The path is a pipe or a device, or a file cannot be hashed.
+    """
     others, regular = _walk(path, with_directories=with_directories)
     return others | hashes(regular)
 
@@ -69,7 +78,7 @@ def tree(directory: str, left_out: Collection[str]) -> bytes:
     """Hash the names and contents of all files below a directory.
 
     Args:
-        directory: It need not exist.
+        directory: The directory, which need not exist.
         left_out: Wildcard patterns for the relative paths of files that are not to be hashed.
 
     Raises:
@@ -102,23 +111,25 @@ def _walk(
     entered = set[tuple[int, int]]()
     waiting += [side for side in side_files(path) if (held := status_of(side)) and held.st_size]
     while waiting:
-        one = waiting.pop()
+        current = waiting.pop()
         try:
-            status = system.stat(one)
+            status = system.stat(current)
             if stat.S_ISREG(status.st_mode):
-                regular[one] = status
+                regular[current] = status
             elif stat.S_ISDIR(status.st_mode) and with_directories:
-                found[one] = DIRECTORY
+                found[current] = DIRECTORY
                 if (status.st_dev, status.st_ino) not in entered:  # links can form a loop
                     entered.add((status.st_dev, status.st_ino))
-                    names = sorted(name for name in os.listdir(one) if not _NO_DATA.fullmatch(name))
-                    waiting += [os_path.join(one, name) for name in names]
+                    names = sorted(
+                        name for name in os.listdir(current) if not _NO_DATA.fullmatch(name)
+                    )
+                    waiting += [os_path.join(current, name) for name in names]
         except (FileNotFoundError, NotADirectoryError, ValueError):
             continue
         except OSError as error:
-            found[one] = b"error %d" % (error.errno or 0)
+            found[current] = b"error %d" % (error.errno or 0)
         else:
-            if one == path and _is_stream(status):
+            if current == path and _is_stream(status):
                 raise NoValidator(f"the stream {path} cannot be checked without consuming it")
         if len(found) + len(regular) + len(waiting) > MAX_FILES:
             raise SerializationError(
@@ -136,11 +147,11 @@ def _is_stream(status: os.stat_result) -> bool:
 
 
 def side_files(path: str) -> list[str]:
-    """The files that a reader of this one may also read."""
+    """Return the companions that may be read with a file, such as a database's write-ahead log."""
     stem, suffix = os_path.splitext(path)
     if suffix in _COMPANIONS:
-        return [stem + one for one in _COMPANIONS[suffix]]
-    return [] if suffix in _SINGLE else [path + one for one in _LOGS]
+        return [stem + ending for ending in _COMPANIONS[suffix]]
+    return [] if suffix in _SINGLE else [path + ending for ending in _LOGS]
 
 
 def status_of(path: str) -> os.stat_result | None:
@@ -151,7 +162,11 @@ def status_of(path: str) -> os.stat_result | None:
 
 
 def states(paths: Iterable[str]) -> dict[str, bytes]:
-    """The hash of the file at each path, or `ABSENT`. `NoValidator` as in `hashes`."""
+    """Return the hash of the file at each path, or `DIRECTORY` or `ABSENT`.
+
+    Raises:
+        NoValidator: A file cannot be hashed.
+    """
     found: dict[str, bytes] = {}
     regular: dict[str, os.stat_result] = {}
     for path in paths:
@@ -169,7 +184,7 @@ def states(paths: Iterable[str]) -> dict[str, bytes]:
 
 
 def outline(path: str) -> bytes:
-    """What stands for the contents of a file that is not worth hashing."""
+    """Hash a file's size and modification time, in place of contents too costly to hash."""
     status = status_of(path)
     return digest_of([status.st_size, status.st_mtime_ns]) if status else ABSENT
 
@@ -189,7 +204,7 @@ class Listing(NamedTuple):
 
     @classmethod
     def of(cls, pattern: str, start: str) -> Listing:
-        """For a pattern that may begin with directories, and is relative to ``start``."""
+        """Split a glob that is relative to ``start`` into its fixed directory and the rest."""
         directory, rest = os_path.split(pattern)
         while glob.has_magic(directory):
             directory, last = os_path.split(directory)
@@ -197,7 +212,7 @@ class Listing(NamedTuple):
         return cls(os_path.normpath(os_path.join(start, directory)), rest)
 
     def names(self) -> list[str]:
-        """At most `MAX_FILES`, without the hidden ones."""
+        """Return the matching names in order: at most `MAX_FILES`, and no hidden ones."""
         return sorted(islice(self._matches(), MAX_FILES))
 
     def _matches(self) -> Iterator[str]:
@@ -211,8 +226,10 @@ class Listing(NamedTuple):
         return [os_path.join(self.directory, name) for name in self.names()]
 
     def files(self) -> Iterator[str]:
-        """Yield the paths that are files, in any order. Unlike `glob`, read only as much of the
-        directory as the caller takes."""
+        """Yield the matching paths that are files, in any order.
+
+        Unlike `glob`, read only as much of the directory as the caller takes.
+        """
         if "/" in self.pattern:
             paths = (os_path.join(self.directory, name) for name in self._matches())
             yield from filter(os_path.isfile, paths)
@@ -248,8 +265,10 @@ class RealPaths(dict[str, str]):
 
 
 def is_searchable(directory: str) -> bool:
-    """Whether at most `MAX_FILES` names are below it. Like `glob`, this follows links, and skips
-    what is hidden."""
+    """Return whether a directory tree has at most `MAX_FILES` entries.
+
+    Like `glob`, this follows links, and skips what is hidden.
+    """
     count = 0
     for _, directories, names in os.walk(directory, followlinks=True):
         directories[:] = [name for name in directories if not name.startswith(".")]
@@ -260,13 +279,16 @@ def is_searchable(directory: str) -> bool:
 
 
 def changed_at_ns(path: str, status: os.stat_result) -> int:
-    """The Unix time of a file's last change. Of a database's log only writes count: under root,
-    SQLite sets the log's owner whenever it opens it, even to read."""
+    """Return the Unix time of a file's last change.
+
+    For a database's log, changes of metadata are ignored: under root, SQLite sets the log's owner
+    whenever it opens the log, even to read.
+    """
     return status.st_mtime_ns if path.endswith(_LOGS) else status.st_ctime_ns
 
 
 def working_directory() -> str:
-    """Empty if it has been deleted."""
+    """Return the working directory; empty if it has been deleted."""
     try:
         return slashed(os.getcwd())
     except OSError:
@@ -285,8 +307,12 @@ def is_of_system(path: str) -> bool:
 
 
 def is_of_libraries(path: str, directory: str) -> bool:
-    """Whether this is where libraries keep their code, settings and downloads. ``directory``: the
-    working directory, which may itself lie in such a place."""
+    """Return whether a path is where libraries keep their code, settings and downloads.
+
+    Args:
+        path: An absolute path.
+        directory: The working directory, which is the user's even if it lies in such a place.
+    """
     hidden = os_path.expanduser("~/.")
     is_at_work = directory.startswith(hidden) and path.startswith(f"{directory}/")
     is_users = is_at_work or is_in_adopted_package(path)

@@ -32,12 +32,14 @@ from .files import EXISTENCE_TESTS, MAX_FILES, Listing, is_searchable
 MAX_SEARCHED: Final = 1000  # items of a value that may be names, and places that may be directories
 MIN_SECRET_CHARS: Final = 8  # a shorter secret may be a part of a name by chance
 MAX_CLIMB: Final = 4  # directories above a path in which a name is sought
-MAX_GUESSED: Final = 100  # matches of a helper's f-string; of more, the call's arguments choose
+# If a helper's f-string matches more files, the call's arguments are filled in to narrow it.
+MAX_GUESSED: Final = 100
 
 _NAMELESS = (float, int, bool, type(None))
 _FRAMES = (".csv", ".tsv", ".parquet", ".arrow", ".feather", ".ipc", ".ndjson", ".jsonl", ".h5")
 _WEIGHTS = (".safetensors", ".onnx", ".ubj", ".model", ".gguf")
-# The files that count in a directory that is named as a whole, if one of these libraries is loaded.
+# If one of these libraries is loaded, files with these suffixes are inputs when a call names only
+# their directory.
 _NATIVE_READERS = {
     ("polars", "pyarrow", "duckdb", "pyspark"): (*_FRAMES, ".pq", ".orc", ".gz", ".zst"),
     ("polars", "duckdb", "pyspark"): (".json", ".xlsx", ".avro", ".duckdb"),
@@ -52,16 +54,16 @@ _READER = lazy_pattern(
     r"(read|scan|load|open)_\w+|imread|sql|execute|File|\w*[dD]ataset|from_pretrained|parquet"
     r"|Sentence\w+" + _WORKERS
 )
-_VERBS = frozenset(
-    ("read", "load", "open", "parse")
-)  # only beside a pattern do these mean a reader
+# These common names suggest a native reader only if the code also has a file pattern.
+_VERBS = frozenset(("read", "load", "open", "parse"))
 _WRITER = lazy_pattern(
     r"(im)?write\w*|\w*Writer|(sink|save|dump|export)\w*|COPY|copy\w+|create_\w+|download\w*"
     r"|to_(csv|json|excel|pickle|parquet|file|hdf|netcdf|feather|zarr|disk|raster)" + _WORKERS
 )
 _OF_DIRECTORY = frozenset(("cwd", "getcwd", "abspath", "realpath", "resolve", "absolute"))
 _OF_PARENT = frozenset(("parent", "parents", "dirname"))
-_OF_PATHLIB = frozenset(("read_text", "read_bytes", "write_text", "write_bytes"))  # these are seen
+# These methods open files through Python, so they need no guess.
+_OF_PATHLIB = frozenset(("read_text", "read_bytes", "write_text", "write_bytes"))
 _FAILED_READ = lazy_pattern(r"(FileNotFound|OS|\w*IO|)Error|(IO|Base|)Exception")
 _PLAIN_PATH = lazy_pattern(r"[\w./@-]+")
 _USUAL_SUFFIXES = (
@@ -77,23 +79,27 @@ _FIELD = lazy_pattern(rf"\{{(?:{PARAMETER}(\w+):)?([^{{}}]*)\}}|%\d*[sd]")
 
 
 def strings_in(value: Any) -> list[str]:
-    """The strings and paths in a value that may name files, as in a list or a configuration."""
+    """Return the strings and paths in a value, such as a list or a configuration object.
+
+    The search ends after `MAX_SEARCHED` items. A lone integer is returned as text, since it may be
+    part of a file's name.
+    """
     if type(value) is str:  # it may be a directory, or a part of a name
         return [value]
     if type(value) is int and abs(value) < 2**64:
         return [str(value)]
     found = [value]
-    for one in found:  # it grows
+    for item in found:  # the list grows during the loop
         if len(found) >= MAX_SEARCHED:
             break
-        if type(one) is not str and type(one) not in _NAMELESS:
-            found += islice(_held_by(one), MAX_SEARCHED - len(found))
-    texts = [_text_of(one) for one in found if type(one) not in _NAMELESS]
+        if type(item) is not str and type(item) not in _NAMELESS:
+            found += islice(_held_by(item), MAX_SEARCHED - len(found))
+    texts = [_text_of(item) for item in found if type(item) not in _NAMELESS]
     return [text for text in texts if 0 < len(text) <= MAX_NAME_CHARS]
 
 
 def _held_by(value: Any) -> Iterable[Any]:
-    """This runs no code of a subclass."""
+    """Return the members of a container or record, without running any code of a subclass."""
     kind = type(value)
     if issubclass(kind, dict):
         keys = list(islice(dict.keys(value), MAX_SEARCHED))
@@ -112,22 +118,22 @@ def _held_by(value: Any) -> Iterable[Any]:
 
 
 def _text_of(value: Any) -> str:
-    """Empty for anything but a string or a path."""
+    """Return the text of a string or a path; empty for any other value."""
     if issubclass(type(value), str):
         return str.__str__(value)
     return str(value) if issubclass(type(value), PurePath) else ""
 
 
 def names_of_item(item: Any) -> list[str]:
-    """What the files that belong to one item of a batch may be called."""
-    return [os_path.basename(one) for one in strings_in(item)]
+    """Return the names by which one item of a batch may refer to its files."""
+    return [os_path.basename(text) for text in strings_in(item)]
 
 
 def names_of_file(path: str) -> set[str]:
-    """Those of `names_of_item` that may mean this file."""
+    """Return the names by which an item may refer to a file: name, stem and final number."""
     name = os_path.basename(path)
     stem = name.partition(".")[0]
-    return {name, stem, *(str(int(one)) for one in re.findall(r"[0-9]+$", stem))}
+    return {name, stem, *(str(int(digits)) for digits in re.findall(r"[0-9]+$", stem))}
 
 
 def _is_record(kind: type) -> bool:
@@ -146,8 +152,8 @@ class Guess(NamedTuple):
     """The files that one string stands for.
 
     Attributes:
-        listings: What would name more files, if there were more.
-        absent: If there are no files, where one would be.
+        listings: The directory listings to check at a hit, so that new files are noticed.
+        absent: If no file was found, the paths at which one was sought.
         sampled: If there are more than `MAX_GUESSED` files, the patterns that match them all.
             ``files`` then has only some, so that a miss need not list a large directory.
     """
@@ -165,13 +171,14 @@ class Guess(NamedTuple):
 
 
 class Names:
-    """What the text of one call says about files.
+    """The strings in one call's code, variables and arguments, and the files that they may name.
 
     Attributes:
-        words: The attributes and globals that its code uses.
-        texts: All its strings.
-        given: The strings in its arguments and environment variables.
-        unsearched: The directories that they name, and that were too large for a guess.
+        words: The names of the attributes and globals that the code uses.
+        texts: All the strings.
+        given: The strings in the arguments, and in the environment variables that the call has
+            read.
+        unsearched: The named directories that were too large to search.
     """
 
     def __init__(
@@ -211,6 +218,7 @@ class Names:
 
     @cached_property
     def may_read(self) -> bool:
+        """Whether the code names a function that may read files natively or in another process."""
         return any(map(_READER().fullmatch, self.words))
 
     @cached_property
@@ -242,14 +250,16 @@ class Names:
 
     @cached_property
     def _starts_of_patterns(self) -> tuple[str, ...]:
-        """The absolute directories with which its f-strings and wildcard patterns begin."""
+        """The absolute directories with which the code's f-strings and glob patterns begin."""
         pieces = (re.split(r"[{*%]", _expanded(text)) for text in self._written if "/" in text)
         starts = (os_path.dirname(head) for head, *rest in pieces if rest and os_path.isabs(head))
         return tuple(f"{start}/" for start in starts if is_specific(start))
 
     def directory_above(self, path: str) -> str:
-        """The nearest named directory that is or holds this absolute path, with a final slash.
-        Empty if there is none."""
+        """Return the nearest directory that the call names and that is or holds an absolute path.
+
+        The result has a final slash. It is empty if there is no such directory.
+        """
         return max(filter(f"{path}/".startswith, self._starts), default="")
 
     def spells_out(self, path: str) -> bool:
@@ -316,15 +326,19 @@ class Names:
 
     @cached_property
     def _starts(self) -> tuple[str, ...]:
-        return tuple(f"{os_path.abspath(one)}/" for one in self.directories)
+        return tuple(f"{os_path.abspath(directory)}/" for directory in self.directories)
 
     # --- directories ----------------------------------------------------------------------------
 
     @cached_property
     def places(self) -> list[str]:
-        """Where a name may be: the working directory, a `Path`, and what strings add to those."""
+        """The directories in which to look for a relative file name.
+
+        These are the working directory (first, as ""), the call's `Path` objects, and the
+        subdirectories that the call's strings name.
+        """
         found = dict.fromkeys(["", *filter(os_path.isdir, self._paths[:MAX_SEARCHED])])
-        steps = sorted((one for one in self.texts if _may_be_directory(one)), key=self._rank)
+        steps = sorted((text for text in self.texts if _may_be_directory(text)), key=self._rank)
         newest = list(found)
         if self._outer_places:
             in_code = filter(self._written.__contains__, steps)
@@ -360,12 +374,14 @@ class Names:
 
     @cached_property
     def directories(self) -> list[str]:
-        """The places but those that hold the program, which all paths begin with, and the one that
-        all programs share."""
+        """The `places`, without those that hold the program, the home or the temporary files.
+
+        Nearly all paths begin with one of those, so naming them says nothing.
+        """
         return list(filter(is_specific, self.places[1:]))
 
     def can_search(self, directory: str) -> bool:
-        """Whether a guess may go through everything below it, as each hit then does."""
+        """Return whether a directory tree is small enough to scan at each hit. Note it if not."""
         if is_searchable(directory):
             return True
         if directory != os.curdir:
@@ -375,9 +391,13 @@ class Names:
     # --- files ----------------------------------------------------------------------------------
 
     def guesses(self, commands: Iterable[str], expanded: Iterable[Listing]) -> Iterator[Guess]:
-        """``commands``: the arguments of the programs that the run has started. ``expanded``: the
-        patterns that Python has expanded, which need no guess."""
-        self._expanded = [f"{one.directory}/{one.pattern}" for one in expanded]
+        """Yield a guess for each string of the call that may name files.
+
+        Args:
+            commands: The arguments of the programs that the run has started.
+            expanded: The glob patterns that Python has expanded, which need no guess.
+        """
+        self._expanded = [f"{listing.directory}/{listing.pattern}" for listing in expanded]
         if self._paths:
             yield Guess(Extent.ONE, [], absent=list(filterfalse(os_path.exists, self._paths)))
         for word in sorted(commands):
@@ -391,12 +411,13 @@ class Names:
         for text in sorted(self._written):
             if may_name_file(text):
                 yield self._guess(text)
-        yield from map(_of_long_list, self._arguments.values()) if self._may_open else ()
+        if self._may_open:
+            yield from map(_of_long_list, self._arguments.values())
 
     def _with_suffixes(self) -> Iterator[str]:
-        """Names that are joined with ``+``."""
+        """Return the file names that the code may build as in ``"data/" + argument + ".csv"``."""
         suffixes = sorted(filter(_SUFFIX().fullmatch, self._written))
-        starts = ["", *sorted(one for one in self._written if "/" in one and " " not in one)]
+        starts = ["", *sorted(text for text in self._written if "/" in text and " " not in text)]
         return map("".join, islice(product(starts, sorted(self.given), suffixes), MAX_SEARCHED))
 
     def _guess(self, text: str) -> Guess:
@@ -421,14 +442,14 @@ class Names:
         return "{}"
 
     def _partly(self, template: str) -> Guess:
-        """``template``: a name with ``{}`` for what is unknown."""
+        """Guess the files for a name that may have wildcards, or ``{}`` for unknown parts."""
         # An unknown start is one of the places. A named one spares us searching the whole project.
         if template.startswith("{}/**") and (named := self._partly(template[2:])).files:
             return named
         template = template.removeprefix("{}/")
         if "{}" not in template and "*" not in template:
             return self._exactly(template)
-        is_expanded = any(one.endswith(template) for one in self._expanded)
+        is_expanded = any(pattern.endswith(template) for pattern in self._expanded)
         if is_expanded or not self._may_open or not re.search(r"\w", template):
             return Guess(Extent.SOME, [])
         if "{}" in template:
@@ -463,7 +484,7 @@ class Names:
 
     def _matching(self, pattern: str) -> Guess:
         found = {listing: listing.paths() for listing in self._listings(pattern)}
-        listings = [one for one, paths in found.items() if paths]
+        listings = [listing for listing, paths in found.items() if paths]
         if not listings and self.survives_failed_read:
             listings = list(found)
         paths = filter(os_path.isfile, chain.from_iterable(found.values()))
@@ -484,14 +505,15 @@ class Names:
         if name.startswith(self._logins) or _URL_OR_DOCUMENT().search(rest):
             return True
         return any(
-            one in rest if len(one) >= MIN_SECRET_CHARS else one == rest for one in self._secrets
+            secret in rest if len(secret) >= MIN_SECRET_CHARS else secret == rest
+            for secret in self._secrets
         )
 
     @cached_property
     def _logins(self) -> tuple[str, ...]:
-        """Its strings that have the form of a credential."""
+        """The call's strings that have the form of a credential."""
         found = filter(environment.may_be_credential, self.texts)
-        return tuple(os_path.normpath(one) for one in found if not _is_clearly_path(one))
+        return tuple(os_path.normpath(text) for text in found if not _is_clearly_path(text))
 
     @cached_property
     def _secrets(self) -> set[str]:
@@ -500,15 +522,18 @@ class Names:
             named += islice(value.items(), MAX_SEARCHED) if type(value) is dict else ()
         texts = ((_text_of(name), _text_of(value)) for name, value in named)
         found = [text for name, text in texts if is_secret(name, text)]
-        return {os_path.normpath(one).lstrip("/") for one in found if not _is_clearly_path(one)}
+        return {os_path.normpath(text).lstrip("/") for text in found if not _is_clearly_path(text)}
 
     def variables(self) -> list[str]:
-        """The words in its strings that may be environment variables."""
+        """Return the upper-case words in the call's strings, which may be environment variables."""
         return sorted({name for text in self.texts for name in _VARIABLE().findall(text)})
 
     def spellings(self) -> set[str]:
-        """Its strings and paths, and what its arguments make of its f-strings and suffixes. ``{}``
-        stands for what is unknown."""
+        """Return the call's strings and paths, and the names that it may build from them.
+
+        Arguments are filled into f-strings, and joined with suffixes. ``{}`` stands for an unknown
+        part.
+        """
         templates = sorted(filter(_FIELD().search, self._written))
         filled = (
             _FIELD().sub("{}", template).replace("{}", text)
@@ -519,25 +544,32 @@ class Names:
             *self._paths,
             *self._with_suffixes(),
             *filled,
-            *(_FIELD().sub(how, one) for one in templates for how in ("{}", self._filled)),
-            *("{}" + one for one in self._written if _SUFFIX().fullmatch(one)),
+            *(
+                _FIELD().sub(how, template)
+                for template in templates
+                for how in ("{}", self._filled)
+            ),
+            *("{}" + text for text in self._written if _SUFFIX().fullmatch(text)),
         }
 
     def fixed_starts(self, project: str) -> tuple[str, ...]:
-        """The absolute paths that the key spells out, and that are thus the same for everybody. It
-        holds the paths in variables relative to the ``project``."""
-        movable = {one for one in self._paths if project and f"{one}/".startswith(project)}
+        """Return the absolute paths that are literally in the key, and so the same for everybody.
+
+        `Path` objects inside the ``project`` are excluded, since the key holds them in relative
+        form.
+        """
+        movable = {path for path in self._paths if project and f"{path}/".startswith(project)}
         texts = {*self.texts, *self._paths} - movable
         starts = (re.split(r"[{*]", text)[0] for text in texts if os_path.isabs(text))
-        return tuple(one for one in starts if one.count("/") > 1)
+        return tuple(start for start in starts if start.count("/") > 1)
 
     def has_start_in(self, project: str) -> bool:
-        """Whether its code has an absolute path in the project from which to build others."""
-        has_path = any(f"{one}/".startswith(project) for one in self._paths)
+        """Return whether the code has an absolute path in the project to build others from."""
+        has_path = any(f"{path}/".startswith(project) for path in self._paths)
         return has_path or not _OF_DIRECTORY.isdisjoint(self.words)
 
     def first_segments(self) -> set[str]:
-        """What its relative paths may begin with."""
+        """Return the first components of the call's relative paths."""
         paths = map(os_path.normpath, (*self.texts, *self._paths))
         return {path.partition("/")[0] for path in paths} - {"", ".."}
 
@@ -562,7 +594,7 @@ def uses_files(words: Iterable[str]) -> bool:
 
 
 def _of_long_list(value: Any) -> Guess:
-    """`strings_in` sees only its start, which tells whether it is a list of files."""
+    """Guess the files in a list that is too long for `strings_in`, if its first item is a file."""
     is_long = type(value) in (list, tuple) and len(value) >= MAX_SEARCHED
     if not (is_long and os_path.isfile(_text_of(value[0]))):
         return Guess(Extent.SOME, [])
@@ -574,7 +606,7 @@ def is_table(path: str) -> bool:
 
 
 def read_natively(paths: Iterable[str], *, only_weights: bool = False) -> dict[str, list[str]]:
-    """Those of these files that a loaded library would open unseen, by their suffix."""
+    """Return the files that a loaded library would open in native code, grouped by suffix."""
     loaded = (ends for names, ends in _NATIVE_READERS.items() if any(map(sys.modules.get, names)))
     suffixes = set(_WEIGHTS if only_weights else chain.from_iterable(loaded))
     found: dict[str, list[str]] = {}
@@ -585,7 +617,7 @@ def read_natively(paths: Iterable[str], *, only_weights: bool = False) -> dict[s
 
 
 def _is_clearly_path(text: str) -> bool:
-    """Whether its directory exists or its form is a file's, so that it is no credential."""
+    """Return whether a text has a usual file name or an existing directory, unlike a secret."""
     path = _expanded(text)
     return has_usual_name(path) or os_path.isdir(os_path.dirname(path).rstrip("/"))
 
@@ -595,7 +627,7 @@ def has_usual_name(text: str) -> bool:
 
 
 def _missing_part(path: str) -> str:
-    """What follows the last directory that exists."""
+    """Return the part of a path that follows its last existing directory."""
     directory = os_path.dirname(path)
     while directory != os_path.dirname(directory) and not os_path.isdir(directory):
         directory = os_path.dirname(directory)
@@ -612,6 +644,7 @@ def _may_be_directory(text: str) -> bool:
 
 
 def _with_quoted(texts: Collection[str]) -> set[str]:
-    found = {one for one in texts if len(one) <= MAX_NAME_CHARS}
-    found.update(*(_QUOTED().findall(one[: 64 * MAX_NAME_CHARS]) for one in texts))
-    return {slashed(one.removeprefix("file://")) for one in found if "\0" not in one}
+    """Return the texts as possible paths, plus the quoted strings in them, as in an SQL query."""
+    found = {text for text in texts if len(text) <= MAX_NAME_CHARS}
+    found.update(*(_QUOTED().findall(text[: 64 * MAX_NAME_CHARS]) for text in texts))
+    return {slashed(text.removeprefix("file://")) for text in found if "\0" not in text}

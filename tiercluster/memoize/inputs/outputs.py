@@ -15,8 +15,8 @@ from tiercluster.platforms.paths import os_path, slashed
 
 from .files import working_directory
 
-MAX_NAMES: Final = 10_000  # of a result's strings, so many are looked up
-MAX_ENTRIES: Final = 10_000  # that are looked at below the directories which a result names
+MAX_NAMES: Final = 10_000  # strings of a result that are looked up as paths
+MAX_ENTRIES: Final = 10_000  # entries that are examined below the directories that a result names
 
 
 def _entries_below(directories: Iterable[str]) -> Iterator[str]:

@@ -38,7 +38,8 @@ from .outputs import named_outputs
 from .traces import HASHED, STATE_BYTES, Input, Kind, Root, Surroundings, settings_digest
 from .watching import Read, Reader, Watch
 
-MAX_HASHED_BYTES: Final = 2**30  # of files that were only maybe read; more count by their outlines
+# If the files of one uncertain guess are larger in total, only their sizes and times are checked.
+MAX_HASHED_BYTES: Final = 2**30
 
 _ENVIRONMENT = frozenset(("environ", "getenv"))
 
@@ -47,8 +48,10 @@ class File(NamedTuple):
     """A file that is an input.
 
     Attributes:
-        also: The states that will do besides the present one.
-        guess: The number of the guess that it is from, if that may mean only some of its files.
+        name: The path as the run has spelled it.
+        also: Further states in which the result is valid, besides the present one.
+        guess: The number of the `Extent.SOME` guess that has found the file; otherwise 0.
+        kind: Which aspect of the file is checked.
         pattern: As in `Input`.
     """
 
@@ -70,7 +73,15 @@ class Recording:
         keyed: Collection[str],
         began_ns: int,
     ) -> None:
-        """``keyed``: the paths that are in the call's key. ``began_ns``: a Unix time."""
+        """Prepare to work out the inputs of a run.
+
+        Args:
+            watch: What Python was seen to use during the run.
+            names: The call's strings, from which unseen reads are guessed.
+            surroundings: The function's checkout and options.
+            keyed: The paths that the call's key already covers.
+            began_ns: The Unix time at which the run began.
+        """
         self._watch = watch
         self._names = names
         self._surroundings = surroundings
@@ -90,8 +101,18 @@ class Recording:
         self._files: dict[str, File] = {}
 
     def inputs(self, result: Any, items: Sequence[Any]) -> list[tuple[Input, ...]]:
-        """Those of the result, or of each of the ``items`` of a batch. SerializationError if one
-        has changed while the function ran, or cannot be checked."""
+        """Return the run's inputs with their states. This reads files.
+
+        Args:
+            result: What the function has returned, which may name output files.
+            items: The items of a batch; empty for a single call.
+
+        Returns:
+            One tuple for each item, or a single tuple for a single call.
+
+        Raises:
+            SerializationError: An input has changed during the run, or cannot be checked.
+        """
         try:
             return self._inputs(result, items)
         except (OSError, ValueError) as error:  # as without a working directory
@@ -112,11 +133,11 @@ class Recording:
         ]
 
     def seen(self) -> dict[str, bytes]:
-        """The state of each file and variable that the run has read itself."""
+        """Return the state of each file and environment variable that the run was seen to read."""
         return {thing: state for thing, state in self._all_states() if self._is_seen(thing)}
 
     def guessed(self) -> dict[str, bytes]:
-        """The same for those that its code only names."""
+        """Return the state of each input that the call names, but was not seen to read."""
         return {thing: state for thing, state in self._all_states() if not self._is_seen(thing)}
 
     def secrets(self) -> dict[str, str]:
@@ -139,24 +160,30 @@ class Recording:
         return thing in self._watch.read or thing in self._watch.variables
 
     def _files_by_item(self, items: Sequence[Any]) -> list[list[str]]:
-        """If each item names some files, it needs none that only other items name, nor the rest of
-        a guess that has found them. Otherwise an edit would recompute the whole batch."""
+        """Return the real paths of the files that each item of a batch depends on.
+
+        If every item names some files, an item does not depend on the files that only other items
+        name, nor on the rest of a guess that has found those. Without this, an edit of one file
+        would recompute the whole batch.
+        """
         by_name = defaultdict[str, set[str]](set)
-        for path, file in self._files.items() if items else ():
+        if not items:
+            return [sorted(self._files)]
+        for path, file in self._files.items():
             if not self._names.is_in_code(file.name):
                 for name in names_of_file(file.name):
                     by_name[name].add(path)
         owned = []
         if by_name:
             owned = [
-                {path for name in names_of_item(one) for path in by_name[name]} for one in items
+                {path for name in names_of_item(item) for path in by_name[name]} for item in items
             ]
         if not (owned and all(owned)):
-            return [sorted(self._files)] * max(len(items), 1)
+            return [sorted(self._files)] * len(items)
         named = set[str]().union(*owned)
         guesses = {self._files[path].guess for path in named} - {0}
         shared = {path for path, file in self._files.items() if file.guess not in guesses} - named
-        return [sorted(shared | one) for one in owned]
+        return [sorted(shared | paths) for paths in owned]
 
     def _collect(self, result: Any) -> None:
         self._altered = dict(self._changes_in_trees())
@@ -169,7 +196,7 @@ class Recording:
         self._add_outputs(result)
         self._add_trees()
         self._add_present()
-        hashed = (self._absolute(one.name) for one in self._files.values() if one.kind in HASHED)
+        hashed = (self._absolute(file.name) for file in self._files.values() if file.kind in HASHED)
         self._states = files.states(hashed)
         for file in self._files.values():
             if file.kind not in HASHED:
@@ -325,6 +352,7 @@ class Recording:
             yield from (os_path.join(listing.directory, name) for name in names)
 
     def _is_near(self, path: str) -> bool:
+        """Return whether a path is in the working directory or in the project."""
         return path.startswith((f"{self._watch.directory}/", self._surroundings.project or "\0"))
 
     def _add_side_files(self, file: File) -> None:
@@ -362,7 +390,10 @@ class Recording:
                 self._listings[listing] = names
 
     def _is_given_to_library(self, listing: Listing, directory: str) -> bool:
-        """Not if the library writes there: it may be looking for the next free number."""
+        """Return whether a directory that a library has listed is an input that the call names.
+
+        It is not if the run writes there: the library may be looking for the next free number.
+        """
         own = (*self._watch.written, *self._watch.made)
         is_named = self._names.covers(self._absolute(listing.directory))
         return is_named and not any(path.startswith(f"{directory}/") for path in own)
@@ -371,19 +402,25 @@ class Recording:
 
     def _add_guesses(self) -> None:
         listed = [
-            one for one, seen in list(self._watch.listings.items()) if seen.reader is Reader.USER
+            listing
+            for listing, seen in list(self._watch.listings.items())
+            if seen.reader is Reader.USER
         ]
         words = [word for word in list(self._watch.commands) if not files.is_of_system(word)]
         guesses = list(self._names.guesses(words, listed))
         exact = {
-            self._real(path) for one in guesses if one.extent is Extent.ONE for path in one.files
+            self._real(path)
+            for guess in guesses
+            if guess.extent is Extent.ONE
+            for path in guess.files
         }
         for directory in self._named_as_a_whole(guesses, listed):
             guesses += self._guesses_in(directory, has_found=bool(exact))
         if self._names.may_read:
             for listing in listed:
                 guesses += (
-                    Guess(Extent.SOME, one) for one in read_natively(listing.paths()).values()
+                    Guess(Extent.SOME, of_suffix)
+                    for of_suffix in read_natively(listing.paths()).values()
                 )
         for guess in guesses:
             self._named_absent += guess.absent
@@ -406,27 +443,30 @@ class Recording:
         return self._is_explained(Extent.SOME, opened, exact)
 
     def _add_beside_output(self, paths: Mapping[str, str]) -> None:
-        """One f-string may serve both ``load("sales")`` and ``save("totals")``."""
+        """Add the files that the call names by their stems, from a pattern that matches an output.
+
+        One f-string may serve both ``load("sales")`` and ``save("totals")``.
+        """
         named = {path: name for path, name in paths.items() if self._names.spells_stem(name)}
         self._add_guess(Guess(Extent.ONE, list(named.values())), named)
 
     def _named_as_a_whole(self, guesses: list[Guess], listed: list[Listing]) -> list[str]:
-        """The directories to which the code adds no name of its own."""
+        """Return the directories that the call names without naming anything inside them."""
         if not (self._names.may_read or self._watch.commands):
             return []
-        real = {one: self._real(one) for one in self._names.directories}
+        real = {directory: self._real(directory) for directory in self._names.directories}
         if not real:
             return []
-        known = [self._real(path) for one in guesses for path in one.files]
+        known = [self._real(path) for guess in guesses for path in guess.files]
         known += (
             path for path, read in list(self._watch.read.items()) if read.reader is Reader.USER
         )
-        known += (f"{self._real(one.directory)}/" for one in listed)
+        known += (f"{self._real(listing.directory)}/" for listing in listed)
         known += (*self._keyed, *real.values())
         return [
             directory
             for directory, path in real.items()
-            if self._counts(path) and not any(one.startswith(f"{path}/") for one in known)
+            if self._counts(path) and not any(other.startswith(f"{path}/") for other in known)
         ]
 
     def _guesses_in(self, directory: str, *, has_found: bool) -> Iterator[Guess]:
@@ -455,24 +495,32 @@ class Recording:
             yield Guess(Extent.SOME, list(filter(os_path.isfile, paths)), [listing])
 
     def _is_explained(self, extent: Extent, paths: Set[str], exact: Set[str]) -> bool:
-        """Whether the string has meant a file that Python has opened, that is in the key, or that
-        the run has written. ``exact``: the files that strings name in full."""
+        """Return whether a guess is needless, because its string refers to a file already known.
+
+        A file is known if Python has opened it, the key covers it, or the run has written it.
+
+        Args:
+            extent: The extent of the guess.
+            paths: The real paths of the guessed files.
+            exact: The files that strings name in full, which explain no pattern.
+        """
         if extent is Extent.ALL:
             return False
         meant = paths if extent is Extent.ONE else paths - exact
         return any(
-            one in self._watch.read or one in self._keyed or self._is_output(one) for one in meant
+            path in self._watch.read or path in self._keyed or self._is_output(path)
+            for path in meant
         )
 
     def _add_guess(self, guess: Guess, paths: Mapping[str, str]) -> None:
-        """``paths``: the names of its files, by real path."""
+        """Add a guess's listings and files as inputs, given the files' names by real path."""
         for listing in guess.listings:
             if self._counts(self._real(listing.directory)):
                 self._listings.setdefault(listing, listing.names())
         found = File("")
         if guess.extent is Extent.SOME:
             self._guesses += 1
-            size_bytes = sum(one.st_size for one in map(files.status_of, paths) if one)
+            size_bytes = sum(status.st_size for status in map(files.status_of, paths) if status)
             kind = Kind.FILE if size_bytes <= MAX_HASHED_BYTES else Kind.OUTLINE
             found = File("", guess=self._guesses, kind=kind)
         for path, name in paths.items():
@@ -480,18 +528,25 @@ class Recording:
                 self._add_side_files(self._files.setdefault(path, found._replace(name=name)))
 
     def _counts(self, path: str) -> bool:
+        """Return whether a path may be an input: not in the key, new, untracked or the kernel's."""
         is_own = path in self._keyed or (self._is_made(path) and os_path.exists(path))
         return not (is_own or files.is_of_kernel(f"{path}/") or self._watch.leaves_out(path))
 
     def _is_output(self, path: str) -> bool:
-        """Native code writes unseen. Without a sign of that, a changed file is a changed input."""
+        """Return whether the run has written a file, or probably has through native code.
+
+        If nothing suggests that the code writes files, a changed file is taken for a changed input.
+        """
         if path in self._watch.written:
             return True
         may_write = self._names.may_write or bool(self._watch.commands)
         return may_write and path not in self._watch.read and self._has_changed(path)
 
     def _is_log(self, path: str) -> bool:
-        """Only the first call opens a log, but all of them name it."""
+        """Return whether a file seems to be a log, because this process has it open for writing.
+
+        Only the first call opens a log, but all calls name it.
+        """
         status = None if is_table(path) else files.status_of(path)
         return status is not None and (status.st_dev, status.st_ino) in self._open_for_writing
 
@@ -611,19 +666,22 @@ class Recording:
                 )
         if self._watch.copied is not None:
             now = self._surroundings.settings()
-            earlier = now | {one: old for one, old in self._watch.replaced.items() if one in now}
+            earlier = now | {name: old for name, old in self._watch.replaced.items() if name in now}
             before = {name: value for name, value in earlier.items() if value is not None}
             yield _input(Kind.SETTINGS, Root.NONE, "", "", map(settings_digest, (now, before)))
 
     @cached_property
     def _variables(self) -> dict[str, str | None]:
-        """Those that the user's code has read, and those that it names: a library, a worker, or a
-        helper that remembers its result may have read them in its place."""
+        """The values of the environment variables that the user's code has read or names.
+
+        A variable that is only named may have been read by a library, a worker, or a helper that
+        caches its result.
+        """
         seen = dict(self._watch.variables)
         found = {
-            name: one.value
-            for name, one in seen.items()
-            if one.reader is Reader.USER or environment.selects_service(name)
+            name: variable.value
+            for name, variable in seen.items()
+            if variable.reader is Reader.USER or environment.selects_service(name)
             if name not in environment.OF_TEMPFILE
         }
         uses_any = not _ENVIRONMENT.isdisjoint(self._names.words)
@@ -634,16 +692,19 @@ class Recording:
                 elif uses_any and name in self._names.texts and environment.may_be_named(name):
                     found[name] = os.environ.get(name)
         return {
-            name: one for name, one in found.items() if not self._watch.leaves_out(f"env:{name}")
+            name: value
+            for name, value in found.items()
+            if not self._watch.leaves_out(f"env:{name}")
         }
 
     def _located(
         self, kind: Kind, name: str, pattern: str, state: bytes, also: Sequence[bytes]
     ) -> Iterator[Input]:
-        """The input at the places where another run would look for it, maybe in another checkout.
+        """Yield an input for each place where a run in another checkout would look for a path.
 
         Libraries make paths absolute, so one below the working directory may have been relative.
-        It is then checked in both places, and need not exist in the less likely one."""
+        It is then checked in both places, and need not exist in the less likely one.
+        """
         strict = [state, *also]
         lenient = [*strict, digest_of([]) if kind is Kind.LISTING else ABSENT]
         root, rest = self._rooted(name)
@@ -714,5 +775,5 @@ def _is_still(listing: Listing, names: Sequence[str]) -> bool:
 
 
 def _input(kind: Kind, root: Root, name: str, pattern: str, states: Iterable[bytes]) -> Input:
-    distinct = tuple(dict.fromkeys(one[:STATE_BYTES] for one in states))
+    distinct = tuple(dict.fromkeys(state[:STATE_BYTES] for state in states))
     return Input(kind, root, os.fsencode(name), os.fsencode(pattern), distinct)

@@ -44,12 +44,12 @@ STATE_BYTES: Final = 8
 SIGNATURE_BYTES: Final = 16  # after the compressed trace; see `trust`
 MAX_TRACE_BYTES: Final = MAX_VALUE_BYTES // 2  # compressed and signed
 MAX_PLAIN_BYTES: Final = 16 * MAX_TRACE_BYTES
-MAX_ITEMS: Final = 2**22  # in its CBOR: an input has about seven
+MAX_ITEMS: Final = 2**22  # CBOR items in a trace; an input takes about seven
 MAX_CAVEATS: Final = 1000
 MAX_ADVISORIES: Final = 256
 MAX_KEPT: Final = 256  # traces that are kept in their parsed form
-MAX_KEPT_BYTES: Final = 2048  # of such a one
-SAMPLES: Final = 64  # of a large result, in which to search for a path
+MAX_KEPT_BYTES: Final = 2048  # a larger packed trace is parsed anew each time
+SAMPLES: Final = 64  # sections of a large result that are searched for a path
 SAMPLE_BYTES: Final = 16 * 1024
 
 
@@ -66,7 +66,7 @@ class Kind(StrEnum):
     VARIABLE = "environment variable"
     SETTINGS = "environment variables"  # see `environment.named_settings`
     CHECKOUT = "location of the checkout"  # the result holds a path that depends on it
-    UNTRACKED = "option untracked"  # a pattern in it that has left something out of this trace
+    UNTRACKED = "option untracked"  # a pattern of that option which has excluded an input
     PICKLED = "version of"  # Python, or a library whose objects are in the result's pickle
     LIBRARY = "library"  # this and the next are `advisories`
     SECRET = "secret"
@@ -91,11 +91,13 @@ class Input:
     """One thing that a result depends on.
 
     Attributes:
-        name: A path or a name, encoded like a file's.
-        pattern: That of a `Listing`, the patterns that a tree leaves out (one on each line),
+        kind: What is checked.
+        root: The directory that a path is relative to.
+        name: A path, or the name of a variable or library, encoded by `os.fsencode`.
+        pattern: The glob of a `Listing`, the patterns that a tree leaves out (one on each line),
             the distributions of a library, or the owner of a secret.
-        states: The beginnings of the hashes with which the result is still right.
-        version: That of a library, for messages.
+        states: The truncated hashes with which the result is still valid.
+        version: A library's version, for messages.
     """
 
     kind: Kind
@@ -170,7 +172,11 @@ class Trace:
                 raise ValueError(f"a {advisory.kind} is no advisory")
 
     def packed(self) -> bytes:
-        """Empty if there is nothing in it. SerializationError if it is too large."""
+        """Serialize and compress the trace. An empty trace gives empty bytes.
+
+        Raises:
+            SerializationError: The trace is too large to store.
+        """
         if not (self.inputs or self.caveats or self.advisories):
             return b""
         plain = codec.dumps(codec.to_plain(self))
@@ -184,7 +190,7 @@ class Trace:
 
 
 def unpacked(data: bytes) -> Trace | None:
-    """None if it is from another release, or forged."""
+    """Parse a packed trace; None if it is malformed or from another release."""
     return _kept(data) if len(data) <= MAX_KEPT_BYTES else _parsed(data)
 
 
@@ -206,13 +212,13 @@ def _extended(data: bytes, inputs: tuple[Input, ...], place: bytes) -> bytes:
 
 
 class Surroundings(NamedTuple):
-    """Where a function's inputs are, in this process.
+    """Locates and checks the inputs of a function's traces in this process.
 
     Attributes:
-        project: The directory of its checkout with a final slash, or empty.
-        untracked: That option of the function.
-        settings: Returns its `environment.named_settings`.
-        secret: Returns the present state of a secret, if that can be told.
+        project: The directory of the function's checkout with a final slash, or empty.
+        untracked: The patterns in the function's ``untracked`` option.
+        settings: Returns the function's `environment.named_settings`.
+        secret: Returns the present state of a secret, or None if that is unknown.
     """
 
     project: str
@@ -221,7 +227,7 @@ class Surroundings(NamedTuple):
     secret: Callable[[Input], bytes | None] = lambda _: None
 
     def place(self) -> bytes:
-        """Tells this host and these directories from those of a colleague."""
+        """Return a hash of the host, checkout and working directory, which tells writers apart."""
         directories = map(os.fsencode, (self.project, files.working_directory()))
         return digest_of([host_name(), *directories])[:STATE_BYTES]
 
@@ -238,7 +244,8 @@ class Surroundings(NamedTuple):
         """Add the location of the checkout to a packed trace, for a result that holds a path there.
 
         Keys and inputs have such paths in a relative form, but a colleague who got that result
-        would go on to use the files of this checkout."""
+        would go on to use the files of this checkout.
+        """
         return self.extended(data, (self.as_it_is(Input(Kind.CHECKOUT, Root.NONE, b"")),))
 
     def extended(self, data: bytes, inputs: tuple[Input, ...]) -> bytes:
@@ -247,7 +254,9 @@ class Surroundings(NamedTuple):
 
     def untracked_by(self, thing: str) -> str:
         """Return the ``untracked`` pattern that matches an absolute path or an `Input.option`."""
-        return min((one for one in self.untracked if self._matches(thing, one)), default="")
+        return min(
+            (pattern for pattern in self.untracked if self._matches(thing, pattern)), default=""
+        )
 
     def _matches(self, thing: str, pattern: str) -> bool:
         if thing.startswith("package:"):
@@ -257,7 +266,7 @@ class Surroundings(NamedTuple):
         if "/" not in slashed(pattern):
             return fnmatchcase(os_path.basename(thing), pattern)
         starts = (files.working_directory(), self.project or "/")
-        wholes = (os_path.join(glob.escape(one), os_path.expanduser(pattern)) for one in starts)
+        wholes = (os_path.join(glob.escape(start), os_path.expanduser(pattern)) for start in starts)
         return any(
             fnmatchcase(thing, whole) or fnmatchcase(thing, f"{whole}/*")
             for whole in map(os_path.normpath, wholes)
@@ -267,7 +276,7 @@ class Surroundings(NamedTuple):
         """Return the inputs that are not as the run has found them.
 
         Args:
-            inputs: Those of a trace.
+            inputs: The inputs of a trace.
             if_unknown: Whether an input that cannot be checked counts as changed.
         """
         return [
@@ -339,22 +348,24 @@ class Surroundings(NamedTuple):
         has_option = recorded.kind in (Kind.VARIABLE, Kind.SETTINGS, Kind.LIBRARY, Kind.SECRET)
         return has_option and bool(self.untracked_by(recorded.option))
 
-    def path_of(self, one: Input) -> str:
-        if one.root is Root.NONE:
-            return os.fsdecode(one.name)
-        return self.start_of(one.root) + os.fsdecode(one.name)
+    def path_of(self, recorded: Input) -> str:
+        if recorded.root is Root.NONE:
+            return os.fsdecode(recorded.name)
+        return self.start_of(recorded.root) + os.fsdecode(recorded.name)
 
     def start_of(self, root: Root) -> str:
         return self.project if root is Root.PROJECT else os_path.expanduser("~/")
 
-    def _listing(self, one: Input) -> Listing:
-        return Listing(self.path_of(one), os.fsdecode(one.pattern))
+    def _listing(self, recorded: Input) -> Listing:
+        return Listing(self.path_of(recorded), os.fsdecode(recorded.pattern))
 
     def pass_on(self, inputs: Sequence[Input]) -> None:
-        """Make these the inputs of the enclosing runs, too."""
-        for one in inputs if watching.is_watched() else ():
-            name = self.path_of(one)
-            match one.kind:
+        """Report these inputs to the cached functions that are running around this call."""
+        if not watching.is_watched():
+            return
+        for recorded in inputs:
+            name = self.path_of(recorded)
+            match recorded.kind:
                 case Kind.FILE | Kind.OUTLINE:
                     watching.note_files([name])
                 case Kind.OUTPUT:
@@ -368,10 +379,10 @@ class Surroundings(NamedTuple):
                         watch.note_present(name)
                 case Kind.TREE:
                     for watch in watching.watches_of_file(name):
-                        watch.note_tree(name, os.fsdecode(one.pattern).splitlines())
+                        watch.note_tree(name, os.fsdecode(recorded.pattern).splitlines())
                 case Kind.LISTING:
                     for watch in watching.watches_of_file(name):
-                        watch.note_listing(self._listing(one), Reader.USER)
+                        watch.note_listing(self._listing(recorded), Reader.USER)
                 case Kind.VARIABLE:
                     for watch in watching.watches_of_variable(name):
                         watch.note_variable(name, os.environ.get(name), Reader.USER)
@@ -380,7 +391,7 @@ class Surroundings(NamedTuple):
                 case Kind.CHECKOUT | Kind.UNTRACKED | Kind.PICKLED | Kind.LIBRARY | Kind.SECRET:
                     pass
                 case _:
-                    assert_never(one.kind)
+                    assert_never(recorded.kind)
 
 
 ANYWHERE: Final = Surroundings("", frozenset(), dict)  # without a checkout or options

@@ -50,7 +50,7 @@ MAX_WATCHED: Final = files.MAX_FILES  # things of each kind that are noted for o
 _MACHINERY = ("<frozen importlib", "/importlib/metadata/", "/linecache.py", "/zmq/auth/")
 _EVENT_LOOP = "/asyncio/events.py"  # the frames above this one say nothing about a task
 _METH_NOARGS = 4
-_LOOKUPS = ("get", "__contains__")  # the methods of a mapping that no copy uses
+_LOOKUPS = ("get", "__contains__")  # mapping methods that read one variable, never for a copy
 _GLOBS = ("glob", "rglob", "_iglob", "select_wildcard", "select_recursive_step")
 _RESOLVERS = ("realpath", "resolve")  # these give the same path whether or not a file is there
 
@@ -58,7 +58,7 @@ _settings: Recent[CodeType | str, frozenset[str]] = Recent(MAX_MODULES)  # see `
 
 
 class Reader(IntEnum):
-    """Whose code has asked for a thing, directly or through the standard library."""
+    """Whose code has used a file or variable, directly or through the standard library."""
 
     LIBRARY = 1
     USER = 2
@@ -80,6 +80,8 @@ class Read(NamedTuple):
 
 
 class Listed(NamedTuple):
+    """The names that a directory listing has found, and whose code has asked for it."""
+
     names: Sequence[str]
     reader: Reader
 
@@ -88,7 +90,7 @@ class Tree(NamedTuple):
     """A directory that was passed as a `Path`.
 
     Attributes:
-        stamps: Those of its files at that time.
+        stamps: The size and times of each file in it when it was passed, by path.
         outputs: Wildcard patterns for the files that other calls may write there.
     """
 
@@ -97,40 +99,47 @@ class Tree(NamedTuple):
 
 
 class Variable(NamedTuple):
+    """An environment variable's value (None if unset), and whose code has read it."""
+
     value: str | None
     reader: Reader
 
 
 class Watch:
-    """What one run has used. Files are known by their real paths.
+    """Collects the files, variables and programs that one run of a cached function uses.
+
+    Files are identified by their real paths. A *name* is a path as the run has spelled it.
 
     Attributes:
-        read: The files that it has read before it wrote them, if it did.
-        written: The files that it has written before it read them, if it did.
-        appended: Those in ``written`` whose old contents it has kept.
-        rewritten: Those in ``read`` that it has then written.
-        read_back: Those in ``written`` that it has then read, with their names.
-        absent: The names at which it has looked for a file or a directory, and found none.
-        present: The names at which the user's code has tested for one, and found it.
+        leaves_out: Tells whether an absolute path, or ``env:NAME``, is to be ignored.
+        directory: The working directory at the start of the run.
+        read: The files whose earlier contents the run has read.
+        written: The files that the run has written without reading their earlier contents.
+        appended: The files that were added to ``written`` without being truncated.
+        rewritten: The files in ``read`` that were written afterwards.
+        read_back: The files in ``written`` that were read afterwards, with their names.
+        absent: The names at which the run has looked for a file or a directory, and found none.
+        present: The names whose existence the user's code has tested, and that exist.
         links: The symbolic links that the user's code has resolved.
         outputs: The names of the files that inner cached calls have written, or would have.
-        trees: The directories that it may read as a whole, and that are not in its key.
-        made: The directories that it has created.
-        listings: What it has found in directories.
-        variables: The value of each variable when it was first read.
-        settled: For each variable, the highest reader whose further reads tell no run anything.
+        trees: The directories that the run may read as a whole, and that are not in its key.
+        made: The directories that the run has created.
+        listings: The directory listings and globs, with what they have found.
+        variables: The value of each environment variable when it was first read.
+        settled: For each variable, the `Reader` that this and all enclosing runs have recorded.
+            Further reads up to that rank are skipped, for speed.
         replaced: The value of each variable before the run first set it.
-        copied: None unless it has gone through all variables; then those not yet read in doing so.
-        commands: The arguments of the programs that it has run.
+        copied: None unless the run has iterated over the environment, as a copy does. Then the
+            variables whose values that iteration has not fetched yet.
+        commands: The arguments of the programs that the run has started.
         unpickled: The module and name of the classes and functions that pickles have referred to.
         imports: The modules that Python has begun to import.
-        advisories: Those of the cached results that it has used.
+        advisories: The libraries and secrets of the cached results that the run has used.
         is_incomplete: There were more than `MAX_WATCHED` things of one kind.
-        bug: An unexpected error in noting something, which `running` raises at its end.
+        bug: An unexpected error in a hook, which `running` raises at its end.
     """
 
     def __init__(self, leaves_out: Callable[[str], bool]) -> None:
-        """``leaves_out``: takes the absolute path of a file, or ``env:NAME``."""
         self.leaves_out = leaves_out
         self.directory = files.working_directory()
         self.read: dict[str, Read] = {}
@@ -227,7 +236,7 @@ class Watch:
             self.made.add(os_path.realpath(name))
 
     def note_listing(self, listing: Listing, reader: Reader) -> None:
-        """List it now, since a file that arrives later is one that the run has not seen."""
+        """Record a directory's contents now, since the run has not seen files that arrive later."""
         from_start = listing._replace(directory=self._from_start(listing.directory))
         if from_start not in self.listings and self._has_room(len(self.listings)):
             self.listings[from_start] = Listed(listing.names(), reader)
@@ -237,7 +246,7 @@ class Watch:
         self._copier = reader
 
     def note_item(self, name: str, value: str | None, reader: Reader) -> None:
-        """``os.environ[name]``, which is also how a copy gets each value."""
+        """Record a read of ``os.environ[name]``, unless it is part of copying the environment."""
         if self.copied and name in self.copied and reader is self._copier:
             self.copied.discard(name)
         else:
@@ -255,6 +264,7 @@ class Watch:
         return count < MAX_WATCHED
 
     def _from_start(self, name: str) -> str:
+        """Return a path that is valid from the run's first working directory."""
         has_moved = files.working_directory() != self.directory
         return os_path.abspath(name) if has_moved else os_path.normpath(name)
 
@@ -268,7 +278,7 @@ _of_threads: WeakKeyDictionary[object, tuple[ref[Watch], ...]] = WeakKeyDictiona
 def _watches() -> list[Watch]:
     found: Sequence[Watch | None] = _in_context.get()
     if not found and _of_threads:
-        found = [one() for one in _of_threads.get(threading.current_thread(), ())]
+        found = [reference() for reference in _of_threads.get(threading.current_thread(), ())]
     return [watch for watch in found if watch and watch.is_running]
 
 
@@ -284,7 +294,10 @@ def is_watched() -> bool:
 
 
 def watches_of_file(name: str) -> Iterator[Watch]:
-    """The runs for which this counts. What a function leaves out, its callers leave out, too."""
+    """Return the active watches that should record this file, innermost first.
+
+    If a function ignores the file, so do its callers.
+    """
     watches = _watches()
     return _watches_of(os_path.abspath(name), watches) if watches else iter(())
 
@@ -302,7 +315,9 @@ def _watches_of(thing: str, watches: Sequence[Watch]) -> Iterator[Watch]:
 
 def note_files(names: Sequence[str]) -> None:
     """Tell the enclosing runs about the files of an inner cached call, as a hit opens none."""
-    for name in names if _watches() else ():
+    if not _watches():
+        return
+    for name in names:
         for watch in watches_of_file(name):
             watch.note_read(name, Reader.USER)
 
@@ -314,7 +329,7 @@ def note_advisories(advisories: Sequence[Any]) -> None:
 
 
 def note_copy() -> None:
-    """Tell the enclosing runs that all variables were gone through."""
+    """Tell the enclosing runs that an inner call has iterated over the whole environment."""
     for watch in _watches():
         watch.copied = watch.copied or set()
 
@@ -351,7 +366,8 @@ def _run_job(
 def _reader_at(frame: FrameType | None, above: int = 0) -> Reader | None:
     """Return whose code this frame works for, if that reader ranks ``above`` the given one.
 
-    Returns None if it works for an import or for the cache, and not for the function."""
+    Returns None if it works for an import or for the cache, and not for the function.
+    """
     reader = None
     while frame is not None and (code := frame.f_code) is not _run_job.__code__:
         match _role_of(code.co_filename):
@@ -445,7 +461,7 @@ def _on_mkdir(frame: FrameType, path: Any, *options: object) -> None:
 
 
 def _on_listdir(frame: FrameType, path: Any) -> None:
-    if not _is_within(frame, _GLOBS):  # which cares only about the names that match
+    if not _is_within(frame, _GLOBS):  # a glob depends only on the names that match
         _note_listing(frame, Listing(slashed(os.fsdecode(path or ".")), "*"))
 
 
@@ -496,8 +512,9 @@ def _on_import(frame: FrameType, module: str, *details: object) -> None:
 
 def _on_find_class(frame: FrameType, module: str, name: str) -> None:
     new = [watch for watch in _watches() if (module, name) not in watch.unpickled]
-    for watch in new if new and _reader_at(frame) else ():
-        watch.unpickled.add((module, name))
+    if new and _reader_at(frame):
+        for watch in new:
+            watch.unpickled.add((module, name))
 
 
 _HANDLERS: dict[str, Callable[..., None]] = {
@@ -521,8 +538,11 @@ _HANDLERS: dict[str, Callable[..., None]] = {
 
 
 def _audit_hook() -> Callable[[str, tuple[Any, ...]], None]:
-    """When Python ends, it sets our globals to None while other objects' ``__del__`` still run. So
-    the hook and the wrappers of ``os.environ`` use no global before they have ruled that out."""
+    """Build the audit hook that reports events to the active watches.
+
+    When Python ends, it sets our globals to None while other objects' ``__del__`` still run. So the
+    hook and the wrappers of ``os.environ`` use no global before they have ruled that out.
+    """
     handlers = _HANDLERS
     is_finalizing = sys.is_finalizing
 
@@ -538,7 +558,8 @@ def _audit_hook() -> Callable[[str, tuple[Any, ...]], None]:
 def _unaudited_id() -> Any:
     """Return `id` without its audit event: CPython's function behind it, as a method of `object`.
 
-    `copy.deepcopy` calls `id` so often that any audit hook, even an empty one, doubles its time."""
+    `copy.deepcopy` calls `id` so often that any audit hook, even an empty one, doubles its time.
+    """
     api = ctypes.PyDLL("python", handle=ctypes.pythonapi._handle)  # with prototypes of its own
     api.PyDescr_NewMethod.restype = ctypes.py_object
     address_of = ctypes.cast(api.PyLong_FromVoidPtr, ctypes.c_void_p)
@@ -565,7 +586,8 @@ class _WatchedLookup:
     """`os.stat` or its like, on which all tests for a file in `os.path` and `pathlib` build.
 
     Like the built-in function, it does not become a method in a class, and is pickled by name. It
-    equals that function, and so is found in `os.supports_fd` and the like."""
+    equals that function, and so is found in `os.supports_fd` and the like.
+    """
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -634,7 +656,7 @@ def _on_absent(frame: FrameType, name: str, descriptor: int | None) -> None:
 
 
 def _opened_as(descriptor: int) -> str:
-    """The path of this open directory. Empty unless a watched run has opened it."""
+    """Return the path of an open directory; empty unless a watched run has opened it."""
     status = os.fstat(descriptor)
     for watch in _watches():
         for path, read in list(watch.read.items()):
@@ -736,7 +758,11 @@ def _watching_copy(iterate: Callable[[Any], Iterator[Any]]) -> Callable[[Any], I
 
 
 def _watching_thread(start: Callable[[Any], None]) -> Callable[[Any], None]:
-    """Not a pool's thread, which may go on to work for others: each job says whose it is."""
+    """Wrap `Thread.start` so that a new thread inherits the active watches.
+
+    A pool's thread does not, since it may go on to work for other runs. Each of its jobs carries
+    its own watches.
+    """
 
     @wraps(start)
     def watched(thread: threading.Thread) -> None:
@@ -762,7 +788,10 @@ def _watching_job(submit: Callable[..., Any]) -> Callable[..., Any]:
 
 @cache
 def _install() -> None:
-    """Two threads may both get here. Each event is then noted twice, which changes nothing."""
+    """Install the audit hook and the wrappers, once in a process.
+
+    Two threads may both get here. Each event is then noted twice, which changes nothing.
+    """
     sys.addaudithook(_audit_hook())
     with suppress(AttributeError):  # an embedded Python may not export its functions
         vars(copy)["id"] = _unaudited_id()
