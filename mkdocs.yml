@@ -111,6 +111,7 @@ nav:
           - Coming from diskcache and joblib: coming-from-diskcache.md
           - Coming from Redis and memcached: coming-from.md
   - Reference:
+      - Cached functions in detail: cached-functions-reference.md
       - Python API:
           - Overview: api.md
           - Client: api-client.md

@@ -31,7 +31,7 @@ PAGES = [
     for page in WITH_EXAMPLES
     if any(block.is_run for block in blocks_of(page))
 ]
-HARMLESS = ["docs/client.md", "docs/caching-functions.md"]
+HARMLESS = ["docs/client.md", "docs/caching-functions.md", "docs/cached-functions-reference.md"]
 README, MIGRATION, TUTORIAL = "README.md", "docs/coming-from.md", "docs/tutorial.md"
 
 _opened: list[tiercluster.Client] = []
