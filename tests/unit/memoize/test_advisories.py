@@ -208,7 +208,7 @@ def test_a_secret_that_the_key_leaves_out_is_reported_too(
 
 
 @pytest.mark.parametrize("key", [b"the key of a colleague", b""])
-def test_only_its_owner_can_compare_a_secret(
+def test_only_its_owner_can_compare_a_guessable_secret(
     project: Project, cache: Client, caplog: Log, monkeypatch: Patch, key: bytes
 ) -> None:
     monkeypatch.setenv("SHOP_API_KEY", "hunter2")
@@ -222,6 +222,23 @@ def test_only_its_owner_can_compare_a_secret(
     function.refresh()
     again = (unpacked(trace_of(cache, function)) or Trace()).advisories
     assert advisory.states not in [other.states for other in again]
+
+
+@pytest.mark.parametrize("key", [b"the key of a colleague", b""])
+def test_a_colleague_is_told_once_of_another_random_secret(
+    project: Project, caplog: Log, monkeypatch: Patch, key: bytes
+) -> None:
+    token = "3f9a0c1d2e4b5a69788796a5"[: secrets.MIN_RANDOM_CHARS]
+    assert not secrets.is_random("SHOP_API_KEY", token[:-1])
+    assert not secrets.is_random("SHOP_PASSWORD", token)
+    monkeypatch.setenv("SHOP_API_KEY", token)
+    function = project.load(ASKS).f
+    function()
+    monkeypatch.setattr(advisories, "_private_key", lambda: key)
+    assert (function(), caplog.text) == (len(token), "")
+    monkeypatch.setenv("SHOP_API_KEY", f"{token}0")
+    assert [function(), function()] == [len(token)] * 2
+    assert caplog.text.count("another value of the secret SHOP_API_KEY") == 1
 
 
 @pytest.mark.parametrize("kind", [Kind.FILE, Kind.PICKLED])

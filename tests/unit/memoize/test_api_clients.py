@@ -100,8 +100,8 @@ def test_a_setting_counts_and_a_rotated_key_or_a_proxy_does_not(
     assert "will not notice" not in caplog.text
 
 
-def test_a_global_client_may_have_its_key_from_anywhere(start: Start) -> None:
-    for key, expected in (("sk-1", 1), ("sk-2", 0)):
+def test_a_key_that_is_not_from_the_environment_counts(start: Start) -> None:
+    for key, expected in (("sk-1", 1), ("sk-2", 1), ("sk-1", 0)):
         app = start(f"C = openai.OpenAI(api_key={key!r})", "return bool(C)")
         assert runs(app) == expected
     app.C.api_key = "sk-of-a-tenant"
@@ -121,6 +121,7 @@ def test_a_global_client_may_have_its_key_from_anywhere(start: Start) -> None:
         "session(Authorization=USER)",
         "httpx2.Client(auth=('me', USER))",
         "httpx2.Client(cookies={'who': USER})",
+        "openai.OpenAI(http_client=httpx2.Client(cookies={'who': USER}))",
         "KEY",
     ],
 )
@@ -133,7 +134,7 @@ def test_users_share_no_results_even_as_the_first_of_a_process(start: Start, cli
 @pytest.mark.parametrize("body", ["return bool(C)", "return bool(KEY)", "return 1"])
 def test_a_hit_tells_of_a_rotated_key(start: Start, body: str) -> None:
     for expected in (1, 0):
-        app = start(f"C = openai.OpenAI(api_key='sk-{expected}')", body)
+        app = start("C = openai.OpenAI()", body)
         argument = app.openai.OpenAI() if body == "return 1" else 0
         assert runs(app, argument) == expected
     assert "api_key" in str(app.f.explain(argument).changed).lower()
@@ -213,6 +214,101 @@ def test_the_endpoint_in_a_library_counts(start: Start, monkeypatch: pytest.Monk
         assert app.f() == endpoint
 
 
+def test_the_key_in_a_library_counts(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    app = start("", "return bool(openai)")
+    for key, expected in ((None, 1), (app.KEY, 1), ("sk-ann", 2), ("sk-bob", 3)):
+        monkeypatch.setattr(app.openai, "api_key", key)
+        assert runs(app) == expected
+
+
+@pytest.mark.parametrize("name", ["OPENAI_PROJECT_ID", "OPENAI_ORG_ID"])
+def test_the_project_of_a_client_counts(start: Start, name: str) -> None:
+    for value in "ab":
+        assert runs(start("", "return bool(openai.OpenAI())", **{name: value})) == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("X_AUTH", "mode-2"), ("TENANT_KEY", "A1234567890123456789"), ("DB_PASSWORD", "my_app")],
+)
+def test_a_variable_that_equals_a_setting_changes_no_key(
+    start: Start, name: str, value: str
+) -> None:
+    assert runs(start(f"G = {value!r}", "return G")) == 1
+    assert runs(start(f"G = {value!r}", "return G", **{name: value})) == 0
+
+
+@pytest.mark.parametrize(("cookie", "expected"), [("who", 2), ("__cf_bm", 1)])
+def test_a_received_cookie_counts_for_other_functions_unless_it_only_routes(
+    start: Start, url: str, cookie: str, expected: int
+) -> None:
+    app = start(f"@cache.cached\ndef g(user):\n s = session()\n s.get('{url}/{cookie}')\n f(s)")
+    app.g("ann")
+    app.g("bob")
+    assert len(app.RUNS) == expected
+
+
+@pytest.mark.parametrize("method", ["get_object", "execute_statement", "invoke_model"])
+@pytest.mark.parametrize("place", ["global", "argument"])
+def test_only_a_client_of_a_store_warns(start: Start, caplog: Log, method: str, place: str) -> None:
+    app = start("C = None", "return bool(C)")
+    client = made("Client", headers={})
+    setattr(type(client), method, None)
+    app.C = client if place == "global" else None
+    assert runs(app, *[client if place == "argument" else 0] * 2) == 1
+    assert (f"the data behind the {place}" in caplog.text) == (method != "invoke_model")
+
+
+def test_credentials_that_renew_themselves_warn(start: Start, caplog: Log) -> None:
+    app = start("C = None", "return bool(C)")
+    app.C = made("Client", headers={}, credentials=made("Provider", refresh=len))
+    assert runs(app, 0, 0) == 1
+    assert "its account is unknown" in caplog.text
+
+
+def test_a_preview_hides_a_secret_under_any_name(start: Start) -> None:
+    secret = "q" * secrets.MIN_EMBEDDED_CHARS
+    app = start("", WEATHER_API_KEY=secret, DB_PASSWORD="z")
+    app.f((f"id/{secret}", "z", "zoo"))
+    assert "(***, ***, 'zoo')" in str(app.f.results())
+
+
+METER = """
+class Meter:
+ def __init__(self, model, used):
+  self.model = model
+  self.used = used
+ def ask(self):
+  self.used += 1
+  return self.model
+ def __enter__(self): time.sleep(0 * self.used)
+ def __exit__(self, *error): self.used += 1
+M = Meter({!r}, {})
+"""
+
+
+@pytest.mark.parametrize("name", ["x", "M"])
+def test_the_warning_about_a_counter_names_a_remedy_that_works(
+    project: Project, caplog: Log, name: str
+) -> None:
+    def run(model: str, used: int, options: str) -> int:
+        source = program(METER.format(model, used), f"return {name}.ask()", options)
+        app = project.load(source)
+        return runs(app, app.M if name == "x" else 0)
+
+    remedy = "untracked=['Meter.used']"
+    run("a", 0, "")
+    assert remedy in caplog.text
+    caplog.clear()
+    assert [run("a", 0, remedy), run("a", 5, remedy), run("b", 5, remedy)] == [1, 0, 1]
+    assert "change" not in caplog.text
+
+
+def test_a_context_manager_may_keep_books(start: Start, caplog: Log) -> None:
+    assert [runs(start(METER.format("a", used), "with M: return 1")) for used in (0, 5)] == [1, 0]
+    assert not caplog.text
+
+
 BOOKS = """
 class Books:
  def __init__(self, total, step):
@@ -275,9 +371,11 @@ def test_an_object_of_a_generic_model_is_pickled(start: Start) -> None:
     assert pickling.load(pickling.dump(message, is_guarded=True).stream, ()) == message
 
 
-def test_beyond_the_limit_of_places_all_credentials_count(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_beyond_the_limit_of_variables_all_credentials_count(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(secrets, "_firsts", {})
-    assert all(secrets.is_first(place, "key") for place in range(secrets.MAX_PLACES))
+    assert all(secrets.is_first(str(name), "key") for name in range(secrets.MAX_VARIABLES))
     assert not secrets.is_first("another", "key")
 
 
@@ -291,7 +389,7 @@ def made(name: str, **held: Any) -> Any:
 def test_a_native_object_is_found_in_the_private_parts_of_a_client() -> None:
     native = threading.local()
     client = made("Client", _part=made("Part", _inner=made("Part", _all=[native])))
-    assert clients.Settings(client, is_shared=False).others == [native]
+    assert clients.Settings(client).others == [native]
 
 
 def test_headers_are_found_only_to_a_limited_depth() -> None:
@@ -306,4 +404,4 @@ def test_headers_are_found_only_to_a_limited_depth() -> None:
 def test_only_a_small_private_dict_of_a_part_counts(excess: int, expected: int) -> None:
     tables = (dict.fromkeys(range(clients.MAX_OPTIONS + excess), value) for value in "ab")
     both = (made("Client", part=made("Part", _options=table)) for table in tables)
-    assert len({clients.Settings(client, is_shared=False).digest for client in both}) == expected
+    assert len({clients.Settings(client).digest for client in both}) == expected

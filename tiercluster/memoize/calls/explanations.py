@@ -22,6 +22,7 @@ from tiercluster.memoize.catalog.records import MAX_SYMBOLS, Digests, Record
 from tiercluster.memoize.catalog.reports import Explanation, Reason, visible
 from tiercluster.memoize.catalog.versions import python_of
 from tiercluster.memoize.hashing.columns import SCALARS
+from tiercluster.memoize.hashing.secrets import reveals_secret
 from tiercluster.memoize.inputs.traces import Input, Kind, Trace, unpacked
 from tiercluster.memoize.keys.arguments import Argument, ClassOf
 from tiercluster.memoize.keys.default_keys import Call, listed
@@ -348,7 +349,8 @@ def _short(value: Any, hashed: tuple[type, ...]) -> str:
     if issubclass(kind, hashed) or hasattr(kind, "__cache_key__"):
         return f"<{kind.__name__}>"
     if kind is str:
-        return repr(_cut(_SECRET_TEXT().sub("", value[: 32 * MAX_VALUE_CHARS]), MAX_VALUE_CHARS))
+        text = _SECRET_TEXT().sub("", value[: 32 * MAX_VALUE_CHARS])
+        return "***" if reveals_secret(text) else repr(_cut(text, MAX_VALUE_CHARS))
     if value is None or kind in (bool, float, *SCALARS) or (kind is int and abs(value) < 10**32):
         return _cut(str(value), MAX_VALUE_CHARS)
     if issubclass(kind, PurePath | Enum):

@@ -84,7 +84,7 @@ class Run:
         self._caveats = list(default.check_memos(call, {}))
         # A bound method here would form a reference cycle, and keep the arguments in memory.
         leaves_out = partial(_leaves_out, default, default.paths_left_out(call), self._untracked)
-        self._watch = Watch(leaves_out)
+        self._watch = Watch(leaves_out, default.scope.function)
         for directory in call.trees:
             self._watch.note_tree(directory)
         self._generators = _generator_states()

@@ -98,6 +98,7 @@ class Use(NamedTuple):
     joined: tuple[str, ...] = ()
     target: str = ""
     route: Route = ()
+    context_methods: tuple[str, ...] = ()  # those that ``with`` calls on the variable itself
 
     def knowing(self, variables: Collection[str]) -> Use:
         """Return this use with its route cut at the first variable key not in ``variables``."""
@@ -463,7 +464,19 @@ def _use(steps: Sequence[_Step], start: int) -> Use:
                     break
     is_global = load.name in _GLOBAL_LOADS
     use = Use(load.argument, is_global, tuple(path), access, tuple(joined), target)
-    return use._replace(route=tuple(_route(steps, start + 1)))
+    route = tuple(_route(steps, start + 1))
+    return use._replace(route=route, context_methods=_context_methods(steps[start + 1 : start + 3]))
+
+
+def _context_methods(steps: Sequence[_Step]) -> tuple[str, ...]:
+    """Return the methods that are called if these two instructions begin a ``with`` statement."""
+    # Since Python 3.14, the exit method is loaded first, by its number in a table of CPython.
+    match [step[:2] for step in steps]:
+        case [("BEFORE_WITH", _), _] | [("COPY", 1), ("LOAD_SPECIAL", 1)]:
+            return "__enter__", "__exit__"
+        case [("BEFORE_ASYNC_WITH", _), _] | [("COPY", 1), ("LOAD_SPECIAL", 3)]:
+            return "__aenter__", "__aexit__"
+    return ()
 
 
 def _route(steps: Sequence[_Step], at: int) -> Iterator[Selector]:

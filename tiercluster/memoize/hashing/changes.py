@@ -9,9 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from types import MappingProxyType
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from tiercluster.common.recent import Recent
+from tiercluster.memoize.code.bytecode import digest_of
 
 from .cache_attributes import Role
 
@@ -46,6 +47,8 @@ class Fingerprint(NamedTuple):
         positions: Those of its streams.
         refusal: Why ``digest`` must not be used; empty if it may.
         secrets: The credentials that ``digest`` leaves out, by name.
+        objects: The class name, attribute names and attribute descriptions of each object of the
+            user's classes. They only serve to name a changed attribute in a warning.
     """
 
     digest: bytes
@@ -54,6 +57,25 @@ class Fingerprint(NamedTuple):
     positions: Sequence[Position] = ()
     refusal: str = ""
     secrets: Mapping[str, str] = MappingProxyType({})
+    objects: Sequence[tuple[str, list[Any], list[Any]]] = ()
+
+
+def changed_attributes(before: Fingerprint, after: Fingerprint) -> list[str]:
+    """Return the attributes that differ in the first changed object, as ``Class.attribute``.
+
+    Later objects may differ only because they contain the first, so they are not reported.
+    """
+    for (kind, names, old), (*layout, new) in zip(before.objects, after.objects, strict=False):
+        if layout != [kind, names]:
+            break
+        changed = [
+            f"{kind}.{name}"
+            for name, old_value, new_value in zip(names, old, new, strict=True)
+            if type(name) is str and digest_of(old_value) != digest_of(new_value)
+        ]
+        if changed:
+            return changed
+    return []
 
 
 def is_fill(place: bytes, entry: Entry) -> bool:

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from enum import Enum
 from functools import lru_cache
 from itertools import islice
@@ -60,9 +60,16 @@ _DELIVERY = lazy_pattern(
 )
 _POOL = lazy_pattern(r"(^|_)(pools?|poolmanager|connections)($|_(?!id|name))")
 _SOFTWARE_HEADER = lazy_pattern(r"(user-agent|x-[\w-]*client): .*python|accept-encoding:", re.I)
+# The methods of a client whose answers change with the data in a store.
+_READS_STORE = lazy_pattern(
+    r"(get|list|download)_(object|item|blob|record|table|parameter|secret|log|metric|query)s?(_\w+)?"
+    r"|execute_\w+|search|retrieve"
+)
+# The large hosts of APIs set these on any response, and they never identify a user.
+_ROUTING_COOKIE = lazy_pattern(r"__cf\w+|_cfuvid|AWS[AE]LB\w*|GCLB|ARRAffinity\w*")
 
-# For each cookie that a cached function has received, the value that counts in its place.
-_received: WeakKeyDictionary[Any, str | None] = WeakKeyDictionary()
+# For each cookie, and each cached function that has received it, the value that counts instead.
+_received: WeakKeyDictionary[Any, dict[str, str | None]] = WeakKeyDictionary()
 
 
 @lru_cache(MAX_CLASSES)
@@ -74,6 +81,13 @@ def may_be_client(kind: type) -> bool:
     bases = [base for base in kind.__mro__ if not (_is_of_http(base) or is_users(base))]
     is_database = any(name in vars(base) for base in bases for name in _DATABASE_METHODS)
     return native_base(kind) is object and not is_database
+
+
+@lru_cache(MAX_CLASSES)
+def reads_store(kind: type) -> bool:
+    """Return whether a client class has methods that fetch stored data, as that of S3 does."""
+    names = (name for base in kind.__mro__ if not is_users(base) for name in vars(base))
+    return any(map(_READS_STORE().fullmatch, names))
 
 
 def holds_headers(client: Any) -> bool:
@@ -88,18 +102,20 @@ def holds_headers(client: Any) -> bool:
     return False
 
 
-def note_received(jar: Any, cookies: Iterable[Any]) -> None:
-    """Keep the cookies that a cached function is receiving from changing the key of its client.
+def note_received(jar: Any, cookies: Iterable[Any], functions: Sequence[str]) -> None:
+    """Keep the cookies that a cached function is receiving from changing that function's keys.
 
     A renewed cookie counts by its earlier value. A new login counts like any other change.
 
     Args:
         jar: The `http.cookiejar.CookieJar`, which does not hold the cookies yet.
         cookies: The cookies of a response.
+        functions: The names of the running cached functions. For all others, the cookies count.
     """
     for cookie in cookies:
         if not re.fullmatch(secrets.LOGIN_COOKIE, cookie.name, re.I):
-            _received[cookie] = _cookies_in(jar).get((cookie.domain, cookie.path, cookie.name))
+            place = cookie.domain, cookie.path, cookie.name
+            _received[cookie] = {name: _cookies_in(jar, name).get(place) for name in functions}
 
 
 class Settings:
@@ -107,44 +123,31 @@ class Settings:
 
     Args:
         client: An object that `may_be_client` and `holds_headers`.
-        is_shared: The client is in a global, so its key belongs to the program and not to a caller.
+        function: The name of the cached function whose key is being derived.
 
     Attributes:
         digest: The hash of the plain settings.
         others: The objects in the client that this rule cannot judge.
         secrets: The credentials that ``digest`` leaves out, by name.
+        has_provider: An object in the client renews its credentials, so the account is unknown.
     """
 
-    def __init__(self, client: Any, *, is_shared: bool) -> None:
+    def __init__(self, client: Any, function: str = "") -> None:
         self._client = client
         self._kind: type = type(client)
         self._release = globals_in(sys.modules.get(package_of(self._kind))).get("__version__")
-        self._is_shared = is_shared
+        self._function = function
         self._variables = secrets.of_environment()
         self._numbers: dict[int, int] = {}  # of the parts so far, by id
-        self._keys: dict[str, str] = {}  # the name of the attribute that holds each credential
-        self._providers: list[Any] = []
-        self._cookies: list[Any] = []
         self.others: list[Any] = []
         self.secrets: dict[str, str] = {}
-        plain = self._part(client)
-        # A client that has a key does not log in, so its cookies are those of load balancers.
-        settings = digest_of([plain, len(self.others), [] if self._keys else self._cookies])
-        self.digest = digest_of([settings, self._counted_credentials(settings)])
+        self.has_provider = False
+        self.digest = digest_of([self._part(client), len(self.others)])
 
     def is_current(self) -> bool:
         """Return whether the client still has these settings."""
-        now = Settings(self._client, is_shared=self._is_shared)
+        now = Settings(self._client, self._function)
         return now.digest == self.digest and all(map(is_, now.others, self.others))
-
-    def _counted_credentials(self, settings: bytes) -> list[str]:
-        """Return the credentials that may tell one user of the program from another."""
-        keys = [secrets.masked(key, self._variables, self.secrets) for key in self._keys]
-        if self._is_shared and secrets.is_first(settings, (keys, self._providers)):
-            self.secrets.update({self._keys[key]: key for key in keys if key in self._keys})
-            return [key for key in keys if key not in self._keys]
-        self.others += self._providers
-        return keys
 
     def _part(self, part: Any) -> Any:
         if id(part) in self._numbers:
@@ -184,12 +187,10 @@ class Settings:
         return is_setting or (_is_part(value, self._kind) and not is_compared_by_identity(kind))
 
     def _attribute(self, name: str, value: Any) -> Any:
-        if type(value) is str and secrets.may_hold_secret(name) and secrets.is_secret(name, value):
-            self._keys.setdefault(value, name)
-        elif name.endswith("credentials") and any(map(callable, attributes(value).values())):
-            self._providers.append(value)  # which renews its tokens by itself
+        if name.endswith("credentials") and any(map(callable, attributes(value).values())):
+            self.has_provider = True
             return "provider"
-        elif name.endswith("mounts") and type(value) is dict:  # proxies of the environment
+        if name.endswith("mounts") and type(value) is dict:  # proxies of the environment
             value = {url: way for url, way in value.items() if way and not hasattr(way, "_pool")}
         return self._value(value)
 
@@ -197,12 +198,11 @@ class Settings:
         """Describe a value as nested lists, or as None if it is machinery."""
         kind: type = type(value)
         if kind in LEAVES:
-            return self._text(value) if kind is str else value
+            return secrets.masked(value, self._variables, self.secrets) if kind is str else value
         if _is_machinery(kind):
             return None
         if derives_from(kind, "http.cookiejar:CookieJar"):
-            self._cookies += sorted(_cookies_in(value).items())
-            return None
+            return ["cookies", *sorted(_cookies_in(value, self._function).items())]
         if kind in (list, tuple) or (issubclass(kind, tuple) and _is_of_http(kind)):
             return ["items", *map(self._value, value)]
         if _is_table(kind):
@@ -223,11 +223,6 @@ class Settings:
             for name, value in list(pairs)
             if not _is_about_software(name, value)
         ]
-
-    def _text(self, text: str) -> Any:
-        if text in self._keys:
-            return ["key", list(self._keys).index(text)]
-        return secrets.masked(text, self._variables, self.secrets)
 
 
 @lru_cache(MAX_CLASSES)
@@ -265,12 +260,13 @@ def _foreign_in(value: Any, client: type, levels: int) -> list[Any]:
     return [found for item in objects for found in _foreign_in(item, client, levels - 1)]
 
 
-def _cookies_in(jar: Any) -> dict[tuple[str, str, str], str]:
+def _cookies_in(jar: Any, function: str) -> dict[tuple[str, str, str], str]:
     with jar._cookies_lock:
         return {
             (cookie.domain, cookie.path, cookie.name): value
             for cookie in jar
-            if (value := _received.get(cookie, cookie.value)) is not None
+            if not _ROUTING_COOKIE().fullmatch(cookie.name)
+            if (value := _received.get(cookie, {}).get(function, cookie.value)) is not None
         }
 
 

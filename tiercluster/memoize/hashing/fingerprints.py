@@ -70,7 +70,7 @@ from tiercluster.values.shapes import library_name, library_shape, registered_sh
 from . import columns
 from .cache_attributes import Role, is_written, roles
 from .changes import Entry, Fingerprint, Position, is_fill
-from .clients import Settings, holds_headers, may_be_client
+from .clients import Settings, holds_headers, may_be_client, reads_store
 from .columns import LEAVES, MIN_ROWS, SCALARS, Column
 from .models import is_model, is_module, model_state, with_sorted_indices
 from .references import DataPath, path_in, texts_in, variables_in
@@ -181,6 +181,18 @@ class MergingLabels(Labels):
         return self._names.get(label, label)
 
 
+class Scope(NamedTuple):
+    """The cached function for whose key a value is described.
+
+    Attributes:
+        function: Its name. The cookies that this function has received are left out.
+        untracked: Its option of that name. An entry ``Class.attribute`` leaves that attribute out.
+    """
+
+    function: str = ""
+    untracked: frozenset[str] = frozenset()
+
+
 class Holder(Enum):
     """Whose state a part of a value is."""
 
@@ -255,6 +267,7 @@ class _Graph:
         self.current: Any = None  # the one that was taken from ``waiting``
         self.classes: dict[int, tuple[list[Any], type]] = {}
         self.objects = 0
+        self.users_objects: list[tuple[str, list[Any], list[Any]]] = []  # see `Fingerprint.objects`
         self.cached: list[_Cached] = []
         self.with_caches: dict[int, int] = {}  # by id, how many ``objects`` came before
         self.repeats: list[tuple[int, int]] = []  # where those occur again
@@ -284,10 +297,14 @@ class Description:
         secrets: The credentials in the values that their fingerprints leave out, by name.
         has_tensors: The values hold a tensor or a module of PyTorch.
         classes_count: The code of the classes will be added, so their names need not be unique.
+        has_store: The values hold a client of a data store, whose data is in no fingerprint.
+        scope: The cached function that the fingerprints are for.
     """
 
     classes_count = True
     has_tensors = False
+    has_store = False
+    scope = Scope()
     _leaves = LEAVES
     _context = _OUTSIDE
     _graph: _Graph
@@ -515,6 +532,7 @@ class Description:
         """A plain description for a part, with numbers of its own."""
         inner = Description(self._labels, hash_by, self._checkout)
         inner.classes_count = self.classes_count
+        inner.scope = self.scope
         return inner
 
     def _adopt(self, inner: Description) -> None:
@@ -684,7 +702,15 @@ class Description:
         extras: list[Any] = [caches, self._shared(), graph.variables, offsets]
         extras += graph.layouts
         digest = digest_of([settled, extras]) if any(extras) else settled
-        return Fingerprint(digest, settled, entries, graph.positions, refusal, self.secrets)
+        return Fingerprint(
+            digest,
+            settled,
+            entries,
+            graph.positions,
+            refusal,
+            self.secrets,
+            objects=graph.users_objects,
+        )
 
     def _in_cache(self, cached: _Cached, enclosing: Sequence[_Graph]) -> tuple[bytes, Fingerprint]:
         """The fingerprints of the key and of the value. Each entry is described on its own, so that
@@ -876,13 +902,19 @@ class Description:
 
     def _client(self, client: Any, levels: int) -> list[Any]:
         settings = self._settings(client)
+        if settings.has_provider:
+            error = TypeError("its credentials renew themselves, so its account is unknown")
+            if not self._leaves_out(error):
+                raise error
+        kind: type = type(client)
+        self.has_store |= reads_store(kind)
         self.secrets |= settings.secrets
         state = State({}, tuple(settings.others))
         others = self._within(self._context_in(client), client, state, levels)
-        return ["client", self.any_class(type(client)), settings.digest, others]
+        return ["client", self.any_class(kind), settings.digest, others]
 
     def _settings(self, client: Any) -> Settings:
-        return Settings(client, is_shared=False)
+        return Settings(client, self.scope.function)
 
     def _without_secrets(self, held: dict[str, Any]) -> dict[str, Any]:
         return masked_attributes(held, self.secrets)
@@ -931,11 +963,17 @@ class Description:
                     n: one for n, one in held.items() if n not in state.omitted or _is_plain(one)
                 }
             held = self._without_caches(value, held)
+            owner = type(value).__name__
+            if untracked := self.scope.untracked:
+                held = {name: held[name] for name in held if f"{owner}.{name}" not in untracked}
             if any(map(may_hold_secret, held)):
                 held = self._without_secrets(held)
             self.paths += state.paths
             described = self._each(held.values(), levels)
-            return [self._each(held, levels), described, self._each(state.rest, levels)]
+            names = self._each(held, levels)
+            if context is _OUTSIDE:
+                self._graph.users_objects.append((owner, names, described))
+            return [names, described, self._each(state.rest, levels)]
         finally:
             self._context = outer
 

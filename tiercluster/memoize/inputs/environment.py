@@ -19,7 +19,7 @@ _ASSIGNMENT = lazy_pattern(r"\s*(?:export\s+)?(\w+)\s*=(.*)")
 _SERVICE = lazy_pattern(
     r"(?!.*(PROXY|OTEL_|METADATA))(\w+_)?((BASE|API|SERVER)_(URL|BASE|HOST|VERSION)|(?<=_)HOST"
     r"|ENDPOINT(_URL\w*)?|REGION(_NAME)?|CLOUD_(LOCATION|PROJECT)|(MODEL|DEPLOYMENT)(_NAME|_ID)?"
-    r"|(CUSTOM|DEFAULT)_(HEADERS|QUERY))",
+    r"|(CUSTOM|DEFAULT)_(HEADERS|QUERY)|(?<=_)(PROJECT|ORG|ORGANIZATION)(_ID)?)",
     re.I,
 )
 # These differ among shells and users, and have names that programs also use for other things.

@@ -139,8 +139,9 @@ class Watch:
         bug: An unexpected error in a hook, which `running` raises at its end.
     """
 
-    def __init__(self, leaves_out: Callable[[str], bool]) -> None:
+    def __init__(self, leaves_out: Callable[[str], bool], function: str = "") -> None:
         self.leaves_out = leaves_out
+        self.function = function  # the name of the cached function that runs
         self.directory = files.working_directory()
         self.read: dict[str, Read] = {}
         self.written: set[str] = set()
@@ -703,7 +704,7 @@ def _watch_cookies(jar_class: Any) -> None:
         cookies = make(jar, response, request)
         if _watches():
             with _deferring_bugs():
-                note_received(jar, cookies)
+                note_received(jar, cookies, [watch.function for watch in _watches()])
         return cookies
 
     jar_class.make_cookies = make_cookies

@@ -20,6 +20,7 @@ from tiercluster.common.recent import Recent
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.libraries import is_library
+from tiercluster.memoize.hashing.secrets import is_random
 from tiercluster.memoize.inputs.traces import (
     MAX_ADVISORIES,
     STATE_BYTES,
@@ -34,7 +35,10 @@ from tiercluster.memoize.inputs.watching import is_watched, note_advisories
 from .default_keys import Call
 
 MAX_REMEMBERED: Final = 64  # different sets of advisories of one function
+PUBLIC_HASH_BYTES: Final = 3  # of a random secret; one difference in 16 million goes unnoticed
 
+_OTHER_ACCOUNT = "returned a result that was computed elsewhere with another value of {}"
+_NAME_ACCOUNT = "If the result depends on the account, pass the account's name as an argument"
 _OLDER = "returned a result from before a change of {}"
 
 
@@ -57,8 +61,9 @@ class Advisories:
             inherited: The advisories of the cached results that the run has used.
         """
         found = [*inherited, *self._libraries(call)]
-        if (secrets := {**secrets, **call.secrets}) and _private_key():
-            found += (_secret_input(name, secrets[name]) for name in sorted(secrets))
+        for name, value in sorted({**secrets, **call.secrets}.items()):
+            if state := _secret_state(name, value, writer=_mac()):
+                found.append(Input(Kind.SECRET, Root.NONE, os.fsencode(name), _mac(), (state,)))
         return tuple(dict.fromkeys(found))[:MAX_ADVISORIES]
 
     def _libraries(self, call: Call) -> list[Input]:
@@ -72,7 +77,7 @@ class Advisories:
     def changed(self, advisories: Sequence[Input], call: Call | None) -> list[Input]:
         """Return the advisories that are known to have changed.
 
-        A library that is not installed, a secret that is not set and a colleague's secret are not.
+        Nothing is known of a missing library, an unset secret, or a colleague's guessable secret.
         """
         held = call.secrets if call else {}
         surroundings = self._surroundings._replace(secret=partial(_present_secret, held))
@@ -80,6 +85,8 @@ class Advisories:
 
     def caveat(self, changed: Input) -> Caveat:
         """Return the warning about a changed advisory."""
+        if changed.kind is Kind.SECRET and changed.pattern != _mac():
+            return Caveat(_OTHER_ACCOUNT, f"the {changed.change}", _NAME_ACCOUNT, changed.option)
         return Caveat(_OLDER, f"the {changed.change}", self._remedy, changed.option)
 
     def pass_on(self, advisories: Sequence[Input]) -> None:
@@ -100,14 +107,22 @@ def _versions_of(modules: frozenset[str]) -> Iterator[Input]:
             yield found
 
 
-def _secret_input(name: str, value: str) -> Input:
-    return Input(Kind.SECRET, Root.NONE, os.fsencode(name), _mac(), (_mac(name, value),))
+def _secret_state(name: str, value: str, writer: bytes) -> bytes | None:
+    """Return the hash that a writer stores for a secret, or None if this user cannot compute it.
+
+    Anybody can compare a random secret, by a short hash that is salted with the writer's identity.
+    Readers could test guesses against such a hash, so any other secret gets a private MAC.
+    """
+    if is_random(name, value):
+        salted = hmac.digest(writer, ascii((name, value)).encode(), "sha256")
+        return salted[:PUBLIC_HASH_BYTES].ljust(STATE_BYTES, b"\0")
+    return _mac(name, value) if _private_key() and writer == _mac() else None
 
 
 def _present_secret(held: Mapping[str, str], recorded: Input) -> bytes | None:
     name = os.fsdecode(recorded.name)
     value = held.get(name) or os.environ.get(name)
-    return _mac(name, value) if value and _private_key() and recorded.pattern == _mac() else None
+    return _secret_state(name, value, writer=recorded.pattern) if value else None
 
 
 def _mac(*texts: str) -> bytes:

@@ -39,9 +39,14 @@ from tiercluster.memoize.code.origins import (
     module_name,
     portable,
 )
-from tiercluster.memoize.hashing.changes import Fingerprint, is_changed, note_fills
+from tiercluster.memoize.hashing.changes import (
+    Fingerprint,
+    changed_attributes,
+    is_changed,
+    note_fills,
+)
 from tiercluster.memoize.hashing.columns import LEAVES
-from tiercluster.memoize.hashing.fingerprints import Description, HashBy, Labels
+from tiercluster.memoize.hashing.fingerprints import Description, HashBy, Labels, Scope
 from tiercluster.memoize.hashing.models import torch_mode
 from tiercluster.memoize.hashing.references import DataPath
 from tiercluster.memoize.inputs import environment, files
@@ -58,6 +63,7 @@ from tiercluster.memoize.reach.reach import (
     UnknownVariable,
     log_parameters,
     reach_of,
+    store_caveat,
 )
 from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import module_of
@@ -73,6 +79,10 @@ _NONE: Mapping[str, bytes] = MappingProxyType({})
 _CHANGES = "has changed its argument {}, which a hit would not do, so its result is not stored"
 _UNSEEDED = "seeds a random generator with {}, which is None, so all hits return the same draw"
 _RETURN_IT = "Let it change a copy and return that; instead of a random generator, pass a seed"
+_UNTRACK_IT = (
+    "If the attribute only counts or throttles calls, pass untracked={}. "
+    "Otherwise change a copy and return that"
+)
 _INNER_ARGUMENTS = Caveat(
     "calls a cached function whose depends_on= takes arguments, and will not notice what that does",
     remedy="Give it a depends_on= of its own",
@@ -286,7 +296,8 @@ class DefaultKeys:
         self.function = function
         self._name = name
         self._prefix = prefix
-        self._tracking = tracking
+        self._tracking = tracking._replace(function=name)
+        self.scope = Scope(name, tracking.untracked)
         self.options = options
         self._parameters = Parameters(function, tracking.ignored)
         self._checkout = checkout or checkout_of(function)
@@ -654,6 +665,9 @@ class DefaultKeys:
             inputs[f"argument {argument.name}"] = found.digest
             if type(argument.value) not in LEAVES:
                 hashed.append((argument, found))
+                if description.has_store:
+                    description.has_store = False  # for the next argument
+                    self._warn_of_store(argument.name)
             # Without its defaults, a call stays in its group when one is edited or added.
             if argument.default is Parameter.empty or not self._is_default(argument, found):
                 given.append((argument.slot, found.settled))
@@ -668,7 +682,13 @@ class DefaultKeys:
         return f"{self._prefix}{{{digest_of(arguments).hex()}}}"
 
     def _description(self) -> Description:
-        return Description(Labels(), self._tracking.hash_by, self._checkout)
+        description = Description(Labels(), self._tracking.hash_by, self._checkout)
+        description.scope = self.scope
+        return description
+
+    def _warn_of_store(self, parameter: str) -> None:
+        if self._tracking.outside is None and parameter not in self._tracking.untracked:
+            self._caveats.add(store_caveat(f"argument {parameter}", parameter))
 
     def _fingerprint(
         self, argument: Argument, description: Description, reach: Reach | None
@@ -863,9 +883,13 @@ class DefaultKeys:
             return
         code = getattr(innermost(self.function), "__code__", None)
         assigned = analyze(code).assigned if code else ()
-        changed = {name: None for name, old, new in pairs if is_changed(old, new, assigned)}
+        changed = {
+            name: _remedy_for_change(old, new)
+            for name, old, new in pairs
+            if is_changed(old, new, assigned)
+        }
         if changed:
-            self._caveats.add(*(Caveat(_CHANGES, repr(name), _RETURN_IT) for name in changed))
+            self._caveats.add(*(Caveat(_CHANGES, repr(name), changed[name]) for name in changed))
             raise ChangedArgument(f"it has changed its argument {listed([*map(repr, changed)])}")
         for _, before, after in pairs:
             note_fills(before, after)
@@ -959,6 +983,11 @@ class DefaultKeys:
             if not is_reached and not self._tracking.leaves_out(name, f"{start}.{path}"):
                 what = "finds {} through a pickle, and will not notice changes of its code"
                 yield Caveat(what, f"{start}.{path}", "List it in depends_on=", name)
+
+
+def _remedy_for_change(before: Fingerprint, after: Fingerprint) -> str:
+    names = changed_attributes(before, after)
+    return _UNTRACK_IT.format(names) if 0 < len(names) <= MAX_NAMED else _RETURN_IT
 
 
 def _time_of(function: Callable[..., object], *args: object) -> float:

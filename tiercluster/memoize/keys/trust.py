@@ -138,7 +138,8 @@ class Trust:
         if (trace := _without_inputs(data[:-SIGNATURE_BYTES])) is None:
             return False
         last = self._compared.get(trace.advisories)
-        return last is not None and last.is_unchanged
+        # A program may switch to another secret between two calls.
+        return last is not None and last.is_unchanged and last.call is None
 
     def objections(self, call: Call, data: bytes, trace: Trace) -> list[str]:
         """Return the labels of the inputs that make a result miss. This reads files.

@@ -11,6 +11,7 @@ guards fails. See docs/decisions/0063-what-a-function-reads.md.
 
 from __future__ import annotations
 
+import os
 import sys
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
@@ -49,7 +50,7 @@ from tiercluster.memoize.code.origins import (
     module_name,
     portable,
 )
-from tiercluster.memoize.hashing.changes import Fingerprint, adopt_fills
+from tiercluster.memoize.hashing.changes import Fingerprint, adopt_fills, changed_attributes
 from tiercluster.memoize.hashing.columns import LEAVES
 from tiercluster.memoize.hashing.fingerprints import (
     MEMO,
@@ -57,10 +58,12 @@ from tiercluster.memoize.hashing.fingerprints import (
     HashBy,
     Labels,
     MergingLabels,
+    Scope,
     StandsFor,
     own_attribute,
 )
 from tiercluster.memoize.hashing.models import is_model
+from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.inputs.depends_on import Outside
 from tiercluster.memoize.inputs.named_files import may_write, strings_in
 from tiercluster.platforms.paths import os_path
@@ -81,7 +84,7 @@ from .members import (
 from .packages import WORK_OF_VARIABLE, Budget, Sources, TooLarge, package_with, sources_of
 from .selections import WHOLE, Selection, is_plain
 from .summaries import Binding, Summary, guard_of, imported_by, named_in, summary_of
-from .tallies import tallies_of
+from .tallies import methods_called_by, tallies_of
 from .texts import (
     Language,
     imports_in,
@@ -140,6 +143,7 @@ class Tracking(NamedTuple):
     ignored: frozenset[str] = frozenset()
     outside: Outside | None = None
     introspected: frozenset[str] = frozenset()
+    function: str = ""
 
     def leaves_out(self, *names: str) -> bool:
         return any(fnmatchcase(name, one) for one in self.untracked for name in names)
@@ -298,6 +302,12 @@ def reach_of(
     if is_called and type(root) is FunctionType and "__signature__" not in vars(root):
         choosers = frozenset(parameters_of(root.__code__)) - tracking.ignored
     return _reach_from(_Origin(root, tracking, checkout, is_argument, beside, large, choosers))
+
+
+def store_caveat(label: str, name: str) -> Caveat:
+    """Return the warning about a variable or argument that holds a client of a data store."""
+    remedy = "List a function that returns the version of that data in depends_on="
+    return Caveat(_UNNOTICED, f"the data behind the {label}", remedy, name)
 
 
 def _reach_from(origin: _Origin) -> Reach:
@@ -662,7 +672,11 @@ class _Walk:
             return self._class(label, definition, context.but(Unknown.WARN))
         if type(definition) is MEMO:
             if package_with(innermost(definition)) not in self._origin.large:
-                options = Tracking(context.tracking.untracked, context.tracking.hash_by)
+                options = Tracking(
+                    context.tracking.untracked,
+                    context.tracking.hash_by,
+                    function=self._origin.tracking.function,
+                )
                 self._found.memo_options[definition] = options
             return None
         # A module that is passed around, or given to `getattr`: any of its names may be used.
@@ -804,8 +818,8 @@ class _Walk:
         is_strict = context.unknown is Unknown.REFUSE
         origin = self._origin
         hash_by = context.tracking.hash_by
-        is_global = label.startswith("global ")
-        how = self._labels, hash_by, origin.checkout, is_strict, origin.large, is_global
+        scope = Scope(origin.tracking.function, context.tracking.untracked)
+        how = self._labels, hash_by, origin.checkout, is_strict, origin.large, scope
         reading = _CountingReading(*how)
         reading.values = {}
         value = selection.content() if selection else getter()
@@ -832,6 +846,8 @@ class _Walk:
         self._found.strings.update(held)
         self._found.held.update(held)
         self._found.secrets |= reading.secrets
+        if reading.has_store and context.tracking.outside is None:
+            self._found.warnings.append(store_caveat(label, name))
         if reading.unseen:
             subject = f"the {label} ({reading.unseen})"
             remedy = "Say what identifies such a value with hash_by="
@@ -857,6 +873,9 @@ class _Walk:
         is_lazy_client = variable.has_client and not change.before.has_client
         if context.unknown is not Unknown.PASS and not is_lazy_client:
             remedy = "Its own changes are not in the key, and a hit does not repeat them"
+            changed = changed_attributes(change.before.fingerprint, variable.fingerprint)
+            if len(changed) == 1 and change.before.address == variable.address:
+                name = changed[0]  # so that the rest of the object still counts
             warning = Caveat(OWN_CHANGE, f"the {label}", remedy, name)
             self._found.warnings.append(warning)
         return change.before._replace(address=variable.address)
@@ -905,7 +924,7 @@ class _Walk:
         self, value: Any, label: str, use: Use, tallies: Collection[str], context: _Context
     ) -> str:
         """Add the class and the attributes of an object, except for its `tallies`."""
-        for name in sorted({*attributes(value), *use.path}.difference(tallies)):
+        for name in sorted({*attributes(value), *methods_called_by(use)}.difference(tallies)):
             getter = partial(static_attribute, value, (name,))
             self._found.written[name].add(self._visiting)
             self._variable(value, name, f"attribute {name} of the {label}", getter, context)
@@ -919,12 +938,17 @@ class _Walk:
             getter = partial(known.get, name)
             if name in self._found.assigned:
                 continue
-            value = getter()
-            if type(value) is dict and not value:  # which a library may make of None at first use
+            value: Any = getter()
+            # A library may replace None by an empty value at first use.
+            if type(value) in (dict, str) and not value:
                 self._guards.expect(getter, value)
                 self._guards.contents(value)
             elif value is None or callable(value) or globals_in(value):
                 self._guards.expect(getter, value)
+            elif type(value) is str and is_secret(name, value) and value in os.environ.values():
+                # This must count like None: a library may copy its variable here at first use.
+                self._guards.expect(getter, value)
+                self._found.secrets[f"{module_name(known)}.{name}"] = value
             else:
                 self._global(known, Use(name, is_global=True), context)
 

@@ -33,13 +33,13 @@ _HARMLESS_BUILTINS = ("min", "max", "len", "sum", "abs", "round", "int", "float"
 def tallies_of(value: Any, use: Use) -> set[str]:
     """Return the attributes that a use changes, if it is of a method that only keeps books."""
     kind: type = type(value)
-    if len(use.path) != 1 or native_base(kind) is not object or not is_users(kind):
+    methods = methods_called_by(use)
+    if not methods or native_base(kind) is not object or not is_users(kind):
         return set()
     if hasattr(kind, "__cache_key__"):
         return set()
     held = attributes(value)
     tallies = set()
-    methods = list(use.path)
     for method in methods:  # the list grows
         uses = None if method in held else _uses_of_self(static_attribute(kind, (method,)))
         if uses is None:
@@ -51,6 +51,13 @@ def tallies_of(value: Any, use: Use) -> set[str]:
             elif inner.access is Access.WRITE or inner.path[-1] in RECORDERS:
                 tallies.add(name)
     return tallies.intersection(held)
+
+
+def methods_called_by(use: Use) -> list[str]:
+    """Return the methods that a use may call on the variable itself, by name or by ``with``."""
+    if use.path:
+        return list(use.path) if len(use.path) == 1 else []
+    return list(use.context_methods)
 
 
 def _uses_of_self(method: Any) -> list[Use] | None:

@@ -14,6 +14,7 @@ from tiercluster.memoize.code.bytecode import ITEM, Access, Code, Use
 from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_users
 from tiercluster.memoize.hashing.cache_attributes import is_written
 from tiercluster.memoize.hashing.fingerprints import StandsFor
+from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.hashing.states import is_proxy
 from tiercluster.memoize.inputs.environment import selects_service
 from tiercluster.values.classes import attributes, derives_from, module_of
@@ -53,7 +54,7 @@ def leads_to_input(module: Any, path: Sequence[str]) -> bool:
 
 
 def settings_of(module: Any) -> tuple[str, ...]:
-    """Return the variables of a library that choose its service, such as ``openai.base_url``."""
+    """Return a library's variables that choose a service or account, like ``openai.base_url``."""
     known = globals_in(module)
     if not known or is_users(module) or known.get("__name__") in sys.stdlib_module_names:
         return ()
@@ -63,7 +64,7 @@ def settings_of(module: Any) -> tuple[str, ...]:
 @lru_cache(MAX_MODULES)
 def _settings_among(names: tuple[str, ...]) -> tuple[str, ...]:
     public = (name for name in names if name.islower() and not name.startswith("_"))
-    return tuple(filter(selects_service, public))
+    return tuple(name for name in public if selects_service(name) or is_secret(name, "any value"))
 
 
 def is_lookup(value: Any, use: Use) -> bool:

@@ -39,6 +39,7 @@ from tiercluster.memoize.hashing.fingerprints import (
     HashBy,
     Holder,
     Labels,
+    Scope,
     StandsFor,
     TooLarge,
     is_inert,
@@ -161,7 +162,7 @@ class Guards:
 
 class Reading(Description):
     """The description of one variable's value. ``is_strict``: refuse it if any part is unknown.
-    ``large``: the `packages` that are not followed. ``is_global``: a module holds the variable.
+    ``large``: the `packages` that are not followed.
 
     Attributes:
         unseen: Why a part of the value is not in its fingerprint; empty if all are.
@@ -180,12 +181,12 @@ class Reading(Description):
         checkout: str,
         is_strict: bool,
         large: Collection[str] = (),
-        is_global: bool = False,
+        scope: Scope = Description.scope,
     ) -> None:
         super().__init__(labels, hash_by, checkout)
         self._is_strict = is_strict
         self._large = large
-        self._is_global = is_global
+        self.scope = scope
         self._credentials = secrets.of_environment()
         self._leaves = LEAVES - {str} if checkout else LEAVES
         self._begin()
@@ -244,7 +245,7 @@ class Reading(Description):
         return {name: self._masked(value) for name, value in held.items()}
 
     def _settings(self, client: Any) -> Settings:
-        settings = Settings(client, is_shared=self._is_global)
+        settings = super()._settings(client)
         self.guards.expect(settings.is_current, value=True)
         self.has_client = True
         return settings
