@@ -20,7 +20,6 @@ import inspect
 import json
 import os
 import select
-import struct
 import sys
 import tempfile
 import threading
@@ -241,7 +240,7 @@ def main() -> None:
     parser.add_argument("--functions", action="store_true", help="print each function's count")
     asked = parser.parse_args()
     # The kernel times the client's wait for a reply, and a traced node would always be too late.
-    long_wait = patch("tiercluster.cluster.net.direct._WAIT", struct.pack("@ll", TIMEOUT_S, 0))
+    long_wait = patch("tiercluster.cluster.net.direct.QUICK_WAIT_MS", TIMEOUT_S * 1000)
     with (
         tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory,
         redirect_stdout(sys.stderr),  # the nodes' log

@@ -41,11 +41,11 @@ def start_connecting(connection: _socket.socket, address: tuple[str, int], wait_
     Args:
         connection: From `tcp_socket`, with its options set: macOS rejects them after a refusal.
         address: An IP address and a port.
-        wait_ms: The longest wait of a later receive without AT_ONCE; less than a second.
+        wait_ms: The longest wait of a later receive without AT_ONCE.
     """
     may_block = sys.platform != "win32"  # where a timeout leaves a socket unusable
     if may_block:
-        timeval = struct.pack("@ll", 0, wait_ms * 1000)
+        timeval = struct.pack("@ll", *divmod(wait_ms * 1000, 10**6))
         connection.setsockopt(_socket.SOL_SOCKET, _socket.SO_RCVTIMEO, timeval)
     connection.settimeout(0)
     connection.connect_ex(address)
