@@ -30,12 +30,12 @@ MAGIC = 0x31_45_52_4F_54_53  # "STORE1"
 IDENTITY = struct.Struct("=QQQ")  # magic, store, session
 LOCK_TIMEOUT_S = 2.0  # for a killed node's cold process to exit
 OF_LOG = (".blocks", ".new", ".probe")
-LEDGER = "ledger.db"  # the names of its other files begin like this
+LEDGER = "ledger.db"  # also the prefix of the database's auxiliary files
 OLD_STORE = "cold.db"  # the SQLite file of the previous store format
 ASIDE = ".corrupt-"
 MOUNTED = "cold.mounted"
 MEMBER = "member"  # the file with the id of the member whose store this is
-MAX_MEMBER_BYTES = 128  # that are read of it
+MAX_MEMBER_BYTES = 128  # the most bytes that are read from that file
 
 Inode = tuple[int, int]  # device and inode
 
@@ -45,7 +45,7 @@ class ForeignDisk(OSError):
 
 
 class ColdDirectory:
-    """An open directory, locked for this process. All methods raise OSError."""
+    """The cold store's open directory, locked for this process. All methods may raise OSError."""
 
     def __init__(self, directory: str, data: str = "", node: str = "") -> None:
         """Open and lock the directory, creating it unless its disk is missing.
@@ -110,7 +110,7 @@ class ColdDirectory:
 
 
 def check_member(directory: str | Path, node: str) -> str:
-    """Return the id that the directory records; empty if that is missing or damaged.
+    """Return the id of the node that owns this directory; empty if that is missing or damaged.
 
     Raises:
         ForeignDisk: It is the id of another member.
@@ -174,13 +174,16 @@ def gone(text: str) -> OSError:
 
 
 def remove_marker(directory: str) -> None:
-    """Remove the marker durably, so that it cannot reappear after a crash."""
+    """Durably delete the clean-shutdown marker file, so that it cannot reappear after a crash."""
     _unlink(directory, lambda name: name == MARKER_NAME)
     sync_directory(directory)
 
 
 def remove_files(directory: str) -> None:
-    """Remove all of a store's files except its identity, member and formats, the marker first."""
+    """Delete all cached data in a store's directory, beginning with the clean-shutdown marker.
+
+    The files that record the store's identity, its node and its formats are kept.
+    """
     remove_log(directory)
     remove_ledger(directory)
     _unlink(directory, lambda name: name.endswith(SUFFIX))
@@ -192,7 +195,7 @@ def remove_log(directory: str) -> None:
 
 
 def remove_ledger(directory: str) -> None:
-    """Delete the ledger's files.
+    """Delete the files of the ledger, the SQLite database of persistent entries.
 
     The database goes first, and durably: without its other files it would show an older state.
     """

@@ -1,6 +1,6 @@
-"""What the store needs of a disk beyond reads and writes: flushing in a thread.
+"""Flushes the cold store's written data to disk in a background thread.
 
-All of it raises OSError.
+Disk errors are raised as OSError.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class Flusher:
         return not self._is_running
 
     def check(self) -> None:
-        """Raise the error of a lost write, once."""
+        """Raise the OSError of a background flush that has failed since the last check, if any."""
         with self._changed:
             error, self._error = self._error, None
         if error is not None:

@@ -50,7 +50,7 @@ def encode(message: Message) -> list[Buffer]:
 
 
 def send(to: socket, unsent: deque[Buffer]) -> None:
-    """Send these pieces and remove them. After an OSError the rest is left in ``unsent``."""
+    """Send the buffers in ``unsent``, removing each once sent. After an OSError the rest stay."""
     while unsent:
         sent = to.sendmsg(islice(unsent, MAX_PIECES))
         while unsent and sent >= len(unsent[0]):

@@ -44,18 +44,20 @@ from tiercluster.store.ranking import LAST, TOKEN_PRIORITY, Rank
 from .directory import LEDGER, NAME, remove_ledger
 from .disk import Damaged
 
-MAX_PROCESSES = 64  # remembered: so many starts in a row may crash before they write a header
+# Process ids to remember: this many starts in a row may crash before writing a header.
+MAX_PROCESSES = 64
 LOADED_ROWS = 4096  # a load ends after the slot that reaches so many
-REMOVED_ROWS = 4096  # by one commit, beyond as many as it adds
+REMOVED_ROWS = 4096  # the most rows that a commit may remove, beyond the number that it adds
 REMOVED_BYTES = 32 * 2**20  # the same limit in bytes
 BULK_ROWS = 64  # in one statement; SQLite before 3.32 takes only 999 values
-ROW_BYTES = 80  # of the file for an entry, beside its block
+ROW_BYTES = 80  # an entry's overhead in the database file
 LOG_BYTES = 4 * 2**20  # the write-ahead log is reused from this size on,
 LOG_SHARE = 64  # or from 1 / LOG_SHARE of the ledger's limit if that is less
 SHRINK_BYTES = 8 * 2**20  # the file shrinks by this much in one step,
 SHRINK_SHARE = 128  # or by 1 / SHRINK_SHARE of the ledger's limit if that is less
 MIN_SHRINK_PAGES = 16
-SLACK_SHARE = 8  # of a step may stay free in the file, so most commits need no second sync
+# Up to 1 / SLACK_SHARE of a step may stay free in the file, so most commits need no second sync.
+SLACK_SHARE = 8
 
 _Columns = tuple[bytes, bytes, bytes]  # of the table of blocks: head, key and block
 
@@ -83,13 +85,16 @@ _IS_UNCHECKED = "checked_in < (SELECT began_in FROM gaps WHERE slot = :slot)"
 
 
 class LedgerTables:
-    """The ledger's operations on one connection in autocommit mode. They raise `sqlite3.Error`."""
+    """The SQL operations on the ledger, the database of persistent entries.
+
+    They run on one connection in autocommit mode, and may raise `sqlite3.Error`.
+    """
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
         self._run = connection.execute
         self._packer = Packer()
-        self._rows_left = self._bytes_left = 0  # that the current commit may still remove
+        self._rows_left = self._bytes_left = 0  # how much the current commit may still remove
 
     def create(self) -> None:
         self._connection.executescript(_SCHEMA)
@@ -116,11 +121,13 @@ class LedgerTables:
         return int(self._run(query).fetchall()[0][0] or 0)
 
     def open(self, process: str, is_complete: Callable[[bytes], bool]) -> FoundLedger:
-        """Record that this process has opened the ledger, and forget parts torn by a crash.
+        """Record that this process has opened the database, and return a summary of its content.
+
+        The records of parts (chunk files of large values) that a crash left incomplete are deleted.
 
         Args:
-            process: The token of the node's process.
-            is_complete: Asked about each part whose file had not been synced.
+            process: The unique id of the node's process.
+            is_complete: Tells whether a part's file is intact. It is called for each unsynced file.
         """
         with self._connection:
             self._run("BEGIN")
@@ -151,14 +158,20 @@ class LedgerTables:
 
     @property
     def _newest_token(self) -> float:
-        """The highest eviction priority among the rows that hold the tokens of tags."""
+        """The eviction priority of the most recently used tag token in the database.
+
+        A tag token is an entry that holds the current version of an invalidation tag.
+        """
         query = "SELECT max(priority) FROM entries WHERE stamp = 0"
         return max(self._number(query), TOKEN_PRIORITY)
 
     # --- reading ----------------------------------------------------------------------------------
 
     def block(self, id: int, heads: bool = False) -> bytes | None:
-        """Return a row's block, or None. With ``heads``, read only its key and metadata."""
+        """Return the encoded key and value of the entry with this id, or None if it is absent.
+
+        With ``heads``, only the key and the metadata are read.
+        """
         query = f"SELECT {'head, key' if heads else 'block'} FROM blocks WHERE number = ?"
         rows = self._run(query, (id & ROW_MASK,)).fetchall()
         match rows:
@@ -169,7 +182,10 @@ class LedgerTables:
         return None
 
     def load(self, slots: Iterable[int]) -> list[SlotRows]:
-        """Read the index of the first of these slots, and of more while the result is small."""
+        """Read the index records of these hash slots in order, until about LOADED_ROWS are read.
+
+        At least the first slot is read. The caller must ask again for the slots that are left.
+        """
         query = f"""
             SELECT word, (hash << {ROW_BITS}) | (id & {ROW_MASK}),
                 CASE WHEN {_IS_UNCHECKED} THEN -9e999 ELSE expires END, size
@@ -251,16 +267,21 @@ class LedgerTables:
             self._delete([id for id, word in rows if word not in words])
 
     def _columns(self, record: Record) -> _Columns:
-        """Encode a record as the columns head, key and block.
+        """Encode an entry as the values of the SQL columns ``head``, ``key`` and ``block``.
 
-        The head is the block's front without the key. Its checksum still covers the key.
+        The head is the entry's metadata with a checksum, which also covers the key. The block is
+        the whole entry with its value.
         """
         front = front_for(record)
         head = front[:KEY_AT] + front[KEY_AT + len(record.key) :]
         return head, record.key, self._packer.pack([record])
 
     def _removed(self, *, is_evicted: bool) -> Removed:
-        """Return the rows evicted, or swept, since the last answer that reached the shard."""
+        """Return the rows that were removed since the node last received the result of a commit.
+
+        With ``is_evicted`` these are the rows evicted for space, otherwise the expired or outdated
+        rows.
+        """
         # A row that is here again must stay in the shard's index:
         # 1. A commit stores x, but takes too long. The next one evicts x, and stores it again.
         # 2. If the shard forgot the row, a delete of x would leave it for the next process to find.
@@ -280,7 +301,11 @@ class LedgerTables:
         )
 
     def _rank(self, commit: Commit, newest_token: float) -> None:
-        """Update eviction ranks: raise rows that were read, lower aged rows and unused tokens."""
+        """Update the eviction order of the stored rows for this commit.
+
+        Rows that were read get their new priorities. Tag tokens that have long been unused lose
+        their priority, and rows that are no longer recent lose their protection from eviction.
+        """
         self._connection.executemany(
             "UPDATE entries SET worth = ?, priority = ? WHERE id = ?",
             [
@@ -339,7 +364,12 @@ class LedgerTables:
         self._bytes_left += withheld_bytes
 
     def _evict(self, commit: Commit, puts: list[Put], max_bytes: int) -> float:
-        """Evict rows down to this size, unless a part ranks lower. Return the new aging clock."""
+        """Evict the lowest-ranked rows until the database fits in ``max_bytes``.
+
+        Eviction stops early if a large value, which is stored in separate files, ranks lower than
+        the next row. The result is the new aging clock: the base priority for entries that are used
+        from now on, which rises as entries are evicted.
+        """
         if commit.yielding:
             ids = ", ".join(f"{id:d}" for id in commit.yielding)
             self._remove(f"WHERE id IN ({ids})", self._bytes_left)
@@ -405,7 +435,9 @@ class LedgerTables:
 
 
 class LedgerFile:
-    """The ledger in a store's directory. A second thread may call `block` and `check`.
+    """The files of the ledger, the SQLite database of persistent entries.
+
+    One thread writes. A second thread may call `block` and `check`.
 
     A file beside the database has the number of the last commit. It is written after the commit,
     so it can be behind but never ahead. SQLite takes a damaged or missing write-ahead log for a
@@ -520,7 +552,7 @@ class LedgerFile:
         return committed
 
     def check(self) -> None:
-        """Raise `Damaged` unless the next process would find the files that are open."""
+        """Raise `Damaged` if a database file was deleted or replaced since it was opened."""
         if self._inodes_now() != self._inodes:
             os.stat(os.path.join(self._directory, NAME))  # else the whole disk is away
             raise Damaged("a file of the ledger was removed or replaced")
@@ -577,9 +609,10 @@ _ERRNOS = {
 
 
 def _with_numbered_tokens(puts: list[Put], newest_token: float) -> list[Put]:
-    """Give the rows of new tag tokens consecutive eviction priorities.
+    """Return the new rows, with consecutive eviction priorities for those that are tag tokens.
 
-    They get no stamp as recent writes, so that the index by rank has all tokens in order.
+    A tag token holds the current version of an invalidation tag. Tokens are not marked as recent
+    writes, so that the eviction index lists all of them in the order of their use.
     """
     priorities = count(newest_token + 1)
     return [

@@ -32,10 +32,10 @@ SUFFIX = ".blocks"
 SEGMENTS = 64  # approximate number in a full store
 MIN_SEGMENT_BYTES = 64 * 2**10
 MAX_SEGMENT_BYTES = 64 * 2**20
-MAX_OPEN = 256  # files
+MAX_OPEN = 256  # the most segment files that are kept open
 SYNC_BYTES = 2**20  # bytes per flush; on a slow disk, a write waits for about this much
 HEADER = struct.Struct("=IIQQ")  # checksum of the start, length, number, checksum
-START_BYTES = HEADER.size + MAX_FRONT_BYTES  # of a stored block
+START_BYTES = HEADER.size + MAX_FRONT_BYTES  # read when only key and metadata are needed
 MAX_OFFSET = 2**32 - 1  # a segment's table has four bytes for it
 NOWHERE = 2**64  # above every number
 
@@ -86,7 +86,7 @@ def _checksum(number: int, content: Buffer, seed: int) -> int:
 
 
 class Segment:
-    """The numbers and offsets of the blocks in one file: eight bytes of memory per block."""
+    """The in-memory index of one log file: each block's number and offset, in eight bytes."""
 
     __slots__ = ("_deltas", "_offsets", "end", "first", "serial")
 
@@ -98,7 +98,7 @@ class Segment:
         deltas: bytes = b"",
         offsets: bytes = b"",
     ) -> None:
-        self.serial = serial  # of the file
+        self.serial = serial  # the sequence number in the file's name
         self.first = first  # number of the first block
         self.end = end  # where the next block goes
         self._deltas = array("I", deltas)  # block numbers, relative to the first
@@ -116,7 +116,7 @@ class Segment:
 
     @property
     def columns(self) -> tuple[array[int], array[int]]:
-        """The deltas and offsets, from which the segment can be rebuilt."""
+        """The arrays of relative block numbers and file offsets, from which this can be rebuilt."""
         return self._deltas, self._offsets
 
     def fits(self, number: int, size: int) -> bool:
@@ -161,7 +161,10 @@ def check_files(directory: str, segments: Sequence[Segment]) -> None:
 
 
 class BlockLog:
-    """The blocks in ``directory``. All methods but `find` raise OSError if the disk is faulty."""
+    """An append-only log of numbered blocks, stored in segment files in ``directory``.
+
+    All methods but `find` raise OSError if the disk is faulty.
+    """
 
     def __init__(
         self,
@@ -337,7 +340,7 @@ class BlockLog:
         return found, damage
 
     def find(self, number: int) -> Located | None:
-        """Where a block is; None if it is not there."""
+        """Return the segment, offset and size of a block, or None if it is not in the log."""
         if number > self._highest:
             return None
         # The first segment tried nearly always has it. But blocks that arrived late are in their
@@ -407,7 +410,7 @@ class BlockLog:
 
 
 def _wanted(size: int, heads: bool) -> int:
-    """How much to read of a stored block of this size."""
+    """Return how many bytes of a block to read: with ``heads``, only the start of a large one."""
     return START_BYTES if heads and size > LARGE_BYTES else size
 
 

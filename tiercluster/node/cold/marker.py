@@ -1,4 +1,4 @@
-"""The marker of a clean close: one file with the log's table and the node's own index.
+"""The clean-shutdown marker: a file with the indexes that a restart needs to reuse the log.
 
 head | facts | incarnation | for each segment: its head, deltas, offsets | index
 """

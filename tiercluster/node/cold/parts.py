@@ -1,4 +1,4 @@
-"""The cold process's work on the files of parts. It runs in threads, so blocks never wait for it.
+"""File I/O for parts (chunk files of large values), in threads so that other I/O never waits.
 
     one thread           creates, unlinks and lists files, in the order of the commands
     one                  syncs the files that the ledger is to record as durable, and checks sizes
@@ -54,12 +54,12 @@ from .disk import Flusher
 if TYPE_CHECKING:
     from ssl import SSLContext
 
-MAX_THREADS = 2 * MAX_TRANSFERS  # with those that were given up, and still hang at the disk
+MAX_THREADS = 2 * MAX_TRANSFERS  # includes aborted transfers that still hang in disk I/O
 WATCH_S = 0.1  # between two looks of the watchdog, and of an injected delay
-DISK_S = 5.0  # for one piece; clients have turned to another node long before
+DISK_S = 5.0  # the timeout for disk I/O on one piece; clients try another node long before
 IDLE_S = 10.0  # without a byte from the other side
 PIECE_S = 60.0  # for the other side to send or take one piece
-FLUSHED_PIECES = 4  # at a time
+FLUSHED_PIECES = 4  # the pieces written between two flushes
 
 _FILE_NAME = re.compile(rf"[0-9a-f]+-[0-9]+{re.escape(SUFFIX)}")
 _SHED = Failure(FailureKind.SHED, "too many transfers")
@@ -67,7 +67,7 @@ _HUNG = Failure(FailureKind.TIMEOUT, f"a read or write of a part has taken over 
 
 
 class PartWorkers:
-    """Passes the commands about parts from the main thread to worker threads.
+    """Runs the commands about parts (chunk files of large values) in worker threads.
 
     Args:
         send: Takes the answers. It is called from any thread.
@@ -217,7 +217,7 @@ class _DiskError(Exception):
 
 
 class _Transfer:
-    """One `ColdMovePart`, and its thread."""
+    """A read or write of a large value's chunk file (`ColdMovePart`), run in its own thread."""
 
     def __init__(
         self, workers: PartWorkers, order: ColdMovePart, connection: socket | None
@@ -279,9 +279,9 @@ class _Transfer:
     # --- its own thread ---------------------------------------------------------------------------
 
     def _run(self) -> None:
-        """Carry out the transfer, answer the shard, and then close the channel.
+        """Carry out the transfer, report its outcome to the node, and then close the connection.
 
-        In this order the shard knows the outcome by the time the client's call returns.
+        The report comes first, so that the node knows the outcome when the client's call returns.
         """
         was_opened = True
         with ExitStack() as stack:
@@ -335,9 +335,10 @@ class _Transfer:
             channel.send(MAGIC)
 
     def _verify(self, file: PartFile) -> None:
-        """Verify a range on the disk itself, and leave nothing of it in the page cache.
+        """Verify the checksums of the requested byte range, reading from the disk itself.
 
-        It would displace what clients read.
+        The data is dropped from the page cache afterwards, or it would displace data that clients
+        read.
         """
         order = self._order
         buffer = memoryview(bytearray(bytes_of(1)))

@@ -219,9 +219,10 @@ class ColdWorker:
             connection.close()
 
     def _pass_to_ledger(self, command: ColdLedgerCommand, started: float) -> None:
-        """Run a commit or a load on the ledger's thread, or fail it if that thread is busy.
+        """Run a write or read of the SQLite database on its thread, or fail it if that is busy.
 
-        The shard sends the next command only after an answer, or after giving up on the last.
+        The thread can be busy only after a timeout, because the node otherwise waits for each
+        answer before it sends the next such command.
         """
         failure = self._gone or self._store.check_open()
         if failure or (self._ledger_work and not self._ledger_work.done()):
@@ -346,7 +347,10 @@ class ColdWorker:
             self._check_ledger()
 
     def _check_ledger(self) -> None:
-        """Report once that a ledger file was removed. An idle node has no commit to notice it."""
+        """Tell the node, once, if a file of the database of persistent entries was deleted.
+
+        An idle node writes nothing, so it would not notice that otherwise.
+        """
         was_gone = self._ledger_gone
         self._ledger_gone = self._store.check_ledger()
         if self._ledger_gone is not None and was_gone is None:

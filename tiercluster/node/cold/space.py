@@ -30,7 +30,7 @@ class SpaceGauge:
         self._free_bytes: int | None = None  # at the last measurement
 
     def poll(self) -> None:
-        """Begin a measurement if the free space has changed by a fair share.
+        """Start a background measurement if the free space has changed by over 1 / CHANGE_SHARE.
 
         A measurement reads the whole directory, so it is rare while there is much space.
         """

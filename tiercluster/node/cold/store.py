@@ -61,7 +61,9 @@ class Opened:
 
 
 class ColdStore:
-    """The log and the ledger in one directory. Disk errors are returned, never raised.
+    """The disk tier's storage: a log of blocks, and a database of persistent entries (ledger).
+
+    Both are in one directory. Disk errors are returned as a `Failure`, never raised.
 
     One thread uses it. A second may call `commit` and `load`, but not during `open`, `close` or
     `probe`.
@@ -95,12 +97,15 @@ class ColdStore:
 
     @property
     def marker_bytes(self) -> int:
-        """The size of what the last clean close has left; 0 if there is nothing."""
+        """The size of the clean-shutdown marker file, which holds the saved index; 0 if absent."""
         return _size_of(os.path.join(self._path, MARKER_NAME))
 
     @property
     def has_ledger(self) -> bool:
-        """Whether a ledger exists. True in doubt, since a store without one removes its files."""
+        """Whether the database of persistent entries exists on the disk.
+
+        If an I/O error prevents the check this is True, because False could get files deleted.
+        """
         try:
             return os.path.getsize(os.path.join(self._path, LEDGER)) > 0
         except OSError as error:
@@ -109,7 +114,7 @@ class ColdStore:
     # --- open and close -------------------------------------------------------------------------
 
     def open(self, *, wipe: bool, process: str = "") -> Opened | Failure:
-        """Open the store for the node's process, and remove its marker. ``wipe`` empties it."""
+        """Open the store, and consume its clean-shutdown marker. ``wipe`` deletes all data."""
         self.release()
         self._log = None
         result = self._io(lambda: self._open(wipe, process), writes=True)
@@ -212,7 +217,7 @@ class ColdStore:
                 raise OSError(errno.ENOSPC, "no room for the marker beside any block")
 
     def release(self) -> None:
-        """Close all files. Only the ledger waits for the disk."""
+        """Close all files without flushing the log. Only closing SQLite may wait for the disk."""
         self.close_ledger()
         if self._log is not None:
             self._log.close()
@@ -223,7 +228,7 @@ class ColdStore:
     # --- blocks ---------------------------------------------------------------------------------
 
     def write(self, blocks: Sequence[Block], capacity_bytes: int) -> Failure | None:
-        """Store all of these, or none."""
+        """Append all of these blocks to the log, or none. Return the failure, if any."""
         size = stored_bytes(blocks)
         if size > capacity_bytes:
             text = f"{size} bytes at once, for a store of {capacity_bytes}"
@@ -277,7 +282,10 @@ class ColdStore:
     # --- the ledger -----------------------------------------------------------------------------
 
     def commit(self, commit: Commit, faults: Faults) -> Committed | Failure:
-        """Apply a commit to the ledger, under the injected ``faults`` of the calling thread."""
+        """Write a batch of changes to the database of persistent entries, in one transaction.
+
+        The argument ``faults`` is the fault injector of the calling thread.
+        """
 
         def write() -> Committed:
             faults.before_io(writes=True)
@@ -319,7 +327,10 @@ class ColdStore:
         remove_ledger(self._path)
 
     def _reopen_ledger(self, commits: range) -> None:
-        """Reopen the ledger if its last commit is in the shard's range, and else remove it."""
+        """Reopen the database of persistent entries, or delete it if it is not the expected one.
+
+        It is kept only if it is intact, and the number of its last commit is in ``commits``.
+        """
         with suppress(Damaged):
             if commits and self.has_ledger:
                 self._ledger = _twice(partial(LedgerFile, self._path))
@@ -329,16 +340,19 @@ class ColdStore:
     # --- health ---------------------------------------------------------------------------------
 
     def check(self) -> Failure | None:
-        """GONE if the directory is no longer the one that was opened (unmounted, moved)."""
+        """Return a GONE failure if the open directory was unmounted or moved, or else None."""
         return self._caught(self._directory.check) if self._directory else None
 
     def check_ledger(self) -> Failure | None:
-        """CORRUPT if a file of the open ledger was removed. Reads would not notice that."""
+        """Return a CORRUPT failure if a file of the open SQLite database was deleted, else None.
+
+        Reads would not notice that, because they use descriptors that are already open.
+        """
         failure = self._caught(self._ledger.check) if self._ledger else None
         return failure if failure and failure.kind is FailureKind.CORRUPT else None
 
     def check_open(self) -> Failure | None:
-        """Like `check`, but a closed store is GONE, too."""
+        """Return a GONE failure if the store is closed, or its directory was unmounted or moved."""
         return self._caught(lambda: self._opened()[0].check())
 
     def probe(self, commits: range = range(0)) -> Failure | None:
@@ -359,7 +373,9 @@ class ColdStore:
         self._write_and_read(_sync_now)
 
     def probe_in_use(self) -> Failure | None:
-        """Check the store's identity on the disk, and probe without waiting for the sync.
+        """Test an open store's disk: verify its identity file, then write and read a test block.
+
+        The test does not wait for the block to be synced.
 
         As with any write, a failed sync is reported by the next write or probe.
         """
@@ -449,9 +465,9 @@ class ColdStore:
 
 
 def _twice(work: Callable[[], T]) -> T:
-    """Run a ledger operation, and retry it once if it reports damage.
+    """Run a database operation, and retry it once if it reports corruption.
 
-    Damage costs the whole ledger, and SQLite reports even a single failed read as corruption.
+    SQLite reports even a single failed read as corruption, and a corrupt database is deleted.
     """
     with suppress(Damaged):
         return work()

@@ -48,7 +48,7 @@ _Data = TypeVar("_Data", bytes, memoryview)
 
 
 class Record(NamedTuple):
-    """What a block holds of an entry. Its expiry is in the index."""
+    """A cache entry as it is stored in a block. Its expiry is kept separately, in the index."""
 
     key: bytes
     version: int
@@ -126,7 +126,10 @@ class Packer:
 
 
 def front_for(record: Record) -> bytes:
-    """Return a record's front: a small block without the value. Its key begins at KEY_AT."""
+    """Encode an entry's key and metadata as a small block that can be read without the value.
+
+    This block is called the entry's front. The key begins at offset KEY_AT.
+    """
     key, version, flags, value = record
     plain = _joined([(key, version, flags, head_of(value, flags))])
     return b"".join((xxh3_64_digest(plain, 2), _FRONT, plain))
@@ -141,12 +144,15 @@ def front_bytes(block: Buffer) -> int:
 
 
 def read_bytes(size_bytes: int, heads: bool) -> int:
-    """About how much is read and unpacked of a block of this size."""
+    """Estimate the bytes that reading a block of this size takes; ``heads`` skips large values."""
     return min(size_bytes, LARGE_BYTES) if heads else size_bytes
 
 
 def is_intact(block: Buffer, heads: bool = False) -> bool:
-    """Whether the block matches its checksums. ``heads``: if it has a front, only that counts."""
+    """Return whether the block matches its checksums.
+
+    With ``heads``, if the block has a leading section of key and metadata, only that is verified.
+    """
     view = memoryview(block)
     front = front_bytes(block)
     if not front:

@@ -16,7 +16,7 @@ from tiercluster.common.codec import Form
 from .blocks import Buffer
 from .failures import Failure
 
-MAX_TRANSFERS = 64  # of parts, at a time
+MAX_TRANSFERS = 64  # the most concurrent transfers of large values' chunk files
 
 # Bytes arrive as views of their frame (`cold/frames.py`).
 _Copied = Annotated[bytes, Form(bytes)]
@@ -79,8 +79,9 @@ class ColdProbe:
     Attributes:
         is_routine: The store is in use. Such a probe opens nothing and waits for no sync, as that
             would hold up the commands behind it.
-        commits: A store that is opened keeps its ledger and its parts if the ledger's last commit
-            is in this range.
+        commits: The half-open range in which the node expects the number of the last commit to its
+            database of persistent entries. If the probe reopens the store and finds another number,
+            that database is deleted.
     """
 
     token: int
@@ -93,7 +94,8 @@ class ColdOpen:
     """Open the store, and empty it if ``wipe``; answered by ColdOpened.
 
     Attributes:
-        process: The token of the node's process, which the ledger records.
+        process: The unique id of the node's process, which the database of persistent entries
+            records.
     """
 
     token: int
@@ -136,19 +138,19 @@ class ColdFault:
 
 @dataclass(frozen=True, slots=True)
 class ColdStop:
-    """End the process."""
+    """Tells the disk process to exit, after the commands that were sent before."""
 
 
 @dataclass(frozen=True, slots=True)
 class ColdKill:
-    """End the process at once, whatever it waits for; answered by ColdDied."""
+    """Kill the disk process at once, even if it is stuck in I/O; answered by ColdDied."""
 
     token: int
 
 
 @dataclass(frozen=True, slots=True)
 class ColdCreatePart:
-    """Create the file of a part (`Part.pack`), with all its space."""
+    """Create and preallocate a chunk file of a large value; ``part`` is from `Part.pack`."""
 
     token: int
     part: _Copied
@@ -156,10 +158,13 @@ class ColdCreatePart:
 
 @dataclass(frozen=True, slots=True)
 class ColdMovePart:
-    """Read or write the pieces between ``start`` and ``end`` in a part.
+    """Read or write the bytes from ``start`` to ``end`` of a large value's chunk file (a part).
+
+    The bytes travel either in this command and its answer, or over a dedicated TCP connection,
+    which is called a channel.
 
     Attributes:
-        data: The one piece to write, if there is no channel. One that is read is in the answer.
+        data: The bytes to write, if there is no channel.
         ticket: The channel's ticket (`ChannelTicket.pack`), if there is a channel.
         to: The address of the member to which to open the channel.
         descriptor: The shard's socket of an incoming channel; a copy travels beside the command.
@@ -182,7 +187,11 @@ class ColdMovePart:
 
 @dataclass(frozen=True, slots=True)
 class ColdCutChannels:
-    """Close the channels of the transfers with these tokens. Each is then answered as usual."""
+    """Abort file transfers by closing their connections. Each transfer still gets its answer.
+
+    Attributes:
+        transfers: The tokens of the `ColdMovePart` commands to abort.
+    """
 
     token: int
     transfers: Annotated[tuple[int, ...], Form(tuple)]
@@ -198,7 +207,7 @@ class ColdRemoveParts:
 
 @dataclass(frozen=True, slots=True)
 class ColdListParts:
-    """Name the files of all parts, separated by spaces, in the ``data`` of the answer."""
+    """List the chunk files of large values; the answer's ``data`` has space-separated names."""
 
     token: int
 
@@ -224,7 +233,10 @@ class ColdSyncParts:
 
 @dataclass(frozen=True, slots=True)
 class ColdCommit:
-    """Apply a `Commit` to the ledger, durably; the answer has a `Committed`."""
+    """Write a CBOR-encoded `Commit` durably to the database of persistent entries.
+
+    The answer contains a `Committed`.
+    """
 
     token: int
     data: _Copied = field(repr=False)
@@ -232,7 +244,10 @@ class ColdCommit:
 
 @dataclass(frozen=True, slots=True)
 class ColdLoad:
-    """Read the ledger's index of the first of these slots; the answer has their `SlotRows`."""
+    """Read the index of the persistent entries in some hash slots, given as a CBOR list.
+
+    The answer has the `SlotRows` of as many leading slots as fit in one batch.
+    """
 
     token: int
     slots: _Copied = field(repr=False)
@@ -312,10 +327,13 @@ class ColdBlocks:
 
 @dataclass(frozen=True, slots=True)
 class ColdOpened:
-    """The store is open.
+    """The disk process's answer to a successful ColdOpen.
 
-    ``marker`` and ``index`` come from the last clean close; opening removes them. Without a marker
-    the store has no blocks. ``ledger``: a `FoundLedger`, if there is one.
+    Attributes:
+        marker: The node's incarnation and the tier's generation at the last clean shutdown. None if
+            there was no such shutdown; then the log is empty.
+        index: The index of entries that was saved at that shutdown.
+        ledger: An encoded `FoundLedger` if the disk has a database of persistent entries.
     """
 
     token: int
@@ -333,7 +351,11 @@ class ColdStarted:
 
 @dataclass(frozen=True, slots=True)
 class ColdOpening:
-    """Says that a ColdOpen may take long: it has found a ledger, or a marker of this size."""
+    """Warns the node that a ColdOpen may take long, because there is saved data to load.
+
+    Attributes:
+        size_bytes: The size of the clean-shutdown marker file, which holds the saved index.
+    """
 
     size_bytes: int
 
@@ -347,7 +369,7 @@ class ColdSpace:
 
 @dataclass(frozen=True, slots=True)
 class ColdPartDone:
-    """The answer to a `ColdPartCommand` in which the disk has not failed.
+    """The answer to a command about a large value's chunk files, if no disk error occurred.
 
     Attributes:
         is_complete: False if the transfer's connection has failed.
@@ -410,7 +432,7 @@ ColdAnswer = (
 
 @dataclass(frozen=True, slots=True)
 class ColdNote:
-    """A line for the node's log. It answers no command, and never reaches the shard's core."""
+    """A log message that the disk process asks the node to write. It answers no command."""
 
     level: str
     event: str

@@ -27,7 +27,7 @@ NOT_KEPT: Answer = Status.UNKNOWN_OUTCOME, Refusal("its response was lost"), b""
 
 @dataclass(frozen=True, slots=True)
 class Watching:
-    """The near cache's subscription under which a read's keys are watched.
+    """Records that a client caches a read's keys locally, and must be told when they change.
 
     Attributes:
         seq: The number of the last invalidation message before the read.
@@ -51,7 +51,8 @@ class Origin:
         watching: Set only for reads whose values the client keeps in its near cache.
         under: The map version under which the request was admitted.
         prior: For the retry of a SET, the id of the first request.
-        done: For the retry of a SET, the result of `Retries.earlier_versions`.
+        done: For the retry of a SET, the versions that earlier attempts have already stored
+            (`Retries.earlier_versions`).
     """
 
     identity: bytes
@@ -64,11 +65,14 @@ class Origin:
     under: int = 0
     prior: int = 0
     done: Sequence[int] = ()
-    is_in_doubt: bool = False  # an earlier owner may have applied it, and twice would do harm
-    has_awaited_ledger: bool = False  # so later changes of its keys do not hold it up again
+    # The write is not idempotent, and an earlier owner of its keys may have applied it.
+    is_in_doubt: bool = False
+    # The answer has already waited for a disk commit, and does not wait for another.
+    has_awaited_ledger: bool = False
     kept_until: float = 0.0  # of a write: until when it is remembered for its retries
-    withheld: Result | None = None  # its result, if that could not wait for the ledger
-    claims: Sequence[int] = ()  # those of a `Get`
+    # The result that was not sent, because its disk commit did not finish in time.
+    withheld: Result | None = None
+    claims: Sequence[int] = ()  # the ``claims`` field of the request, if it is a `Get`
     counted_at: float = 0.0  # when it came, if the background budget has counted it
 
 
@@ -97,7 +101,7 @@ class Release:
 
 @dataclass(slots=True)
 class Remembered:
-    """A write that another node has applied. Its retry may come to this node."""
+    """The answer to a write that another node applied, kept in case the client retries it here."""
 
     client: bytes
     rid: int
@@ -123,7 +127,12 @@ class FromItself:
 
 
 class SetKeys(NamedTuple):
-    """Keys that a SET has stored, with their versions. ``rid``: the id of its first request."""
+    """The keys and versions that a SET has stored, kept so that a retry is not applied again.
+
+    Attributes:
+        rid: The request id of the SET's first attempt.
+        left_s: The seconds for which a retry may still arrive.
+    """
 
     client: bytes
     rid: int
@@ -159,7 +168,7 @@ class ToControl:
 
 @dataclass(slots=True)
 class ToClient:
-    """A reply, or a push, on the connection ``identity``."""
+    """Send a reply or an unsolicited message to the client on the connection ``identity``."""
 
     identity: bytes
     reply: Reply

@@ -44,14 +44,14 @@ _BY_ERRNO: dict[int, FailureKind] = {
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """A tier operation that produced neither a hit nor a miss."""
+    """An error in an operation on a storage tier, returned as a value instead of being raised."""
 
     kind: FailureKind
     detail: str = ""
 
     @property
     def counts(self) -> bool:
-        """Whether it is evidence against the tier."""
+        """Whether this failure counts toward opening the tier's circuit breaker."""
         return self.kind in COUNTS
 
 

@@ -6,7 +6,7 @@ from tiercluster.tiermap import MapState, Member, NodeState, encode_map
 
 
 class MapView:
-    """The applied tier map, and what follows from it for this process.
+    """The current tier map (the cluster's shared state), and facts derived from it for this node.
 
     The view advances before any component of the shard reacts to a new map, so all of them read the
     same version.
@@ -28,7 +28,7 @@ class MapView:
         self.members: dict[str, Member] = {}
         self.others_up: list[str] = []
         self.grantors: tuple[str, ...] = ()
-        self.has_new_grantors = False  # others than in the previous map
+        self.has_new_grantors = False  # the lease grantors differ from those in the previous map
         self.predecessor = ""  # the token of this node's previous process
         self.last_replicated = -1  # the newest version that had replicas
         self._encoded = self._encoded_in_full = b""

@@ -24,7 +24,7 @@ from .latency import IDLE, Pace
 
 @dataclass(frozen=True, slots=True)
 class TierTripped:
-    """The breaker opened. The shard has already stopped using the tier."""
+    """Reports that a tier's circuit breaker has opened, and the shard no longer uses the tier."""
 
     tier: Tier
     generation: int
@@ -35,7 +35,9 @@ class TierTripped:
 
 @dataclass(frozen=True, slots=True)
 class RecoveryAttempted:
-    """The result of a remedy (`recovery_table`) that keeps the tier in use, or of an emergency.
+    """Reports an attempt to recover from a tier's failure without taking it out of service.
+
+    It also reports an emergency, in which no tier is left. `recovery_table` lists the strategies.
 
     Attributes:
         ok: The remedy was carried out, and was seen to help.
@@ -60,7 +62,7 @@ class Probed:
 
 @dataclass(frozen=True, slots=True)
 class ProbeDenied:
-    """No probe now: the tier's breaker stays open for another ``wait_s``."""
+    """Reports that a tier's health probe was refused, and may be tried again in ``wait_s``."""
 
     tier: Tier
     wait_s: float
@@ -92,7 +94,7 @@ class PingReceived:
 
 @dataclass(frozen=True, slots=True)
 class SplitBrainDetected:
-    """The map has two competing histories, and this node's must win.
+    """Reports that the cluster's state has two diverged histories, and this node's must win.
 
     Attributes:
         since: The map version in which this side's voters were recovered by force.
@@ -140,25 +142,33 @@ class PeerLatency:
 
 @dataclass(frozen=True, slots=True)
 class ShardTurn:
-    """The shard's sign of life, sent with every heartbeat and after each Withhold.
+    """The shard thread's periodic status report, which tells the control worker that it is alive.
+
+    It is sent with every heartbeat, and after each `Withhold`.
 
     Attributes:
         at: The time of this turn of the shard's loop, in monotonic seconds.
-        withheld: Members that get no grant from now on, and hold only grants already reported.
+        withheld: The members to which this node grants no further serving leases. All earlier
+            grants to them have been reported.
         fully_synced: This node has all entries that map ``version`` assigns to it.
         unreachable: Members that have stopped answering our pings or confirming our writes.
         is_news: This report differs from the last.
         is_full: The node is not fully synced, but has all entries that it has room for.
-        timeout_multiplier: The shard's; a node that is no grantor takes it from the grantors.
-        sole_parts: The parts of large values here that may be on no member that stays.
+        timeout_multiplier: The factor by which the shard lengthens leases and timeouts on a busy
+            host. A node that grants no leases adopts it from those that do.
+        sole_parts: The number of large values' chunk files that might be lost if this node left.
         has_ledger: This node keeps persistent entries.
-        ledger_to_void: The version for a `VoidLedger` that the shard waits for; 0 for none.
+        ledger_to_void: If answers are waiting for a failed disk, the map version with which to
+            propose `VoidLedger`, which declares the disk's persistent entries untrusted; otherwise
+            0.
         writes_to_disk: The cold tier takes new entries.
         is_read_only: Its disk has refused a write, but can be read.
-        complete_in: The map under which the store was sealed with all its entries; 0 for none.
+        complete_in: The map version at which the store was frozen for shutdown without lacking any
+            entry; otherwise 0.
         lost: The costly values that this process has found lost, by cause.
-        visits: The slots in which this node wants to be a guest.
-        progress: Rises while its copying gets anywhere (`store/progress.py`).
+        visits: The hash slots that this node wants to join as an extra replica, so that their new
+            holders can fetch its persistent values.
+        progress: A counter that rises while this node's copying advances (`store/progress.py`).
         keeps_last_copies: It is stopping, and no other member has room for some costly values.
     """
 
@@ -192,7 +202,10 @@ class AdminRequested:
 
 @dataclass(frozen=True, slots=True)
 class DrainDone:
-    """These tiers are no longer read or written; the cold store is closed."""
+    """Reports that these tiers were drained for maintenance, and are no longer read or written.
+
+    If the cold tier is among them, its files are closed.
+    """
 
     tiers: tuple[Tier, ...]
     moved: int
@@ -201,7 +214,7 @@ class DrainDone:
 
 @dataclass(frozen=True, slots=True)
 class ColdAwaited:
-    """The cold process is starting or opening its store, with the deadline ``until``."""
+    """Reports that the shard waits up to ``until`` for the disk process to start or open files."""
 
     until: float
 
@@ -214,7 +227,8 @@ class ColdReady:
         keepable: The store holds the data of a clean stop.
         incarnation: The incarnation that wrote that data.
         generation: The tier's generation at that stop.
-        ledger_map: Without a clean stop, the map under which the store's ledger was complete.
+        ledger_map: After a crash, the tier map under which the ledger (the database of persistent
+            entries) was last up to date.
         processes: The processes that have had that ledger open since.
     """
 
@@ -228,10 +242,11 @@ class ColdReady:
 
 @dataclass(frozen=True, slots=True)
 class ServingChanged:
-    """Whether the shard answers for its slots now, and if not, why.
+    """Reports that the shard has started or stopped serving requests, and why it has stopped.
 
     Attributes:
-        is_in_minority: The shard has no lease, because too few grantors answer.
+        is_in_minority: The shard may not serve, because too few of the nodes that grant its lease
+            answer.
     """
 
     serving: bool
@@ -278,7 +293,7 @@ class StoreClosed:
 
 @dataclass(frozen=True, slots=True)
 class ShardStopped:
-    """The shard's last message."""
+    """Reports that the shard thread has stopped, and why. No further report follows."""
 
     reason: str
 
@@ -319,7 +334,7 @@ def may_wait(report: ShardReport) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class UseMap:
-    """The newest applied state; the shard routes by its map from now on."""
+    """Gives the shard the newest committed cluster state, by which it routes from now on."""
 
     state: MapState
 
@@ -387,9 +402,10 @@ class ConsensusReport:
 
 @dataclass(frozen=True, slots=True)
 class LendDisk:
-    """Let the cold tier grow up to ``max_bytes`` while keys move between a machine's shards.
+    """Lets the disk tier exceed its configured size while keys move between a machine's shards.
 
-    With 0 the tier shrinks back to its own size, and dead entries go first.
+    The tier may grow up to ``max_bytes``. With 0 it shrinks back to its configured size, freeing
+    the space of deleted entries first.
     """
 
     max_bytes: int
@@ -413,7 +429,7 @@ class StopServing:
 
 @dataclass(frozen=True, slots=True)
 class Dismiss:
-    """The other members of a stopped cluster no longer need this one."""
+    """Tells the shard, in a cluster-wide shutdown, that no other member needs it any longer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -432,7 +448,7 @@ class UseCredentials:
 
 @dataclass(frozen=True, slots=True)
 class KeysNotRenewed:
-    """A reload was refused, so the keys in use are not those in the directory."""
+    """Tells the shard that reloading the security keys was refused, so the old ones stay in use."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,7 +24,7 @@ class _Pending:
 
 
 class PeerRequests:
-    """The requests to members that are in progress.
+    """Tracks this node's outstanding requests to cluster members, with limits and deadlines.
 
     Args:
         node: This node's id. It can be asked for keys like any other member.
@@ -86,7 +86,7 @@ class PeerRequests:
         asked.finish(reply, now)
 
     def give_up(self, is_gone: Callable[[str], bool], now: float) -> None:
-        """Wait no longer for the nodes that are gone."""
+        """Fail the outstanding requests to each node for which ``is_gone`` returns True."""
         for token in [token for token, asked in self._asked.items() if is_gone(asked.node)]:
             self.finish(token, None, now)
 

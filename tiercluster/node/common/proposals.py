@@ -43,7 +43,7 @@ class Proposal:
 
 @dataclass(frozen=True, slots=True)
 class Decided:
-    """A wanted command whose outcome is known."""
+    """A command that this node has proposed, with the outcome that it had once it was committed."""
 
     subject: str
     command: Command
@@ -66,7 +66,7 @@ class _InFlight:
 
 
 class Proposer:
-    """Turns the proposals of every tick into commands with ids, at a rate that spares the log.
+    """Turns proposals, which are repeated at every tick, into rate-limited consensus commands.
 
     ``new_id`` returns command ids that never repeat in the cluster.
     """
@@ -86,7 +86,7 @@ class Proposer:
         return frozenset(node for report in reports for node, _ in report.about)
 
     def applied(self, state: MapState, now: float) -> list[Decided]:
-        """Return the commands in flight that this state has decided.
+        """Return this node's pending commands whose outcomes appear in the new cluster state.
 
         Each is paused for PAUSE_S, so that a refused command is not proposed again at every tick.
         """

@@ -16,7 +16,7 @@ MAX_DOWNTIME_S = 366 * 86_400.0  # assumed if no clock can tell how long a node 
 
 
 class Stamp(NamedTuple):
-    """A moment by both clocks, saved for a later process."""
+    """Simultaneous readings of the monotonic and wall clocks, saved to convert times on restart."""
 
     boot_id: str
     monotonic: float
@@ -48,11 +48,14 @@ class WallClock:
         return Stamp(self.boot_id, now, now + self.offset_s)
 
     def is_same_boot(self, stamp: Stamp, now: float) -> bool:
-        """Whether the monotonic clock has run on since the stamp."""
+        """Whether the stamp is from this boot of the machine, so its monotonic time is valid."""
         return self.boot_id != "" and stamp.boot_id == self.boot_id and stamp.monotonic <= now
 
     def shift_s(self, stamp: Stamp, now: float) -> float:
-        """Return the offset from the stamping process's monotonic times to this process's."""
+        """Return the seconds to add to an earlier process's monotonic times to get this one's.
+
+        The ``stamp`` holds the clock readings that the earlier process saved.
+        """
         if self.is_same_boot(stamp, now):
             return 0.0
         downtime_s = now + self.offset_s - stamp.wall

@@ -1,1 +1,1 @@
-"""Where a node's values are: its tiers, the directory of entries, the ledger, and the parts."""
+"""A node's storage: its tiers, the index of keys, persistent entries, and large values' files."""

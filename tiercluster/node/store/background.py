@@ -32,7 +32,7 @@ CHECKS_PER_S = 40_000  # entries or parts that are looked up or moved, only in m
 
 MIN_SHARE = 0.05
 REQUEST_S = 0.0007  # the round trip of a small request that is answered at once
-MAX_DELAY_S = 0.02  # counted of a late answer; a longer wait is likely to be for a lock
+MAX_DELAY_S = 0.02  # the most that a late answer counts; a longer wait is probably for a lock
 BURST_S = 0.01  # requests that come together count as if spread over so much time before
 BUSY_LOAD = 0.3  # leaves only MIN_SHARE; one client that always waits for one of three nodes
 LOAD_S = 1.0  # over which the load, the share of the time that clients wait, is averaged
@@ -40,26 +40,26 @@ LASTING_LOAD_S = 8.0  # the same when it falls: a client that is held up has not
 QUIET_S = 2.0  # after the last request; then the node is idle
 SMALL_STEP_ENTRIES = 24
 SMALL_STEP_BYTES = 256 * 2**10
-CREDIT_S = 0.02  # by which a lane may catch up, because a rest ends only at a tick
+CREDIT_S = 0.02  # how far a lane may catch up, because a pause ends only at a tick
 MAX_REST_S = 10.0
 COPIED_S = 5.0  # over which the rate of copying is averaged
 
 
 def work_of(size_bytes: int = 0, entries: int = 0, part_bytes: int = 0, checks: int = 0) -> float:
-    """Return the seconds that a node is taken to need for reading or writing this much."""
+    """Estimate the seconds of work that it takes to process these bytes, entries and lookups."""
     moving_s = size_bytes / BYTES_PER_S + part_bytes / PART_BYTES_PER_S
     return moving_s + entries / ENTRIES_PER_S + checks / CHECKS_PER_S
 
 
 class Step(NamedTuple):
-    """How much to do at once. A step ends with the entry that reaches either limit."""
+    """The limits for one batch of background work, which ends when it reaches either of them."""
 
     entries: int
     size_bytes: int
 
 
 def step_of(*, is_small: bool) -> Step:
-    """Return the size of a step. A request may have to wait for the step that is under way."""
+    """Return the limits for one batch of background work. Small batches delay clients less."""
     if is_small:
         return Step(min(SMALL_STEP_ENTRIES, PORTION), min(SMALL_STEP_BYTES, PORTION_BYTES))
     return Step(PORTION, PORTION_BYTES)
@@ -82,12 +82,13 @@ class RecentRate:
 
 
 class BackgroundBudget:
-    """Measures how much of the time clients wait for this node, and shares out the rest.
+    """Throttles a node's background work according to the measured load from clients.
 
     Attributes:
-        waits_until: The time up to which a client is already taken to wait.
-        copied: The bytes of the copies that this node has sent or fetched.
-        progress: How far the work has got for which a handover may wait.
+        waits_until: The time until which the requests counted so far are assumed to keep clients
+            waiting.
+        copied: The recent rate, in bytes per second, at which this node sends or fetches copies.
+        progress: Measures the progress of copying, for which a stopping node may be waiting.
     """
 
     def __init__(self) -> None:
@@ -100,23 +101,26 @@ class BackgroundBudget:
         self._is_stop_waiting = False
 
     def lane(self) -> Lane:
-        """Add a lane for one kind of work. It lasts as long as the budget."""
+        """Create and register a rate limiter for one kind of background work."""
         self._lanes.append(Lane(self))
         return self._lanes[-1]
 
     def use_map(self, tier_map: TierMap) -> None:
-        """Note whether a stop waits for copies. What is not copied by its deadline is lost."""
+        """Lift the throttle if the new tier map shows that a node or the cluster is stopping.
+
+        Data that is not copied by the deadline of that shutdown would be lost.
+        """
         is_handing_over = any(member.stopping for member in tier_map.serving)
         self._is_stop_waiting = is_handing_over or tier_map.is_stopped
         self.progress.use_map(tier_map.version)
 
     def note_request(self, now: float, work_s: float = 0.0) -> None:
-        """Count a client's request, or a peer's for which a client waits."""
+        """Add a request to the measured client load; also a peer's request on a client's behalf."""
         if now >= self.waits_until:
             self._add_wait(REQUEST_S + work_s, now)
 
     def note_answer(self, asked_at: float, size_bytes: int, now: float) -> None:
-        """Count the further time that a client has waited: for a disk, a replica and the answer."""
+        """Add a delayed answer's waiting time and transfer time to the measured client load."""
         self._add_wait(min(now - asked_at, MAX_DELAY_S) + size_bytes / BYTES_PER_S, now)
 
     def _add_wait(self, wait_s: float, now: float) -> None:
@@ -140,7 +144,7 @@ class BackgroundBudget:
         return 1 / (1 + (1 / MIN_SHARE - 1) * min(load / BUSY_LOAD, 1.0) ** 2)
 
     def rest_s(self, lane: Lane, work_s: float, now: float) -> float:
-        """Return how long the lane has to rest for this work."""
+        """Return how long a kind of background work must pause after working for ``work_s``."""
         others = sum([other.use(now) for other in self._lanes if other is not lane])
         return work_s * (1 + others) * (1 / self.share(now) - 1)
 
@@ -149,7 +153,7 @@ class Lane:
     """Paces one kind of background work, within its share of the node's budget.
 
     Attributes:
-        due: When the rests for all its steps so far are over.
+        due: The monotonic time at which the next batch of work may begin.
     """
 
     def __init__(self, budget: BackgroundBudget) -> None:
@@ -158,25 +162,25 @@ class Lane:
         self.due = -inf
 
     def use(self, now: float) -> float:
-        """Return how much of its share the lane has used lately, from 0 to 1."""
+        """Return how much of its time allowance this kind of work has used lately, from 0 to 1."""
         if now > self.due + LOAD_S:
             return 0.0
         return 1.0 if now < self.due else min(self._resting.at(now), 1.0)
 
     def allows(self, now: float) -> bool:
-        """Whether the next step may begin."""
+        """Return whether the pause is over, so that the next batch of background work may begin."""
         return now >= self.due
 
     def step(self, now: float) -> Step:
-        """Return how much the next step may do."""
+        """Return the limits for the next batch of work; they are lower if clients are active."""
         return step_of(is_small=self._budget.has_clients(now))
 
     def rest_s(self, work_s: float, now: float) -> float:
-        """Return the rest that this work would need now."""
+        """Return the seconds to pause after ``work_s`` seconds of work, at the current load."""
         return self._budget.rest_s(self, work_s, now)
 
     def spend(self, work_s: float, now: float) -> float:
-        """Count a step (see `work_of`), and return when its worker may take the next.
+        """Charge a batch of work (see `work_of`), and return the time at which the next may begin.
 
         Several workers of one lane take turns if each waits for that time, instead of `allows`.
         """
@@ -186,7 +190,7 @@ class Lane:
         return self.due
 
     def spend_for_peer(self, work_s: float, now: float) -> int:
-        """Count a step that a peer has caused, and return the milliseconds that it is to rest.
+        """Charge work done for a peer, and return the milliseconds that the peer should pause.
 
         The result is 0 only if this node is idle, so that the peer may also take large steps.
         """
@@ -195,5 +199,5 @@ class Lane:
 
 
 def end_of_rest(rest_ms: int, now: float) -> float:
-    """Return when a rest that a peer has asked for (`Lane.spend_for_peer`) is over."""
+    """Return the time at which a pause requested by a peer (`Lane.spend_for_peer`) ends."""
     return now + min((rest_ms - 1) / 1000, MAX_REST_S)

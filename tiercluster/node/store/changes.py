@@ -1,4 +1,4 @@
-"""The forms in which a write leaves its owner.
+"""The types with which a key's owner passes a write on to replicas and to clients' caches.
 
 The replicas get a `Batch`, with an idempotency key by which the next owner recognizes a retry. The
 near caches that have the old value get an invalidation.
@@ -62,7 +62,10 @@ def read_idempotency_key(idempotency_key: bytes) -> tuple[bytes, int, float, boo
 
 
 def sets_in(message: Replicate) -> Iterator[SetKeys]:
-    """Yield the SETs in this message whose retries are decided key by key (flag BY_KEY)."""
+    """Yield the keys that each multi-key or retried SET in a replication message has stored.
+
+    The replica remembers them, so that it can deduplicate a retry key by key (flag BY_KEY).
+    """
     end = 0
     for (idempotency_key,), run in groupby(
         iter_unpack(f"{IDEMPOTENCY_KEY_BYTES}s", message.idempotency_keys)
@@ -128,13 +131,16 @@ class Replication(Protocol):
 
     def answered(self, slot: int, key: bytes, idempotency_key: bytes, body: bytes) -> None: ...
 
-    def together(self, slot: int) -> AbstractContextManager[None]: ...  # all or none arrive
+    # The changes made within this context reach a replica atomically.
+    def together(self, slot: int) -> AbstractContextManager[None]: ...
 
     def clear(self, prefix: bytes, slots: Sequence[int], version: int) -> None: ...
-    def can_keep(self, slot: int, needs_disk: bool) -> bool: ...  # a replica can, if we cannot
+    # Whether a replica can store an entry that this node cannot.
+    def can_keep(self, slot: int, needs_disk: bool) -> bool: ...
     @property
     def is_pressed(self) -> bool: ...  # some replica holds up writes
-    def pressure(self, slots: Sequence[int]) -> int: ...  # of their replicas together
+    # The combined `Pressure` flags of these slots' replicas.
+    def pressure(self, slots: Sequence[int]) -> int: ...
 
 
 class Invalidation(Protocol):

@@ -1,4 +1,4 @@
-"""Gives up extra copies before a full disk evicts anything that is worth keeping. A pure core.
+"""Evicts the copies held for absent nodes before a full disk evicts anything valuable. Pure.
 
 A copy is *extra* if this node has it only in place of a member or a disk that is away, while one of
 the slot's usual holders has it, too (`SecondCopies.extra`). Such copies only borrow their room:
@@ -29,10 +29,10 @@ MAX_YIELDING = 4096  # rows that one commit gives up
 
 
 class ExtraCopies:
-    """Gives up the copies held for absent members or disks, when this disk is about to evict.
+    """Discards the copies held for absent members or disks, when this disk is nearly full.
 
     Attributes:
-        on_parts_gone: Gets the ids of the large values of which parts were given up.
+        on_parts_gone: Called with the ids of the large values whose chunk files were discarded.
     """
 
     def __init__(self, store: EntryStore, rule: SecondCopies) -> None:
@@ -42,13 +42,13 @@ class ExtraCopies:
         self.on_parts_gone: Callable[[list[bytes]], None] = lambda ids: None
 
     def use_map(self) -> None:
-        """Restart the choice of rows to give up: under a new map, one may be the last copy."""
+        """Cancel planned evictions after a cluster change, as an entry may now be the last copy."""
         self._slots = deque(sorted(self._rule.extra))
         self._store.ledger.yielding.clear()
 
     @property
     def is_freeing(self) -> bool:
-        """Whether the next commit is going to free room."""
+        """Whether the next database commit will free disk space by evicting extra copies."""
         return bool(self._store.ledger.yielding) and self._store.ledger.is_open
 
     def includes(self, part: Part) -> bool:
@@ -56,9 +56,10 @@ class ExtraCopies:
         return slot_of_part(part) in self._rule.extra
 
     def give_way(self, needed_bytes: int = 0) -> None:
-        """Give up extra copies until the content and ``needed_bytes`` more fit.
+        """Evict copies held for absent nodes, until the disk has room for ``needed_bytes`` more.
 
-        Parts go at once, and rows with the next commit.
+        Chunk files of large values are removed at once, and small entries by the next database
+        commit.
         """
         if not self._slots or self._store.is_sealed:
             return
@@ -67,7 +68,11 @@ class ExtraCopies:
             self._choose_rows(needed_bytes)
 
     def _shortfall(self, needed_bytes: int) -> Callable[[int], int]:
-        """Return a function from a worth band to the bytes to free before its copies may stay."""
+        """Return a function that gives the bytes to free before extra copies may stay on the disk.
+
+        Its argument is the copies' priority class (band). Copies of a higher class may displace
+        more other values, and so need less freed.
+        """
         budget = self._store.budget
         ledger = self._store.ledger
         leaving = filter(None, map(ledger.worths.get, ledger.yielding))
@@ -94,7 +99,10 @@ class ExtraCopies:
         self.on_parts_gone([held.part.id for held in chosen])
 
     def _choose_rows(self, needed_bytes: int) -> None:
-        """Pick extra rows for the next commit to evict, except manifests, which free little."""
+        """Pick persistent entries held for absent nodes, for the next database commit to evict.
+
+        The manifests of large values are skipped, because they free little space.
+        """
         ledger = self._store.ledger
         shortfall = self._shortfall(needed_bytes)
         freed_bytes = 0

@@ -148,7 +148,11 @@ class Losses:
     # --- slots ------------------------------------------------------------------------------------
 
     def answer(self, question: HadCustody) -> Answer:
-        """Tell a member in which of some slots this node can account for all persistent values."""
+        """Tell a member in which hash slots this node can rule out unnoticed data loss.
+
+        It can for a slot if it had all persistent values at the given map version, or knew which it
+        lacked.
+        """
         return OK, RowStates(self._states(question)), b""
 
     def _states(self, question: HadCustody) -> bytes:
@@ -164,10 +168,11 @@ class Losses:
         return RowState.WANTED if may_return else RowState.LACKING
 
     def _judge_slots(self, version: int) -> Steps[None]:
-        """Ask all members whether any can account for the slots given up under this map version.
+        """Find out whether data was lost in the hash slots that had no source at this map version.
 
-        The question does not wait for absent members, because the others forget their custody
-        (`tables/custody.py`) when they restart.
+        A slot counts as a possible loss if no member can account for its persistent values
+        (`tables/custody.py`). The members are asked even while some are absent, because a member
+        forgets that knowledge when it restarts.
         """
         unaccounted = self._custody.unaccounted
         slots = tuple(slot for slot, since in unaccounted.items() if since == version)
@@ -189,7 +194,7 @@ class Losses:
     # --- rows -------------------------------------------------------------------------------------
 
     def _judge_rows(self) -> Steps[int]:
-        """Count the rows still missing after a backfill as lost, unless a member is away.
+        """Count the persistent entries still missing after a resync as lost, if no member is away.
 
         Returns:
             The number of rows that are only unreachable, because an absent member may have them.
@@ -233,9 +238,10 @@ class Losses:
     # --- parts ------------------------------------------------------------------------------------
 
     def _judge_parts(self, parts: list[Part]) -> Steps[set[bytes]]:
-        """Find out which missing parts are lost. Return the ids of the values still undecided.
+        """Ask the members for chunk files that this node has lost, and count the values now lost.
 
-        A member that wrongly reports a copy runs this check itself, when it finds that out.
+        The result has the ids of the large values whose fate is still unknown. A member that
+        wrongly reports a copy runs this check itself, once it finds that copy missing.
         """
         missing = self._missing.parts
         placement = self._files.placement
@@ -253,7 +259,10 @@ class Losses:
         return {part.id for part in parts if part in missing}
 
     def _is_moot(self, part: Part, entry: tuple[int, bytes] | None) -> bool:
-        """Whether the part's value was changed or deleted, or is counted elsewhere."""
+        """Return whether a missing chunk file need not be reported as a loss.
+
+        That is so if its large value was overwritten or deleted, or is already known to be gone.
+        """
         if self._missing.parts[part] is Loss.EVICTED:  # that itself ends the value
             return False
         manifest = manifest_in(entry[1], entry[0]) if entry else None

@@ -41,7 +41,7 @@ _HAVE_STRATEGY = TRIPS_AT_ONCE | {FailureKind.NO_SPACE, FailureKind.READ_ONLY}
 
 
 class Probes:
-    """The probes that the control worker or an operator requests.
+    """Runs the health probes of tiers that the control worker or an operator requests.
 
         requested --its breaker is closed--> under way --> Probed
                   --half-open, none is under way--> under way, counted by the breaker --> Probed
@@ -117,7 +117,7 @@ class Probes:
                 self._end(COLD, token, _BUSY, 0.0, now)
 
     def _note_losses(self, is_empty: bool, has_ledger: bool) -> bool:
-        """Give up the data that a probe found missing, after a new disk or cold process.
+        """Forget the data that a probe found missing after a disk swap or a disk process restart.
 
         Returns:
             Whether all of the tier's data is gone.
@@ -154,9 +154,9 @@ class Probes:
 
 @dataclass(slots=True)
 class _Watch:
-    """The probes of one tier since it was last trusted.
+    """The schedule and results of a tier's health probes since it was last considered healthy.
 
-    The failure that raised the doubt counts as the first probe.
+    A failed operation that makes the tier suspect counts as the first failed probe.
     """
 
     due: float
@@ -195,7 +195,7 @@ class RoutineProbes:
         self.is_idle = True  # no tier was in doubt at the last tick
 
     def stop(self) -> None:
-        """Forget the probes under way."""
+        """Reset the probing of all tiers, so that the results of running probes are ignored."""
         self._watches.clear()
 
     def tick(self, now: float) -> None:
@@ -311,7 +311,7 @@ class ReadOnlyProber:
 
 
 def probe_memory(store: EntryStore, place: int) -> Failure | None:
-    """Probe hot or warm, which answer at once."""
+    """Write and read back a test entry in the hot or warm tier. Return the failure, if any."""
     if place == HOT:
         return _probe_hot(store.hot)
     return _probe_warm(store.warm, store.packed.packer)

@@ -1,4 +1,4 @@
-"""Measures whether a node's copying makes progress, which handovers wait on. Pure."""
+"""Measures whether a node's copying advances, so that a stopping node knows to keep waiting."""
 
 from __future__ import annotations
 
@@ -6,7 +6,10 @@ from collections.abc import Hashable
 
 
 class Progress:
-    """Counts the steps that bring a task closer to its end than it has been under this map.
+    """Counts real progress in copying data between nodes.
+
+    A step counts only if it leaves less of its task to do than any step since the tier map last
+    changed.
 
     Work that is done again does not count, so a full member that keeps taking and evicting copies
     cannot hold up a handover for ever.
@@ -21,13 +24,16 @@ class Progress:
         self._least_left: dict[Hashable, tuple[int, ...]] = {}
 
     def use_map(self, version: int) -> None:
-        """Forget how far the tasks have got, because a new map makes them begin again."""
+        """Forget how far the copying tasks have got if the tier map is new, as they start over."""
         if version != self._version:
             self._version = version
             self._least_left.clear()
 
     def advance(self, task: Hashable, *left: int) -> None:
-        """Note a successful step of a task, and what is ``left`` of it, the largest unit first."""
+        """Count a step as progress if less of the task is left than ever before.
+
+        The numbers in ``left`` measure the remaining work, and are compared like a tuple.
+        """
         if task not in self._least_left or left < self._least_left[task]:
             self._least_left[task] = left
             self.steps += 1

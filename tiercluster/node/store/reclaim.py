@@ -52,7 +52,11 @@ class Reclaimer:
         return self._task.is_idle and self._wanted <= self._begun
 
     def poll(self, cursor: int, now: float) -> Count:
-        """Answer a `Reclaim`. Its cursor is the number of the round that it waits for."""
+        """Answer a client that asks to free disk space, or polls whether that has finished.
+
+        Cursor 0 requests a new round of cleanup. The answer has the cursor with which to poll
+        again, or 0 once the round is done.
+        """
         number = cursor if 0 < cursor <= self._begun else self._begun + 1
         self._asked_at = now
         if number <= self._ended:

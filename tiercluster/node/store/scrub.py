@@ -1,4 +1,4 @@
-"""The scrub finds damaged parts and rows before their other copies are gone, too.
+"""Background checks that find corrupt data on disk while other nodes still have intact copies.
 
 As in Ceph there are two kinds, and each goes round the disk in *laps*:
 
@@ -51,12 +51,13 @@ DAY_S = 86_400.0
 FIRST_LAP_S = 60.0  # after the start of the process
 LAP_S = 3 * DAY_S  # for a large disk
 MIN_BYTES_PER_S = 2**20  # a small disk is done sooner, and has one lap a day
-ROTATION_S = 6.5 * DAY_S  # in which the first slot of a process goes round; no whole days or weeks
+# The period in which a new process's starting slot cycles through all slots; not whole days.
+ROTATION_S = 6.5 * DAY_S
 HURRIED_BYTES = 2**30  # are read without pauses after the last damage
 
 
 class _Scrub(ABC):
-    """The base of both scrubs. Each pass is a task that waits while the disk is unreadable."""
+    """The base class of the background disk checks, which pause while the disk is unreadable."""
 
     def __init__(self, store: EntryStore, queue: ColdQueue, files: PartFiles, lane: Lane) -> None:
         self._lane = lane
@@ -102,7 +103,7 @@ class LightScrub(_Scrub):
 
     @property
     def is_hurried(self) -> bool:
-        """Whether files may be missing, so that the table of parts is not to be relied on."""
+        """Whether to check files without pauses, because some are suspected to be missing."""
         return (self._is_lap_hurried or self._files.needs_check) and self._may_read
 
     def tick(self, now: float) -> None:
@@ -133,7 +134,7 @@ class LightScrub(_Scrub):
 
 
 class DeepScrub(_Scrub):
-    """Reads all parts and all rows, slot by slot, on owners and replicas alike.
+    """Verifies the checksums of all large values and persistent entries on this node's disk.
 
     Args:
         is_trusted: Whether the routine probes have no doubt about the disk. A bad cable makes

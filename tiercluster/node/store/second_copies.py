@@ -1,4 +1,4 @@
-"""What the copy of a value may evict on a full disk. Pure; entries and parts follow the same rule.
+"""Decides what a full disk may evict to store a replica of a small or large value. Pure.
 
 | The copy | may evict |
 | --- | --- |
@@ -37,7 +37,7 @@ FULLER = 1.2  # times the slots per weight of a larger member; the ring itself v
 
 
 class SecondCopies:
-    """Decides what a copy may evict on a full disk, by the table above and the newest map."""
+    """Decides what a full disk may evict to store a replica; see the module's table."""
 
     def __init__(self, view: MapView) -> None:
         self._view = view
@@ -78,7 +78,7 @@ class SecondCopies:
             self._moved = {slot for slot, (was, will) in pairs if set(was).isdisjoint(will)}
 
     def _extra_slots(self) -> set[int]:
-        """Return the slots in which a copy on this node would only stand in for another's.
+        """Return the hash slots that this node would store only in place of an unavailable node.
 
         Such a slot has one usual holder that is unavailable and one that is healthy, and this node
         is neither. The usual holders are those after all faults and restarts have ended. Drains do
@@ -112,16 +112,17 @@ class SecondCopies:
         return {node for node, since in self._away_since.items() if now < since + SHORT_OUTAGE_S}
 
     def filled_first(self, node: str) -> set[int]:
-        """Return the slots in which a larger holder still has room when this member is full.
+        """Return the hash slots in which this node's disk fills up before a larger replica's does.
 
-        Weights cannot prevent that: beside one large disk, small disks get all second copies.
+        Weighting the ring cannot prevent that: beside one large disk, the small disks get all
+        second copies.
         """
         return self._filling_first.get(node, set())
 
     def is_repair(self, evicts: int) -> bool:
-        """Return whether a copy with this right to evict is caused by a move or a fault.
+        """Return whether an incoming copy is due to a rebalance or a fault, given its `Evicts`.
 
-        Healthy full disks exchange copies too, and what those evict is an ordinary eviction.
+        Healthy full disks exchange copies too, and what those displace counts as ordinary eviction.
         """
         if evicts in (Evicts.CHEAP, Evicts.LESSER):
             return self._is_degraded
@@ -167,7 +168,7 @@ def is_new(view: MapView, node: str) -> bool:
 
 
 def _handing_back(tier_map: TierMap) -> set[tuple[str, int]]:
-    """Return each node and slot that it holds only until the returning members serve."""
+    """Return the (node, hash slot) pairs in which a node substitutes for a returning member."""
     ring = ring_of(tier_map)
     returning = {
         m.id for m in tier_map.members if m.is_backfilling and not is_newcomer(tier_map, m)
@@ -186,7 +187,10 @@ def _handing_back(tier_map: TierMap) -> set[tuple[str, int]]:
 
 
 def _filling_first(tier_map: TierMap) -> dict[str, set[int]]:
-    """Return `SecondCopies.filled_first` for each member, once all keys have moved."""
+    """Return, by member, the hash slots in which its disk fills before a larger replica's does.
+
+    The result applies to the placement after any running rebalance has finished.
+    """
     weights = {m.id: m.weight for m in tier_map.members if has_working_disk(m)}
     if len(set(weights.values())) <= 1:
         return {}

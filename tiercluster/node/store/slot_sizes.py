@@ -31,10 +31,10 @@ def bytes_in_slots(store: EntryStore, slots: Sequence[int]) -> int:
 
 
 def _bytes_only_in_hot(store: EntryStore, slots: Sequence[int]) -> float:
-    """Estimate the bytes of keys and values in these slots that are in hot, but not the ledger.
+    """Estimate the bytes of keys and values in these hash slots that are only in the hot tier.
 
-    This leaves out what no backfill sends: hot's overhead, and its copies of ledger rows. The first
-    key of each slot stands for the others.
+    Memory overhead is not counted, nor are entries that are also in the database of persistent
+    entries. The first key of each slot is taken as representative of the slot.
     """
     hot = store.hot.policy
     count = 0

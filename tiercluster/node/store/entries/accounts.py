@@ -1,4 +1,4 @@
-"""What a write records for a namespace with a quota. `node/usage/quotas.py` does the rest."""
+"""Per-namespace usage counters, which writes update. `node/usage/quotas.py` enforces quotas."""
 
 from __future__ import annotations
 
@@ -26,13 +26,16 @@ class Account:
 
     Attributes:
         share_bytes: This node's share of the limit.
-        part_factor: Multiplies the room for parts while this node takes those of failed disks.
+        part_factor: Multiplies the space allowed for large values, while this node stores them in
+            place of failed disks.
         resized_at: When the share or that factor last changed.
         entry_bytes: The size of its entries at the last count, less those evicted since.
-        valuable_bytes: The size of its valuable rows at the last count.
+        valuable_bytes: The size of its costly or often-read persistent entries at the last count.
         written_bytes: The size of the entries written since that count began.
-        over_since: Since when its large values are known to take too much; otherwise inf.
-        shared: Its keys in SHARED with their bytes, the oldest first. Some may have gone.
+        over_since: The time since which its large values are known to exceed the quota; otherwise
+            inf.
+        shared: The sizes of its keys in the internal namespaces that all users share (SHARED), the
+            oldest first. Some of these keys may no longer exist.
     """
 
     name: bytes
@@ -56,7 +59,7 @@ class Account:
         return self.share_bytes - part_bytes / self.part_factor
 
     def spares_more(self, size_bytes: int, part_bytes: float) -> bool:
-        """Return whether the quota's evictions would spare one more valuable row of this size.
+        """Return whether another costly entry of this size would be safe from quota eviction.
 
         Entries may claim half of the share against large values, which now take ``part_bytes``. The
         result allows for the fact that an eviction goes somewhat below the limit.
@@ -82,8 +85,9 @@ class Accounts(dict[bytes | None, Account]):
         forget: Removes a key, given with its slot, from all tiers.
 
     Attributes:
-        used_at: By row of hot, the ``clock`` when its entry was stored, or last found to be read.
-            Versions would not do, because those of different owners cannot be compared.
+        used_at: For each position in the hot tier, the value of the counter ``clock`` when its
+            entry was stored or last seen to be read. Entry versions cannot give that order, because
+            those of different owners are not comparable.
     """
 
     def __init__(self, forget: Callable[[bytes, int], None]) -> None:
@@ -118,5 +122,5 @@ class Accounts(dict[bytes | None, Account]):
             self.used_at[row] = self.clock = self.clock + 1
 
     def cover(self, row_count: int) -> None:
-        """Extend ``used_at``. Entries from before the first quota count as the oldest."""
+        """Grow the array of last-use times to ``row_count`` items. New items count as oldest."""
         self.used_at.frombytes(bytes(8 * max(row_count - len(self.used_at), 0)))

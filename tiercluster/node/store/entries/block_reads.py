@@ -45,8 +45,8 @@ class Reading:
     until: float
     heads: bool = False
     max_bytes: int = MAX_HELD_BYTES
-    begun: int = 0  # of the wanted entries
-    waiting: int = 0  # for the disk
+    begun: int = 0  # how many of the wanted entries have been requested
+    waiting: int = 0  # how many of those still wait for the disk
     held_bytes: int = 0
     is_failed: bool = False
 
@@ -72,7 +72,7 @@ class BlockReads:
         self.shed = 0
 
     def start(self, reading: Reading, now: float) -> None:
-        """Begin to read; ``then`` may be called at once."""
+        """Begin to read the wanted entries. ``reading.then`` may be called before this returns."""
         self._waiting += len(reading.wanted)
         if self._waiting > MAX_WAITING:
             self._end(reading, now)

@@ -54,13 +54,16 @@ class BlockWriter:
 
     @property
     def _is_too_large(self) -> bool:
-        """Whether the log is above its target size, or has only blocks that were given up."""
+        """Whether the disk log is above its target size, or contains only discarded blocks."""
         if not self._budget.log_bytes:
             return self._log.has_leftovers
         return self._budget.log_bytes > self._budget.log_target
 
     def write(self, excess_bytes: int, now: float) -> None:
-        """Start writing the blocks that bypass warm, plus ``excess_bytes`` of warm's oldest.
+        """Start writing a batch of blocks from memory to the disk.
+
+        The batch takes the blocks that go straight to disk, and then up to about ``excess_bytes``
+        of the warm tier's oldest blocks.
 
         Does nothing while another write is in flight.
         """
@@ -91,9 +94,10 @@ class BlockWriter:
             self._queue.write(blocks, capacity, partial(self._finish, chosen, first, capacity), now)
 
     def make_way_for_files(self, now: float) -> None:
-        """Shrink the log if parts or the ledger need its space, as no write may come to do so.
+        """Shrink the disk log if large values or persistent entries need its space.
 
-        As with a write, only the oldest segment goes, and only after its live entries have moved.
+        A write to the log would do that too, but none may come. Only the oldest segment file is
+        deleted, and only after the entries that are to stay have been rewritten.
         """
         if not self._is_too_large or self._log.waits_for_hand or self._is_trimming:
             return

@@ -23,16 +23,19 @@ MAX_EVENTS = 64  # the same, for its intervals and departures together
 
 @dataclass(slots=True)
 class SlotLog:
-    """The log of one slot.
+    """The keys that have changed in one hash slot, recorded so that absent nodes can catch up.
+
+    Changes are grouped into intervals. A new interval begins whenever the slot loses a holder or
+    changes its owner.
 
     Attributes:
         since: The log has all changes of the intervals that began after this map version.
         began: The version with which the current interval began.
         intervals: The changes of each interval, by its first version. Empty ones may be left out.
         departures: The holders that have left after ``since``, in order.
-        lacks: An owner has lacked entries meanwhile, which a departed holder may have.
-        is_partial: Another holder's log may reach further back, without keys that this one has
-            forgotten or has never known.
+        lacks: The slot's owner has been missing entries at some time, which an absent node may
+            have.
+        is_partial: This log may omit older changes that another node's log still has.
     """
 
     since: int
@@ -77,7 +80,7 @@ class SlotLog:
         self.departures = tuple(left for left in self.departures if left.left_in > version)
 
     def missed_by(self, node: str, baseline: Baseline) -> Changes | None:
-        """Return the changes that a node's rows may lack; None if the log cannot tell them all."""
+        """Return the changes that a returning node has missed; None if the log may not have all."""
         if baseline.version < self.since:
             return None
         later = (left for left in self.departures if left.left_in > baseline.version)
@@ -106,7 +109,7 @@ class SlotLog:
             self.follow(replace(saved, departures=departures, lacks=saved.lacks or self.lacks))
 
     def follow(self, history: SlotHistory) -> None:
-        """Take over the owner's log. Keys that only this node knows of stay."""
+        """Merge the slot owner's change log into this one, keeping the keys recorded only here."""
         self.since = history.since
         self.departures = history.departures
         self.lacks = history.lacks
@@ -117,7 +120,10 @@ class SlotLog:
 
 
 class ChangeLog:
-    """The logs of this node. ``slots`` is empty in a healthy cluster, so writes test that first."""
+    """Records which keys change in each hash slot while a node that stored the slot is away.
+
+    The dict ``slots`` is empty in a healthy cluster, so writes test it first.
+    """
 
     def __init__(self, hashes: KeyHashes) -> None:
         self._hashes = hashes
@@ -139,7 +145,7 @@ class ChangeLog:
                 log.trim()
 
     def may_name(self, key: bytes, slot: int) -> bool:
-        """Return whether the slot's log has the key, or may have had it."""
+        """Return whether the key is logged as changed, or the log is too incomplete to tell."""
         log = self.slots.get(slot)
         if log is None or log.is_partial:
             return True

@@ -24,16 +24,17 @@ class Mark:
     """The tombstone of a prefix delete, which hides the matching entries up to ``version``.
 
     Attributes:
-        cut: If the prefix is a whole namespace, its rows, which left the packed index at once.
-        ledger_cut: The same for the ledger's index.
+        cut: If the prefix is a whole namespace, the records that were removed from the index of
+            compressed entries at once, and whose space is yet to be released.
+        ledger_cut: The same for the index of persistent entries.
         count: The number of removed entries that have not been reported to a caller yet.
         due: When the next scan for the hidden entries may begin.
-        is_counted: A scan has been completed.
+        is_counted: A scan for the hidden entries has finished, so counting them is done.
         application: The application that has asked this node for the delete.
     """
 
     prefix: bytes
-    slots: bytearray  # 1 for each that it covers
+    slots: bytearray  # by hash slot, 1 if the delete applies there
     version: int
     cut: list[Leaf] = field(default_factory=list)
     ledger_cut: list[Cut] = field(default_factory=list)
@@ -79,7 +80,7 @@ class Clears:
             self.add(mark)
 
     def hiding(self, key: bytes, slot: int, version: int) -> Mark | None:
-        """Return a prefix delete's mark that hides this entry, or None."""
+        """Return the tombstone of a prefix delete that covers this version of the key, or None."""
         for length in self._lengths:
             for mark in self.by_prefix.get(key[:length], ()):
                 if version <= mark.version and mark.slots[slot]:
@@ -93,7 +94,7 @@ class Clears:
         )
 
     def forget_slots(self, slots: Iterable[int]) -> None:
-        """Stop applying the marks to these slots, which their owners are about to refill."""
+        """Stop applying tombstones to these hash slots, which their owners are about to refill."""
         if not self.count:
             return
         for slot in slots:

@@ -63,7 +63,12 @@ _READS, _WRITES, _SERVICE = range(3)
 
 @dataclass(slots=True)
 class _Sent:
-    """A message in flight. ``breaker_epoch`` and ``shrinks`` are from when it was sent."""
+    """A command that was sent to the disk process, and is not answered yet.
+
+    Attributes:
+        breaker_epoch: The epoch of the tier's circuit breaker when the command was sent.
+        shrinks: How often the tier had been shrunk for lack of space by then.
+    """
 
     finish: Finish
     due: float
@@ -105,7 +110,7 @@ class ColdQueue:
         self._wanted: deque[_Wanted] = deque()
         self.waiting = 0  # blocks or entries that `flush` has yet to send
         self._in_flight: dict[int, _Sent] = {}
-        self._reading = 0  # messages
+        self._reading = 0  # the number of read commands in flight
         self._token = 0  # 0 is that of `Startup`
         self._meters = (LatencyMeter(pace_window_s), LatencyMeter(pace_window_s))
         self._shed_at = 0.0
@@ -201,7 +206,7 @@ class ColdQueue:
         return len(self._in_flight) + len(self._wanted)
 
     def flush(self, now: float) -> None:
-        """Send queued reads while the window has room."""
+        """Send queued reads to the disk process in batches, up to the limit on reads in flight."""
         queued = self._wanted
         while queued and self._reading < WINDOW:
             if self._reading and self._bytes_in_flight >= WINDOW_BYTES:
@@ -279,7 +284,7 @@ class ColdQueue:
         sent.finish(failure, now)
 
     def not_sent(self, command: ColdCommand, now: float) -> None:
-        """Handle a command for which the process had no room."""
+        """Fail a command that could not be sent because the disk process's queue was full."""
         self.sheds += 1
         token = getattr(command, "token", None)
         if token is not None:
@@ -311,7 +316,7 @@ class ColdQueue:
         self.flush(now)
 
     def _shed(self, before: float, why: Failure, now: float) -> None:
-        """Shed the queued reads that expire before this time."""
+        """Fail the queued reads whose deadlines are before ``before``, with the failure ``why``."""
         self._shed_at = now + SHED_EACH_S
         waited = self._wanted
         self._wanted = deque([wanted for wanted in waited if wanted.until >= before])

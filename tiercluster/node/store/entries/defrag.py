@@ -26,7 +26,10 @@ STEP_KEYS = 16  # between two yields
 
 
 def defragment(store: EntryStore) -> Iterator[None]:
-    """Copy all objects of hot, the index and warm once, in steps of well under a millisecond."""
+    """Defragment memory by reallocating the objects of the memory tiers and of the index.
+
+    The generator yields after each step, which takes well under a millisecond.
+    """
     copier = _Copier()
     by_slot = store.directory.rows
     packed = store.packed

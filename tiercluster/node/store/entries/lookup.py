@@ -82,7 +82,7 @@ def until_of(origin: Origin, now: float) -> float:
 
 
 class Lookup:
-    """Runs queries, each in as many rounds as its entries need."""
+    """Looks up keys for requests, fetching entries from the disk or the replicas as needed."""
 
     def __init__(
         self, store: EntryStore, reads: BlockReads, replicas: Replicas, outbox: Outbox
@@ -119,7 +119,7 @@ class Lookup:
     def _fetch(
         self, query: Query, results: list[LookupResult], unsure: list[int], now: float
     ) -> bool:
-        """Ask the disk, or else the replicas; False if neither has anything to add."""
+        """Start fetching unresolved keys from the disk or replicas. Return whether it began."""
 
         def again(now: float) -> None:
             self._again(query, now)
@@ -171,7 +171,7 @@ class Lookup:
 
 
 class Replicas(Protocol):
-    """What an owner can ask the replicas of its slots; `ReplicaReads` does it."""
+    """The interface through which a key's owner reads from replicas; see `ReplicaReads`."""
 
     def exist(self, slot: int) -> bool:
         """Whether this node owns the slot, and has a replica to ask."""
@@ -186,7 +186,7 @@ class Replicas(Protocol):
         """
 
     def have_all(self, slot: int) -> bool:
-        """Whether a replica said that the slot was complete, when it last listed its keys."""
+        """Whether a replica reported having all of this slot's entries in its last key listing."""
 
     def is_new(self, slots: Sequence[int], now: float) -> bool:
         """Whether these slots may have recent writes whose idempotency keys this node lacks."""

@@ -26,10 +26,11 @@ NO_BLOCK = 1 << 62
 
 
 class PackedEntries:
-    """The blocks of warm and of the log, and the one index of their entries.
+    """The entries in compressed blocks, in memory (warm tier) or on disk, and their index.
 
     Attributes:
-        unreleased: Rows that were cut from the index, but still count as alive in their blocks.
+        unreleased: Records that were removed from the index, but whose entries are not yet marked
+            as dead in their blocks.
         dropped_from: The lowest block dropped from memory since the index was last pruned.
     """
 
@@ -70,7 +71,7 @@ class PackedEntries:
     def add(
         self, record: Record, slot: int, expires: float, is_for_disk: bool = False
     ) -> Failure | None:
-        """Pack an entry into warm, or into a block for the disk. Its key must be absent."""
+        """Add an entry to the warm tier, or to a block queued for disk. Its key must be absent."""
         address = self.leaving.add(record) if is_for_disk else self.warm.store(record)
         if isinstance(address, Failure):
             return address
@@ -119,7 +120,7 @@ class PackedEntries:
         return sum([blocks.remove(number).live.bit_count() for number in there])
 
     def count(self, place: int) -> int:
-        """How many entries warm or cold has in blocks."""
+        """Return the number of live entries in the blocks of the tier ``place``, WARM or COLD."""
         if place == WARM:
             return self.warm.blocks.live
         return self.leaving.live + self._log.count

@@ -91,7 +91,11 @@ class ReadCounts:
                 counts[0] += 1
 
     def _admit(self, prefix: bytes) -> _Counts:
-        """Where to count the reads of a namespace that has no counts of its own."""
+        """Return the [hits, misses] counters to use for a namespace that is not tracked yet.
+
+        It gets its own if there is room, and otherwise the shared ones. Reads of internal
+        namespaces go to counters that are thrown away.
+        """
         if is_internal(prefix):
             return [0, 0]
         if len(self._counts) >= MAX_NAMESPACES:
@@ -154,7 +158,10 @@ class HotKeys:
         self._began: tuple[float, ...] = ()  # the window before, if any, and this one
 
     def sample(self, keys: Sequence[bytes], sizes: Sequence[int]) -> None:
-        """Take the samples that are due among these reads, which ``skip`` has passed already."""
+        """Sample keys from a batch of reads, to estimate how often each is read.
+
+        The caller must already have subtracted the batch's length from the countdown ``skip``.
+        """
         while self.skip < 0:
             if sizes[self.skip] != LEFT_OUT and not is_internal(keys[self.skip]):
                 self._window[keys[self.skip]] += self._gap
@@ -175,7 +182,7 @@ class HotKeys:
             self._reads = 0
 
     def rates(self, now: float) -> list[tuple[bytes, float]]:
-        """Keys with their reads a second, the most read first."""
+        """Return the sampled keys with their estimated reads per second, the most read first."""
         seconds = max(now - min(self._began, default=now), 1.0)
         return [(key, n / seconds) for key, n in (self._before + self._window).most_common()]
 

@@ -1,4 +1,4 @@
-"""What a full disk admits, where each new entry evicts another. Until it is full, all is kept.
+"""The admission policy of a full disk: which new entries are worth evicting older ones.
 
     missed once, stored by the application, never read in hot --> rejected, while that pays off
     missed again, or read in hot, or written without a miss    --> admitted
@@ -41,10 +41,11 @@ _ALL = 1 << 64
 
 
 def pinned_for(key: bytes, flags: int, value: bytes) -> int:
-    """Return the queue in which the hot tier pins this entry, or 0 for an ordinary entry.
+    """Return the queue in which the hot tier protects this entry from eviction; 0 for none.
 
-    Manifests, claims, tokens and leases are tiny and seldom read, but much is lost with them. A
-    replica can recognize them as well as their owner can.
+    Protected are the manifests of large values, the placeholders of running computations, tag
+    tokens and upload leases. They are tiny and seldom read, but other data or work depends on them.
+    A replica can recognize them as well as their owner can.
     """
     if flags & ENCODING == ENVELOPE:
         if is_manifest(value, flags):
@@ -89,7 +90,7 @@ class Retention:
             self.admission.note_read(key, is_miss=True)
 
     def belongs_in_hot(self, key: bytes, found: Found) -> bool:
-        """Return whether hot would pin this entry, and has ample room for it.
+        """Return whether this is a metadata entry that the hot tier protects, and has room for.
 
         Such entries can be on the disk after a restart, for example.
         """
@@ -99,7 +100,7 @@ class Retention:
         return 2 * PINNED_SHARE * hot.policy.pinned_bytes(queue) < hot.capacity
 
     def note_hit(self, key: bytes, found: Found) -> bool:
-        """Count a read below hot, and return whether the entry should be promoted.
+        """Count a hit outside the hot tier, and return whether to promote the entry to that tier.
 
         An entry is promoted on its second read, or at once if only a replica had it. A promotion
         from a full disk would leave a dead copy there. So that takes a third read, so soon after
@@ -207,7 +208,7 @@ class AdmissionFilter:
         self._sampled_below = _ALL * keys // entries
 
     def note_read(self, key: bytes, *, is_miss: bool) -> None:
-        """Record a read that hot did not answer."""
+        """Record a read that the hot tier could not serve; ``is_miss`` if no other tier could."""
         digest = xxh3_64_intdigest(key)
         if is_miss:
             self.history.note(digest)
@@ -215,5 +216,5 @@ class AdmissionFilter:
             self._duel.read(digest)
 
     def admits(self, key: bytes) -> bool:
-        """Whether to keep an entry that leaves hot without having been read."""
+        """Return whether to keep an unread entry in a lower tier when the hot tier evicts it."""
         return self._duel.lead <= 0 or not self.history.is_missed_once(xxh3_64_intdigest(key))

@@ -64,7 +64,7 @@ SHRUNK_S = 30.0  # the same, if a disk has evicted them because its file system 
 
 
 class Found(NamedTuple):
-    """An entry that may be read now. Its value is cut short if only metadata was asked for."""
+    """The result of a successful lookup. The value may be truncated if only metadata was wanted."""
 
     version: int
     flags: int
@@ -78,7 +78,7 @@ class Found(NamedTuple):
 
 
 class NeedsFetch(NamedTuple):
-    """A packed entry that has to be read first."""
+    """A lookup result which says that the entry must first be read from its compressed block."""
 
     slot: int
     address: int
@@ -103,13 +103,14 @@ ReplicaEntries = dict[bytes, Found | Unknown | None]  # what the replicas said, 
 class EntryStore:
     """The entries of all tiers of this node, and the rules for which of them may be read.
 
-    An entry below hot has an *address*: a positive one in ``packed``, a negative one in ``ledger``.
+    An entry outside the hot tier has an *address*. It is positive in ``packed`` (compressed
+    blocks), and negative in ``ledger`` (the database of persistent entries).
 
     Attributes:
         budget: The room on the disk, which ``log``, ``ledger`` and ``parts`` share.
-        unchecked: The slots whose packed entries and rows from before a gap wait for a check. In
-            any other slot such entries are swept.
-        left: Counts the entries that have left, by REASONS.
+        unchecked: The hash slots with possibly outdated entries, which stay hidden until the slot's
+            owner validates them. In any other slot such entries are removed.
+        left: Counts the entries that were evicted or lost, by REASONS.
         unpacked_bytes: Measures the work of reads from blocks in memory.
         is_sealed: The entries are frozen, to be saved for the next process.
     """
@@ -139,7 +140,7 @@ class EntryStore:
         self.accounts = Accounts(self.forget)
         self.completeness = Completeness(self.missing.custody)
         self.left = Counter(dict.fromkeys(REASONS, 0))
-        self.retimed = 0  # changes of an expiry, which give no new version
+        self.retimed = 0  # counts the changes of expiries, which leave an entry's version as it is
         self.unpacked_bytes = 0
         self.is_sealed = False
         self._is_short = False  # see `_watch_room`
@@ -152,7 +153,7 @@ class EntryStore:
     def current_rows(
         self, keys: Sequence[bytes], slots: Sequence[int], at: float, generation: int
     ) -> list[int]:
-        """Return each key's row in hot, or 0 if the key has no valid entry there.
+        """Return each key's position in the hot tier's arrays, or 0 if it has no valid entry.
 
         An entry is valid if it is unexpired at the time ``at``, belongs to this generation of the
         tier, and was stored after this node last missed writes to its slot. Every check of a hot
@@ -178,7 +179,7 @@ class EntryStore:
         return rows
 
     def visible_rows(self, keys: Sequence[bytes], slots: Sequence[int], now: float) -> list[int]:
-        """Return each key's row in hot, or 0 if it has none that may be read now."""
+        """Return each key's position in the hot tier's arrays, or 0 if it is not readable there."""
         rows = self.current_rows(keys, slots, now, self.tier_health.live[HOT])
         if self.clears.count and self.clears.may_hide(keys):
             for at, row in enumerate(rows):
@@ -235,7 +236,7 @@ class EntryStore:
 
     @property
     def is_all_in_hot(self) -> bool:
-        """Whether a key that `read_hot` misses is absent."""
+        """Whether a miss in the hot tier is final, so no other tier or replica need be asked."""
         is_hot_well = self.tier_health.live[HOT] != NOT_LIVE and not self.hot.faults.is_on
         may_lack = self.completeness.incomplete or self.completeness.thinned
         in_ledger = self.ledger.is_used and (self.ledger.unloaded or self.ledger.count)
@@ -243,16 +244,17 @@ class EntryStore:
 
     @property
     def is_loading(self) -> bool:
-        """Whether the ledger's index is being read back or restored, and will soon be complete."""
+        """Whether the index of persistent entries is still being loaded or restored from disk."""
         return (
             bool(self.ledger.unloaded or self.ledger.restoring)
             and self.tier_health.live[COLD] != NOT_LIVE
         )
 
     def refuses_changes(self, slots: Iterable[int]) -> bool:
-        """Return whether writes to these slots must wait until the ledger's index is loaded.
+        """Return whether writes to these hash slots must wait until their disk index is loaded.
 
-        Many more deferred changes would force the node to give up the rows that are not loaded.
+        Changes to such slots are buffered. If the buffer overflowed, the node would have to discard
+        the slots' persistent entries.
         """
         is_waiting = self.ledger.defers_many and self.is_loading
         return is_waiting and not self.ledger.unloaded.isdisjoint(slots)
@@ -349,11 +351,11 @@ class EntryStore:
         return _new(Found, (record.version, record.flags, expires, record.value, place, address))
 
     def locate(self, address: int) -> tuple[int, int, int]:
-        """Return the tier, disk serial (0 if in memory) and block size of an entry below hot."""
+        """Return the tier, on-disk block number (0 if in memory) and block size for an address."""
         return (self.ledger if address < 0 else self.packed).locate(address)
 
     def is_at(self, key: bytes, slot: int, address: int) -> bool:
-        """Whether that is still the address of the key's entry."""
+        """Return whether the key's current entry is still stored at this address."""
         if address < 0:
             return address_of((self.ledger.find(key, slot) or (0,))[0]) == address
         return (self.packed.index.find(key, slot) or (0,))[0] == address
@@ -395,14 +397,15 @@ class EntryStore:
         return COLD if expires > now and not self.ledger.is_copied(id) else GONE
 
     def has_expired_row(self, key: bytes, slot: int, now: float) -> bool:
-        """Whether the key's entry has expired, and still takes room below hot."""
+        """Return whether the key has an expired entry that still takes space in a lower tier."""
         row = self.packed.index.find(key, slot) or self.ledger.find(key, slot)
         return row is not None and UNCHECKED < row[1] <= now
 
     def note_read_elsewhere(self, key: bytes, slot: int, hits: int) -> None:
-        """Record a read at the key's owner, which has counted ``hits``, so a full disk keeps it.
+        """Record that the key was read at its owner, so that this replica evicts it later.
 
-        The entry is not promoted: hot is for the entries that clients read at this node.
+        The owner has counted ``hits`` reads in all. The entry is not promoted, because the hot tier
+        is for entries that clients read at this node.
         """
         if self.ledger.is_used and (self.ledger.find(key, slot) or key in self.ledger.displaced):
             self.ledger.note_hits(key, slot, hits, is_read=True)
@@ -444,6 +447,9 @@ class EntryStore:
     def set_min_epochs(self, min_epochs: Sequence[int], epoch: int) -> None:
         """Hide the entries that were stored in an epoch before their slot's minimum.
 
+        An epoch is a counter that rises whenever this node may have missed writes, so such entries
+        may be outdated.
+
         Args:
             min_epochs: By slot. NOBODYS for a slot that this node does not keep.
             epoch: The epoch for entries that are stored from now on.
@@ -463,7 +469,7 @@ class EntryStore:
         return [slot for slot, min_epoch in enumerate(min_epochs) if min_epoch > before[slot]]
 
     def doubt(self, slots: Sequence[int]) -> None:
-        """Hide the packed entries of these slots, until their owners say which are current."""
+        """Hide these hash slots' entries in the lower tiers, until their owners validate them."""
         for slot in self.packed.index.leaves.keys() & slots:
             self.packed.index.doubt(slot)
             self.unchecked.add(slot)
@@ -472,7 +478,11 @@ class EntryStore:
         self.missing.forget_slots(slots)  # their keys may have changed unseen
 
     def suspend(self, baselines: Mapping[int, Baseline], unsettled: Mapping[int, Changes]) -> None:
-        """Hide the rows of these slots so that they can be restored. Call this before `doubt`."""
+        """Hide these hash slots' persistent entries, so that unchanged ones can be restored later.
+
+        Call this before `doubt`. By slot, ``baselines`` says up to when the entries are current,
+        and ``unsettled`` names keys that must not be restored.
+        """
         for slot, baseline in baselines.items():
             changed = Changes()
             changed.update(unsettled.get(slot, changed))
@@ -483,13 +493,16 @@ class EntryStore:
         self.unchecked |= self.ledger.suspended.keys() & baselines
 
     def note_cleared(self, prefix: bytes, slots: Sequence[int], version: int) -> None:
-        """Keep the suspended rows with this prefix from returning, here and on absent members."""
+        """Record a prefix delete, so that hidden persistent entries under it are never restored.
+
+        This covers the entries on this node, and those on members that are away.
+        """
         self.change_log.note_prefix(prefix, slots, version)
         for slot in self.ledger.suspended.keys() & slots:
             self.ledger.suspended[slot].note(Changes(prefixes={prefix: version}))
 
     def end_checks(self, slots: Collection[int]) -> None:
-        """Give up the hidden entries of these slots that no owner has confirmed as current."""
+        """Discard the hidden entries of these hash slots that no owner has confirmed as current."""
         self.unchecked.difference_update(slots)
         self.ledger.give_up(slots)
 
@@ -574,13 +587,13 @@ class EntryStore:
         self.parts.note_deleted(key)
 
     def forget_packed(self, slots: Collection[int]) -> None:
-        """Forget all packed entries of these slots, which no longer wait for a check."""
+        """Discard these slots' compressed entries, and stop waiting to validate hidden ones."""
         self.packed.forget_slots(slots)
         self.ledger.doubt(self.ledger.suspended.keys() & slots)
         self.unchecked.difference_update(slots)
 
     def clean(self, key: bytes, slot: int, now: float) -> bool:
-        """Remove the key's entry in hot if it is garbage; return whether it was."""
+        """Remove the key's hot-tier entry if it is expired or invalid. Return whether it was."""
         if not self.is_garbage(key, slot, now):
             return False
         (row,) = self.current_rows((key,), (slot,), now, self.tier_health.live[HOT])
@@ -605,7 +618,7 @@ class EntryStore:
             self.completeness.lose(self.directory.kept if slots is None else slots)
 
     def note_missing(self, value: LargeValue, cause: Loss) -> None:
-        """Record that this node is about to lose its parts of the value."""
+        """Record that this node is about to lose its chunk files of a large value, and why."""
         self.missing.note_parts([held.part for held in value.parts.values()], value.band, cause)
 
     def note_evicted(self, count: int, now: float, slots: Iterable[int] | None = None) -> None:
@@ -632,7 +645,7 @@ class EntryStore:
         self._watch_room()
 
     def _watch_room(self) -> None:
-        """Request a backfill of evicted entries once the disk has its full capacity again.
+        """Have evicted entries fetched from other nodes once the disk has its full capacity again.
 
         That may be well after the space has returned, because a shrunk tier grows at its own pace.
         """
@@ -642,17 +655,17 @@ class EntryStore:
             self.completeness.lose(self.completeness.thinned.keys() & self.directory.kept)
 
     def drop(self, slot: int, now: float) -> None:
-        """Record that no tier took an entry, and postpone the backfill, which would fail too."""
+        """Record that no tier could store an entry, and delay refetching it from other nodes."""
         self.left["dropped"] += 1
         self.completeness.postpone((slot,), now + NO_ROOM_S)
 
     def drop_oversized(self, slot: int) -> None:
-        """Record that an entry is too large for this node, so that no backfill waits for it."""
+        """Record that an entry is too large for this node, so that no resync waits for it."""
         self.left["dropped_too_large"] += 1
         self.completeness.thin((slot,))
 
     def discard(self, slot: int, address: int) -> None:
-        """Give up a packed entry that cannot be read."""
+        """Discard the unreadable entry at this address, and count it as lost or evicted."""
         if address > 0:
             self.lose((slot,), "unreadable", self.packed.release(address))
         elif self.ledger.is_evicting and self.tier_health.live[COLD] != NOT_LIVE:
@@ -664,17 +677,20 @@ class EntryStore:
             self.discard_damaged(slot, address, ALL_WORDS)
 
     def discard_damaged(self, slot: int, address: int, words: range) -> None:
-        """Give up a damaged ledger row in this range of key hashes, so that it is fetched again."""
+        """Discard a corrupt persistent entry, so that it is fetched again from another node.
+
+        The entry is searched for in ``words``, a range of key hashes.
+        """
         self.lose((slot,), "unreadable", self.ledger.discard_damaged(slot, address, words))
 
     def give_up_unloaded(self, slots: Sequence[int]) -> None:
-        """Give up what the ledger has in slots whose index cannot be read back."""
+        """Discard the persistent entries of hash slots whose index cannot be loaded from disk."""
         self.missing.custody.forget(slots)
         self.ledger.doubt(slots)
         self.lose(set(slots).intersection(self.directory.kept), "unreadable", len(slots))
 
     def watch_tiers(self) -> None:
-        """Take note of the tiers that went out, came back, began a new generation, or grew."""
+        """Update which slots lack entries after a tier fails, returns, is reset or grows."""
         self._watch_room()
         for place, live in enumerate(self.tier_health.live):
             if self._generations[place] != self.tier_health.generation(place):
@@ -689,16 +705,19 @@ class EntryStore:
                 self.completeness.lose(self.directory.kept, place)
 
     def keep_disk(self) -> None:
-        """Keep the disk's entries despite its new generation. The caller must hide them."""
+        """Keep the disk's entries although the tier was reset, which would normally discard them.
+
+        They may be outdated, so the caller must hide them until they are validated.
+        """
         self._generations[COLD] = self.tier_health.generation(COLD)
 
     def abandon_log(self) -> None:
-        """Give up the blocks on the disk, because the cold process that knew them has died."""
+        """Discard the disk log's entries, because the process that held their offsets has died."""
         self.lose(None, "tier_lost", self.log.count)
         self.log.clear()
 
     def abandon(self, place: int) -> None:
-        """Give up all that a tier holds, because it is drained or was found empty."""
+        """Discard everything in a tier, because the tier was drained or was found empty."""
         if place == COLD:
             if self.parts:
                 self.completeness.lose(self.directory.kept)
@@ -708,10 +727,10 @@ class EntryStore:
         self._abandon_entries(place)
 
     def _abandon_entries(self, place: int) -> None:
-        """Give up a tier's entries for good.
+        """Permanently discard a tier's entries, and count them as lost.
 
-        Entries in hot are invisible from now on, and the sweep removes them. Parts stay: they never
-        change, and each read verifies them.
+        Entries in the hot tier become invisible, and are removed in the background. The chunk files
+        of large values stay, because they never change and each read verifies them.
         """
         count = self.count(place)
         self.left["tier_lost"] += count
@@ -729,11 +748,11 @@ class EntryStore:
 
 
 class Directory:
-    """Every key in the hot tier, by slot.
+    """The index of the hot tier's keys by hash slot, and which slots this node keeps and owns.
 
     Attributes:
-        rows: For each slot, a dict from its keys to their rows in hot.
-        epoch: The current epoch, which new entries carry.
+        rows: For each slot, a dict from its keys to their positions in the hot tier's arrays.
+        epoch: A counter that rises whenever this node may have missed writes. New entries carry it.
         min_epochs: For each slot, the epoch below which entries are invisible (`replica_state`).
         kept: The slots whose entries this node keeps.
         owned: 1 for each slot that this node owns, otherwise 0.
@@ -791,7 +810,9 @@ class Directory:
 
 
 class Completeness:
-    r"""Which slots are incomplete on this node: another holder may have entries that it lacks.
+    r"""Tracks the hash slots in which this node may lack entries that another node has.
+
+    Such a slot is incomplete until a backfill has copied the missing entries to this node.
 
         complete --entries are lost, or the slot is new here--> incomplete --backfilled--> complete
             \--a tier is out--> incomplete --it returns with its entries, or backfilled--> complete
@@ -809,8 +830,9 @@ class Completeness:
             But another holder may have it, so a miss there still asks the replicas.
         passed_over: The slots in which *other* holders may lack entries without knowing it, because
             they were backfilled while this node's tier with those entries was out.
-        filled_first: The slots in which a larger holder keeps what this node evicts.
-        visited: The slots in which this node is only a guest, and wants no backfill.
+        filled_first: The slots in which a node with a larger disk keeps what this node evicts.
+        visited: The slots that this node holds only until others have fetched its persistent
+            values, and for which it wants no backfill.
     """
 
     def __init__(self, custody: Custody | None = None) -> None:
@@ -825,7 +847,8 @@ class Completeness:
         self.filled_first: set[int] = set()
         self.visited: set[int] = set()
         self._written_off: set[int] = set()
-        self.never_complete: set[int] = set()  # since this node began to keep them
+        # The slots that have not been complete since this node began to keep them.
+        self.never_complete: set[int] = set()
         self.ticket = 0
 
     def lose(self, slots: Iterable[int], place: int = GONE) -> None:
@@ -840,14 +863,14 @@ class Completeness:
         self.backfillable.update(self._note(slots, place))
 
     def expect(self, slots: Iterable[int]) -> None:
-        """Request a backfill of slots in which another holder has recovered entries.
+        """Mark hash slots for a resync, because another node has recovered entries in them.
 
-        This counts as no loss, although that holder may be incomplete itself.
+        This is not counted as data loss, even if that node lacks some entries itself.
         """
         self.lose(slots, EXPECTED)
 
     def doubt_expected(self) -> None:
-        """Count the entries announced by `expect` as lost, because a member has gone."""
+        """Treat the entries that other nodes were to supply (`expect`) as lost, as one has left."""
         lost = self._losses[GONE]
         for slot, number in self._losses.pop(EXPECTED, {}).items():
             lost[slot] = max(lost.get(slot, 0), number)
@@ -880,7 +903,10 @@ class Completeness:
         return lost
 
     def lost_since(self, ticket: int) -> list[int]:
-        """Return the slots with a loss numbered above ``ticket``, even if complete again."""
+        """Return the hash slots that have lost entries since the loss counter was at ``ticket``.
+
+        Slots that have been repaired since are included.
+        """
         newest = self._newest.items() if ticket < self.ticket else ()
         return [slot for slot, number in newest if number > ticket]
 
@@ -895,7 +921,11 @@ class Completeness:
         self._written_off &= self.incomplete
 
     def complete(self, slots: Iterable[int], ticket: int | None = None) -> None:
-        """Mark slots as complete after a backfill, unless they had a loss later than ``ticket``."""
+        """Mark hash slots as fully synced, unless they lost entries after their resync began.
+
+        The ``ticket`` is the value of the loss counter at that beginning. With None, all losses
+        count as repaired.
+        """
         slots = set(slots)
         lacking = self.incomplete & slots
         self._clear(slots, ticket)
@@ -949,6 +979,6 @@ class Completeness:
         return len(new)
 
     def due(self, now: float) -> list[int]:
-        """Return the incomplete slots that are worth a backfill now, sorted."""
+        """Return the sorted hash slots whose missing entries should be fetched from peers now."""
         again = (slot for slot in self.incomplete if self.postponed.get(slot, now) <= now)
         return sorted(self.backfillable.keys() - self.visited or set(again) - self.visited)

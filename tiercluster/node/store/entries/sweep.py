@@ -50,7 +50,7 @@ class ExpirySweep:
         self.swept = 0
 
     def tick(self, now: float) -> None:
-        """Sweep the slots of hot, and the leaves of the index, that are due."""
+        """Remove expired entries from the next few sections of the hot tier and of the index."""
         self._due = max(self._due, now - LATEST_S)
         self._now = now
         if now >= self._tidy_at:
@@ -63,7 +63,10 @@ class ExpirySweep:
             self._index_due += (self._release() or next(self._pruning)) / ROWS_PER_S
 
     def sweep_slot(self, now: float) -> int:
-        """Sweep the next slot of hot, or some of a large one. Return how many keys it checked."""
+        """Remove dead hot-tier entries in the next hash slot. Return the number of keys checked.
+
+        A large slot takes several calls.
+        """
         store = self._store
         if not self._unswept:
             self._slot = (self._slot + 1) % SLOTS
@@ -81,7 +84,10 @@ class ExpirySweep:
         return len(keys)
 
     def _release(self) -> int:
-        """Mark some entries of forgotten slots as dead. Return the cost of that work, in rows."""
+        """Free the space of some entries of discarded hash slots, by marking them as dead.
+
+        The result is the work done, in units of scanning one index record; 0 if there was none.
+        """
         packed = self._store.packed
         if not packed.unreleased:
             return 0
@@ -91,9 +97,10 @@ class ExpirySweep:
         return LEAF_ROWS + 2 * len(leaf.words)
 
     def _prune(self) -> Iterator[int]:
-        """Remove expired and dead rows from the index for ever, yielding the work for each leaf.
+        """Remove expired and dead records from the index in an endless loop, a section at a time.
 
-        Only leaves with an expired row are read, or all if blocks have gone since the last round.
+        The generator yields the cost of each step, so that the caller can pace it. Only sections
+        with an expired record are read, or all if blocks were dropped since the last round.
         """
         packed = self._store.packed
         index = self._store.packed.index
@@ -130,7 +137,7 @@ class _Job:
 
 
 class Purge:
-    """Removes the entries that prefix deletes have hidden, and then their marks (`clears.py`).
+    """Removes the entries that prefix deletes have hidden, and then the tombstones (marks).
 
         mark --a walk of its namespace begins--> counted --nothing was left unread--> gone
                             ^-------- later, or when marks are scarce --'
@@ -172,7 +179,7 @@ class Purge:
 
     @property
     def _is_scarce(self) -> bool:
-        """Whether so many marks are in use that unreadable entries are given up to free some."""
+        """Whether so many tombstones exist that unreadable entries are discarded to retire some."""
         return self._store.clears.count >= MAX_MARKS // 2
 
     def _begin(self, now: float) -> None:
@@ -205,7 +212,7 @@ class Purge:
         self._walk.read(listing, partial(self._remove, namespace, listing), now)
 
     def _release(self, mark: Mark, now: float) -> int:
-        """Release some rows that were cut from the index; return how many were alive."""
+        """Free a batch of a deleted namespace's entries, and return how many were still live."""
         packed = self._store.packed
         index = self._store.packed.index
         count = rows = 0

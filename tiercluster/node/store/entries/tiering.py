@@ -44,8 +44,8 @@ LEAVING_SHARE = 8  # above capacity - capacity / LEAVING_SHARE warm begins to mo
 FULL_SHARE = 16  # above capacity - capacity / FULL_SHARE writers wait for the disk
 FULL_LEAVING_BYTES = 12 * 2**20  # they also wait above this much bypassing warm
 MAX_DEMOTED = 250  # between two ticks; then writers wait for the next
-DEMOTION_US = 50  # the estimated work of one
-DEMOTED_BYTES = 8192  # of a value count as one more entry
+DEMOTION_US = 50  # the estimated work of one demotion
+DEMOTED_BYTES = 8192  # this many bytes of a value count as one more demotion
 FREE_INDEX_BYTES = 2**19  # roughly the size of an empty index
 WARM_INDEX_SHARE = 0.75  # the most that warm gives up for the index
 HOT_INDEX_SHARE = 0.5  # the most that hot gives up for it
@@ -150,7 +150,10 @@ class Tiering:
     # --- new entries ------------------------------------------------------------------------------
 
     def put_in_hot(self, batch: Batch) -> bool:
-        """Store all of these entries in hot; False, with nothing changed, if each needs `place`."""
+        """Store all of these entries in the hot tier, or change nothing and return False.
+
+        After False, the caller must store each entry with `place`.
+        """
         store = self._store
         is_hot_well = HOT in self._tier_health.writable and not store.hot.faults.is_on
         return is_hot_well and store.put_hot(batch) is None
@@ -216,7 +219,10 @@ class Tiering:
     # --- down -------------------------------------------------------------------------------------
 
     def make_room(self, now: float) -> bool:
-        """Bring every memory tier below its limit, or have the disk do so. Returns `is_full`."""
+        """Demote entries, and start disk writes, to bring the memory tiers within their limits.
+
+        The result says whether memory is still full (`is_full`), so that writers should wait.
+        """
         store = self._store
         leaving = self._packed.leaving
         hot = store.hot
@@ -250,7 +256,7 @@ class Tiering:
         return self.was_full
 
     def evict(self, place: int, now: float) -> None:
-        """Enforce a lowered limit. The disk enforces its own with the next write."""
+        """Shrink a memory tier whose size limit was lowered. The disk shrinks at its next write."""
         if place != COLD:
             self._charge_index()
             self.make_room(now)
@@ -258,7 +264,10 @@ class Tiering:
             self._drop_overflow(0, "dropped")
 
     def _above(self, share: int = 0) -> int:
-        """Return the bytes by which warm exceeds its limit lowered by 1 / ``share`` of its size."""
+        """Return the bytes by which the warm tier exceeds its limit; negative if it is below.
+
+        A nonzero ``share`` first lowers the limit by 1 / ``share`` of the tier's capacity.
+        """
         warm = self._packed.warm
         spare = warm.capacity // share if share else 0
         return warm.blocks.size_bytes + self._index_in_warm - warm.capacity + spare
@@ -271,7 +280,7 @@ class Tiering:
         self._store.lose(None, reason, count)
 
     def demote(self, entry: Entry, slot: int, now: float) -> bool:
-        """Move an entry out of hot; False if it is lost."""
+        """Move an entry from the hot tier to a lower tier. Return False if the entry is lost."""
         store = self._store
         if not store.is_visible(entry.key, slot, now) and store.clean(entry.key, slot, now):
             return True
@@ -288,7 +297,7 @@ class Tiering:
         return is_moved
 
     def _leave_out(self, entry: Entry, slot: int, now: float) -> None:
-        """Evict a hot entry that the admission filter has rejected, or else demote it.
+        """Evict a hot-tier entry that is not worth disk space, or demote it if it must be kept.
 
         Only the owner sees reads, so only the owner evicts, and tells the replicas. It does not if
         its own disk is short of space, which is no reason to take the entry from healthy replicas.
@@ -356,7 +365,11 @@ class Tiering:
     def hold_writer(
         self, is_blocked: Callable[[], bool], then: Callable[[], None], deadline: float, now: float
     ) -> None:
-        """Call ``then`` once ``is_blocked`` returns False, or halfway to the deadline (0: none)."""
+        """Delay the answer to a write, to slow down a client that is faster than the disk.
+
+        The callback ``then`` is called once ``is_blocked`` returns False, but at the latest halfway
+        to the deadline, or after MAX_WAIT_S if the deadline is 0.
+        """
         until = (now + deadline) / 2 if deadline else now + MAX_WAIT_S
         self.held_writers.append((until, is_blocked, then))
 
@@ -369,12 +382,15 @@ class Tiering:
 
     @property
     def is_overfull(self) -> bool:
-        """Whether hot is above its limit until the next tick: one value may displace thousands."""
+        """Whether the hot tier is above its limit, and this tick's demotions are used up.
+
+        Demotions are limited per tick, because one large value may displace thousands of entries.
+        """
         return not self._may_demote and self._store.hot.size_bytes > self.room_bytes[HOT]
 
     @property
     def pressure(self) -> int:
-        """What this node cannot take now, as `Pressure` flags."""
+        """The back-pressure flags (`Pressure`) for the work that this node cannot keep up with."""
         writable = self._tier_health.writable
         leaving = self._packed.leaving.size_bytes
         flags = 0
@@ -400,7 +416,7 @@ class Tiering:
 
     @property
     def _takes_backfills_without_disk(self) -> bool:
-        """Whether a backfill into memory alone is of any use."""
+        """Whether to fetch missing entries from other nodes although the disk takes no writes."""
         store = self._store
         health = self._tier_health
         # A disk that is out with its entries either returns or gets stand-ins. Meanwhile:
@@ -412,7 +428,10 @@ class Tiering:
         return self._has_room() and not (health.is_unplaced and store.completeness.postponed)
 
     def _has_room(self, size_bytes: int = 0) -> bool:
-        """Whether memory takes a copy. Half of a tier is kept for writes and what is on its way."""
+        """Return whether a memory tier is under half full, and so can take a copied entry.
+
+        The other half is reserved for clients' writes, and for copies that are already in transit.
+        """
         writable = self._tier_health.writable
         warm = self._packed.warm
         in_hot = HOT in writable and 2 * self._store.hot.size_bytes < self.room_bytes[HOT]
@@ -426,7 +445,7 @@ class Tiering:
             self._move_up(key, slot, found, now)
 
     def pin_claimed(self, key: bytes, slot: int, found: Found, now: float) -> None:
-        """Pin in hot an entry that a running function will replace, until it is overwritten."""
+        """Protect an entry from eviction in the hot tier while a client recomputes its value."""
         store = self._store
         if len(found.value) * CLAIMED_SHARE > store.hot.capacity:
             return
@@ -453,7 +472,7 @@ class Tiering:
 
 
 class SecondChance:
-    """Repacks entries shortly before a full disk evicts their blocks.
+    """Saves entries from eviction by rewriting them before a full disk drops their old blocks.
 
         oldest block ... hand ... due ......................... newest block <-- warm <--.
                            '-- still the key's entry, and read since it was packed -----'
@@ -500,9 +519,10 @@ class SecondChance:
 
     @property
     def _due_bytes(self) -> int:
-        """The bytes of the log that the clock hand should pass now.
+        """The bytes of the disk log that should now be scanned for entries to save from eviction.
 
-        A compaction continues only when its last step is on the disk, so it needs no memory.
+        A compaction continues only when its last step is on the disk, so that data does not pile up
+        in memory.
         """
         is_ready = self.is_compacting and self._writer.is_idle
         return max(self._log.due_bytes, COMPACTED_BYTES if is_ready else 0)
@@ -536,7 +556,11 @@ class SecondChance:
         )
 
     def _due(self) -> tuple[_Wanted, int, int]:
-        """Return the entries to keep in the next blocks, the serial after those, and their size."""
+        """Choose the entries to save from eviction in the next blocks of the disk log.
+
+        The result has the entries' locations, the serial number of the block at which to continue,
+        and the unpacked size of the blocks that must be read.
+        """
         log = self._log
         wanted = _Wanted()
         size_bytes = 0

@@ -1,4 +1,4 @@
-"""The verbs: what each data request does to this node's entries.
+"""The handlers of data requests (GET, STORE, DELETE and so on), which are called verbs.
 
 A verb returns its answer, or None if it must wait for a disk or a replica; then it puts the answer
 into the outbox later. Its caller (`shard/requests.py`) has checked lease, ownership, deadline and
@@ -271,7 +271,7 @@ class Verbs:
             self._tiering.promote(key, slot, outcome, now)
 
     def claim(self, key: bytes, slot: int, token: int, now: float) -> int:
-        """Store a placeholder under a key that has just missed, for the caller to replace.
+        """Store a placeholder under a missed key, to show that a client is computing its value.
 
         Returns:
             The placeholder's version. NOT_STORED if no tier takes it, or if it would replace an
@@ -315,7 +315,7 @@ class Verbs:
     def peek_watched(
         self, keys: Sequence[bytes], slots: Sequence[int], origin: Origin, now: float
     ) -> Answer | None:
-        """Answer a near cache that asks for the versions and expiries of keys, without values."""
+        """Answer a client that revalidates its local cache, with versions and expiries only."""
         store = self._store
         wanted = list(zip(keys, slots, strict=True))
         gathering = Gathering(
@@ -373,7 +373,7 @@ class Verbs:
         return self._lookup.run(query, now)
 
     def _may_return(self, key: bytes, slot: int, now: float) -> bool:
-        """Whether a tier that is out, or a member that is away, may have the absent key."""
+        """Return whether an unavailable tier or member may still have this absent key."""
         if self._store.place_of(key, slot, now) != GONE:
             return True
         return not key.startswith(_LEASES) and self._change_log.may_return(key, slot)
@@ -463,9 +463,10 @@ class Verbs:
         return self._write(batch.select(allowed), answer, origin, now)
 
     def _is_token_away(self, key: bytes, slot: int, now: float) -> bool:
-        """Return whether a tag's absent token may be on a member or tier that is unavailable.
+        """Return whether a tag's missing token may exist on an unavailable member or tier.
 
-        If so, a new token would invalidate all values with that tag, also those on healthy disks.
+        The token is the entry that holds the tag's current version. Creating a new one would
+        invalidate all values with that tag, also those on healthy disks.
         """
         is_any_away = self._change_log.is_awaited or self._store.has_entries_out
         return is_any_away and self._may_return(key, slot, now)
@@ -670,7 +671,8 @@ class Verbs:
     ) -> Answer | None:
         """Turn persistent entries into ordinary ones that expire.
 
-        They keep their versions, because running functions may be using those as their claims.
+        They keep their versions, because a client that is recomputing a value may rely on the
+        version to store its result.
         """
         keys = list(zip(args.keys, slots, strict=True))
 
@@ -917,7 +919,10 @@ class Gathering:
             self.entries[index] = found
 
     def answer(self, now: float, max_bytes: int) -> Answer:
-        """Build the answer, leaving out values beyond ``max_bytes``, which any one value fits."""
+        """Build the GET's answer, marking the values beyond a total of ``max_bytes`` as left out.
+
+        The limit must be large enough for any single value.
+        """
         for index, total in enumerate(accumulate(map(len, self.values))):
             if total > max_bytes and self.sizes[index] > 0:
                 self.sizes[index] = LEFT_OUT

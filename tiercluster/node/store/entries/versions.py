@@ -1,4 +1,4 @@
-"""The versions of the entries on disk, a page at a time, for a check (`replication/check`).
+"""Reads the versions of entries on disk, so a slot's owner can say which are still current.
 
 The index has no versions. That of a large value is in the table of the disk. A block of several
 entries is read once, when a page first needs it, and all its versions are remembered until no

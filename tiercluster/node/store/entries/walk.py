@@ -41,7 +41,7 @@ class Listing:
         enough: The page ends after the slot in which it reaches this many entries.
         most: It ends within a slot at this many entries, or at ``most_bytes``.
         end: The position at which it has ended.
-        hot: Its entries in hot at one moment, including expired and hidden ones.
+        hot: The page's entries in the hot tier at one moment, including expired and hidden ones.
         below: Its entries in the other tiers at that moment.
         fetched: What was read of ``below``.
     """
@@ -52,11 +52,13 @@ class Listing:
     heads: bool = True
     enough: int = PAGE
     most: int = PAGE
-    gives_up: bool = True  # goes on without a tier that is out; else the page is not known
-    until: int = END  # the latest end
+    # Whether to go on without a tier that is out of service, instead of failing the page.
+    gives_up: bool = True
+    until: int = END  # the position at which the page ends at the latest
     most_bytes: int = field(default_factory=lambda: PORTION_BYTES)
-    skips: Container[object] = ()  # addresses
-    with_copied: bool = False  # also the ledger's rows of the entries in hot
+    skips: Container[object] = ()  # the addresses of entries to leave out
+    # Also list the on-disk records of persistent entries that are in the hot tier.
+    with_copied: bool = False
     end: int = END
     rounds: int = MAX_ROUNDS
     hot: list[tuple[int, Entry]] = field(default_factory=list)  # with their slots
@@ -226,18 +228,21 @@ class Walk:
         self.read(listing, arrived, now)
 
     def _note_deletion(self, listing: Listing, is_final: bool) -> None:
-        """Keep hidden rows from being restored later, if the listed keys are to be deleted."""
+        """Record a scan whose keys will be deleted (``is_final``) as a delete of its prefix.
+
+        The scan cannot list hidden persistent entries, which could otherwise be restored later.
+        """
         if is_final and listing.prefix:
             self._store.note_cleared(listing.prefix, listing.slots, ANY_VERSION)
             self._store.ledger.unlisted_in = self._store.ledger.hidden_in
 
     def _own_keys(self, listing: Listing, is_final: bool, now: float) -> list[bytes] | None:
-        """Return the page's keys on this node, or None if they cannot be known now.
+        """Return this node's keys for a page of a scan, or None if they cannot be known now.
 
-        A scan gives up the entries in a tier that is out of service. Otherwise they could return
-        with the tier, after a delete of all keys that the scan found. Persistent entries are given
-        up only if the scan is for a delete (``is_final``). A backfill, which has no prefix, just
-        skips such entries.
+        A scan discards the entries in a tier that is out of service. Otherwise they could return
+        with the tier, after a delete of all keys that the scan found. Persistent entries are
+        discarded only if the scan is for a delete (``is_final``). A scan without a prefix, which
+        serves to resync another node, just skips such entries.
         """
         store = self._store
         keys = []

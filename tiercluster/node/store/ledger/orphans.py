@@ -1,4 +1,4 @@
-"""Finds the rows of the ledger that only describe something that has gone, and retires them.
+"""Finds persistent metadata entries whose values no longer exist, and lets them expire.
 
     a manifest            --its value's first part is gone------------> an orphan
     a catalog's record    --its result is absent, or not persistent---> an orphan
@@ -51,7 +51,10 @@ class _Orphan(NamedTuple):
 
 
 class Orphans:
-    """Retires the manifests and catalog records in this node's slots whose values are gone.
+    """Finds persistent metadata entries whose values are gone, and makes them expire.
+
+    These are the manifests of large values, and the catalog's records of cached function results.
+    Each node searches the hash slots that it owns.
 
     Args:
         node: This node's id.
@@ -159,9 +162,10 @@ class Orphans:
             self._retired += self._last_retired
 
     def _manifests(self, rows: list[Record]) -> Steps[list[_Orphan]]:
-        """Return the manifests among these rows whose value's first part is gone.
+        """Return the manifests among these entries whose large values no longer exist.
 
-        One part tells enough: if a value has lost any other part, its holders remove the first too.
+        Only a value's first chunk file is looked for: if any other is lost, the first is removed
+        too.
         """
         asked: dict[Part, Record] = {}
         for row in rows:

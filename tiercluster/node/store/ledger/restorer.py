@@ -1,4 +1,4 @@
-"""Restores the suspended rows for which `replication/peering.py` has found out what has changed.
+"""Unhides the persistent entries whose keys have not changed while this node was missing writes.
 
 The index can tell which rows belong to changed keys, but not which lie under a deleted prefix. So
 the keys of such a prefix's namespace are read from the disk first. Requests for the rows wait.
@@ -20,7 +20,10 @@ TURN_ROWS = 8192  # restored in one turn, and the rest of their slot
 
 
 class Restorer:
-    """Restores the hidden rows of the slots in `LedgerTable.restoring`, awaited slots first."""
+    """Unhides the persistent entries that are still current after this node has missed writes.
+
+    It works through the hash slots in `LedgerTable.restoring`, first those for which requests wait.
+    """
 
     def __init__(self, store: EntryStore, reads: BlockReads) -> None:
         self._store = store
@@ -38,7 +41,7 @@ class Restorer:
         return not (self._ledger.restoring and can_read)
 
     def tick(self, now: float) -> None:
-        """Restore slots until one needs more keys from the disk."""
+        """Restore the hidden entries of the next hash slots, pausing when a disk read is needed."""
         if self.is_idle or self._is_reading:
             return
         rows = 0
@@ -55,7 +58,7 @@ class Restorer:
             self._restore(suspension)
 
     def _next(self) -> Suspension | None:
-        """Return the suspended rows to restore next; None while no such slot's index is loaded."""
+        """Return the hidden entries of the next hash slot to restore; None if none is loaded."""
         ledger = self._ledger
         if (
             self._slot not in ledger.restoring

@@ -1,4 +1,4 @@
-"""Brings changes to the ledger in commits, and holds back the answers that depend on them.
+"""Commits changes of persistent entries to disk, and delays the answers that depend on them.
 
 One command is under way at a time, so the changes that come meanwhile share the next fsync. A
 commit begins at once if an answer waits for it, and otherwise after at most BATCH_S.
@@ -69,7 +69,7 @@ ROW_S = 0.0005  # added to a commit's deadline for each row
 PAUSE_S = 0.1  # after a failure
 REFUSED_PAUSE_S = 0.4  # while the disk is still working on a late command
 TRIP_FAILURES = 3  # in a row; reads and probes may succeed on a disk whose syncs do not
-SWEEP_S = 5.0  # for which rows that may be removed wait for others
+SWEEP_S = 5.0  # expired rows wait this long, so that they are removed in batches
 SWEPT_BYTES = 2**18  # of given-up rows in one commit, while clients wait
 ROOMY_SHARE = 0.85  # of its room; a larger ledger sweeps at full speed
 COMMIT_SHARE = 32  # a commit adds 1 / COMMIT_SHARE of a disk that is short of space
@@ -86,7 +86,11 @@ _LATE = Refusal("the disk has not recorded a change of a persistent key in time"
 
 
 class LedgerState(Enum):
-    """Whether the next process would trust the ledger, and whether the disk takes its commits."""
+    """The health of the ledger, the database of persistent entries.
+
+    The state says whether a restarted node would trust the ledger's content, and whether the disk
+    currently accepts commits.
+    """
 
     VALID = auto()  # trusted, and the disk works
     FAILING = auto()  # still trusted, but the disk takes no commits, or the rows were given up
@@ -96,14 +100,17 @@ class LedgerState(Enum):
 
 
 class Rules(NamedTuple):
-    """What the writer does in one state.
+    """How the writer of persistent entries behaves in one `LedgerState`.
 
     Attributes:
-        is_trusted: An answer that shows a change waits for the commit of that change (I8).
-        takes_rows: New entries get rows, and their writers may wait for the disk.
-        writes_header: A commit has a header. Answers wait from the moment that one may be on the
-            disk. If each attempt on a sick disk had one, they would wait for each to fail, and for
-            the map to void it again.
+        is_trusted: A restart would trust the database, so an answer that reveals a change must wait
+            until the change is committed (invariant I8).
+        takes_rows: New persistent entries are written to the database, and their clients may be
+            slowed down for that.
+        writes_header: Each commit includes a header, which declares the database up to date.
+            Answers must wait from the moment that a header may be on the disk. If each attempt on a
+            faulty disk had one, they would wait for each to fail, and for the cluster to invalidate
+            it again.
     """
 
     is_trusted: bool
@@ -121,12 +128,14 @@ RULES: Mapping[LedgerState, Rules] = {
 
 
 class NewHeader(NamedTuple):
-    """The header for a commit.
+    """The metadata saved with a commit, from which a restart decides which entries to trust.
 
     Attributes:
-        map: The map under which the ledger is complete.
-        stands_in: The slots for which it vouches because their owners have no disk.
-        is_provisional: It excludes unsettled keys, so another commit should follow soon.
+        map: The tier map under which the database of persistent entries is up to date.
+        stands_in: The hash slots for which this disk keeps the durable copy, as their owners have
+            no disk.
+        is_provisional: The header excludes some keys whose changes are not settled, so another
+            commit should follow soon.
     """
 
     encoded: bytes
@@ -151,7 +160,9 @@ class _Held:
 
 
 class LedgerWriter:
-    """Sends the ledger's commits to the cold process, and holds the answers that wait for them.
+    """Commits changes to the ledger (the database of persistent entries) in batches.
+
+    It sends each commit to the disk process, and delays the answers that depend on it.
 
     Args:
         header: Makes a commit's header, given the time; None if this node has held no slots yet.
@@ -194,20 +205,21 @@ class LedgerWriter:
         self._background = background
         self._homing = background.lane()
         self._sweeping = background.lane()
-        self._has_backlog = False  # of entries that were displaced while the disk took no rows
+        # Persistent entries have piled up in other tiers during an outage of the disk.
+        self._has_backlog = False
         # A new ledger numbers its commits unlike any other, so that the number identifies it.
         self._table.commit = xxh32_intdigest(token.encode()) << 30 | 1
         self._shrinks_in = 0  # the first commit that has to shrink the files
         self._found_commits = 0, 0
-        self._lifetime = -1  # of the table, when the disk last took a commit
-        self._claim: TierMap | None = None  # of the newest header that the disk may have
+        self._lifetime = -1  # the table's ``lifetime`` at the last successful commit
+        self._claim: TierMap | None = None  # the map in the newest header that the disk may have
         self._result = Committed(
             evicted=(), swept=(), gaps=(), earliest=inf, size_bytes=0, lowest=LAST, clock=0.0
         )
         self._held: list[_Held] = []
         self._held_bytes = 0
         self.commits = 0
-        self._failures = 0  # of commands, since the last commit
+        self._failures = 0  # the commands that have failed since the last successful commit
         self._behind_after = -1  # the value of ``commits`` when the disk last took no rows
         self._map_version = 0  # under which the last header was made
         self._stands_in: frozenset[int] = frozenset()  # as in that header
@@ -224,14 +236,14 @@ class LedgerWriter:
         self.before_commit: Callable[[], None] = lambda: None
 
     def note_found(self, found: FoundLedger) -> None:
-        """Remember the ledger found at the start, so a restarted cold process keeps it too.
+        """Remember the last commit of the database that was found on the disk at startup.
 
-        This matters only until `adopt`.
+        If the disk process restarts before `adopt` is called, it then keeps that database.
         """
         self._found_commits = found.commit, found.commit + 1
 
     def adopt(self, found: FoundLedger, claim: TierMap | None, count: int, shift_s: float) -> None:
-        """Continue an earlier process's ledger.
+        """Take over the ledger (database of persistent entries) that an earlier process has left.
 
         Args:
             found: What the cold store has found on the disk.
@@ -273,7 +285,7 @@ class LedgerWriter:
 
     @property
     def state(self) -> LedgerState:
-        """The ledger's state, computed anew so that it follows maps and the breaker at once."""
+        """The database's health, derived on each call from the tier map and the disk's state."""
         if not self._is_void:
             return LedgerState.FAILING if self._is_failing else LedgerState.VALID
         if self._is_failing:
@@ -296,7 +308,11 @@ class LedgerWriter:
 
     @property
     def version_to_void(self) -> int:
-        """The header's map version if `VoidLedger` must be proposed for it; otherwise 0."""
+        """The map version with which to propose `VoidLedger`, or 0 if there is no need.
+
+        That command tells the cluster not to trust this node's persistent entries after a restart.
+        It is needed when answers are waiting for a failing disk, or the entries were discarded.
+        """
         if self._claim is None or self.state is not LedgerState.FAILING:
             return 0
         is_awaited = self._is_awaited_elsewhere or any(held.is_needed for held in self._held)
@@ -304,12 +320,12 @@ class LedgerWriter:
 
     @property
     def _is_awaited_elsewhere(self) -> bool:
-        """Whether an owner that relies on this disk in place of its own is awaiting a commit."""
+        """Whether a node that uses this disk in place of its own is waiting for a commit here."""
         return self._table.awaited > self._table.durable
 
     @property
     def has_stale_rows(self) -> bool:
-        """Whether the disk may have rows that this process has changed or given up."""
+        """Whether the disk may still have entries that were changed or discarded in memory."""
         table = self._table
         return self._exists and bool(table.expiries or table.gaps or table.deferred)
 
@@ -330,7 +346,7 @@ class LedgerWriter:
     # --- answers ----------------------------------------------------------------------------------
 
     def holds(self, origin: Origin, answer: Answer, now: float) -> bool:
-        """Hold back an answer if it must wait for a commit.
+        """Delay the answer to a request, if it must wait until changes are committed to disk.
 
         Returns:
             Whether the answer was taken over. If so, it comes back as a `LateAnswer`.
@@ -374,7 +390,7 @@ class LedgerWriter:
         return last if last > table.durable else 0
 
     def _must_slow_down(self, origin: Origin, now: float) -> bool:
-        """Whether this write has added entries to a ledger that is too far behind."""
+        """Return whether to delay a persistent write's answer, because disk commits are lagging."""
         table = self._table
         is_slow = self._is_busy and now > self._sent_at + MAX_LAG_S
         if not (is_slow or table.pending_bytes > MAX_LAG_BYTES) or not self._rules.takes_rows:
@@ -498,7 +514,7 @@ class LedgerWriter:
         return bool(self._store.directory.kept) and not self._store.is_sealed
 
     def _max_bytes(self, is_growing: bool) -> int:
-        """Return the size that the ledger may have, beside the part files and the log."""
+        """Return the size limit of the database, given the space for large values and the log."""
         budget = self._budget
         if is_growing or budget.wanted_bytes:
             room_bytes = budget.ranked_room() - budget.wanted_bytes
@@ -507,7 +523,7 @@ class LedgerWriter:
         return max(room_bytes - budget.file_bytes, budget.least_bytes)
 
     def _is_too_large(self, now: float) -> bool:
-        """Return whether the disk must evict, and the lowest-ranked value is a ledger row."""
+        """Return whether the database is over its limit and must evict before any large value."""
         lowest = self._budget.ranking.lowest_row
         if (
             not self._exists
@@ -571,10 +587,11 @@ class LedgerWriter:
         self._send(partial(ColdCommit, data=data), commit.number, now, more_s)
 
     def _allot_sweep(self, now: float) -> int | None:
-        """Return the bytes of given-up rows that the next commit may remove; None for no limit.
+        """Return how many bytes of discarded entries the next commit may delete; None for any.
 
-        Removing a stand-in's copies costs as much as storing them did, so it is paced. It is not
-        paced if their room is needed, or live values would be evicted in their place.
+        Deleting entries costs as much as storing them did, so it is throttled while clients are
+        active. It is not throttled if the space is needed, since live values would be evicted
+        instead.
         """
         size_bytes = self._budget.ledger_bytes + self._table.pending_bytes
         is_roomy = size_bytes < ROOMY_SHARE * self._max_bytes(is_growing=True)
@@ -714,7 +731,7 @@ class LedgerWriter:
     # --- displaced entries ------------------------------------------------------------------------
 
     def _fetch_displaced(self, now: float) -> None:
-        """Read some persistent entries that have no ledger row yet, to give them one."""
+        """Read a batch of persistent entries that the database still lacks, so as to add them."""
         table = self._table
         # Entries that a burst of writes has displaced are the clients' own work.
         is_paced = self._has_backlog and not self._store.is_sealed
@@ -727,9 +744,9 @@ class LedgerWriter:
         self._lookup.run(Query(keys, act, None, now + TIMEOUT_S, max_bytes=step.size_bytes), now)
 
     def _prune_displaced(self, now: float) -> None:
-        """Forget some keys that wait for a ledger row although their entries are gone.
+        """Drop some keys from the queue of entries to persist, if their entries no longer exist.
 
-        In a long outage of the disk, their memory would crowd out hot.
+        During a long outage of the disk, the queue would otherwise take memory from the hot tier.
         """
         displaced = self._table.displaced
         self._has_backlog = True
@@ -740,7 +757,7 @@ class LedgerWriter:
                 displaced[key] = hits
 
     def _bring_home(self, keys: Keys, outcomes: list[Outcome], now: float) -> None:
-        """Add ledger rows for the entries that `_fetch_displaced` has read."""
+        """Queue the persistent entries read by `_fetch_displaced` for the next disk commit."""
         store = self._store
         table = self._table
         self._is_fetching = False

@@ -1,1 +1,1 @@
-"""The parts of large values on this node: room, transfers, replicas and removal. Pure."""
+"""Parts, the chunk files of large values: disk space, transfers, replication and removal. Pure."""

@@ -1,4 +1,4 @@
-"""Removes the parts of large values that have ended: by a delete, a write, expiry or a loss.
+"""Removes the chunk files (parts) of large values that were deleted, replaced, expired or lost.
 
 Nobody is told when a manifest goes. Instead each node asks about the values of which it holds
 parts, a few at a time and for ever, and removes its own parts if nobody can read them any more:
@@ -172,7 +172,7 @@ class Collector:
         return [value for value in values if value.is_finished]
 
     def _look_for(self, parts: list[Part]) -> Steps[None]:
-        """Mark a value as lost if no member has one of these parts of it."""
+        """Search the cluster for these chunk files, and mark a value as lost if one is nowhere."""
         for part in (yield from self.nowhere(parts, (PartState.ABSENT, PartState.NO_DISK))):
             value = self._table.values.get(part.id)
             if value is None:  # its parts here have gone meanwhile, which `Losses` looks into
@@ -182,10 +182,10 @@ class Collector:
             self.end(part.id, "large_values_lost")
 
     def gone(self, parts: list[Part]) -> Steps[list[Part]]:
-        """Return those of the parts that can never be read again.
+        """Return those of these parts (chunk files of large values) that are permanently gone.
 
-        Either a member knows that a part's value has ended, or no member has the part while no disk
-        that might have it is away.
+        A part is gone if a member knows that its value was deleted, replaced or lost. It is also
+        gone if no member has it, and no disk that might have it is unavailable.
         """
         has_ended = self._table.has_ended
         asked = [part for part in parts if not has_ended(part.id)]
@@ -194,7 +194,11 @@ class Collector:
         return [part for part in parts if has_ended(part.id) or (is_sure and part in nowhere)]
 
     def nowhere(self, parts: list[Part], lacks: Container[int]) -> Steps[list[Part]]:
-        """Return the parts for which every member reports a state in ``lacks``, under one map."""
+        """Ask all members for these chunk files, and return the files that none of them has.
+
+        A member lacks a file if it reports a `PartState` in ``lacks``. Only answers under one
+        version of the tier map count, and the result is empty while any member is down.
+        """
         placement = self._files.placement
         # Any member may have stood in for a holder, and comes back with its parts.
         is_any_down = any(m.state is NodeState.DOWN for m in placement.map.members)
@@ -266,9 +270,10 @@ def _has_changed(tokens: dict[bytes, bytes], found: dict[bytes, Entry]) -> bool:
 
 
 def _samples(value: LargeValue, manifest: Manifest) -> list[Part]:
-    """Return the next few parts of a value to look for on other members, in rotation.
+    """Return the next few chunk files of a large value to spot-check on other members.
 
-    A lost node has taken many parts with it, so one of them is soon met.
+    Successive calls rotate through all files. A small sample is enough, because a lost node takes
+    many of a value's files with it.
     """
     first, value.sampled = value.sampled, value.sampled + SAMPLES
     numbers = {at % len(manifest.numbers) for at in range(first, value.sampled)}

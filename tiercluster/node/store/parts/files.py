@@ -1,7 +1,6 @@
-"""The shard's orders to the cold process about the files of parts, and what their outcomes mean.
+"""Sends the disk process commands about parts (large values' chunk files), and handles results.
 
-Each outcome counts for or against the cold tier, like that of a block. A failure of the network
-does not.
+Each result counts toward the health of the cold tier, except a failure of the network.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ _NAME = re.compile(rb"(?P<id>[0-9a-f]+)-(?P<number>[0-9]+)\S*")
 
 
 class Moving(NamedTuple):
-    """A transfer that the cold process is carrying out, and the right that its sender needs."""
+    """A running transfer of a chunk file, with its requester and the permission that it needs."""
 
     sender: Sender
     needed: Right
@@ -59,13 +58,13 @@ class Moving(NamedTuple):
 
 
 class PartFiles:
-    """Keeps the table of parts and the files on the disk in step.
+    """Keeps the chunk files of large values (parts) consistent with their in-memory table.
 
     Attributes:
         is_starting: Tells whether the node has yet to decide between keeping and wiping its disk.
         moving: The transfers under way, by token.
         needs_check: Files may be missing, so the scrub should look for all of them.
-        on_damage: Called with the ids of the values of which damaged parts were given up.
+        on_damage: Called with the ids of the large values whose damaged parts were discarded.
     """
 
     def __init__(
@@ -90,7 +89,7 @@ class PartFiles:
         self.needs_check = False
         self.on_damage: Callable[[list[bytes]], None] = lambda ids: None
         self.moving: dict[int, Moving] = {}
-        self.unlinking = 0  # orders that are under way
+        self.unlinking = 0  # the number of delete commands in flight
 
     # --- what this node can do now ----------------------------------------------------------------
 
@@ -127,7 +126,10 @@ class PartFiles:
     # --- one part ---------------------------------------------------------------------------------
 
     def create(self, held: HeldPart, done: Done, now: float, sender: Sender) -> None:
-        """Create the file of a part that was just reserved. ``done`` is as for `move`."""
+        """Create the chunk file for which space was just reserved, and then call ``done``.
+
+        The callback gets a `ColdPartDone`, or None on failure.
+        """
         self.unlink(now)
         self._submit(
             ColdCreatePart(0, held.part.pack()),
@@ -224,9 +226,10 @@ class PartFiles:
     def _failed(
         self, held: HeldPart, failure: Failure, operation: FailedOperation, now: float
     ) -> None:
-        """Remove a part that is incomplete or corrupt, and then report the disk's failure.
+        """Handle a disk error on a chunk file: remove the file if it is incomplete or corrupt.
 
-        In this order a full disk is not credited with the room that it lacked.
+        The error is reported to the tier's recovery only afterwards. Recovery shrinks a full tier
+        based on its current size, which must not include the space reserved for the failed file.
         """
         if not held.is_stored:
             self._table.remove(held)
@@ -308,7 +311,7 @@ class PartFiles:
         self._queue.submit(lambda token: ColdSyncParts(token, names), finish, now, TRANSFER_S)
 
     def _list(self, now: float) -> None:
-        """Begin to remove the files that the table lacks, and the parts whose files are missing."""
+        """List the directory to delete unknown files, and request a check for missing ones."""
 
         def finish(outcome: ColdResult, now: float) -> None:
             if isinstance(outcome, ColdPartDone):
@@ -321,7 +324,7 @@ class PartFiles:
         self._queue.submit(ColdListParts, finish, now, DIRECTORY_S)
 
     def _remove_strays(self) -> None:
-        """Have those of the next listed files unlinked that belong to no part."""
+        """Go through the next batch of listed file names, and queue unknown files for deletion."""
         names = [*islice(self._listed or (), LISTED_NAMES)]
         if len(names) < LISTED_NAMES:
             self._listed = None

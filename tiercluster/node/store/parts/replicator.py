@@ -60,7 +60,7 @@ from .files import PartFiles
 from .tasks import Steps, Task, ask
 
 ROUND_PARTS = 64
-MARKED_PARTS = 512  # as unverified in one turn, after a new map
+MARKED_PARTS = 512  # the parts queued as unverified in one turn, after a new map
 MAX_COPIES = 2  # under way
 FILE_S = 0.002  # the work of copying a part, beside that for its bytes
 RETRY_S = 0.2  # after a round without progress
@@ -76,20 +76,23 @@ States = dict[tuple[str, Part], int]  # by member and part; no key: not known
 
 
 class _Search(Enum):
-    """How far the search for room for a copy has got. Only a leaving node gets beyond ASKING.
+    """The stage of the search for a member with disk space for a copy of a chunk file.
+
+    Only a node that is leaving gets beyond ASKING.
 
     ASKING --no member takes the last copy--> INSISTING --still none does--> STRANDED
                                                   ^--------its next turn--------'
     """
 
-    ASKING = auto()  # the copy evicts only what a second copy may
-    INSISTING = auto()  # it evicts what a write would; so does any last copy that is not valuable
-    STRANDED = auto()  # it is lost if this disk leaves
+    ASKING = auto()  # the receiver may evict only what it would for a redundant copy
+    # The receiver may evict as for a write, as it does at once for a cheap value's last copy.
+    INSISTING = auto()
+    STRANDED = auto()  # no member takes the part, so it is lost if this disk leaves
 
 
 @dataclass(frozen=True, slots=True)
 class _Repair:
-    """The record of a part for which a copy has found no room.
+    """The retry state of a chunk file that could not be replicated for lack of disk space.
 
     Attributes:
         state: What the next copy may evict, or that no member is left to ask.
@@ -105,11 +108,11 @@ _UNTRIED = _Repair()
 
 @dataclass(slots=True)
 class _Pass:
-    """The progress of checking each part's copies since the last map, in bytes of disk space.
+    """The progress of checking the chunk files' replicas since the cluster last changed.
 
     Attributes:
-        seen_bytes: Of the ``total_bytes``, those whose other copies were looked for.
-        lacking_bytes: The copies that were ordered for those.
+        seen_bytes: The size of the files that have been checked, out of ``total_bytes``.
+        lacking_bytes: The size of the copies that were found missing, and queued for sending.
     """
 
     total_bytes: int = 0
@@ -124,16 +127,16 @@ class _Pass:
 
 
 def work_of_part(part: Part) -> float:
-    """Return what a copy of the part takes from the background budget, at either end."""
+    """Estimate the seconds of background work that sending or receiving this chunk file takes."""
     return FILE_S + work_of(part_bytes=part.size_bytes)
 
 
 class Replicator:
-    """Looks for the other copies of this node's parts, in rounds, and sends those that are missing.
+    """Replicates this node's parts (chunk files of large values) to the members that lack them.
 
-    A round takes parts from each of three queues, so that none starves another: the deferred
-    parts, the table's unverified ones, and the rechecks. For ``usual_holders``, see
-    `TemporaryReplicas`.
+    It works in rounds. Each round takes parts from three queues, so that none starves another:
+    those whose receivers were busy, those not checked yet, and those due for another check. For
+    ``usual_holders``, see `TemporaryReplicas`.
     """
 
     def __init__(
@@ -156,7 +159,8 @@ class Replicator:
         self._round_at = 0.0
         self._copiers = [Task() for _ in range(MAX_COPIES)]
         self._to_copy: dict[tuple[str, HeldPart], Evicts] = {}
-        self._to_mark: Iterator[HeldPart | None] = iter(())  # as unverified, since the last map
+        # The parts that are yet to be queued as unverified since the last map.
+        self._to_mark: Iterator[HeldPart | None] = iter(())
         self._unmarked = 0  # about how many those are; 0 only if there are none
         self._layout: object = None  # the holders and their disks in the last map
         self._rechecks: dict[HeldPart, None] = {}  # verified, but their turn has come again
@@ -170,7 +174,7 @@ class Replicator:
         self._copied = background.copied
         self._progress = background.progress
         self._pass = _Pass()
-        self._rests_until = 0.0  # as the receivers of copies have asked
+        self._rests_until = 0.0  # the end of the pause that receivers of copies have asked for
         self._version = 0
         self._ticked_at = 0.0
 
@@ -182,15 +186,16 @@ class Replicator:
 
     @property
     def _awaits_stand_ins(self) -> bool:
-        """Whether this node stays while its disk leaves, and so has time to make all copies."""
+        """Whether only this node's disk is being drained, so there is time to make all replicas."""
         me = self._view.me
         return me is not None and not (me.is_placed or me.is_leaving) and self._files.is_readable
 
     @property
     def sole_parts(self) -> int:
-        """How many parts might be lost if this node's disk left now.
+        """The number of chunk files that might be lost if this node's disk were removed now.
 
-        That is found out only once the map says that the disk is leaving. Until then all count.
+        That is found out only once the tier map says that the disk is leaving. Until then all files
+        count.
         """
         return self.pending + self.stranded if self._is_leaving else len(self._table)
 
@@ -201,7 +206,10 @@ class Replicator:
 
     @property
     def _unverified(self) -> int:
-        """An upper bound on the number of unverified parts, which is exact once all are marked."""
+        """The number of chunk files whose replicas are yet to be checked.
+
+        It may be too high while files are still being queued after a cluster change.
+        """
         table = self._table
         return min(len(table.unverified) + self._unmarked, len(table) - len(table.arriving))
 
@@ -238,21 +246,24 @@ class Replicator:
 
     @property
     def last_copies(self) -> Amount:
-        """The valuable values that only this node may have: `at_risk`, or all without replicas."""
+        """The number and size of the costly or often-read large values that may exist only here.
+
+        These are the values in `at_risk`, or all such values if the cluster keeps no replicas.
+        """
         if self._view.map.copies > 1 or (self._is_leaving and self._files.is_readable):
             return self.at_risk
         return self._table.worth_keeping.amount
 
     @property
     def is_idle(self) -> bool:
-        """Whether no round is due at once. A retry can wait for a routine tick."""
+        """Whether no replication work is due right now. Pending retries wait for a regular tick."""
         has_work = (self._table.unverified or self._rechecks) and self._files.is_readable
         return not self._unmarked and (not has_work or self._round_at > self._ticked_at)
 
     # --- what sets it to work ---------------------------------------------------------------------
 
     def use_map(self) -> None:
-        """Verify all parts again after a new map, which may have cost a copy or moved a slot."""
+        """Recheck all chunk files' replicas after a cluster change, which may lose or move some."""
         if self._version != self._view.version:
             self._version = self._view.version
             self._start_over()
@@ -291,11 +302,11 @@ class Replicator:
                 self._table.unverified[held] = None
 
     def doubt(self, value: LargeValue) -> None:
-        """Count the value's parts as lacking a copy until they are verified again."""
+        """Treat the value's chunk files as under-replicated until their replicas are checked."""
         self._table.unverified |= {held: None for held in value.parts.values() if held.is_stored}
 
     def recheck(self, value: LargeValue) -> None:
-        """Look for the other copies of the value's parts again, and tell them of its hits."""
+        """Queue a check of the value's replicas, which also sends its hit count to their nodes."""
         if self._view.others_up:
             self._rechecks |= {
                 held: None
@@ -338,7 +349,10 @@ class Replicator:
         return self._repairs.get(held, _UNTRIED)
 
     def _record(self, held: HeldPart, repair: _Repair | None) -> None:
-        """Replace or remove the part's record, and keep count of the stranded parts."""
+        """Set a chunk file's retry state, or clear it with None.
+
+        This also updates ``stranded``, the number of files that no other member will take.
+        """
         if self._repairs.pop(held, _UNTRIED).state is _Search.STRANDED:
             self.stranded -= 1
         if repair is not None:
@@ -415,7 +429,7 @@ class Replicator:
         self._start_copies(self._task.now)
 
     def _decide(self, held: HeldPart, placement: Placement, states: States) -> None:
-        """Act on the members' answers: the part is verified, or needs another round."""
+        """Use the members' answers to mark a chunk file as replicated, or to queue its copies."""
         table = self._table
         repair = self._repair_of(held)
         if repair.state is _Search.STRANDED:
@@ -447,7 +461,7 @@ class Replicator:
         return targets
 
     def _likely(self, part: Part, placement: Placement) -> list[str]:
-        """Return the other members that probably have the part, and whose copies count."""
+        """Return the other members that probably have the chunk file, and count as its replicas."""
         takers = placement.takers(part)[: len(placement.holders(part)) + MAX_STAND_INS]
         return [
             node
@@ -460,7 +474,7 @@ class Replicator:
         return found.count(PartState.STORED) < others_needed(self._view.me, placement.map)
 
     def _count_copies(self, held: HeldPart, placement: Placement, states: States) -> None:
-        """Record whether the part has too few copies, unless the answers are about to change."""
+        """Record whether the chunk file is under-replicated, unless a copy may be on its way."""
         part = held.part
         targets = self._targets(held, placement, states)
         said = {states[node, part] for node in targets}
@@ -488,7 +502,7 @@ class Replicator:
         return holders or (takers[:1] if self._is_leaving else [])
 
     def _order_copies(self, held: HeldPart, placement: Placement, states: States) -> bool:
-        """Order the copies that the part lacks. True if nothing more is to be done for it here."""
+        """Queue transfers to the members that lack a chunk file. Return True if no work remains."""
         part = held.part
         targets = self._targets(held, placement, states)
         lacking = [node for node in targets if states[node, part] != PartState.STORED]
@@ -523,9 +537,9 @@ class Replicator:
         return not lacking
 
     def _is_surplus(self, part: Part, placement: Placement) -> bool:
-        """Return whether this node's copy of the part may go, because it is not a holder.
+        """Return whether this node may delete a chunk file because it is assigned to other nodes.
 
-        It may not while this node is out of sync with an owner, since it will get those slots back.
+        It may not while it is out of sync with an owner, since it will get those hash slots back.
         """
         is_in_sync = self._view.me is not None and not self._view.me.out_of_sync
         is_holder = self._view.node in placement.holders(part)
@@ -620,7 +634,10 @@ class Replicator:
         return answer.state
 
     def _send(self, task: Task, node: str, held: HeldPart, ticket: bytes) -> Steps[int | None]:
-        """Have the cold process send the part over a channel; None if none could be opened."""
+        """Send a chunk file to a member over a dedicated TCP connection.
+
+        The result is a `PartState`, or None if no connection could be opened.
+        """
         part = held.part
         member = self._view.members.get(node)
         sent = None

@@ -1,4 +1,4 @@
-"""Makes room on the disk for a part. What is worth least goes first, and values go whole.
+"""Frees disk space for a part (a large value's chunk file), evicting whole values in this order.
 
 1. values that have ended: those known as such, then those that the collector finds at once
 2. the log's dead bytes, and what it has beyond its share (`DiskBudget.log_share`)
@@ -51,7 +51,7 @@ MAX_WAITING = 1024  # parts
 
 
 class Room:
-    """Decides whether a part fits on the disk, and evicts to make room for it.
+    """Decides whether a part (a large value's chunk file) fits on the disk, and evicts for it.
 
     Args:
         full_bytes: The configured size of the disk tier.
@@ -85,9 +85,9 @@ class Room:
 
     @property
     def is_idle(self) -> bool:
-        """Whether no part, and neither the log nor the ledger, is waiting for disk space.
+        """Whether nothing is waiting for disk space to be freed.
 
-        It is also False once the disk has outgrown its limit, so that the wait for the collector
+        It is also False as soon as the disk has outgrown its limit, so that garbage collection
         begins at once.
         """
         budget = self._budget
@@ -158,9 +158,9 @@ class Room:
 
     @property
     def _lowest_row(self) -> Rank:
-        """The rank of the next ledger row to evict, or LAST if the ledger may not evict.
+        """The eviction rank of the next small persistent entry to evict; LAST if none may go.
 
-        A disk that is out of service evicts rows only for lack of space.
+        A disk that is out of service evicts such entries only if its file system is full.
         """
         may_evict = self._store.ledger.is_open or self._budget.excess_bytes > 0
         return self._budget.lowest_row if may_evict else LAST
@@ -170,10 +170,11 @@ class Room:
         return [*takewhile(lambda value: value.rank < rank, values)]
 
     def lend(self, max_bytes: int) -> None:
-        """Let the disk grow to ``max_bytes``, or end that loan with 0; see `DiskBudget.lend`.
+        """Let the disk tier temporarily grow to ``max_bytes``, or end that allowance with 0.
 
-        A loan that parts still need ends only when they have moved. The supervisor goes by the map,
-        which changes as soon as the small entries have moved.
+        If chunk files still need the extra space, the allowance ends only once they have moved to
+        other nodes. The supervisor asks too early for them, as soon as the small entries have
+        moved.
         """
         budget = self._budget
         is_needed = budget.ranked_bytes + budget.log_share() > self._full_bytes
@@ -187,14 +188,22 @@ class Room:
             self._budget.lend(0)
 
     def _remove_ended(self, max_bytes: int) -> bool:
-        """Remove garbage values, even if being read, until the parts fit. Return if they do."""
+        """Remove dead large values, even if being read, until the rest fit in ``max_bytes``.
+
+        The result says whether they fit now.
+        """
         for value in sorted(self._table.ended, key=lambda value: value.read_at):
             if self._budget.file_bytes > max_bytes:
                 self._table.remove_value(value)
         return self._budget.file_bytes <= max_bytes
 
     def _has_waited(self, part: Part | None, now: float) -> bool:
-        """Whether the garbage collector has had its chance since the part began to wait."""
+        """Return whether live values may now be evicted, as garbage collection was tried first.
+
+        The first call starts a collection. The result is True once that finds no more garbage, or
+        takes too long. The ``part`` is the chunk file that needs space; None if the disk is simply
+        too full.
+        """
         since, last = self._waiting.pop(part, (now, now))
         since = since if now < last + POLL_S else now
         self._waiting[part] = since, now
@@ -241,14 +250,22 @@ class Room:
     def _highest_evicted(
         self, victims: list[LargeValue], row: Rank, excess: int, now: float
     ) -> float:
-        """Return the highest priority among the victims, and the row's if they free too little."""
+        """Return the highest eviction priority among the values evicted to free ``excess`` bytes.
+
+        If the large values in ``victims`` free too little, the next small persistent entry, whose
+        rank is ``row``, counts too.
+        """
         priorities = [victim.priority for victim in victims if not victim.is_being_written(now)]
         if _size_of(victims) < excess:
             priorities.append(row.priority)
         return max(priorities, default=self._budget.ranking.clock)
 
     def _is_worth_it(self, value: LargeValue, needed: int, highest: float) -> bool:
-        """Whether an optional value may evict up to this priority; see HUGE_SHARE."""
+        """Return whether storing this value justifies evicting others up to priority ``highest``.
+
+        It does not if the value takes over 1 / HUGE_SHARE of the disk, and saves much less
+        computing time per byte than they do.
+        """
         is_huge = HUGE_SHARE * (value.size_bytes + needed) > self._budget.limit
         is_cheap = highest - self._budget.ranking.clock > WORTH_FACTOR * value.gain
         return not (is_huge and is_cheap)
@@ -323,7 +340,7 @@ class Room:
         self._tell(ids, self._budget.standing, is_final=True)
 
     def tell_lacking(self, ids: list[bytes]) -> None:
-        """Have the other members send their copies of these values' parts again."""
+        """Tell the other members that this node lacks these values' files, so they resend them."""
         self._tell(ids, NOT_TO_FOLLOW, is_final=False)
 
     def _tell(self, ids: list[bytes], standing: tuple[int, bool], is_final: bool) -> None:
@@ -335,7 +352,7 @@ class Room:
     # --- quotas -----------------------------------------------------------------------------------
 
     def exceeds_limit(self, value: LargeValue, value_bytes: int) -> bool:
-        """Whether a value of this size could never fit, so that nothing is evicted for it."""
+        """Return whether the value alone exceeds its namespace's quota, and count that refusal."""
         account = self._store.accounts.get(value.namespace)
         if account and value_bytes > account.limit_bytes:
             account.refused += 1
@@ -345,7 +362,10 @@ class Room:
     def _make_in_share(
         self, account: Account, value: LargeValue, part: Part, evicts: int, now: float
     ) -> PartState | None:
-        """Evict values of the part's namespace until it fits the share, or say why not."""
+        """Evict a namespace's large values until a new chunk file fits its quota on this node.
+
+        The result is None on success, BUSY if the writer should ask again, or OVER_QUOTA.
+        """
         held = self._table.bytes_by_namespace
         needed = room_for(part)
         max_bytes = account.max_part_bytes(value.size_bytes + needed) - needed

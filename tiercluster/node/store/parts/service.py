@@ -1,4 +1,6 @@
-"""The requests about parts. The shard decides whether and where; the cold process moves the bytes.
+"""Serves requests to find, read, write and drop parts, the chunk files of large values.
+
+The shard decides on each request, and the cold process moves the bytes.
 
     MovePart --a write of a new part--> room is made --> its file is created --.
         |<---------------------------------------------------------------------'
@@ -81,7 +83,7 @@ class ChannelOffer:
 
 
 class _Ticket(NamedTuple):
-    """A transfer whose connection has yet to arrive."""
+    """An authorized transfer of a chunk file, for which the requester has yet to connect."""
 
     expires: float
     held: HeldPart
@@ -145,11 +147,14 @@ class PartService:
 
     @property
     def hits(self) -> int:
-        """The reads of large values that have found parts here."""
+        """The number of reads of large values that have found chunk files on this node."""
         return self._table.counts["hits"]
 
     def use_offer(self, offer: ChannelOffer) -> None:
-        """Use new channel settings. Open tickets end, as their credentials may be revoked."""
+        """Use new settings for transfer connections, and cancel the transfers not yet connected.
+
+        Their requesters' credentials may have been revoked.
+        """
         self._offer = offer
         self._tickets = {}
 
@@ -180,12 +185,12 @@ class PartService:
 
     @property
     def sole_parts(self) -> int:
-        """The number of parts for which a handover must wait; 0 if they cannot be read anyway."""
+        """The number of chunk files to copy elsewhere before this node stops; 0 if unreadable."""
         return self.replicator.sole_parts if self._table.held and self._files.is_readable else 0
 
     @property
     def moving(self) -> int:
-        """The transfers that the cold process is carrying out."""
+        """The number of file transfers that the disk process is carrying out."""
         return len(self._files.moving)
 
     @property
@@ -208,7 +213,7 @@ class PartService:
         return self._room.trim(account, now)
 
     def are_removed(self, values: Iterable[LargeValue]) -> bool:
-        """Whether the files of these ended values are gone."""
+        """Return whether the files of these dead large values have been deleted from the disk."""
         left = [value for value in values if value in self._table.ended]
         return not (left or self._table.unlinked or self._files.unlinking)
 
@@ -269,7 +274,7 @@ class PartService:
         return Status.OK, PartStates(states, self._files.takes_parts), b""
 
     def _checked(self, args: MovePart, body: bytes) -> Part:
-        """Validate a request to move a part, and return the part.
+        """Validate a request to read or write a chunk file, and return the file's description.
 
         Raises:
             SerializationError: No correct client would send this request.
@@ -388,16 +393,19 @@ class PartService:
         return None if is_begun else _moved(PartState.FAILED)
 
     def _answer_late(self, origin: Origin, answer: Answer) -> None:
-        """Send the answer at once.
+        """Send the answer to a request that has waited for the disk, without awaiting replicas.
 
-        Parts never change, so neither replication nor a new owner can invalidate it.
+        Chunk files never change, so neither replication nor a new owner can invalidate the answer.
         """
         self._outbox.append(Release(origin, answer, is_good=True))
 
     # --- channels ---------------------------------------------------------------------------------
 
     def _has_place(self, sender: Sender, now: float) -> bool:
-        """Whether one more transfer may begin. A ticket holds a place until it expires."""
+        """Return whether the limit on concurrent transfers lets this sender begin another.
+
+        A transfer that is authorized but not yet connected counts until its ticket expires.
+        """
         for number in [number for number, ticket in self._tickets.items() if ticket.expires <= now]:
             del self._tickets[number]
         places = Counter([ticket.sender.application for ticket in self._tickets.values()])

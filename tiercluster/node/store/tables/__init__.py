@@ -1,1 +1,1 @@
-"""What the shard knows of the values below hot: indexes that send no messages. Pure."""
+"""The in-memory indexes of the values in the warm and cold tiers. They do no I/O."""

@@ -1,4 +1,4 @@
-"""What the shard and the cold process tell each other about the ledger.
+"""The messages with which a node writes and loads its ledger (database of persistent entries).
 
 A batch may have thousands of rows, so it is one string of CBOR inside its message. A row's *id* is
 ``slot << ROW_BITS | number``, and no number is used twice. Times are on the ledger's own clock,
@@ -21,7 +21,7 @@ PartRow = tuple[bytes, float, int, float, int]  # see `PartTable.row_of`
 
 
 class Put(NamedTuple):
-    """A row to insert into the ledger.
+    """A persistent entry to insert into the on-disk database (the ledger).
 
     Attributes:
         word: The hash by which the index sorts the key (`key_hashes.py`).
@@ -46,25 +46,31 @@ class Put(NamedTuple):
 
 
 class Commit(NamedTuple):
-    """One transaction. It may repeat the changes of an earlier one whose outcome is unknown.
+    """A batch of changes to the ledger (database of persistent entries), for one transaction.
+
+    It may repeat the changes of an earlier commit whose outcome is unknown. A row is one entry, and
+    a part is a chunk file of a large value.
 
     Attributes:
         number: Higher than that of any earlier commit.
         is_new: Replace whatever ledger the disk has.
         header: What the next process needs to adopt the rows; empty to keep the last header.
         process: The token of the node's process.
-        gaps: Slots whose rows from earlier commits become unchecked.
+        gaps: The hash slots in which the node may have missed writes. Their existing rows become
+            unchecked: hidden as possibly outdated.
         expiries: By id, a new expiry, which also ends the unchecked state; None deletes the row.
         parts: By file name, the part and whether its file is synced; None if it has gone.
-        read: By id, the worth and the priority of the rows that were read since the last commit.
+        read: By id, the new usage statistics (`worths.py`) and eviction priority of each row that
+            was read since the last commit.
         spared: Slots whose unchecked rows must stay.
         expired_before: Rows that expired by then may be removed.
         max_bytes: Rows are evicted to stay within this size.
         evicts_below: Only rows below this `Rank` are evicted. It is the rank of the next part to
             go.
-        oldest_newcomer: The rows with a lower stamp are newcomers no longer.
+        oldest_newcomer: Rows with a lower write stamp lose the protection from eviction that recent
+            writes have.
         ranking: The ``clock``, ``written`` and ``newest`` of the `Ranking`.
-        kept_tokens: See `ranking.kept_tokens`.
+        kept_tokens: An unused tag token may be evicted once this many newer ones have been written.
         max_rows: The most rows to change in each way in one transaction, beyond those added.
         is_retry: The last commit was not answered, so the result must name its removals, too.
         shrinks: Afterwards, give all free pages and the write-ahead log back to the file system.
@@ -97,11 +103,13 @@ class Commit(NamedTuple):
 
 
 class Committed(NamedTuple):
-    """The result of a `Commit`, which evicts and sweeps only a limited number of rows.
+    """The result of a database `Commit`: the rows that it has removed, and the state afterwards.
+
+    One commit removes only a limited number of rows.
 
     Attributes:
-        swept: The expired and unchecked rows that were removed.
-        gaps: The slots that may still have unchecked rows.
+        swept: The rows that were removed as expired or possibly outdated.
+        gaps: The hash slots that may still have rows hidden as possibly outdated.
         earliest: The first expiry of any row.
         lowest: The `Rank` of the next row to evict.
         clock: The clock of the `Ranking` after the evictions.
@@ -117,7 +125,7 @@ class Committed(NamedTuple):
 
 
 class SlotRows(NamedTuple):
-    """The index of one slot, as read back from the ledger.
+    """The index of one hash slot's persistent entries, as loaded from the disk.
 
     Attributes:
         columns: The bytes of the arrays of a `packed_index.Leaf`.
@@ -134,15 +142,16 @@ class SlotRows(NamedTuple):
 
 
 class FoundLedger(NamedTuple):
-    """A summary of the existing ledger that the cold store finds on its disk when it opens.
+    """A summary of the database of persistent entries that was found on the disk at startup.
 
     Attributes:
         commit: The number of the last commit.
         last_row: The highest number that a row has had.
-        processes: The one that wrote the header, and those that have opened the ledger since.
+        processes: The ids of the process that wrote the header, and of those that have opened the
+            database since.
         parts: The recorded parts whose files are complete.
         ranking: The ``clock`` and ``written`` of the `Ranking`.
-        lowest: As in the last `Committed`.
+        lowest: The eviction `Rank` of the next row to evict.
     """
 
     commit: int

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 
 class _Span(NamedTuple):
-    """The first and the last version of the map under which a node had custody of a slot."""
+    """The range of tier map versions in which a node could account for a hash slot's values."""
 
     since: float
     until: float = inf
@@ -26,7 +26,10 @@ _NEVER = _Span(inf, -inf)
 
 
 class Custody:
-    """For each slot, the latest period in which this node could account for its persistent values.
+    """Tracks for which hash slots this node can tell whether persistent values were lost.
+
+    The node has custody of a slot while it has all the slot's persistent values, or knows which it
+    lacks. The latest such period is kept for each slot.
 
     Attributes:
         version: The version of the current map.
@@ -42,32 +45,41 @@ class Custody:
         return self._spans.get(slot, _NEVER).until == inf
 
     def begin(self, slots: Iterable[int]) -> None:
-        """Start accounting for these slots, which now have every value of their other holders."""
+        """Record that from now on this node has all persistent values of these hash slots."""
         self._spans |= {slot: _Span(self.version) for slot in slots if not self._has(slot)}
 
     def end(self, slots: Iterable[int], version: int) -> None:
-        """Stop accounting for the persistent values of these slots after this map version."""
+        """Record that this node cannot detect losses in these slots after this map version."""
         for slot in filter(self._has, slots):
             self._spans[slot] = _Span(self._spans[slot].since, version)
 
     def resume(self, slots: Iterable[int], version: int) -> None:
-        """Continue the custody of slots whose rows from this version have been restored."""
+        """Record that these hash slots' entries, hidden since this map version, were restored.
+
+        The node then counts as having accounted for their values without interruption.
+        """
         for slot in slots:
             span = self._spans.get(slot, _NEVER)
             self._spans[slot] = _Span(min(span.since if span.until >= version else inf, version))
 
     def forget(self, slots: Iterable[int]) -> None:
-        """Disclaim any custody of slots that lack an unknown set of rows."""
+        """Record that this node cannot tell which persistent values these hash slots have lost."""
         for slot in slots:
             self._spans.pop(slot, None)
 
     def has_lasted(self, slot: int, version: int) -> bool:
-        """Return whether this node could account for the slot before and under this map version."""
+        """Return whether this node knew of all the slot's values before and at this map version.
+
+        That means that it had each persistent value, or knew that it had lost it.
+        """
         span = self._spans.get(slot, _NEVER)
         return span.since < version <= span.until
 
     def write_off(self, slots: Iterable[int]) -> None:
-        """Record that no present holder is known to have what these slots lack."""
+        """Flag hash slots as possibly having lost data, as no available node can refill them.
+
+        Slots in which this node knows exactly which values it lacks are not flagged.
+        """
         for slot in slots:
             if not self._has(slot):
                 self.unaccounted.setdefault(slot, self.version)

@@ -32,7 +32,7 @@ _TAG_SHIFT = 64 - TAG_BITS
 
 
 class KeyHashes:
-    """The hashes of one cluster. Without a secret they are plain XXH3."""
+    """Hashes keys for the index, keyed with the cluster's secret; plain XXH3 without a secret."""
 
     def __init__(self) -> None:
         self.use_secret(b"")
@@ -62,7 +62,7 @@ class KeyHashes:
         return slot_of(key) << WORD_BITS | self.word_of(key)
 
     def namespace_hash(self, key: bytes) -> int:
-        """Return the hash of the key's namespace, which forms the high bits of the key's word."""
+        """Return the hash of the key's namespace: the high bits of the key's hash in the index."""
         return self._of_namespace(key[: 1 + key[0]])[0] >> TAG_BITS
 
     def words_of(self, prefix: bytes) -> range:
@@ -79,12 +79,12 @@ def namespace_of(prefix: bytes) -> bytes:
 
 
 def fingerprint(word: int, check: int) -> int:
-    """Combine all that the index knows of a key into 63 bits."""
+    """Combine a key's sort hash (``word``) and its extra hash bits into one 63-bit number."""
     return word ^ (check << TAG_BITS)
 
 
 def _of_namespace(secret: bytes, prefix: bytes) -> tuple[int, Callable[[bytes], int]]:
-    """Return the lowest word of an encoded namespace, and the 64-bit hash function for its keys."""
+    """Return the lowest index hash in a namespace, and the hash function for its keys."""
 
     def keyed(data: bytes) -> int:
         return int.from_bytes(blake2b(data, digest_size=8, key=secret).digest())

@@ -1,4 +1,4 @@
-"""The persistent entries of this node: an index of the ledger, and the changes that it lacks.
+"""The in-memory index of the ledger (database of persistent entries), and uncommitted changes.
 
     new --> pending, in memory --a commit--> on disk --changed, expired or evicted--> gone
 
@@ -56,7 +56,10 @@ _SIZE_MASK = (1 << _SIZE_BITS) - 1
 
 
 def address_of(id: int) -> int:
-    """Return a row's address. Reads treat a row as the first entry of a negative block number."""
+    """Convert a persistent entry's row id to the address by which reads locate entries.
+
+    The address is negative, which tells it from that of an entry in a compressed block.
+    """
     return -id * MAX_ENTRIES
 
 
@@ -83,11 +86,14 @@ class Cut:
 
 @dataclass(slots=True)
 class Rows:
-    """What a ledger may hold: the rows of ``index``, and anything in the slots ``unloaded``."""
+    """Tells which keys the database of persistent entries may contain.
+
+    These are the keys in ``index``, and any key in the hash slots that are still ``unloaded``.
+    """
 
     index: PackedIndex
     unloaded: set[int] = field(default_factory=set)
-    left_bytes: int = 0  # that its files may still take after it was given up
+    left_bytes: int = 0  # the disk space that a discarded ledger's files may still take
 
     def may_have(self, key: bytes, slot: int) -> bool:
         return slot in self.unloaded or self.index.find(key, slot) is not None
@@ -97,7 +103,9 @@ class Rows:
 
 
 class LedgerTable:
-    """The in-memory index of the ledger, and the changes that are not committed yet.
+    """The in-memory index of the persistent entries, and their changes that are not on disk yet.
+
+    The ledger is the SQLite database of these entries, and a row is one entry in it.
 
     Times are in monotonic seconds, except in `Put` and ``expiries``, which use the ledger's clock.
 
@@ -110,24 +118,29 @@ class LedgerTable:
         dirty: The keys whose older values the disk may have.
         cleared: The deleted prefixes under which the disk may still have values.
         expiries: By id, the new expiry of a row, or None to delete it.
-        gaps: The slots whose rows become unchecked.
-        yielding: The ids of the extra copies that are to be evicted.
+        gaps: The hash slots whose rows are to be marked on disk as possibly outdated.
+        yielding: The ids of the rows held for absent nodes that are to be evicted first.
         durable: The number of the last commit that the disk is known to have.
-        awaited: The last commit for which another node holds answers.
-        stands_in: The slots of other owners for which a header on the disk may vouch.
+        awaited: The last commit for which another node is delaying its answers.
+        stands_in: The slots for which this disk may be recorded as the durable copy, in place of
+            their owners' disks.
         suspended: By slot, the rows that are hidden, but may be restored.
         restoring: Those slots whose rows only wait for `restorer.py`, the most urgent first.
-        hidden_in: The last commit that ends rows which were given up with their keys unknown.
+        hidden_in: The last commit that invalidates rows which were discarded without knowing their
+            keys.
         unlisted_in: The value of ``hidden_in`` when keys were last listed for deletion.
-        resumed_in: The first commit whose header knows of the last suspension that has ended.
+        resumed_in: The first commit that records the most recent end of a slot's suspension.
         pending: By id, the rows that the disk may lack.
-        read: By id, the worth and the priority that a read has given a row on the disk.
-        deferred: By slot and key, a new expiry, or None for any other change.
+        read: By id, the new usage statistics and eviction priority of the rows that were read.
+        deferred: The changes to slots whose index is not loaded yet: by slot and key, a new expiry,
+            or None for a write or delete.
         wanted: The unloaded slots for which requests wait.
-        too_large: By key, the slots of entries that got no row, until the other holders are told.
-        former: The possible rows of an abandoned ledger, until the map says that it is void.
+        too_large: The keys, with their slots, that were too large to persist, until the other
+            holders are told.
+        former: The rows that a discarded ledger may still have on disk, until the cluster has
+            recorded that it must not be trusted.
         missing: The valuable rows and parts that may have been lost.
-        lifetime: Counts the ledgers that were given up.
+        lifetime: Counts how often the ledger was discarded.
         unloaded: The slots whose index has not been read back from the disk yet.
         displaced: The persistent keys that still need a row, each with its number of hits.
         last_row: The highest row number given out.
@@ -199,7 +212,7 @@ class LedgerTable:
         ranking.lowest_row = Rank(*found.lowest)
 
     def abandon(self) -> None:
-        """Give up the ledger, because its disk was emptied or is no longer trusted."""
+        """Discard the database's entries, because its disk was emptied or is no longer trusted."""
         if self.is_used:
             for copies in self._copies.values():
                 for id, key in copies.items():
@@ -237,7 +250,7 @@ class LedgerTable:
 
     @property
     def count(self) -> int:
-        """The number of rows that have no copy in hot."""
+        """The number of persistent entries that are not also cached in the hot tier."""
         return self.row_count - self._copy_count if self.is_used else 0
 
     @property
@@ -264,7 +277,7 @@ class LedgerTable:
                 yield word, address_of(id), expires
 
     def is_copied(self, id: int) -> bool:
-        """Return whether the row's entry is also in hot."""
+        """Return whether the persistent entry with this row id is also cached in the hot tier."""
         return id in self._copies.get(id >> ROW_BITS, ())
 
     def locate(self, address: int) -> tuple[int, int, int]:
@@ -279,7 +292,10 @@ class LedgerTable:
         return Record(*self.pending[id_at(address)][-4:])
 
     def worth(self, key: bytes, slot: int) -> int:
-        """Return the packed size, cost and hits of the key's row, even if hidden; else 0."""
+        """Return a persistent entry's size, computing cost and hits, packed in 16 bits; 0 if none.
+
+        Entries that are hidden as possibly outdated count too.
+        """
         found = self.find(key, slot)
         return self.worths.get(found[0]) if found else 0
 
@@ -316,7 +332,7 @@ class LedgerTable:
     # --- new entries ------------------------------------------------------------------------------
 
     def keep(self, record: Record, slot: int, expires: float, is_in_hot: bool) -> bool:
-        """Give a persistent entry a row in the ledger, unless it has one.
+        """Queue a persistent entry for writing to the database (ledger), unless it is there.
 
         Returns:
             Whether the entry can be read from the ledger. If not, a tier must hold it.
@@ -368,14 +384,14 @@ class LedgerTable:
         return id
 
     def displace(self, key: bytes) -> None:
-        """Remember that a persistent entry has no row yet, so that the writer adds one later."""
+        """Remember that a persistent entry is not in the database yet, so it is written later."""
         if len(self.displaced) < MAX_DISPLACED:
             self.displaced.setdefault(key, 0)
         else:
             self.counts["not_persisted"] += 0 if key in self.displaced else 1
 
     def copy_left(self, key: bytes, slot: int) -> None:
-        """Record that the key's entry has left hot, so that only its row remains."""
+        """Record that a persistent entry has left the hot tier, and is now only in the database."""
         if found := self.find(key, slot):
             self._drop_copy(found[0])
 
@@ -412,7 +428,7 @@ class LedgerTable:
             self.dirty[key] = self.commit
 
     def _release(self, id: int) -> bool:
-        """Delete a row that has left the index; return whether the disk may have it."""
+        """Queue the deletion of a row that has left the index. Return whether it may be on disk."""
         self._drop_copy(id)
         self._drop_pending(id)
         self.versions.pop(id, None)
@@ -450,7 +466,11 @@ class LedgerTable:
         return is_sent
 
     def _change_unseen(self, key: bytes, slot: int, expires: float | None) -> None:
-        """Handle the change of a key that may have a row which is not in the index."""
+        """Record a change to a key that may be on the disk without being in the in-memory index.
+
+        That is possible while its slot's index is not loaded, or after the database was discarded.
+        ``expires`` is a new expiry, or None for a write or delete.
+        """
         if slot in self.unloaded:
             changes = self.deferred[slot]
             if key not in changes:
@@ -466,7 +486,7 @@ class LedgerTable:
 
     @property
     def defers_too_many(self) -> bool:
-        """Whether so many changes wait for the index to load that their slots are given up."""
+        """Whether so many changes await the index's loading that their slots must be discarded."""
         return self._deferred_count > MAX_DEFERRED
 
     def clear(self, prefix: bytes, slots: Sequence[int], is_whole: bool) -> list[Cut]:
@@ -496,7 +516,7 @@ class LedgerTable:
         return cuts
 
     def release(self, cut: Cut, now: float) -> int:
-        """Delete these rows; return how many were alive, and not in hot."""
+        """Delete rows of a cleared namespace. Return how many were live and not in the hot tier."""
         count = 0
         for location, expires in zip(cut.leaf.locations, cut.leaf.expiries, strict=True):
             self._release(id := cut.slot << ROW_BITS | location & ROW_MASK)
@@ -521,7 +541,10 @@ class LedgerTable:
         return not key
 
     def discard_damaged(self, slot: int, address: int, words: range) -> bool:
-        """Like `discard`, for a row that cannot be read. It may just have been deleted."""
+        """Discard an unreadable row, and count it as damaged unless it was deleted meanwhile.
+
+        The arguments and the result are as for `discard`.
+        """
         row = self.index.row_at(slot, id_at(address) & ROW_MASK, words)
         if row is None:
             return False
@@ -532,7 +555,11 @@ class LedgerTable:
         return self.discard(slot, address, words)
 
     def _note_missing(self, slot: int, leaf: Leaf, at: int, expires: float, cause: Loss) -> None:
-        """Remember a row that is being given up. ``expires`` is on the ledger's clock."""
+        """Record a discarded entry as a possible data loss, to be checked against other nodes.
+
+        The entry is at position ``at`` of the index section ``leaf``. ``expires`` is on the
+        database's own clock.
+        """
         worth = self.worths.get(slot << ROW_BITS | leaf.locations[at] & ROW_MASK)
         self.missing.note_row(slot, leaf.words[at], worth, expires + self.index.shift_s, cause)
 
@@ -559,7 +586,7 @@ class LedgerTable:
         return doubted
 
     def hold_all_keys(self) -> None:
-        """Make every answer wait for the next commit, as after a delete of the empty prefix."""
+        """Delay the answers about all keys until the next commit is on the disk."""
         self.cleared[b""] = self.commit
 
     def confirm(self, slot: int, words: range, expiries: dict[int, float]) -> None:
@@ -589,12 +616,13 @@ class LedgerTable:
         self.index.doubt(slot)
 
     def show(self, slot: int, ended: Iterable[int], doubtful: Iterable[int] = ()) -> None:
-        """Restore the suspended rows of unchanged keys, except those at the given addresses.
+        """Unhide a hash slot's persistent entries whose keys have not changed; delete the rest.
 
         Args:
             slot: A slot in ``restoring``.
-            ended: Rows under a deleted prefix.
-            doubtful: Rows that may have been deleted. They are lost unless another holder has them.
+            ended: The addresses of entries that a prefix delete has removed.
+            doubtful: The addresses of entries that may have been deleted. They are not restored,
+                and count as lost unless another node has them.
         """
         suspension = self.suspended[slot]
         leaves = self.index.leaves.get(slot, ())
@@ -610,7 +638,10 @@ class LedgerTable:
         self._delete_unchecked(slot)
 
     def give_up(self, slots: Iterable[int]) -> None:
-        """Delete the suspended rows of these slots, unless they are about to be restored."""
+        """Delete these hash slots' hidden entries that were kept in the hope of restoring them.
+
+        Slots whose restoration is already scheduled are left alone.
+        """
         given_up = (self.suspended.keys() & slots) - self.restoring.keys()
         self.doubt(given_up & self.unloaded)
         for slot in given_up - self.unloaded:
@@ -620,9 +651,9 @@ class LedgerTable:
             self._delete_unchecked(slot)
 
     def _delete_unchecked(self, slot: int) -> None:
-        """End a slot's suspension, and delete its rows that are still hidden.
+        """Delete a hash slot's entries that are still hidden, and stop waiting to restore them.
 
-        The deletes share a commit with the first header that no longer lists the slot as suspended.
+        Both changes reach the disk in the same commit.
         """
         del self.suspended[slot]
         self.resumed_in = self.commit
@@ -694,7 +725,11 @@ class LedgerTable:
 
 
 def _all_numbers() -> Numbers:
-    """Return a block counter at its maximum, with which the index leaves addresses unchanged."""
+    """Return a block counter set to its maximum, so that a `PackedIndex` can store row numbers.
+
+    The index infers the high bits of an address from its counter. With this one, it returns each
+    number as it was stored.
+    """
     numbers = Numbers()
     numbers.last = ROW_MASK // MAX_ENTRIES
     return numbers

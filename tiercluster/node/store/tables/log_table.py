@@ -29,12 +29,16 @@ GROUP_BLOCKS = 1024  # whose versions are remembered in one array
 
 
 class LogTable:
-    """A row for each block of the log, in columns. The log's sizes are in the `DiskBudget`.
+    """The in-memory table of the disk log's blocks, which tracks the live entries in each.
+
+    A block is identified by its serial, which counts blocks in the order of writing. The log's
+    total sizes are in the `DiskBudget`.
 
     Attributes:
         first: The serial of the first row. Rows of evicted blocks are removed in batches.
         oldest: The first serial that the store has not evicted; at least ``first``.
-        hand: The next serial that `SecondChance` looks at; between ``oldest`` and `end`.
+        hand: The next block to scan for entries to save from eviction (`SecondChance`); between
+            ``oldest`` and `end`.
         ahead_bytes: The size of the blocks from the hand on.
         count: The number of live entries.
         has_leftovers: Whether the store may still have blocks from before `clear`.
@@ -83,7 +87,7 @@ class LogTable:
 
     @property
     def end(self) -> int:
-        """The serial that the next block will get."""
+        """The sequence number that the next block written to the disk log will get."""
         return self.first + len(self.live)
 
     @property
@@ -106,7 +110,10 @@ class LogTable:
         return self.run_serials[run] + offset - self.first
 
     def reserve(self, count: int) -> int:
-        """Allocate ``count`` block serials and return the first. A failed write never uses them."""
+        """Allocate sequence numbers for ``count`` new blocks, and return the first.
+
+        If the write fails, the numbers are not used again.
+        """
         for column in self._rows:
             column.extend([0] * count)
         size_bytes = min(_segment_bytes(self._budget.log_room), self._margin)
@@ -119,7 +126,10 @@ class LogTable:
         self._budget.segment_bytes = segments[0][1] if segments else 0
 
     def occupy(self, serial: int, size_bytes: int) -> None:
-        """Count the disk space of a block that may have been written. It is dead until `add`."""
+        """Count the disk space of a block that may have been written, even if its write timed out.
+
+        The block has no live entries until `add` is called.
+        """
         self.stored[serial - self.first] = HEADER_BYTES + size_bytes
         self.ahead_bytes += HEADER_BYTES + size_bytes
 
@@ -260,7 +270,7 @@ class LogTable:
 
     @property
     def due_bytes(self) -> int:
-        """The bytes that the clock hand must advance so that no write evicts unexamined blocks."""
+        """The bytes of old blocks to scan for entries worth saving, before writes evict them."""
         # A segment keeps the size that it was given:
         # 1. A disk of 4 GiB is written in segments of 64 MiB, and then divided among 16 shards.
         # 2. The hand keeps ahead by two segments of the new size, 8 MiB.
@@ -271,7 +281,7 @@ class LogTable:
         return self.ahead_bytes + lead_bytes - budget.log_room
 
     def has_room(self, size_bytes: int) -> bool:
-        """Whether so many more live bytes stay within CROWDED_SHARE of the disk."""
+        """Return whether ``size_bytes`` more live data fit in CROWDED_SHARE of the log's limit."""
         return self._budget.live_log_bytes + size_bytes < self._budget.log_room * CROWDED_SHARE
 
     @property
@@ -280,7 +290,10 @@ class LogTable:
 
     @property
     def is_crowded(self) -> bool:
-        """Whether live entries have to go: there are too few dead bytes, or the limit has sunk."""
+        """Whether the log must evict live entries, because compaction cannot free enough space.
+
+        That is so if too little of the log is dead, or if the log is above its limit.
+        """
         # A write above the margin needs room of its own. Otherwise:
         # 1. Half of the disk is alive, and warm's next block is as large as the other half.
         # 2. The write waits for the hand, which moves live entries to the end and so frees nothing.
@@ -295,7 +308,10 @@ class LogTable:
 
     @property
     def waits_for_hand(self) -> bool:
-        """Whether writes must wait for the clock hand, lest they evict entries that could stay."""
+        """Whether writes must wait until the oldest blocks' live entries have been rewritten.
+
+        A write would otherwise evict entries for which the disk has room.
+        """
         return self.hand < self.end and self.due_bytes > 0 and not self.is_crowded
 
 

@@ -28,11 +28,12 @@ BLAME_S = 5.0  # for which a copy is taken for the cause of evictions
 
 @dataclass(slots=True)
 class _MissingRows:
-    """The rows that one slot has lost.
+    """The persistent entries of one hash slot that this node has lost, and has not got back.
 
     Attributes:
-        single: By its word, why each row was given up, and when it expires.
-        ledgers: The tables of ledgers that were given up. A row without a worth is accounted for.
+        single: The entries that were discarded one by one: by key hash, the cause and the expiry.
+        ledgers: The index and the usage statistics of each database that was discarded as a whole.
+            An entry is removed from the statistics once it is no longer missing.
         cleared: The hashes of the namespaces that have had a prefix delete since.
     """
 
@@ -42,14 +43,17 @@ class _MissingRows:
 
 
 class Missing:
-    """The copies that this disk has lost and that may have been the last, and the certain losses.
+    """Tracks the costly values that this disk has lost, until it is known if other copies exist.
 
     Attributes:
-        slots: The rows that were damaged, not restored, or given up with their ledger.
-        evicted: By key, the expiries of the rows that have made room for copies.
-        parts: Why each part is gone.
-        custody: Accounts for the slots of which not even the missing rows are known.
-        excused: The valuable values that writes have evicted since any copy is missing.
+        slots: By hash slot, the persistent entries that were damaged, not restored, or discarded
+            with their database.
+        evicted: By key, the expiries of the entries that were evicted to make room for incoming
+            replicas.
+        parts: The missing chunk files of large values, each with the cause.
+        custody: Tracks the slots in which this node cannot even tell which entries are missing.
+        excused: The number of costly values that ordinary writes have evicted meanwhile. As many
+            evictions for replicas are not counted as losses.
         lost: The losses that are certain, since the process started.
     """
 
@@ -61,11 +65,14 @@ class Missing:
         self.custody = Custody()
         self.excused = 0
         self.lost = Counter[Loss]()
-        self._copied_bytes = 0  # that no eviction has been blamed on yet
+        self._copied_bytes = 0  # the bytes of incoming copies not yet matched with evictions
         self._copied_at = -inf
 
     def note_parts(self, parts: Iterable[Part], band: int, cause: Loss) -> None:
-        """Record these parts of one value as missing, if its worth band is valuable."""
+        """Record a large value's chunk files as missing, if the value is costly or often read.
+
+        The value's priority class, ``band``, decides that.
+        """
         if is_valuable(band) and len(self.parts) < MAX_MISSING:
             self.parts |= dict.fromkeys(parts, cause)
 
@@ -76,7 +83,10 @@ class Missing:
             self.slots[slot].single[word] = cause, expires
 
     def note_given_up(self, index: PackedIndex, worths: RowWorths) -> None:
-        """Record all rows of an abandoned ledger as missing. This takes ownership of ``worths``."""
+        """Record all entries of a discarded database as missing.
+
+        This object takes ownership of ``worths``, the entries' usage statistics, and modifies it.
+        """
         for slot in index.leaves:
             self.slots[slot].ledgers.append((index, worths))
 
@@ -100,7 +110,10 @@ class Missing:
             del self.slots[slot]
 
     def rows_in(self, slot: int, now: float) -> tuple[Counter[Loss], int]:
-        """Count the slot's missing rows that would be alive. Also return how many were searched."""
+        """Count a hash slot's missing entries by cause, except expired and deleted ones.
+
+        The second result is the number of records examined, by which the caller paces its work.
+        """
         rows = self.slots[slot]
         found = [(cause, word, expires) for word, (cause, expires) in rows.single.items()]
         searched = len(found)
@@ -120,9 +133,10 @@ class Missing:
     # --- evictions for copies ---------------------------------------------------------------------
 
     def note_copy(self, size_bytes: int, now: float, *, is_offer: bool = False) -> None:
-        """Record the space that an incoming copy needs, so that evictions can be blamed on it.
+        """Record an incoming replica's size, so that the next evictions are attributed to it.
 
-        The copy belongs to a repair or a move. Offers are repeated, so their sizes do not add up.
+        The replica is sent by a repair or a rebalance. With ``is_offer`` the sender may repeat its
+        request, so the sizes are not added up.
         """
         if now > self._copied_at + BLAME_S:
             self._copied_bytes = 0
@@ -133,7 +147,7 @@ class Missing:
         self._copied_at = now
 
     def blame_copies(self, size_bytes: int, band: int, now: float) -> bool:
-        """Count an eviction, and return whether a valuable value has made room for a copy."""
+        """Count an eviction, and return whether an incoming replica displaced a costly value."""
         if self._copied_bytes > 0 and now <= self._copied_at + BLAME_S:
             self._copied_bytes -= size_bytes
             return is_valuable(band)
@@ -142,7 +156,7 @@ class Missing:
         return False
 
     def note_evicted(self, key: bytes, worth: int, expires: float, now: float) -> None:
-        """Count an evicted row, and track it if it was valuable and made room for a copy."""
+        """Count an eviction, and track a costly entry that a replica displaced as possibly lost."""
         is_for_copy = self.blame_copies(bytes_in(worth), band_in(worth), now)
         if is_for_copy and len(self.evicted) < MAX_MISSING:
             self.evicted[key] = expires

@@ -99,7 +99,10 @@ class PackedIndex:
         return self.count * ROW_BYTES + len(self.leaves) * LEAF_BYTES
 
     def address(self, location: int) -> int:
-        """Return a row's full address, inferring the missing high bits from the newest block."""
+        """Expand the truncated address in an index record to the entry's full address.
+
+        The missing high bits are inferred from the number of the newest block.
+        """
         highest = self._numbers.last * MAX_ENTRIES + MAX_ENTRIES - 1
         return highest - (highest - location & _ADDRESS_MASK)
 
@@ -182,7 +185,7 @@ class PackedIndex:
         return row is not None
 
     def load(self, slot: int, columns: Sequence[bytes]) -> None:
-        """Add a slot that has no rows yet, from the bytes of its sorted columns, if any."""
+        """Load the index of a hash slot that is still empty, from serialized, sorted arrays."""
         if not columns:
             return
         first = Leaf(earliest=UNCHECKED)

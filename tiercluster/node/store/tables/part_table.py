@@ -1,4 +1,4 @@
-"""The parts that this node holds, by value, and which values a full disk gives up first.
+"""The table of this node's parts (chunk files of large values), and their eviction order.
 
     reserved --its file is created--> being written --all bytes are there--> stored --> removed
 
@@ -49,7 +49,7 @@ SORTED_PER_ITEM = 4
 
 @dataclass(slots=True, eq=False)
 class LargeValue:
-    """What this node knows of a large value. Times are in monotonic seconds.
+    """A large value of which this node stores parts (chunk files). Times are monotonic seconds.
 
     Attributes:
         key: The encoded key of its manifest.
@@ -57,9 +57,10 @@ class LargeValue:
         cost: The seconds that each of its bytes took to compute.
         size_bytes: The room that its parts take here.
         short_bytes: The room of its parts that have too few copies.
-        stamp: With ``priority``, its `Rank`.
-        is_finished: Its writer has no lease any more.
-        previous: The id of the value that its key had before, which is about to end.
+        stamp: Its position in the order of writes while it counts as recent, and then 0. With
+            ``priority`` this forms its eviction `Rank`.
+        is_finished: Its upload is over: the writer no longer holds an upload lease.
+        previous: The id of the large value that this one replaces under the same key.
         sampled: How many of all its parts the collector has looked for.
         writer: The application that last wrote to it here.
         was_evicted: Another member has evicted its parts, so their absence is no loss.
@@ -92,7 +93,10 @@ class LargeValue:
 
     @property
     def gain(self) -> float:
-        """The amount by which a use raises the value's eviction priority above the aging clock."""
+        """The eviction priority that the value gets on each use, relative to the current baseline.
+
+        It grows with the value's computing cost and its hits.
+        """
         return gain_of(self.cost, self.hits, xxh32_intdigest(self.id) / 2**32)
 
     def is_being_written(self, now: float) -> bool:
@@ -132,7 +136,7 @@ def room_for(part: Part) -> int:
 
 
 class ValueSizes:
-    """A number of bytes for each of some values, and their running total."""
+    """Maps large values to sizes in bytes, and keeps a running total."""
 
     def __init__(self) -> None:
         self._sizes: dict[LargeValue, int] = {}
@@ -150,16 +154,16 @@ class ValueSizes:
 
 
 class PartTotals:
-    """Sums over some parts, which are kept up to date because counting would take too long.
+    """Running totals of the disk space that the chunk files (parts) of large values take.
 
     Attributes:
-        by_band: The room of the parts, by the bands of their values.
+        by_band: The space, by the values' priority classes.
         bytes_by_namespace: The same, by namespace.
         valuable: The values that are costly or much read.
-        ended: See `PartTable`.
-        worth_keeping: The room of the valuable values that have not ended.
+        ended: The dead values whose files are not removed yet.
+        worth_keeping: The space of the valuable values that are still live.
         at_risk: The room of those values' parts that have too few copies.
-        largest: The last value that has outgrown the largest before it.
+        largest: The largest value, as far as is known from the sizes at each change.
     """
 
     def __init__(self) -> None:
@@ -173,7 +177,7 @@ class PartTotals:
         self._precious: dict[LargeValue, int] = {}  # the band in which each is counted
 
     def add(self, value: LargeValue, size_bytes: int) -> None:
-        """Count a part that the value has gained, or with a negative size, lost."""
+        """Add a new chunk file's size to its value and the totals; negative for a removed file."""
         value.size_bytes += size_bytes
         self.by_band.add(value.band, size_bytes)
         self.note_worth(value)
@@ -199,10 +203,10 @@ class PartTotals:
 
 
 class SavedParts:
-    """The parts of an earlier process, ready for `PartTable.restore`.
+    """The decoded records of the chunk files that an earlier process left on the disk.
 
-    Decoding takes long, so it is done before the node joins, and is charged to no budget. The
-    table then takes over the collections as they are; see there for their meanings.
+    Decoding is slow, so it is done before the node joins the cluster. `PartTable.restore` then
+    adopts the collections as they are; `PartTable` documents them.
 
     Attributes:
         had_parts: Whether the disk has ever had a part, so that it may have stray files.
@@ -242,19 +246,20 @@ class SavedParts:
 
 
 class PartTable:
-    """The parts on this node's disk.
+    """The in-memory table of the parts (chunk files of large values) on this node's disk.
 
     Attributes:
         values: By id, in the order in which the collector is to check them.
         arriving: The parts that are not stored yet.
         unverified: The stored parts whose other copies the replicator has yet to look for.
-        extra: The parts that are or were extra copies, in the order in which they are given up.
+        extra: The parts that are or were held in place of an absent node, in the order of eviction.
         valuable: The values that are costly or much read.
         unfinished: The values whose writers may still be at work.
-        ended: The values that stay only for their last readers, or until their room is needed.
+        ended: The deleted, replaced or lost values, whose files stay until their last readers
+            finish or the space is needed.
         unlinked: The names of the files that the cold process has yet to be told to remove.
-        unrecorded: The parts that have changed since the ledger recorded them, each with the number
-            of the commit that is to tell it, or 0. Empty if there is no ledger.
+        unrecorded: The parts whose changes the ledger (the on-disk database) lacks, each with the
+            number of the commit that writes the change, or 0. Empty if there is no ledger.
         unsynced: The stored parts that a power cut may tear, the oldest first. Empty if there is no
             ledger.
         needs_listing: The disk may have other files than the table, or lack some.
@@ -305,7 +310,7 @@ class PartTable:
         return len(self.held)
 
     def __contains__(self, held: HeldPart) -> bool:
-        """Return whether this very record is in the table, and not just a later one of its part."""
+        """Return whether this exact object is in the table, not a newer one for the same file."""
         return self.held.get(held.part) is held
 
     @property
@@ -319,10 +324,10 @@ class PartTable:
         return self._totals.by_band.total
 
     def held_by_worth(self) -> Iterator[HeldPart | None]:
-        """Yield all parts, those of the values with the highest priorities first.
+        """Yield all chunk files, those of the values that are most worth keeping first.
 
-        Sorting all at once would stall the shard. So the parts are preceded by a None for about as
-        much work as it takes to yield a part, and the caller can pause after any number of items.
+        Sorting all at once would stall the node. So the generator sorts in batches, and yields None
+        items in proportion to that work, which lets the caller pause.
         """
         values = list(dict.values(self.values))
         priority = attrgetter("priority")
@@ -473,16 +478,20 @@ class PartTable:
         value.priority = self._ranking.clock + value.gain
 
     def age_only(self, values: Iterable[LargeValue], priority: float) -> None:
-        """Age only these values, as `Ranking.age` does with all after an eviction.
+        """Lower these values' eviction priorities, after a value of this ``priority`` was evicted.
 
-        This way an eviction for one namespace's quota does not devalue the other namespaces.
+        `Ranking.age` ages all values instead. But an eviction for one namespace's quota must not
+        devalue the other namespaces.
         """
         lost = max(priority - self._ranking.clock, 0.0)
         for value in values:
             value.priority -= lost
 
     def lowest(self, now: float) -> Rank:
-        """Return the rank of the next large value to evict for a ledger row; LAST if none."""
+        """Return the eviction rank of the large value that would be evicted next; LAST if none.
+
+        Values that are still being uploaded are not considered.
+        """
         victims = self.victims(1, now, spares_uploads=True) if self.values else ()
         return victims[0].rank if victims else LAST
 
@@ -540,7 +549,11 @@ class PartTable:
     # --- the ledger's record of the parts ---------------------------------------------------------
 
     def begin_records(self, recorded: Iterable[PartRow]) -> None:
-        """Start tracking changes of parts for a ledger that already lists the ``recorded`` ones."""
+        """Start tracking which changes of chunk files must be written to the on-disk database.
+
+        The database already lists the files in ``recorded``. Any differences from this table are
+        queued for the next commit.
+        """
         stored = {held.part.pack(): held for held in self.held.values() if held.is_stored}
         gone = [read_part(row[0]) for row in recorded if stored.pop(row[0], None) is None]
         self._is_recorded = True
@@ -583,7 +596,7 @@ class PartTable:
         return rows if self.changes else None
 
     def restore(self, saved: SavedParts) -> None:
-        """Replace the content by the parts of an earlier process.
+        """Replace the table's content with the chunk files (parts) that an earlier process left.
 
         Parts never change, so it does not matter what this node has missed meanwhile: the collector
         removes those whose values have ended.

@@ -1,4 +1,4 @@
-"""Rows of the ledger that are hidden after a gap, but can be restored if their keys are unchanged.
+"""Persistent entries that are hidden after a node missed writes (a gap), and may be restored.
 
     visible --a gap--> suspended --the owner's log covers the gap--> visible, or deleted if changed
                            '--the slot is backfilled, or is not to be held--> deleted
@@ -39,8 +39,9 @@ class Changes:
     """A set of changed keys in one slot.
 
     Attributes:
-        keys: Their fingerprints, sorted. A collision loses a value, and never restores one.
-        prefixes: For each deleted prefix, the highest version that the delete has ended.
+        keys: The sorted hashes of the keys. A collision can discard a valid entry, but can never
+            restore an outdated one.
+        prefixes: For each deleted prefix, the highest entry version that the delete covers.
     """
 
     keys: array[int] = field(default_factory=lambda: array("q"))
@@ -79,7 +80,7 @@ class Changes:
             self.add_prefix(prefix, version)
 
     def merge_prefixes(self) -> None:
-        """Make room by replacing similar prefixes with what they have in common."""
+        """Shorten the list of deleted prefixes by merging similar ones into a common prefix."""
         self.prefixes = dict(_merged(tuple(sorted(self.prefixes.items()))))
 
     def surely_clears(self, key: bytes, version: int) -> bool:
@@ -94,7 +95,7 @@ class Changes:
         )
 
     def clears(self, key: bytes, version: int) -> bool:
-        """Return whether a deleted prefix has ended this entry."""
+        """Return whether a recorded prefix delete covers this version of the key."""
         deleted = self.prefixes.items()
         return any(version <= highest and key.startswith(prefix) for prefix, highest in deleted)
 
@@ -125,14 +126,15 @@ def _common_length(first: bytes, second: bytes) -> int:
 
 
 class Baseline(NamedTuple):
-    """The point in a slot's history up to which this node's rows are up to date.
+    """The point in a hash slot's history up to which this node's persistent entries are current.
 
     Attributes:
         version: A map version in which this node held the slot. The rows reflect every change that
             was acknowledged from then until the node left the slot's holders.
-        commit: The last commit of the ledger, which tells it from an older copy of its directory.
-        is_lagging: The node has crashed, and no answer had waited for its disk. So the rows may
-            lack the last of those changes.
+        commit: The number of the database's last commit, which reveals an older copy of the
+            directory, such as a backup.
+        is_lagging: The node has crashed, and writes had been acknowledged without waiting for its
+            disk. So the entries may lack the last of those changes.
     """
 
     version: int
@@ -142,13 +144,17 @@ class Baseline(NamedTuple):
 
 @dataclass(slots=True)
 class Suspension:
-    """The suspended rows of one slot.
+    """A hash slot's persistent entries (rows) that are hidden because writes may have been missed.
+
+    They are restored once it is known which keys have changed meanwhile.
 
     Attributes:
         baseline: The point up to which the oldest of these rows are up to date.
         changed: The keys whose rows must not be restored.
-        hidden: The locations and the expiries of the leaves that were hidden, the oldest first.
-        is_refused: The owner lacks entries, but its log does not cover the gap.
+        hidden: Copies of the index's locations and expiries from before the rows were hidden, the
+            oldest first.
+        is_refused: The slot's owner lacks entries, but cannot tell which keys have changed, so
+            these rows cannot be restored.
     """
 
     baseline: Baseline
@@ -157,7 +163,10 @@ class Suspension:
     is_refused: bool = False
 
     def note(self, changes: Changes) -> None:
-        """Add to ``changed``. Too many prefixes are merged."""
+        """Record more changed keys and deleted prefixes, whose entries must not be restored.
+
+        Similar prefixes are merged if there are more than MAX_PREFIXES.
+        """
         self.changed.update(changes)
         if len(self.changed.prefixes) > MAX_PREFIXES:
             self.changed.merge_prefixes()

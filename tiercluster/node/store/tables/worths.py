@@ -1,4 +1,6 @@
-"""What each row of the ledger is worth, in 8 bytes of memory. Its priority is only on the disk.
+"""The size, computing cost and hits of each persistent entry (row), in 8 bytes of memory.
+
+The entry's eviction priority is derived from these, and is stored only on the disk.
 
     number of the row (40 bits) | lacks a copy (1) | size (8) | class of its cost (3) | hits (5)
 
@@ -42,7 +44,7 @@ _DRAW_MASK = 0xFFFF
 
 
 def worth_of(record: Record, hits: int = 0) -> int:
-    """Pack an entry's size class, cost class and hits into its 16-bit worth.
+    """Pack an entry's size class, computing cost class and hit count into 16 bits, its worth.
 
     Manifests and the tokens of tags get the highest cost, because other values depend on them.
     """
@@ -66,12 +68,15 @@ def bytes_in(worth: int) -> int:
 
 @cache
 def band_in(worth: int) -> int:
-    """Return a row's worth band: its class by the computing time that each byte saves."""
+    """Return an entry's priority class, by the computing time that each of its bytes saves.
+
+    The argument is the entry's packed size, cost and hits (`worth_of`).
+    """
     return band_of(_cost_in(worth), hits_in(worth))
 
 
 def gain_in(worth: int, word: int) -> float:
-    """Return the eviction priority that a use gives a row, above the clock (`gain_of`).
+    """Return the eviction priority that an entry gets on each use, above the current baseline.
 
     Args:
         worth: The row's packed size, cost and hits.
@@ -91,7 +96,7 @@ def _seconds_in(worth: int) -> float:
 
 
 class SlotTally:
-    """The number and the bytes of some rows, in all and by slot."""
+    """Counts a set of persistent entries and their bytes, by hash slot."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -113,7 +118,10 @@ class SlotTally:
 
 
 class RowWorths:
-    """The worth (size, cost and hits) of each ledger row, with totals kept in the `Ranking`.
+    """Stores each persistent entry's size, computing cost and hits, which decide its eviction.
+
+    These three are packed into one integer, the entry's worth. Their totals are kept in the
+    `Ranking`.
 
     Attributes:
         valuable: The valuable rows, except manifests: a large value's parts are counted instead.
@@ -127,12 +135,12 @@ class RowWorths:
         self.lacking = SlotTally()
 
     def get(self, id: int) -> int:
-        """Return the row's worth, or 0 if there is no such row."""
+        """Return the packed size, cost and hits of the entry with this id; 0 if it is absent."""
         rows, at = self._search(id)
         return rows[at] & MAX_WORTH if at >= 0 else 0
 
     def rows_in(self, slot: int) -> Iterator[tuple[int, int]]:
-        """Yield the id and the worth of each row, the oldest first."""
+        """Yield the id and the packed size, cost and hits of a slot's entries, the oldest first."""
         for row in self._slots.get(slot, _NO_ROWS):
             yield slot << ROW_BITS | row >> WORTH_BITS, row & MAX_WORTH
 
@@ -153,7 +161,7 @@ class RowWorths:
         self._tally(id >> ROW_BITS, rows[-1], 1)
 
     def load(self, slot: int, column: bytes) -> None:
-        """Load the worths of a slot that has no rows yet, from the bytes of their array."""
+        """Load the packed sizes, costs and hits of an empty hash slot from a serialized array."""
         if column:
             self._slots[slot] = rows = array("Q", column)
             for row, count in Counter(map((MAX_WORTH | _IS_MANIFEST).__and__, rows)).items():
@@ -184,7 +192,7 @@ class RowWorths:
     # --- copies -----------------------------------------------------------------------------------
 
     def note_copies(self, id: int, is_lacking: bool) -> None:
-        """Record whether another holder may lack the row. Only valuable rows are tracked."""
+        """Record whether another replica may lack this entry, if it is costly or often read."""
         rows, at = self._search(id)
         if at < 0:
             return
@@ -195,7 +203,7 @@ class RowWorths:
             self.lacking.add(id >> ROW_BITS, rows[at] & MAX_WORTH, -1)
 
     def doubt_copies(self, slot: int) -> None:
-        """Mark all valuable rows of the slot as possibly missing on another holder."""
+        """Mark a slot's costly or often-read entries as possibly missing on another replica."""
         rows = self._slots.get(slot, _NO_ROWS)
         for at in range(len(rows)):
             self._mark(slot, rows, at)
@@ -206,7 +214,10 @@ class RowWorths:
             self.lacking.add(slot, rows[at] & MAX_WORTH, 1)
 
     def lacking_in(self, slot: int) -> tuple[list[tuple[int, int]], int]:
-        """Return id and worth band of the rows that may lack a copy, and the number searched."""
+        """Return the id and priority class of a slot's entries that another replica may lack.
+
+        The second result is the number of entries examined, by which the caller paces its work.
+        """
         rows = self._slots[slot] if self.lacking.has_any(slot) else _NO_ROWS
         marked = filter(_LACKS_COPY.__and__, rows)
         first = slot << ROW_BITS

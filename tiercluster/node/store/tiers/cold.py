@@ -32,32 +32,37 @@ from .warm import LARGEST_SHARE
 
 DUE_SHARE = 32  # the oldest 1 / DUE_SHARE of a full disk is due for eviction
 LOG_FACTOR = 1.3  # the room in which a log is not crowded, as a multiple of its live bytes
-HEADROOM_SHARE = 16  # of the file system is left free
+HEADROOM_SHARE = 16  # 1 / HEADROOM_SHARE of the file system is left free
 MAX_HEADROOM_BYTES = 64 * 2**20
-LEAST_SHARE = 16  # of the tier stays with the log, and with the ledger, however large a value is
-NEAR_SHARE = 0.75  # of the limit
+# The log and the ledger each keep 1 / LEAST_SHARE of the tier, however large a value is.
+LEAST_SHARE = 16
+NEAR_SHARE = 0.75  # the tier is nearly full above this share of its limit
 MARGIN_SHARE = 64  # see `margin_bytes`
 SPARE_SHARE = 4  # see `follows`
-NOT_TO_FOLLOW = 0, True  # in place of `DiskBudget.standing`, for a copy that is wanted back
+# Sent in place of `DiskBudget.standing`, so that other nodes keep the value and resend it.
+NOT_TO_FOLLOW = 0, True
 
 
 def highest_evicted(band: int, evicts: int) -> int:
-    """Return the highest worth band that may be evicted to make room for an incoming copy.
+    """Return the highest priority class of values that may be evicted for an incoming replica.
 
     Args:
-        band: The worth band of the incoming copy.
+        band: The priority class of the incoming replica.
         evicts: `Evicts.CHEAP` or `Evicts.LESSER`.
     """
     return highest_lesser(min(band, MUCH_LESS) if evicts == Evicts.CHEAP else band)
 
 
 class DiskBudget:
-    """Divides a disk's space among the log, the ledger and the part files.
+    """Divides the disk tier's space among its three stores.
+
+    The log holds ordinary entries, the ledger holds persistent entries (rows), and part files hold
+    the chunks of large values.
 
     Each of these three stores keeps its own sizes up to date here. All sizes are in bytes.
 
     Attributes:
-        capacity: The size of the tier now. A loan raises it, and a full disk lowers it.
+        capacity: The tier's current size limit. `lend` can raise it, and a full disk lowers it.
         largest: The size of the largest entry that the tier takes.
         headroom_bytes: The space that the tier leaves free in its file system.
         ranking: The order in which rows and parts are evicted.
@@ -138,7 +143,8 @@ class DiskBudget:
     def restored(self) -> None:
         """Raise the capacity to cover the content that was adopted from the previous process.
 
-        The largest loan so far is the upper bound, even if that loan has ended.
+        The upper bound is the largest size that `lend` has ever allowed, even if that allowance has
+        ended.
         """
         self.capacity = max(self.capacity, min(self._max_lent, self.used_bytes))
 
@@ -152,16 +158,14 @@ class DiskBudget:
 
     @property
     def is_in_debt(self) -> bool:
-        """Whether the capacity is still above the configured size after a loan has ended."""
+        """Whether the capacity is still above the configured size, though `lend` was revoked."""
         return self.capacity > self._own and not self._lent
 
     def repay(self) -> None:
-        """Lower the capacity of a tier that `is_in_debt` by one step.
+        """Lower a temporarily raised capacity by one step toward the configured size.
 
-        The log must be idle: all dead entries are released, the entries that the clock hand has
-        moved are on the disk again, and the hand has no work due.
-
-        The capacity never falls below the configured size.
+        Call this only while the log is idle: all dead entries are released, the entries saved from
+        eviction are on the disk again, and no more are due to be saved.
         """
         # The limit sinks only as far as the store has shrunk, so each step is that of a full
         # disk: the hand moves the live entries of one segment, and a write evicts it. Lowering
@@ -180,11 +184,11 @@ class DiskBudget:
 
     @property
     def is_shared(self) -> bool:
-        """Whether the log has less than the whole tier."""
+        """Whether large values or persistent entries use, or wait for, some of the disk's space."""
         return bool(self.file_bytes or self.wanted_bytes or self.ledger_bytes)
 
     def want(self, size_bytes: int, value_bytes: int) -> None:
-        """Record that a part is waiting for the log or the ledger to shrink.
+        """Record that a large value's chunk file (part) is waiting for disk space to be freed.
 
         Args:
             size_bytes: The size of the part; 0 if none is waiting.
@@ -194,7 +198,7 @@ class DiskBudget:
         self._wanting_bytes = value_bytes
 
     def log_share(self, value_bytes: int = 0) -> int:
-        """Return the bytes that rows and parts must leave to the log for its live entries.
+        """Return the disk space that is reserved for the log of ordinary, non-persistent entries.
 
         Args:
             value_bytes: The size of a large value that is being written. A single large value may
@@ -232,20 +236,23 @@ class DiskBudget:
 
     @property
     def log_room(self) -> int:
-        """The log's current limit, which falls to `log_target` only as the log really shrinks.
+        """The log's current size limit, which falls to `log_target` only as the log shrinks.
 
-        `repay` explains why.
+        Lowering the limit in one step would evict the oldest blocks with all their live entries.
         """
         if not self.is_shared:
             return self.limit
         return max(self.log_target, min(self.log_bytes, self.limit))
 
     def ranked_room(self, value_bytes: int = 0) -> int:
-        """Return the bytes that rows and parts may use after a value of this size is written."""
+        """Return the disk space that persistent entries and large values may use together.
+
+        A large value of ``value_bytes`` that is being written may take space from the log's share.
+        """
         return self.limit - self.log_share(value_bytes)
 
     def kept_room(self) -> int:
-        """Return the bytes that rows and parts may keep while nothing is being written.
+        """Return the disk space that persistent entries and large values may keep between writes.
 
         A failed write alone is no reason to evict, but a file system that other programs have
         filled is.
@@ -262,9 +269,10 @@ class DiskBudget:
 
     @property
     def lowest_row(self) -> Rank:
-        """The eviction rank of the next ledger row that may be evicted to make room for a part.
+        """The eviction rank of the next persistent entry that may be evicted for a large value.
 
-        It is LAST if the ledger is down to its minimum share, which holds the parts' manifests.
+        It is LAST (none) if the database is down to its minimum size, which it needs for the
+        manifests of large values.
         """
         return self.ranking.lowest_row if self.ledger_bytes > self.least_bytes else LAST
 
@@ -274,16 +282,16 @@ class DiskBudget:
 
     @property
     def valuable_bytes(self) -> int:
-        """The room that costly or much-read rows and parts take."""
+        """The disk space taken by costly or often-read persistent entries and large values."""
         return self.ranking.parts.valuable + self.room_of_rows(self.ranking.rows.valuable)
 
     @property
     def spare_bytes(self) -> int:
-        """The room that rows and parts can get without the eviction of a valuable one."""
+        """The disk space available without evicting any costly or often-read value."""
         return max(self.ranked_room() - self.valuable_bytes, 0)
 
     def _bytes_up_to(self, highest: int) -> int:
-        """Return the disk space used by rows and parts in the worth bands up to ``highest``."""
+        """Return the disk space used by the values in priority classes up to ``highest``."""
         ranking = self.ranking
         return ranking.parts.up_to(highest) + self.room_of_rows(ranking.rows.up_to(highest))
 
@@ -294,11 +302,11 @@ class DiskBudget:
         return row_bytes * (self.ledger_bytes + self.pending_bytes) // self.ranking.rows.total
 
     def admits(self, size_bytes: int, band: int, evicts: int) -> bool:
-        """Return whether the disk accepts a copy of a row or part from another node.
+        """Return whether the disk accepts a replica of a persistent entry or of a chunk file.
 
         Args:
             size_bytes: The disk space that the copy needs.
-            band: Its worth band.
+            band: The value's priority class.
             evicts: What may be evicted for it, as an `Evicts`.
         """
         if self.crowds_newcomers(size_bytes, band, evicts):
@@ -334,7 +342,7 @@ class DiskBudget:
         return value_bytes if stamp >= self.ranking.oldest_newcomer(self.limit) else 0
 
     def _room_up_to(self, highest: int) -> int:
-        """Return the bytes that are free, or can be freed by evicting up to this worth band."""
+        """Return the bytes that are free, or can be freed by evicting up to this priority class."""
         row_bytes = self.ranking.rows.up_to(highest)
         part_bytes = self.ranking.parts.up_to(highest)
         # Newcomers are not evicted, and any of the lesser values may be one. As rows they may take
@@ -346,17 +354,17 @@ class DiskBudget:
         return self._free_bytes + max(self._bytes_up_to(highest) - kept_bytes, 0)
 
     def extra_room(self, band: int) -> int:
-        """Return the bytes that can be written before extra copies in this worth band must go.
+        """Return the bytes that can be written before copies held for absent nodes must go.
 
-        Extra copies stand in for another node's disk (`extra_copies.py`). They displace no precious
-        (very costly) value, and a valuable one only if it is worth much less.
+        The result applies to such copies in the priority class ``band`` (`extra_copies.py`). They
+        never displace a very costly value, and a costly one only if its priority is much lower.
         """
         precious = self.ranking.rows.precious + self.ranking.parts.precious
         return self._room_up_to(highest_lesser(min([max(band, MUCH_LESS), *precious])))
 
     @property
     def margin_bytes(self) -> int:
-        """The safety margin that extra copies leave free, since row sizes are only estimates."""
+        """The space that copies held for absent nodes leave free, as sizes are only estimates."""
         return self.limit // MARGIN_SHARE
 
     def admits_extra(self, size_bytes: int, band: int) -> bool:
@@ -388,12 +396,17 @@ class DiskBudget:
 
     @property
     def standing(self) -> tuple[int, bool]:
-        """This disk's limit and `is_short`, which other nodes pass to their `follows`."""
+        """This disk's size limit, and whether that is below the configured size.
+
+        Both are sent with eviction notices, so that other nodes can decide whether to evict the
+        same values (`follows`). The limit is given as 0 while the tier is shrunk after a failed
+        write.
+        """
         return 0 if self.is_shrunk else self.limit, self.is_short
 
 
 class WholeDisk:
-    """The size and the limit of the tier: its log and its files together."""
+    """A view of the disk tier's total size and capacity, across all of its stores."""
 
     def __init__(self, budget: DiskBudget) -> None:
         self._budget = budget

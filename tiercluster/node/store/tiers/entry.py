@@ -43,5 +43,5 @@ class Entry(NamedTuple):
 
     @property
     def cost(self) -> int:
-        """The bytes that the tier counts for the entry."""
+        """The memory charged for the entry, in bytes: its key, its value and a fixed overhead."""
         return len(self.value) + len(self.key) + OVERHEAD_BYTES

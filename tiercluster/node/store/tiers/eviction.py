@@ -39,8 +39,8 @@ class Ghosts:
     def __init__(self) -> None:
         self._table = array("Q", bytes(8 * MIN_GHOSTS))
         self._now = 0  # evictions so far
-        self._reach = 0  # older ones are forgotten
-        self.count = 0  # an upper bound
+        self._reach = 0  # a key is forgotten after this many further evictions
+        self.count = 0  # an upper bound on the number of remembered keys
 
     def pop(self, key: bytes) -> bool:
         """Remove the key; True if it was here."""
@@ -73,7 +73,7 @@ class Ghosts:
         self.count = min(self.count + 1, self._reach)
 
     def _put(self, ghost: int) -> None:
-        """Store a stamped hash in place of the oldest one in its set of the table."""
+        """Store an evicted key's hash and timestamp, replacing the oldest item in its bucket."""
         table = self._table
         now = self._now
         first = (ghost >> 32) * WAYS & len(table) - 1
@@ -130,7 +130,7 @@ class S3Fifo:
         self._newer = list(range(_QUEUES))
         self.pinned: dict[int, int] = {}  # by row: the cost with which it was pinned
         self._pinned_bytes = dict.fromkeys(_PINNED, 0)
-        self._free = array("I")  # rows
+        self._free = array("I")  # the unused row numbers
         self.count = self.size_bytes = self._small_bytes = 0
 
     def add(self, key: bytes, cost: int, proven: bool = False) -> int:
@@ -184,7 +184,7 @@ class S3Fifo:
         return self._queues[row] == _SMALL
 
     def pin(self, row: int, queue: int) -> None:
-        """Move the entry to the newest end of a pinned queue, FOR_WORK or FOR_VALUES."""
+        """Protect the entry from normal eviction, in the queue FOR_WORK or FOR_VALUES."""
         self._unlink(row)
         self._push(row, queue)
         self.pinned[row] = self._costs[row]

@@ -87,7 +87,7 @@ class HotTier:
         return tuple.__new__(Entry, fields)  # half the time of a named tuple's own constructor
 
     def check_write(self, values: Iterable[bytes]) -> Failure | None:
-        """Why these values cannot be `put`; None if they can."""
+        """Return the failure that would prevent storing these values, or None if there is none."""
         for value in values:
             if len(value) > self.largest:
                 return _TOO_LARGE
@@ -210,7 +210,7 @@ class CrowdedRows(dict[bytes, int]):
         return bisect_right(self._firsts, word) - 1
 
     def _deal(self, key: bytes) -> int:
-        """Add a key to its bucket, split that if it is full, and return the number of hashes."""
+        """Add a key to its bucket, and split that if full. Return how many keys were hashed."""
         at = self._index(self._word_of(key))
         bucket = self._buckets[at]
         bucket[key] = None
@@ -227,7 +227,11 @@ class CrowdedRows(dict[bytes, int]):
 def tidy_crowded(
     by_slot: list[dict[bytes, int]], word_of: Callable[[bytes], int], now: float
 ) -> None:
-    """Convert newly crowded slots to `CrowdedRows` while that is cheap, and free unused buckets."""
+    """Prepare hash slots with very many keys for scans, and free scan buckets no longer in use.
+
+    A slot's dict is converted to `CrowdedRows` as soon as it exceeds CROWDED_KEYS, while copying it
+    is still cheap.
+    """
     if max(map(len, by_slot)) <= CROWDED_KEYS and CrowdedRows not in map(type, by_slot):
         return  # as on most nodes; the loop takes much longer to find that out
     for slot, rows in enumerate(by_slot):

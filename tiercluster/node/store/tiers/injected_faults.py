@@ -70,7 +70,7 @@ class FaultPlan:
 
     @property
     def delay_s(self) -> float:
-        """How long an operation that is hit is delayed."""
+        """The seconds by which the fault delays each operation that it affects."""
         if self.kind == "hang":
             return (self.ms or DEFAULT_HANG_MS) / 1000
         return self.ms / 1000 if self.kind == "slow" else 0.0
@@ -104,7 +104,7 @@ class Faults:
         self._spoils = False
 
     def follow(self, other: Faults) -> None:
-        """Use the other's plan, until the same time."""
+        """Inject the same fault as another injector does, ending at the same time."""
         self.use(other.plan)
         self._ends_at = other._ends_at
 

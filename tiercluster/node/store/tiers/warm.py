@@ -103,7 +103,7 @@ class Blocks:
         return number * MAX_ENTRIES + ordinal
 
     def seal(self) -> None:
-        """Pack the open block. Released entries become empty placeholders."""
+        """Compress the block that is being filled. Deleted entries become empty placeholders."""
         if self._open:
             block = self.by_number[self._number]
             records = [
@@ -184,7 +184,7 @@ def _size_of(block: Block) -> int:
 
 
 class WarmTier:
-    """The tier's limits, and its read and write path, where faults can be injected."""
+    """The in-memory tier of compressed blocks, with its size limits and fault injection."""
 
     def __init__(self, settings: TierSettings, blocks: Blocks) -> None:
         self.capacity = settings.capacity_bytes
