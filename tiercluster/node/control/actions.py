@@ -19,7 +19,7 @@ class StopRequested:
 
 @dataclass(frozen=True, slots=True)
 class StatusesHeard:
-    """The answer to `AskStatuses`: the status of each member that has told it, by its id."""
+    """The event that delivers the statuses requested by `AskStatuses`, by member id."""
 
     statuses: Mapping[str, NodeStatus]
 
@@ -40,14 +40,17 @@ class TellShard:
 
 @dataclass(frozen=True, slots=True)
 class ProposeFrame:
-    """Propose an encoded command."""
+    """The action of submitting an encoded tier map command to the consensus, to be committed."""
 
     frame: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class AskBarrier:
-    """Send a barrier through the log. The result arrives as `BarrierDone` with this token."""
+    """The action of committing a no-op, to ensure that this node has applied all earlier commits.
+
+    The result arrives as a `BarrierDone` event with the same ``token``.
+    """
 
     token: str
 
@@ -74,7 +77,7 @@ class LeaveFeed:
 
 @dataclass(frozen=True, slots=True)
 class Suspect:
-    """A member does not answer pings. If this node gets its maps there, switch to another."""
+    """The action of getting tier maps elsewhere, if they now come from the silent ``node``."""
 
     node: str
 
@@ -95,7 +98,7 @@ class UseVoters:
 
 @dataclass(frozen=True, slots=True)
 class BecomeReady:
-    """Announce that this node is ready."""
+    """The action of telling whoever started this process that the node has started successfully."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -58,7 +58,7 @@ class _Waiting:
 
 
 class AdminRequests:
-    """Tracks pending requests, so that each is answered exactly once and in time.
+    """Tracks operators' pending commands and tier probes, so each is answered once and in time.
 
     A request's ``token`` tells the shard where to send the answer.
     """
@@ -125,7 +125,7 @@ class AdminRequests:
         return self._remove([a for a in answers if a is not None])
 
     def probed(self, report: Probed) -> list[AdminAnswer]:
-        """Answer all requests for a probe of this tier."""
+        """Return the responses for all operators who were waiting for this tier probe's result."""
         waiting, self._probes[report.tier] = self._probes[report.tier], []
         self._probe_at.pop(report.tier, None)
         return [AdminAnswer(token, Status.OK, _probe_report(report)) for token, _ in waiting]
@@ -147,7 +147,7 @@ class AdminRequests:
         return answers
 
     def probes_due(self, now: float) -> list[Tier]:
-        """Remove and return the tiers whose probe was postponed by `denied`, and is due now."""
+        """Remove and return the tiers whose probe waited for the circuit breaker and is due."""
         due = [tier for tier, at in self._probe_at.items() if now >= at]
         for tier in due:
             del self._probe_at[tier]
@@ -203,7 +203,7 @@ class AdminRequests:
         return late
 
     def _give_up_probes(self, tier: Tier, by: float, report: Result) -> list[AdminAnswer]:
-        """Answer with ``report`` the probe requests that can wait no longer than ``by``."""
+        """Remove a tier's probe requests that expire by ``by``, and respond with ``report``."""
         waiting = self._probes[tier]
         self._probes[tier] = [(token, until) for token, until in waiting if by < until]
         return [AdminAnswer(token, Status.OK, report) for token, until in waiting if by >= until]
@@ -212,10 +212,12 @@ class AdminRequests:
 def recover(
     token: int, command: RecoverVoters, state: MapState, node: str, quorum_lost_s: float
 ) -> tuple[AdminAnswer, MapState]:
-    """Apply a forced reconfiguration locally, without the log. Return the answer and the new state.
+    """Replace lost Raft voters by force, by applying the command locally without a quorum.
 
     Bypassing the consensus risks a split brain, so only the node named in the command may do it,
     and only after ALONE_S without a quorum. If the map is unchanged, ``state`` itself is returned.
+
+    Return the response for the operator, and the resulting state.
     """
     if command.node != node:
         return _refused(token, Status.REFUSED, f"only {command.node} can do that"), state

@@ -41,7 +41,10 @@ class _Timer:
 
 
 class Autopilot:
-    """Offers this node as a Raft voter, or as a voter, cancels a change of voters that is stuck.
+    """Grows the cluster to three Raft voters without an operator.
+
+    On a non-voter, it proposes this node as a voter. On a voter, it cancels a change of voters that
+    is stuck.
 
     Attributes:
         obstacle: Why this candidate's last offer has not succeeded; empty if none has failed.
@@ -57,7 +60,7 @@ class Autopilot:
         self.obstacle = ""
 
     def proposals(self, tier_map: TierMap, obstacle: str, now: float) -> list[Proposal]:
-        """Return the command, if one is due, that offers this node's vote or ends a stuck step.
+        """Return any due command that makes this node a Raft voter or cancels a stuck promotion.
 
         Args:
             tier_map: The current map.

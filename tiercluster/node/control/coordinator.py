@@ -94,7 +94,8 @@ from .room_check import RoomCheck, RoomStage
 
 TICK_S = 0.02  # between ticks while anything is pending
 CALM_S = 0.15  # between ticks otherwise
-LONG_TURN_S = 2 * CALM_S  # time between two turns beyond this counts toward no timeout
+# If the control loop pauses for longer than this, the excess does not count toward timeouts.
+LONG_TURN_S = 2 * CALM_S
 REST_S = 2.0  # on a healthy node, ticks skip most checks for this long, or until an event
 
 
@@ -108,7 +109,8 @@ class Coordinator:
         new_id: Returns a unique command id.
         jitter: Returns a random number from 0 to 1.
         saved: The map that the node starts with (`identity.plan_start`).
-        room: DUE if the shell answers `AskStatuses`, which the check of the weight needs.
+        room: DUE to check, before joining, that the disks have room for this node's weight. The
+            caller must then carry out `AskStatuses`.
     """
 
     def __init__(
@@ -176,7 +178,7 @@ class Coordinator:
 
     @property
     def weight(self) -> float:
-        """The weight with which this node joins."""
+        """The weight with which this node joins, which determines its share of the keys."""
         return self._lifecycle.weight
 
     def view(self) -> NodeView:
@@ -303,14 +305,18 @@ class Coordinator:
             self._actions += self._lifecycle.end(self._room.refusal, now, "join_refused")
 
     def _barrier_done(self, done: BarrierDone, now: float) -> None:
-        """Pass a barrier's result to `Identity` and `QuorumStatus`, which both request barriers."""
+        """Pass on the result of a barrier: a no-op commit that proves the tier map to be current.
+
+        Both `Identity` and `QuorumStatus` request barriers, so both get the result.
+        """
         self._actions += self._identity.barrier_done(done, self._state.map)
         self._actions += self._quorum.handle(done, self._state, now)
 
     def _applied(self, state: MapState, now: float, is_ours: bool = False) -> None:
-        """Adopt a newly applied state: handle its outcomes, tell the shard, and react to its map.
+        """Adopt a newly committed tier map, pass it to the shard, and react to its changes.
 
-        For ``is_ours``, see `UseVoters`.
+        The components and operators whose commands were decided get their results. For ``is_ours``,
+        see `UseVoters`.
         """
         if state.map.version < self._state.map.version:
             return  # a recovering Raft worker replays maps that the feed has delivered
@@ -448,7 +454,7 @@ class Coordinator:
             self._answer([answer])
 
     def _recover(self, token: int, command: RecoverVoters, now: float) -> None:
-        """Carry out an operator's forced reconfiguration, and adopt the resulting map."""
+        """Replace lost Raft voters by force at an operator's request; adopt the new tier map."""
         lost_s = self._quorum.quorum_lost_s(now)
         answer, state = recover(token, command, self._state, self._settings.id, lost_s)
         self._answer([answer])
@@ -623,9 +629,10 @@ class Coordinator:
             self._actions += self._lifecycle.dismiss(self._detector.withheld, lost_s, now)
 
     def _update_shard(self) -> None:
-        """Tell the shard of changes in whom to deny leases, in readiness, and in the consensus.
+        """Send the shard thread any change in this node's readiness or view of the cluster.
 
-        Call this before proposing: a member must get no more grants once it is reported.
+        That includes the consensus status, and the members that must get no more leases. Call this
+        before proposing commands: a member must get no lease once it is reported as unreachable.
         """
         is_ready = self._quorum.is_caught_up and self._lifecycle.stage is JoinStage.JOINED
         is_ready &= not (self._quorum.lost_split_brain_in or self._lifecycle.is_superseded)
@@ -684,7 +691,7 @@ class Coordinator:
         self._answer(answers)
 
     def _ask_barrier(self, now: float) -> None:
-        """Request barriers until this node has caught up with the log."""
+        """Request a no-op commit if one is due, until one proves that the tier map is current."""
         if token := self._quorum.barrier_wanted(now):
             self._actions.append(AskBarrier(token))
 

@@ -1,4 +1,4 @@
-"""When this node's disk leaves the placement, and when it returns. Pure and level-triggered.
+"""Decides when this node's failed disk stops counting as a copy, and when it counts again.
 
     placed --it takes no writes, UNPLACE_AFTER_S after it first took none--> DiskUnplaced
     unplaced --it works, and this node has all its copies--> DiskPlaced
@@ -33,7 +33,7 @@ SUBJECT = "placement"  # of this module's proposals
 
 
 class DiskPlacement:
-    """Times the outages of this node's disk, and turns them into proposals."""
+    """Proposes that other nodes replace this node's disk in a long outage, until it recovers."""
 
     def __init__(self) -> None:
         self._outage_began = -inf

@@ -1,4 +1,6 @@
-"""A grantor finds the members whose pings have stopped, and reports them. Pure.
+"""Finds the members whose pings have stopped, and reports them as unreachable. Pure.
+
+Only grantors, the nodes that grant the leases which members need to serve, watch other members.
 
     HEARD --silent for almost the timeout--> WITHHELD --for the whole timeout--> REPORTED
     HEARD --its ping says that it leaves--> STOPPED
@@ -64,7 +66,7 @@ class _Peer:
 
 
 class FailureDetector:
-    """Decides which members get no more grants, and which are reported as unreachable.
+    """Decides which silent members get no more leases, and which are reported as unreachable.
 
     Each `tick` updates the attributes. ``node`` is this node's id. Times are monotonic seconds.
 
@@ -134,7 +136,7 @@ class FailureDetector:
         peer.is_silent = False
 
     def shard_turned(self, turn: ShardTurn) -> float:
-        """Record a turn of the shard's loop, and return how long the shard was stalled, or 0.
+        """Record an iteration of the shard's loop; return the seconds that it was stalled, or 0.
 
         Pings arrive through that loop, so a stalled shard makes all members look silent.
         """
@@ -186,10 +188,10 @@ class FailureDetector:
         return stalled_s
 
     def _use_map(self, tier_map: TierMap, now: float) -> None:
-        """Watch the members that are UP in a new map, if this node is a grantor.
+        """Start monitoring the live members of a new tier map, if this node grants leases.
 
-        A new incarnation gets a fresh timer. All members get one if this node has just joined or
-        become a grantor, because they had no reason to ping it before.
+        A member that has rejoined gets a fresh silence timer. All members get one if this node has
+        just joined or begun to grant leases, because they had no reason to ping it before.
         """
         me = tier_map.member(self._node)
         incarnation = me.incarnation if me is not None and me.state is NodeState.UP else ""
@@ -206,10 +208,11 @@ class FailureDetector:
                 self._peers[node] = peer
 
     def _awaits_disks(self, tier_map: TierMap, now: float) -> bool:
-        """Return whether to report nobody, because that would only invalidate persistent data.
+        """Return whether to leave silent members unreported, so that their disks stay valid.
 
-        That is so if this node hears no majority of the grantors. Two of four grantors can vote the
-        others out, which voids their ledgers, but cannot serve without them.
+        That is so if the running cluster has persistent values, and this node hears no majority of
+        the lease-granting nodes. Two of four could vote the others out, which invalidates their
+        persistent values, but still could not serve without them.
         """
         grantors = tier_map.grantors
         heard = [m for m in self._others if m.id in grantors and not self._is_overdue(m, now)]
@@ -244,7 +247,7 @@ class FailureDetector:
         return is_silent or (peer.is_leaving and not member.handed_over)
 
     def _is_withheld(self, member: Member, now: float, in_flight: frozenset[str]) -> bool:
-        """Whether a member must get no grant, because it is reported or soon will be."""
+        """Return whether to deny a member leases, as it is or soon will be reported unreachable."""
         # A ping does not end the withholding while a report of ours is in flight or in the map:
         # 1. We report A. The proposal is delayed, or it is committed and is no majority yet.
         # 2. A's pings reach us again, and we grant it a lease.
@@ -302,7 +305,10 @@ class FailureDetector:
 
 
 def _merged(commands: list[_Command]) -> list[_Command]:
-    """Combine reports of the same kind, and withdrawals, so that they take fewer map versions."""
+    """Batch the commands that report members as unreachable, as lost, or as reachable again.
+
+    One command for many members creates fewer tier map versions.
+    """
     merged: list[_Command] = [c for c in commands if isinstance(c, NodeStopped)]
     kinds: dict[bool | None, list[ReportUnreachable | ReportReachable]] = {}
     for command in commands:

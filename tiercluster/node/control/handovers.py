@@ -14,10 +14,12 @@ HAND_OVER_S = 60.0  # a handover times out if it makes no progress for this long
 
 
 class HandoverDeadline:
-    """The time at which a handover gives up, which each sign of progress postpones.
+    """When a stopping or draining node stops waiting for other members to copy its data.
 
     The progress (`store/progress.py`) of any member counts, since this node may be waiting for it:
     owners send the copies, shards of a machine leave together, and drains take turns.
+
+    Each sign of progress postpones the deadline.
 
     Attributes:
         at: The deadline, in monotonic seconds.
@@ -33,7 +35,7 @@ class HandoverDeadline:
 
 
 class ForcedDrains:
-    """Proposes that this node's forced drains give up, once they have stalled.
+    """Proposes ending this node's forced drains, despite uncopied data, once they have stalled.
 
     Attributes:
         deadline: None unless a tier is draining. It also runs for a drain that is not forced, so

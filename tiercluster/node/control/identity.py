@@ -205,11 +205,13 @@ class _Committed(NamedTuple):
 
 
 class _Check(NamedTuple):
-    """A pending test, by a barrier, of whether this node's log contains a committed version.
+    """A pending test of whether this node's Raft log contains a version known to be committed.
+
+    The test commits a no-op (a barrier), and then looks at the version that the log has reached.
 
     Attributes:
         committed: The version that the log must have reached.
-        voters_since: That of this node's map when the test began.
+        voters_since: The tier map version of the last change of voters, when the test began.
         token: The barrier's token; empty if any barrier will do.
         asked_at: When the barrier was requested; 0 until then.
     """
@@ -252,7 +254,7 @@ class Identity:
         return tuple(sorted(self._stranger_incarnations))
 
     def allows_join(self, tier_map: TierMap, now: float) -> bool:
-        """Whether the node may join, which requires that its log is not in doubt.
+        """Return whether this node may join: its Raft log must not be suspected of being outdated.
 
         A sole voter could serve without any other node, so it first waits for members of an
         existing cluster to contact it. A non-voter waits for a map with members, because the first
@@ -296,7 +298,7 @@ class Identity:
 
     @staticmethod
     def _is_ahead(info: ClusterInfo, tier_map: TierMap) -> bool:
-        """Whether the sender has a later map of the same history.
+        """Return whether the sender's tier map is a later version of this node's, and not a fork.
 
         A higher version under earlier voters does not count: it comes from an older copy that has
         run on alone. `tiermap.History` compares histories that a forced reconfiguration has split.
@@ -344,7 +346,11 @@ class Identity:
         return []
 
     def tick(self, tier_map: TierMap, is_caught_up: bool, now: float) -> list[Action]:
-        """Judge a cluster that claims this address, and return any barrier or log line now due."""
+        """Decide whether to exit because another cluster expects one of its members here.
+
+        Return the actions that are due: a no-op commit that tests the Raft log for lost versions,
+        or a warning that this node still waits for a quorum.
+        """
         # A node without a map may be a member that lags. Only the sole voter can be sure that its
         # log is empty, once it has caught up with that.
         is_known = bool(tier_map.founded) or (
@@ -385,7 +391,7 @@ class Identity:
         )
 
     def _ask_barrier(self, now: float) -> list[Action]:
-        """Request, once, the barrier that tests the Raft log for lost versions (`barrier_done`).
+        """Request, once, the no-op commit that tests the Raft log for lost tier map versions.
 
         A test that times out is dropped, because a pending test keeps this node from joining.
         """
@@ -411,5 +417,8 @@ class Identity:
 
 
 def _rank(info: ClusterInfo) -> tuple[bool, bool]:
-    """Order the senders that claim this address, so that the most credible one is judged."""
+    """Return a sort key for how credible a node is that expects a member at this address.
+
+    A sender that has joined its cluster ranks higher, and then one that has a quorum.
+    """
     return info.is_member, info.has_quorum

@@ -122,7 +122,8 @@ class Lifecycle:
         self.weight = settings.weight
         # A join waits for both: the pause after the last join, and the delay of a flapping node.
         self._rejoin_at = self._held_down_until = 0.0
-        self._last_loss: Event | None = None  # for which the hold-down was set
+        # The last failure of this node for which a delay before rejoining was set.
+        self._last_loss: Event | None = None
         self._counters = counters
         self.cold: ColdReady | None = None
         self.awaits_cold_until = now
@@ -130,10 +131,12 @@ class Lifecycle:
         # `_behind_at` is when this node was last not caught up. Waits for the disk count from it.
         self._started_at = self._behind_at = now
         self._turned_at: float | None = None  # the shard's last turn
-        self._turn = ShardTurn(now, frozenset())  # its report
+        # The shard's last periodic report.
+        self._turn = ShardTurn(now, frozenset())
         self._joined_at: float | None = None
         self.is_ready = False
-        self._is_abandoned = False  # a forced reconfiguration left it out since its last join
+        # Whether the voters were replaced by force, without this node, since its last join.
+        self._is_abandoned = False
         self.deadline: HandoverDeadline | None = None  # set once the node is asked to stop
         self._log_at = 0.0
         self.stop_orders: list[StopServing | Dismiss] = []
@@ -155,7 +158,7 @@ class Lifecycle:
 
     @property
     def incarnation(self) -> str:
-        """The current incarnation, or the one to join with next."""
+        """The id of this process's current or next membership. Each join has a new id."""
         return f"{self._token}#{self._joins}"
 
     @property
@@ -212,7 +215,10 @@ class Lifecycle:
         return actions
 
     def _gather_s(self, me: Member, tier_map: TierMap) -> float:
-        """Return how long a handover waits for further members to announce their stops."""
+        """Return the seconds that a stopping node waits to see whether others are stopping too.
+
+        If the whole cluster stops, each node saves its entries instead of handing them over.
+        """
         # Without replicas the others would have to hold all our values, and may lack the room.
         if tier_map.copies == 1 or not _keeps_quorum(tier_map):
             return self._settings.stop_together_s
@@ -227,7 +233,10 @@ class Lifecycle:
         return self._map.member(self._settings.id) if self.stage is JoinStage.JOINED else None
 
     def _use_stage(self, tier_map: TierMap, now: float) -> list[Action]:
-        """Derive the join stage from the map. If the incarnation has ended, prepare the next."""
+        """Work out from the tier map whether this process has joined, is outside, or was removed.
+
+        If its membership has ended, choose a new incarnation id for the next join.
+        """
         before = self.stage
         me = tier_map.member(self._settings.id)
         is_ours = me is not None and me.incarnation == self.incarnation
@@ -306,7 +315,10 @@ class Lifecycle:
         return [proposal] if proposal is not None else [], actions
 
     def _waits_for_missing_disk(self, now: float) -> bool:
-        """Whether to hold the join back for a disk that did not open, as for a late member."""
+        """Return whether to delay joining, because the cluster needs a disk that failed to open.
+
+        The disk may not be mounted yet. It gets as much time as a member that starts late.
+        """
         # 1. All machines boot, and their nodes start a second before the disks are mounted.
         # 2. They join without their disks, and the cluster resumes.
         # 3. The disks open. Any key may have changed by now, so all their entries are given up.
@@ -349,7 +361,7 @@ class Lifecycle:
         return [log("warning", "waits_to_join", seconds=round(wait_s, 1), because=because)]
 
     def _may_join(self, now: float) -> bool:
-        """Whether a join is wanted, and the cold store has reported or timed out.
+        """Return whether this node should join, and has waited long enough for its disk to open.
 
         The join says whether the disk has valid entries, so joining earlier could discard them.
         """
@@ -369,7 +381,7 @@ class Lifecycle:
 
     @property
     def _runs_through_stop(self) -> bool:
-        """Whether the cluster is stopped, and waits for entries that this process has kept."""
+        """Whether this process kept running, with its entries, while the cluster is stopped."""
         me = self._map.member(self._settings.id)
         return me is not None and self._map.is_stopped and process_of(me.disk_of) == self._token
 
@@ -411,11 +423,11 @@ class Lifecycle:
 
     @property
     def disk_of(self) -> str:
-        """The earlier incarnation whose entries this node offers at its join; empty if none.
+        """The id of the earlier membership whose data this node still has at its join, or "".
 
-        Normally that incarnation closed the disk, and the map must still have the disk's
-        generation. It may also be one of this process that was declared stopped, whose entries the
-        shard kept.
+        Normally that incarnation closed the disk cleanly, and the disk must not have been reset in
+        the tier map since. It may also be an incarnation of this process, which kept its entries
+        while the cluster was declared stopped.
         """
         cold = self.cold
         me = self._map.member(self._settings.id)
@@ -427,7 +439,10 @@ class Lifecycle:
 
     @property
     def _ledger_of(self) -> str:
-        """The incarnation that a stopped cluster awaits, if this node has its ledger."""
+        """The crashed incarnation whose persistent values are on this node's disk, or "".
+
+        It is empty unless the cluster is stopped and still regards those values as valid.
+        """
         cold = self.cold
         me = self._map.member(self._settings.id)
         if me is None or cold is None or cold.ledger_map is None or not self._map.is_stopped:
@@ -504,7 +519,7 @@ class Lifecycle:
     # --- stopping -------------------------------------------------------------------------------
 
     def stop(self, now: float) -> list[Action]:
-        """Begin a clean stop with the handover. Further calls do nothing."""
+        """Begin a clean stop, which first hands this node's keys over. Further calls do nothing."""
         if self.is_stopping:
             return []
         self.deadline = HandoverDeadline(now)
@@ -640,9 +655,11 @@ class Lifecycle:
         return [TellShard(Dismiss())]
 
     def _drained_disks(self, tier_map: TierMap, lacking: Container[str]) -> list[TierRef]:
-        """Return the drained disks of the members that lack copies, which block the handover.
+        """Return the drained disks that keep other members from taking this stopping node's data.
 
         The list is empty if this node has no readable disk itself.
+
+        ``lacking`` has the ids of the members that still miss copies.
         """
         me = tier_map.member(self._settings.id)
         if me is None or not me.tier(Tier.COLD).is_readable:

@@ -33,7 +33,8 @@ from .map_source import Consensus
 
 STALLED_S = 1.0  # without a turn of the Raft worker's loop, which normally waits much less
 LATE_CHECKS = 5  # in a row, until the Raft worker counts as stalled
-RECHECK_S = 0.02  # between them
+# The time between two of those checks.
+RECHECK_S = 0.02
 
 ControlMessage = ControlEvent | UseKeys
 
@@ -45,7 +46,7 @@ class ControlShell(Protocol):
         """Enqueue an order without blocking; False if the shard's inbox is full."""
 
     def ask_statuses(self, members: tuple[Member, ...], /) -> None:
-        """Have `StatusesHeard` delivered later, without blocking."""
+        """Query the members' statuses in the background; a `StatusesHeard` event follows."""
 
     def become_ready(self) -> None: ...
 

@@ -9,7 +9,9 @@ from tiercluster.node.common.messages import ShardTurn
 from tiercluster.node.common.proposals import Proposal
 from tiercluster.tiermap import Command, Loss, ValuesLost
 
-PAUSE_S = 30.0  # after a report: each makes a new map, and pushes an older event out
+# The pause between two reports. Each creates a tier map version, and displaces an older event from
+# the event log.
+PAUSE_S = 30.0
 
 
 class LossReports:

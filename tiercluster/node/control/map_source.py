@@ -62,9 +62,11 @@ class RaftWorkerMaker(Protocol):
 
 
 class Consensus:
-    """One interface to the consensus, which hides whether a Raft worker or a feed is in use.
+    """Gives access to the consensus through a local Raft worker, or through another member.
 
     Only the control thread calls it, and only `stop` blocks.
+
+    The subscription to another member's tier map is called a *feed*.
 
     Args:
         worker: The Raft worker; None on a non-voter.
@@ -100,7 +102,7 @@ class Consensus:
 
     @property
     def _source(self) -> Source:
-        """Where proposals and barriers go: the feed while there is one, else the Raft worker."""
+        """Where to send proposals: the member subscribed to, if any, or else the Raft worker."""
         source = self._feed or self._worker
         assert source is not None
         return source
@@ -110,7 +112,10 @@ class Consensus:
         return self._source.propose(frame)
 
     def barrier(self, token: str) -> None:
-        """Ask for a barrier; BarrierDone(token) follows."""
+        """Commit a no-op, to make sure that this node has applied all earlier commits.
+
+        The result arrives as a `BarrierDone` event with this token.
+        """
         self._source.barrier(token)
 
     def use_keys(self, keys: NodeKeys) -> None:
@@ -146,7 +151,10 @@ class Consensus:
         self._workers.use_map(state.map)
 
     def _change_worker(self, state: MapState, is_ours: bool) -> None:
-        """Replace the Raft worker with one for the new voters, or with a feed if there is none."""
+        """Replace the Raft worker after a change of voters.
+
+        A node that no longer needs a worker subscribes to another member's tier map instead.
+        """
         last = self._worker
         had_vote = self._worker is not None and self._worker.has_vote
         if last is not None:

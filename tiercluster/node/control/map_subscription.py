@@ -70,7 +70,7 @@ _decoded = lru_cache(1)(decode_map)  # each map is read twice: to check its clus
 
 
 class MemberLink(Protocol):
-    """The connection to one member at a time."""
+    """The network connection to the member from which this node currently gets the tier map."""
 
     def resolve(self, address: str) -> tuple[str, ...]:
         """Return the IP addresses, with ports, to which an address with a host name resolves."""
@@ -82,11 +82,11 @@ class MemberLink(Protocol):
         """Send a request; False if there is no connection."""
 
     def report_foreign(self, address: str) -> None:
-        """Tell the operator that another cluster answers there."""
+        """Tell the operator that the node at this address belongs to another cluster."""
 
 
 class _Proposal(NamedTuple):
-    """A forwarded command that awaits the upstream's answer, at most ``until`` that time.
+    """A command that was forwarded to another member, whose reply is due by the time ``until``.
 
     ``barrier`` is the token if the command is one of this node's own barriers, else empty.
     """
@@ -98,12 +98,15 @@ class _Proposal(NamedTuple):
 
 
 def barrier_frame(node: str, token: str) -> bytes:
-    """Encode a barrier as a command. `MapSubscriber.propose` answers it with BarrierDone(token)."""
+    """Encode a no-op command whose commit proves that this node's tier map is current.
+
+    If it is passed to `MapSubscriber.propose`, a `BarrierDone` event with ``token`` follows.
+    """
     return encode_command(Barrier(id=f"{OWN_BARRIER}{token}", by=node))
 
 
 class MapSubscriber:
-    """Keeps a subscription to an upstream alive, and forwards this node's proposals there.
+    """Gets tier maps from another member (the upstream), and forwards proposed commands to it.
 
     Args:
         node: This node's id.
@@ -166,7 +169,7 @@ class MapSubscriber:
             self._failed(self._proposals.pop(rid))
 
     def suspected(self, node: str, now: float) -> None:
-        """Note that a member does not answer pings, in case it is the upstream."""
+        """Note that a member answers no pings, and switch away if it supplies the tier maps."""
         self._upstream.suspected(node, now)
 
     def _subscribe_to_next(self, now: float) -> None:
@@ -224,7 +227,11 @@ class MapSubscriber:
             self._failed(proposal)
 
     def _failed(self, proposal: _Proposal) -> None:
-        """Give up on a proposal. Only a barrier needs an event: commands are repeated anyway."""
+        """Abandon a forwarded command that could not be sent or was not decided.
+
+        The failure of a barrier (a no-op commit) is reported as an event. Other commands need none,
+        because their proposers repeat them anyway.
+        """
         if proposal.barrier:
             self._deliver(BarrierDone(proposal.barrier, ok=False))
 
@@ -310,7 +317,10 @@ class MapSubscriber:
             self._deliver(Superseded(gone))
 
     def _status_received(self, status: NodeStatus, now: float) -> None:
-        """Pass on the upstream's view of the leader, and keep the upstream if it has a quorum."""
+        """Pass on the Raft leader and quorum reported by the member that supplies the tier maps.
+
+        If that member has a quorum, stay subscribed to it.
+        """
         if not self._is_ours:
             return
         # Deliver it even if unchanged: a sick Raft worker may have reported "no quorum" in between.
@@ -382,19 +392,20 @@ class SubscribedMap:
         self._deliver(Applied(self._state))
 
     def decided(self, outcome: Outcome) -> None:
-        """Hold a command's outcome back until its map has arrived (`catch_up`).
+        """Queue a command's result until this node has the tier map version that it produced.
 
-        A repeated command is answered again, but its outcome is queued once.
+        `catch_up` then delivers it, so that the coordinator never sees a result before its effect.
+        If a repeated command is answered twice, its result is queued once.
         """
         if all(early.command_id != outcome.command_id for early in self._early):
             self._early.append(outcome)
 
     def barrier_decided(self, token: str, version: int) -> None:
-        """Queue a committed barrier, which `catch_up` delivers once the map has this version."""
+        """Queue the success of a no-op commit, until this node's tier map reaches ``version``."""
         self._barriers[token] = version
 
     def catch_up(self) -> None:
-        """Deliver the outcomes and barriers that the map has reached."""
+        """Deliver the queued results of commands whose tier map version has now arrived."""
         # An outcome must not overtake its map:
         # 1. This node reports n3 as unreachable, and grants it no lease while that is undecided.
         # 2. The report is the last one needed. Its outcome arrives, the map with n3 DOWN not yet.
@@ -413,7 +424,7 @@ class SubscribedMap:
 
 
 class Upstream:
-    """Chooses the member to subscribe at, and the time to switch to another (``leave_at``).
+    """Chooses the member to get tier maps from, and when to switch to another (``leave_at``).
 
     A subscriber learns of failures through its upstream. If the upstream itself fails, failover on
     this node waits until another is found, so switching has to be quick. ``node`` is this node's
@@ -470,7 +481,11 @@ class Upstream:
         self.leave_at = now + SILENCE_S
 
     def disconnected(self) -> None:
-        """Switch at once if a confirmed member disconnects; a new connection gets its full time."""
+        """Switch to another member at once if a working subscription has lost its connection.
+
+        A member that has not reported a quorum yet keeps its full timeout, as it may still be
+        connecting.
+        """
         if self._is_confirmed:
             self.leave_at = -math.inf
 

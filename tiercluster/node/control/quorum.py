@@ -41,7 +41,9 @@ MEND_S = 10.0  # how long the Raft worker's voters may differ from the map's bef
 
 
 class QuorumStatus:
-    """Tracks whether this node has a quorum and a current map, and decides when it needs a feed.
+    """Tracks whether this node has a Raft quorum and a current tier map.
+
+    It also decides when to get the map by subscribing to another member (a *feed*) instead.
 
     Args:
         token: Unique to this process; the prefix of its barriers' tokens.
@@ -119,7 +121,11 @@ class QuorumStatus:
         return []
 
     def _stall_log_line(self) -> Action:
-        """Warn of a stall, except at the start: a busy host may take seconds to open the log."""
+        """Return the log line for a Raft worker that has stalled or resumed.
+
+        A stall is a warning, except during startup: a busy host may take seconds to open the Raft
+        log.
+        """
         if not self._is_stalled:
             return log("info", "raft_resumed")
         if not self.is_caught_up:
@@ -129,9 +135,10 @@ class QuorumStatus:
     def _split_brain_lost(
         self, address: str, version: int, state: MapState, now: float
     ) -> list[Action]:
-        """Subscribe at the member that has the surviving history, at most once in ALONE_S.
+        """Get tier maps from ``address``, after the Raft voters were replaced without this node.
 
-        A quorum of this node's Raft worker no longer counts, because its log was abandoned.
+        This node's own Raft log has been abandoned, so its quorum no longer counts. The
+        subscription is restarted at most once in ALONE_S.
         """
         if now - self._resubscribed_at < ALONE_S:
             return []
@@ -201,7 +208,10 @@ class QuorumStatus:
         self._behind_since = None
 
     def _healed(self, now: float) -> None:
-        """Go back to the recovered Raft worker's last status, since it reports only changes."""
+        """Use the local Raft worker's leader status again, now that the worker has recovered.
+
+        Its last status is reused, because the worker reports only changes.
+        """
         self.sick = ""
         self._use_status(self._worker_status, now)
 
@@ -266,9 +276,10 @@ class QuorumStatus:
         return not self.is_left_behind and self._set_left_behind(now - since > LEFT_BEHIND_S, now)
 
     def _set_left_behind(self, is_left_behind: bool, now: float) -> bool:
-        """Set `is_left_behind`, and return whether it has changed.
+        """Record whether the Raft worker is cut off from the leader; return whether that changed.
 
-        Once the flag is clear, the Raft worker's status replaces the feed's.
+        Once it is no longer cut off, its leader status replaces the one from the member that
+        supplied the tier maps meanwhile.
         """
         if is_left_behind == self.is_left_behind:
             return False
@@ -299,9 +310,9 @@ class QuorumStatus:
         return 0.0 if self._quorum_lost_at is None else now - self._quorum_lost_at
 
     def barrier_done(self, token: str, ok: bool, now: float) -> bool:
-        """Record a barrier's result, and return whether the node has caught up just now.
+        """Record the result of the no-op commit that proves a starting node's tier map current.
 
-        After a failure the next barrier is due at once.
+        Return True only for the first success. After a failure, the next attempt is due at once.
         """
         if token != self._barrier_token or self.is_caught_up:
             return False
@@ -365,7 +376,10 @@ class QuorumStatus:
 def split_brain_proposals(
     node: str, split_brain: SplitBrainDetected | None, tier_map: TierMap
 ) -> list[Proposal]:
-    """Propose `ResolveSplitBrain` until the map's version has jumped past a conflicting history."""
+    """Return the command that resolves a detected split brain, unless that has been done.
+
+    `ResolveSplitBrain` raises the tier map's version above all versions of the conflicting history.
+    """
     if split_brain is None or split_brain.since != tier_map.recovered_in:
         return []
     since = split_brain.since
@@ -415,7 +429,7 @@ class NextVoters:
         return [Proposal("vote", command, command)]
 
     def obstacle(self, tier_map: TierMap) -> str:
-        """Why this learner cannot vote yet; empty if it can, or if this node is not the learner."""
+        """Return why this node cannot become a Raft voter yet; "" if it can or is not to be one."""
         change = tier_map.voter_change
         if change.learner != self._node:
             return ""

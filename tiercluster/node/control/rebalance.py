@@ -23,7 +23,7 @@ from tiercluster.tiermap import HandedOver, Member, NodeState, Rebalanced, TierM
 
 
 class Rebalancer:
-    """Delays rebalances and handovers until the next owners are fully synced, so no entry is lost.
+    """Delays moving keys to new owners until those have copied all entries, so none is lost.
 
     ``node`` is this node's id.
     """
@@ -34,8 +34,11 @@ class Rebalancer:
         # (0 if it is not).
         self._fully_synced: dict[str, tuple[str, int]] = {}
         self._leaving: dict[str, str] = {}  # the incarnation of each member that announced its exit
-        self.sole_parts: dict[str, int] = {}  # as each member has last reported
-        self.keeps_last_copies: dict[str, bool] = {}  # likewise
+        # By member, its last reported count of chunk files and values that it has yet to copy to
+        # others.
+        self.sole_parts: dict[str, int] = {}
+        # By member, whether it is stopping with costly values for which no other member had room.
+        self.keeps_last_copies: dict[str, bool] = {}
 
     def note(
         self,
@@ -75,14 +78,14 @@ class Rebalancer:
         return [Proposal("rebalance", version, command)]
 
     def serving_have_all(self, tier_map: TierMap) -> bool:
-        """Whether the serving members are fully synced under this map."""
+        """Return whether the serving members have all entries that this tier map gives them."""
         return self._have_all(tier_map.serving, tier_map.version)
 
     def _have_all(self, members: Sequence[Member], version: int) -> bool:
-        """Return whether these members are fully synced under exactly this map version.
+        """Return whether these members have reported having all their entries under this version.
 
-        Only reports of their current incarnations count. A member whose disk is out of the
-        placement is represented by its stand-ins among ``members``.
+        Reports from before a member last joined do not count. A member whose disk is drained or has
+        long been failed is represented by the other ``members``, which store its copies.
         """
         said = self._fully_synced
         return all(said.get(m.id) == (m.incarnation, version) for m in relied_on(members))
@@ -151,7 +154,7 @@ def _leaving_together(me: Member, tier_map: TierMap, is_stopping: bool) -> list[
 
 
 def _can_do_without(going: list[Member], tier_map: TierMap) -> bool:
-    """Whether every slot would keep one of its serving holders if these members left at once."""
+    """Return whether every hash slot would keep a copy if these members all left at once."""
     names = {m.id for m in going}
     members = (replace(m, handed_over=True) if m.id in names else m for m in tier_map.members)
     after = replace(tier_map, members=tuple(members))

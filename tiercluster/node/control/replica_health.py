@@ -36,14 +36,19 @@ CALM_S = 300.0  # contact after which a peer's relapses are forgotten
 
 
 class ReplicaHealth:
-    """Turns the shard's reports about replication into proposals. ``node`` is this node's id."""
+    """Proposes tier map changes when this node has synced, or its replicas fail or recover.
+
+    ``node`` is this node's id.
+    """
 
     def __init__(self, node: str) -> None:
         self._node = node
         self._unreachable: frozenset[str] = frozenset()
         self._silent_since: dict[str, float] = {}
         self._unreachable_at: dict[str, float] = {}  # when a peer was last unreachable
-        self._in_sync_after_s: dict[str, float] = {}  # required contact, by peer once out of sync
+        # For each peer that has been out of sync, how long it must answer before it is a replica
+        # again.
+        self._in_sync_after_s: dict[str, float] = {}
         # The members that are out of sync with this node, in the last map seen.
         self._out_of_sync: frozenset[str] = frozenset()
         self._damper = ReplicaDamper()
@@ -54,7 +59,8 @@ class ReplicaHealth:
         self._shard_version = 0  # of the map in the shard's last report
         self._phase: tuple[str, bool] = ("", False)  # incarnation, and whether it is backfilling
         self._phase_version = 0
-        self._progress_at = 0.0  # or when the phase began
+        # When the backfill last made progress, or else when `_phase` last changed.
+        self._progress_at = 0.0
 
     def shard_turned(self, turn: ShardTurn) -> None:
         """Record which peers the shard cannot reach, and whether this node is fully synced."""
@@ -136,7 +142,7 @@ class ReplicaHealth:
         )
 
     def _backfilled(self, tier_map: TierMap, me: Member) -> Proposal:
-        """Build `NodeBackfilled`, which ends this node's backfilling or catching up."""
+        """Build the command (`NodeBackfilled`) that says that this node has finished syncing."""
         # The command names the version of which it is true:
         # 1. This node is fully synced, and says so. The proposal is delayed.
         # 2. An owner marks this node out of sync, and acknowledges writes without it.
@@ -189,10 +195,10 @@ class ReplicaHealth:
         return found
 
     def has_all(self, me: Member, tier_map: TierMap) -> bool:
-        """Whether this node has all copies that this map assigns to it.
+        """Return whether this node has all entries that this tier map assigns to it.
 
-        Never while it is out of sync with a serving owner, because the shard does not count that
-        owner's entries as missing.
+        The result is False while a serving owner has stopped replicating to this node, because the
+        shard does not count that owner's entries as missing.
         """
         is_cut_off = any(m.serves and m.id in me.out_of_sync for m in tier_map.members)
         is_now = self._shard_version >= tier_map.version
@@ -267,7 +273,10 @@ MAX_RESTS = 8  # then a change is proposed even if the map keeps changing
 
 
 class ReplicaDamper:
-    """Delays replica changes in a large cluster until the map is stable, as explained above."""
+    """Delays replacing or reinstating replicas in a large cluster until the tier map is stable.
+
+    Each such change creates a map version, whose cost could make further replicas fall behind.
+    """
 
     def __init__(self) -> None:
         self._version = 0

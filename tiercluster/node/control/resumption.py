@@ -192,7 +192,11 @@ class Resumption:
     def _is_moot(
         self, belief: Belief, tier_map: TierMap, incarnation: str, disk_of: str | None
     ) -> bool:
-        """Return whether an unnoticed cluster stop could no longer cost any disk its entries."""
+        """Return whether it no longer matters if the cluster stopped without recording that.
+
+        It matters only while joining, or voting members out, could invalidate the entries saved on
+        a disk.
+        """
         me = tier_map.member(self._settings.id)
         # A voter that has crashed still serves in the map, until its next process has joined.
         if belief is not Belief.DOUBTING and not self._follows_stop:
@@ -208,7 +212,7 @@ class Resumption:
         return not (tier_map.has_ledgers or disk_of in (None, me.incarnation))
 
     def _is_running(self, tier_map: TierMap, incarnation: str) -> bool:
-        """Whether the pings show that the cluster has gone on, or can do so without a loss."""
+        """Return whether pings show that the cluster still runs, or can run without losing data."""
         node = self._settings.id
         grantors = tier_map.grantors
         others = _others_serving(tier_map, node)
@@ -269,7 +273,7 @@ class Resumption:
         return ping if ping and ping.incarnation == member.incarnation else None
 
     def _is_alive(self, member: Member, since: float) -> bool:
-        """Whether the member has pinged since that time, and not to say goodbye."""
+        """Return whether the member has pinged since that time, without announcing its exit."""
         ping = self._last_ping(member)
         return ping is not None and ping.at >= since and not ping.leaving
 
@@ -286,7 +290,7 @@ def _others_serving(tier_map: TierMap, node: str) -> list[Member]:
 
 
 def _has_joined(me: Member | None, incarnation: str) -> bool:
-    """Whether the map shows the process of this incarnation."""
+    """Return whether the tier map lists this very process, not an earlier one, as the member."""
     return me is not None and me.process == process_of(incarnation)
 
 

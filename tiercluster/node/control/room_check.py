@@ -33,7 +33,9 @@ from tiercluster.tiermap import (
 
 from .actions import Action, AskStatuses, log
 
-MAX_ASKED = 5  # machines; keys are spread by hash, so the heaviest few speak for all
+# The most machines to ask. Keys are spread by hash, so those with the largest weights are a good
+# sample.
+MAX_ASKED = 5
 ROUNDING = 1.02  # default and advised weights have three digits
 DISPROPORTION = 2.0  # a weight that is off by more than this factor gets a warning
 NO_ROOM = (
@@ -43,7 +45,7 @@ NO_ROOM = (
 
 
 class RoomStage(Enum):
-    """How far the check is. The module docstring shows the transitions."""
+    """The progress of the check, before a join, that the disks have room for this node's weight."""
 
     DUE = auto()
     ASKING = auto()
@@ -62,7 +64,8 @@ class RoomCheck:
 
     def __init__(self, settings: NodeSettings, stage: RoomStage) -> None:
         self._settings = settings
-        self._wanted = settings.weight * settings.shares  # these three are of the whole machine
+        # This weight, the size and the old weight are totals over all shards of the machine.
+        self._wanted = settings.weight * settings.shares
         self._size_bytes = settings.cold.capacity_bytes * settings.shares
         self._old_weight = 0.0  # stays 0 for a new machine
         self.stage = stage
@@ -182,7 +185,7 @@ def _size_of(status: NodeStatus) -> int:
 
 
 def _weight_of(nodes: set[str], tier_map: TierMap) -> float:
-    """Add up the weights by which keys are placed on these members now."""
+    """Return the total weight of these members in the hash ring that is currently in force."""
     return fsum(weight for node, weight, _, _ in tier_map.ring if node in nodes)
 
 

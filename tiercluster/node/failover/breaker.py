@@ -56,7 +56,10 @@ class Trip:
 
 @dataclass(slots=True)
 class _Bucket:
-    """One step of the window. Reads and writes are counted separately, indexed by ``is_write``."""
+    """The counts of calls and failures in one time slice of the breaker's sliding window.
+
+    Reads and writes are counted separately, indexed by ``is_write``.
+    """
 
     start: float
     calls: list[int] = field(default_factory=lambda: [0, 0])
@@ -188,7 +191,7 @@ class Breaker:
         self._begin_epoch()
 
     def is_probing(self, now: float) -> bool:
-        """Whether the one probe is running and not overdue."""
+        """Return whether a test operation on the failed tier is running, and has not timed out."""
         return self._probe is not None and now < self._probe_until
 
     def try_probe(self, now: float) -> int | None:

@@ -40,7 +40,7 @@ class Phase(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ProbeNow:
-    """Probe the tier now, through its real path."""
+    """The instruction to test a failed tier now, through the same I/O path that requests use."""
 
     tier: Tier
 
@@ -77,7 +77,8 @@ class _Probing:
     """The recovery state of one tier.
 
     Attributes:
-        level: How often the hold-down has been doubled.
+        level: How often the hold-down, the wait between a failure and the first probe, has been
+            doubled.
         has_recovered: Whether the tier has returned recently, so that a failure is a relapse.
         due: The earliest time for the next probe.
         asked_at: When the unanswered probe was ordered; None if there is none.
@@ -86,7 +87,8 @@ class _Probing:
         relapses: The times of recent relapses.
         calm_since: When the tier returned, or its hold-down last shrank.
         hits: The tier's count of hits in the shard's last report.
-        health: As in the tier's last record in the map, like ``since_version``.
+        health: The tier's health in the last tier map. ``since_version`` comes from the same
+            record.
     """
 
     tier: Tier
@@ -157,10 +159,10 @@ class Prober:
             self._hold(probing, now, jitter)
 
     def tripped(self, tier: Tier, now: float) -> None:
-        """Restart the hold-down if requests fail in a tier that is already recovering.
+        """Restart the wait before probing, because requests have failed in a recovering tier.
 
-        That happens to a suspect tier, which serves while it is probed. The failed requests show
-        that the successful probes so far prove nothing.
+        That happens to a failed tier that the cluster could not spare, and that serves while it is
+        probed. The failed requests show that the successful probes so far prove nothing.
         """
         probing = self._probings[tier]
         if probing.phase in (Phase.HOLDING, Phase.PROBING):
@@ -223,7 +225,10 @@ class Prober:
     # --- decisions ------------------------------------------------------------------------------
 
     def _steps(self, probing: _Probing, now: float) -> list[Step]:
-        """End a tier's hold-down if it is over, and return the proposals and probe now due."""
+        """Return the probe and the health changes that are now due for one failed tier.
+
+        Probing begins once the wait after the tier's failure is over.
+        """
         steps: list[Step] = []
         if probing.phase is Phase.HOLDING and now >= probing.due:
             probing.phase = Phase.PROBING
@@ -268,7 +273,11 @@ class Prober:
             self._hold(probing, now, jitter)
 
     def _fail(self, probing: _Probing, failure: str, now: float, jitter: float) -> None:
-        """Restart the hold-down after a failed probe. After earlier successes, count a relapse."""
+        """Handle a failed probe: discard earlier successes, and wait before probing again.
+
+        If there were successes, the tier is flapping. The wait then doubles, and after too many
+        such failures the probes stop.
+        """
         if probing.streak:
             self._relapse(probing, now)
         self._forget_probes(probing)
@@ -288,7 +297,10 @@ class Prober:
             probing.phase = Phase.LATCHED
 
     def _hold(self, probing: _Probing, now: float, jitter: float) -> None:
-        """Begin a hold-down. Jitter keeps tiers that failed together from returning together."""
+        """Start the wait before a failed tier is probed.
+
+        Random jitter keeps tiers that failed together from returning together.
+        """
         probing.phase = Phase.HOLDING
         probing.due = now + self.hold_down_s(probing.tier) * (1 + self._settings.jitter * jitter)
 

@@ -110,7 +110,11 @@ class Recovery:
     # --- results of operations ------------------------------------------------------------------
 
     def begun(self, place: int) -> int:
-        """Return how often the tier has shrunk, which an operation notes for `FailedOperation`."""
+        """Return how often the tier's size limit has been lowered, for an operation to note.
+
+        If the operation later fails for lack of space, the count shows whether the tier has been
+        shrunk since it began (`FailedOperation.shrinks`).
+        """
         return self._remedies[place].shrinks
 
     def succeeded(self, place: int, is_write: bool, now: float) -> None:
@@ -159,7 +163,10 @@ class Recovery:
     def _covered(
         self, place: int, kind: FailureKind, operation: FailedOperation
     ) -> Strategy | None:
-        """Return the remedy for this failure if it was applied since the operation began."""
+        """Return the recovery strategy if this failure has been dealt with already, else None.
+
+        That is so if the tier is already read-only, or was shrunk after the operation began.
+        """
         if kind is FailureKind.READ_ONLY and operation.is_write:
             is_known = self._tier_health.tiers[place].is_read_only
             return Strategy.TIER_FAILOVER if is_known else None
@@ -235,7 +242,10 @@ class Recovery:
     # --- DEGRADE --------------------------------------------------------------------------------
 
     def reads_are_proven(self, place: int, failure: Failure | None, now: float) -> None:
-        """Take the result of the read that tests a tier which has become read-only."""
+        """Handle the result of a test read on a tier that has just been made read-only.
+
+        If the read has failed too, take the tier out of service.
+        """
         if failure is None:
             self._report(
                 place, Strategy.DEGRADE, FailureKind.READ_ONLY, ok=True, note="a read succeeded"
@@ -280,7 +290,7 @@ class Recovery:
         self._remedies[place].reads_work = True
 
     def _watch_emergency(self) -> None:
-        """Report when an emergency, which is a state of all tiers together, begins or ends."""
+        """Tell the control worker when this node loses its last readable tier, or regains one."""
         if self._tier_health.is_emergency is self._is_emergency:
             return
         self._is_emergency = self._tier_health.is_emergency

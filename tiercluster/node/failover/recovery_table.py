@@ -98,7 +98,7 @@ def _is_possible(strategy: Strategy, context: Context) -> bool:
 
 
 def opens_breaker(strategy: Strategy, kind: FailureKind, context: Context) -> bool:
-    """Whether the whole tier is given up at once, without waiting for further failures."""
+    """Return whether this failure takes the tier out of service at once, without further ones."""
     if strategy is not Strategy.TIER_FAILOVER:
         return kind in TRIPS_AT_ONCE
     is_proof = kind in TRIPS_AT_ONCE or _is_hopeless(kind, context)
@@ -120,7 +120,7 @@ def _is_hopeless(kind: FailureKind, context: Context) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class AttemptResult:
-    """How an attempt ended; ``ok`` only if it reached its goal."""
+    """Whether an attempt to fail a tier over has succeeded, and the reason in words."""
 
     ok: bool
     reason: str

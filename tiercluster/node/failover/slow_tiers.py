@@ -104,7 +104,9 @@ class SlowTiers:
         self._settings = settings.slowness
         self._measurements: dict[tuple[str, Tier], _Measurement] = {}
         self._above_since: dict[tuple[Tier, str], float] = {}
-        self._refusals: dict[Tier, str] = {}  # the last one returned, for each SLOW tier
+        # For each slow tier, the last reported reason why it stays in service; empty if there is
+        # none.
+        self._refusals: dict[Tier, str] = {}
         self._limits: dict[Tier, float] = {}  # the slowest acceptable probe of each ejected tier
         self._wanted: dict[Tier, Slow] = {}
         self.found = self.refused = 0
@@ -206,7 +208,11 @@ class SlowTiers:
     # --- who is slow ----------------------------------------------------------------------------
 
     def judge(self, tier_map: TierMap, now: float) -> list[Slow]:
-        """Return this node's SLOW tiers, each with the finding that exceeds its threshold most."""
+        """Return a finding for each tier of this node that has long been slower than its peers.
+
+        If both reads and writes are too slow, the finding is about those that exceed their
+        threshold more.
+        """
         self._forget(tier_map)
         found: list[Slow] = []
         for tier in TIERS:

@@ -124,7 +124,7 @@ class TierFailover:
     # --- events ---------------------------------------------------------------------------------
 
     def use_member(self, member: Member | None, now: float, jitter: float) -> None:
-        """Follow this node's tiers in the map, and forget the trips and drains that have ended.
+        """Take this node's tier states from the tier map; forget outages and drains that are over.
 
         Args:
             member: This node in the map; None while it has not joined, or has stopped serving.
@@ -156,7 +156,10 @@ class TierFailover:
         self._trip(report.tier, TripReport(str(report.kind), facts, keeps), now)
 
     def _trip(self, tier: Tier, report: TripReport, now: float) -> None:
-        """Record a trip, so that `tick` proposes `TierFailed`, and start timing the failover."""
+        """Record that a tier has failed, so that `tick` proposes `TierFailed`; start a timer.
+
+        The timer limits how long the failover may take.
+        """
         record = self._member.tier(tier) if self._member is not None else TierRecord(tier)
         incarnation = self._member.incarnation if self._member is not None else ""
         is_out = record.health is not Health.UP
@@ -170,8 +173,9 @@ class TierFailover:
     def stats(self, stats: ShardStats, now: float) -> None:
         """Act on the shard's periodic statistics.
 
-        Hits shorten a recovered tier's hold-down. A breaker that stays open without a known trip
-        starts a failover, because its `TierTripped` report must have been lost.
+        Cache hits in a recovered tier shorten the wait that would follow its next failure. A
+        circuit breaker that stays open without a known failure starts a failover, because its
+        `TierTripped` report must have been lost.
         """
         for tier, counted, breaker in zip(TIERS, stats.tiers, stats.breakers, strict=True):
             self.prober.traffic(tier, counted.hits, now)
@@ -241,7 +245,7 @@ class TierFailover:
         return probes, [*proposals.values(), *self._drain_proposals(member)]
 
     def _failed(self, record: TierRecord, trip: _Trip) -> Proposal | None:
-        """Propose `TierFailed` for a tripped tier, unless the map has it out of service already."""
+        """Propose `TierFailed` for a tier whose breaker opened, unless it is marked out already."""
         if record.health is not Health.UP or record.admin is AdminState.OUT:
             return None
         return self._failure_proposal(record, trip.report.kind, trip.report.evidence)
@@ -306,9 +310,11 @@ class TierFailover:
         return tier is Tier.COLD and self._member is not None and bool(self._member.disk_of)
 
     def ledger_proposals(self, turn: ShardTurn, tier_map: TierMap) -> list[Proposal]:
-        """Propose to void this node's ledger, or to record that the cluster now uses ledgers.
+        """Return the tier map command, if any, that this node's persistent store (ledger) needs.
 
-        The shard's report says if either is needed (see `ledger/writer.py`).
+        `VoidLedger` declares the store invalid, so that its contents are not trusted after a crash.
+        `UseLedgers` records that the cluster has begun to keep persistent values. The shard's
+        report says whether either is needed (see `ledger/writer.py`).
         """
         node = self._node
         known = turn.ledger_to_void

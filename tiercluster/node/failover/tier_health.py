@@ -158,14 +158,14 @@ class TierHealth:
         return not all(map(has_working_disk, others))
 
     def has_other(self, place: int) -> bool:
-        """Whether another tier, here or elsewhere, can take over from this place."""
+        """Return whether another tier, on any node, can take over from the tier at this index."""
         if any(s.is_usable for p, s in enumerate(self.tiers) if p != place):
             return True
         return has_cold_elsewhere(self._view.map, self._node)
 
     @property
     def is_unplaced(self) -> bool:
-        """Whether the disk has left the placement, so that other members stand in for it."""
+        """Whether other members store this node's copies, as its disk is drained or long failed."""
         return self._node in self._view.map.unplaced
 
     @property
@@ -194,7 +194,7 @@ class TierHealth:
             self._take_out(local, failure, now)
 
     def trip(self, place: int, failure: Failure, now: float) -> None:
-        """Open the breaker whatever it has counted: the tier cannot work any more."""
+        """Take a tier that cannot work any more out of use at once, whatever its failure count."""
         local = self.tiers[place]
         if local.breaker.trip(now, failure.kind):
             self._take_out(local, failure, now)
@@ -219,7 +219,7 @@ class TierHealth:
         self._refresh()
 
     def close(self, place: int) -> None:
-        """End a drain: no more reads or writes until the map shows another generation."""
+        """Stop reading and writing a drained tier, until the tier map brings it back empty."""
         self.tiers[place].closed_generation = self.generation(place)
         self._refresh()
 
@@ -232,7 +232,7 @@ class TierHealth:
         return record.admin is AdminState.IN and record.generation == closed
 
     def reopen(self, place: int) -> None:
-        """Undo `close`."""
+        """Allow reads and writes again in a tier that was closed at the end of a drain."""
         self.tiers[place].closed_generation = None
         self._refresh()
 

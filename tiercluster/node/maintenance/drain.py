@@ -144,10 +144,10 @@ class Drains:
 
     @property
     def _lost(self) -> int:
-        """The number of entries and parts lost to failures so far, except in drained tiers.
+        """How many entries and chunk files this node has lost to failures, outside drained tiers.
 
-        Values that other members have evicted for our copies count, too. Any increase during a
-        drain is reported to the operator as left behind.
+        Values that other members have evicted to make room for this node's copies count, too. Any
+        increase during a drain is reported to the operator as left behind.
         """
         left = self._store.left
         counts = self._store.parts.counts
@@ -222,7 +222,7 @@ class Drains:
         self._is_moving = hot.count < had_entries
 
     def _is_moved(self, drain: _Drain) -> bool:
-        """Whether the move is complete, or impossible for now."""
+        """Return whether the draining tier has nothing more to move down, or is unreadable now."""
         is_readable = self._tier_health.tiers[drain.place].is_draining
         return drain.work is None or drain.work.is_done or not is_readable
 
@@ -253,11 +253,15 @@ class Drains:
 
     @property
     def _has_replicas(self) -> bool:
-        """Whether other members hold this node's slots too, if only as stand-ins for its disk."""
+        """Whether other members store this node's data too, as replicas or to replace its disk."""
         return self._view.map.copies > 1 or self._view.node in self._view.map.unplaced
 
     def _has_turn(self, drain: _Drain) -> bool:
-        """Whether this drain is next: no other serving member is leaving or began one earlier."""
+        """Whether this drain is next: no other serving member is leaving or began one earlier.
+
+        Drains finish one at a time, so that two nodes never each discard entries in reliance on the
+        other's copy.
+        """
         me = self._view.me
         leaving = self._replicas.contact.handing_over
         assert me is not None
@@ -291,18 +295,23 @@ class Drains:
         return self._replicas.is_on and have_all and self._has_turn(drain)
 
     def _are_parts_moved(self, drain: _Drain) -> bool:
-        """Return whether the disk's parts of large values are on members that stay.
+        """Return whether the drain need not wait for chunk files of large values to be copied.
 
-        Parts that no member accepts are given up only on a node without replicas, as entries are.
+        A drain of the disk waits until the chunks are on members that stay. It abandons those that
+        no member accepts only if there are no replicas or no other live members.
         """
         is_stuck = self._parts.stranded and self._has_replicas and self._view.others_up
         return drain.place != COLD or not (self._parts.pending or is_stuck)
 
     def _close_if_due(self, drain: _Drain, now: float) -> None:
-        """Close the tier if that is safe, it was given up, or it has been unreadable for OUTAGE_S.
+        """Finish a drain by closing its tier, once the entries are safe or waiting is pointless.
 
-        In the report, the remaining entries count as moved after a handover, or if they are cold's
-        and safe on replicas. Otherwise they are left behind, as are those lost during the drain.
+        Waiting ends when a forced drain has timed out, or the tier has been unreadable for
+        OUTAGE_S.
+
+        The report counts the remaining entries as moved if this node has handed over its hash
+        slots, or if they are on disk and replicas have them. Otherwise it counts them as left
+        behind, like those lost during the drain.
         """
         record = self._tier_health.tiers[drain.place].record
         is_given_up = record is not None and record.reason == GIVEN_UP
@@ -336,7 +345,7 @@ class Drains:
         self._close_tier(drain.place, partial(self._report, drain), now)
 
     def _close_tier(self, place: int, then: Callable[[float], None], now: float) -> None:
-        """Give up a tier's entries and stop using it. ``then`` is called once it is closed."""
+        """Discard a tier's entries and stop using it. ``then`` is called once it is closed."""
         self._closed_with += self._store.count(place)
         self._store.abandon(place)
         self._tier_health.close(place)
@@ -405,7 +414,11 @@ class Drains:
 
 
 def _ignore(outcome: ColdResult, now: float) -> None:
-    """Ignore the result of a wipe: a store that is closed without a marker is never trusted."""
+    """Ignore the result of wiping the disk.
+
+    A failed wipe does no harm: the store is then closed without a clean-shutdown marker, so its
+    contents are never trusted.
+    """
 
 
 class Evacuation(Protocol):
@@ -424,7 +437,10 @@ class Evacuation(Protocol):
 
 
 class HotEvacuation:
-    """Demotes the entries of hot, most frequently read first, in case time or room runs out."""
+    """Moves the hot tier's entries to lower tiers, for a drain or a clean stop.
+
+    The most frequently read entries go first, in case time or room runs out.
+    """
 
     def __init__(self, store: EntryStore, tiering: Tiering) -> None:
         self._store = store
@@ -452,7 +468,7 @@ class HotEvacuation:
 
 
 class WarmEvacuation:
-    """Writes the blocks of warm to the disk."""
+    """Empties the warm tier by writing its compressed blocks from memory to the disk."""
 
     def __init__(self, store: EntryStore, writer: BlockWriter) -> None:
         self._blocks = store.warm.blocks

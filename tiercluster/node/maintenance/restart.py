@@ -127,7 +127,7 @@ class Shutdown:
     """Saves a stopping node's entries: moves them from memory to cold, and closes the store.
 
     Attributes:
-        holding: What the node held at the last seal.
+        holding: The hash slots that the node stored, and its tier map, when `seal` froze the store.
         closed: How many entries were saved and lost; None until the store is closed.
     """
 
@@ -299,8 +299,9 @@ class Shutdown:
     def _trim_or_close(self, now: float) -> None:
         """Shrink the block log if the disk is over its size limit, and otherwise close the store.
 
-        The ledger's last commits may have taken room that the log still occupies. The log must
-        shrink before its index is saved, or the disk would stay too large until the next start.
+        The log of cached blocks shares the disk with the persistent values, whose last commits may
+        have exceeded the limit. The log must shrink before its index is saved, or the disk would
+        stay too full until the next start.
         """
         packed = self._store.packed
         budget = self._store.budget
@@ -311,7 +312,10 @@ class Shutdown:
             self._writer.make_way_for_files(now)
 
     def _close(self, now: float) -> None:
-        """Close the cold store with its marker and index, and report what was saved and lost."""
+        """Close the disk store, saving its index and a clean-shutdown marker if possible.
+
+        Afterwards, tell the control worker how many entries were saved and how many were lost.
+        """
         self._phase = _Phase.CLOSING
         self._ledger.stop()
         store = self._store
@@ -336,7 +340,7 @@ class Shutdown:
 
     @property
     def _is_replicated(self) -> bool:
-        """Whether the next process has nothing to resend to the replicas of its own slots."""
+        """Whether the replicas had confirmed all writes to this node's slots when it stopped."""
         slots = {op.slot for _, ops, _ in self._unreplicated for op in ops}
         slots.update(*[clear[1] for _, _, clear in self._unreplicated if clear])
         return bool(self.holding.slots) and slots.isdisjoint(self.holding.owned)
@@ -383,7 +387,11 @@ class Shutdown:
 
 
 class LedgerHeaders:
-    """Makes the header for each commit of the ledger."""
+    """Builds the metadata that is saved with each commit of the persistent store (the ledger).
+
+    After a crash, this header tells the next process which hash slots the node owned, and under
+    which tier map.
+    """
 
     def __init__(self, node: str, store: EntryStore, peering: Peering, wall: WallClock) -> None:
         self._node = node
@@ -404,9 +412,10 @@ class LedgerHeaders:
             self._holding = b""
 
     def make(self, now: float) -> NewHeader | None:
-        """Return the header for the ledger's next commit; None if this node has held no slot yet.
+        """Return the crash-recovery metadata to save with the persistent store's next commit.
 
-        It lists all slots as incomplete, because a crash loses the entries outside the ledger.
+        The result is None if this node has not stored any hash slot yet. The header lists all owned
+        slots as incomplete, because a crash loses the entries that are not persistent.
         """
         if self._last is None:
             return None
@@ -426,14 +435,16 @@ class DiskState(Enum):
 
     OPENING = auto()
     SAVED = auto()  # it has the marker and the index of a clean stop
-    CRASHED = auto()  # it has a ledger, whose header takes the place of an index
+    # There was no clean stop, but the persistent store has a header to recover from.
+    CRASHED = auto()
     BARE = auto()  # it has neither
     MISSING = auto()  # it did not open, and nothing has touched it since
-    DECIDED = auto()  # it has met its `Fate`, or a probe has emptied it
+    # Its contents have been reused or discarded (see `Fate`), or a probe has emptied it.
+    DECIDED = auto()
 
 
 class Standing(Enum):
-    """What a running map says of the entries that were found on a disk."""
+    """Whether the entries found on disk at startup are still valid, according to the tier map."""
 
     CURRENT = auto()  # they have missed no acknowledged write
     OUTDATED = auto()  # some may be stale, but a backfill or a log of changes can tell which
@@ -444,8 +455,10 @@ class Standing(Enum):
 class Fate(Enum):
     """What a starting node does with the contents of its disk."""
 
-    ADOPT = auto()  # the entries of `_valid_slots` are served, and the others are unchecked
-    CHECK = auto()  # all entries are unchecked
+    # Serve the entries of `_valid_slots`, and hide the others until they are validated.
+    ADOPT = auto()
+    # Hide all entries until their owners have validated them.
+    CHECK = auto()
     KEEP_PARTS = auto()  # only the parts of large values stay, because they cannot be stale
     WIPE = auto()
 
@@ -470,7 +483,8 @@ class Startup:
     Attributes:
         undecided: What the store found on disk, until `adopt_or_wipe` has decided.
         entries: The number of entries in ``undecided``.
-        in_memory: What an earlier incarnation of this process has kept through a cluster stop.
+        in_memory: The hash slots and unreplicated changes of this process, if it kept running while
+            the cluster was stopped.
     """
 
     def __init__(
@@ -499,7 +513,8 @@ class Startup:
         # Until when the cold process may take to load its code, or to read the saved index.
         self._reads_until = 0.0
         self._reopen_at = inf
-        self._failure: Failure | None = None  # of the last attempt, until the tier is taken out
+        # Why the last attempt to open the store failed; cleared when the tier is marked as failed.
+        self._failure: Failure | None = None
         # The ledger that was found on the disk, until it is adopted or rejected.
         self._found: FoundLedger | None = None
         self.undecided: ColdOpened | None = None
@@ -510,7 +525,7 @@ class Startup:
 
     @property
     def is_undecided(self) -> bool:
-        """Whether the disk's contents may still be adopted or wiped."""
+        """Whether startup has yet to decide between reusing and wiping the disk's contents."""
         return self.state not in (DiskState.MISSING, DiskState.DECIDED)
 
     @property
@@ -519,17 +534,17 @@ class Startup:
 
     @property
     def is_awaited(self) -> bool:
-        """Whether the join may still wait for the store to open (`control/lifecycle.py`).
+        """Whether the disk store is not open yet, and this node may delay joining until it is.
 
-        Its tier is not taken out meanwhile: the cluster would resume with entries that nobody can
-        read.
+        The cold tier is not marked as failed meanwhile, or the cluster would resume with entries
+        that nobody can read. See `control/lifecycle.py`.
         """
         is_closed = self.state in (DiskState.OPENING, DiskState.MISSING)
         return is_closed and not (self._view.incarnation or self._store.is_sealed)
 
     @property
     def is_late(self) -> bool:
-        """Whether the store has failed to open, and the join may still wait for it."""
+        """Whether the disk store has failed to open, and this node may delay joining to retry."""
         return self._failure is not None and self.is_awaited
 
     @property
@@ -557,13 +572,14 @@ class Startup:
     def before_probe(self) -> None:
         """Retry opening a cold store that has never opened, before its tier is probed.
 
-        A probe would empty it, parts included, because this process knows nothing of what it holds.
+        Otherwise the probe would wipe the disk, including the chunk files of large values, because
+        this process does not know what is stored there.
         """
         if self.state is DiskState.MISSING:
             self.begin()
 
     def await_process(self, now: float) -> None:
-        """Make the join wait while the cold process loads its code.
+        """Delay joining the cluster while the subprocess that owns the disk is starting.
 
         On a busy host that takes many seconds, which say nothing about the disk.
         """
@@ -577,7 +593,7 @@ class Startup:
             self._outbox.control(ColdAwaited(now + timeout_s))
 
     def marker_found(self, size_bytes: int, now: float) -> None:
-        """Make the join wait while the store reads its saved index.
+        """Delay joining the cluster while the disk store reads the index of a clean shutdown.
 
         The disk evidently works, and joining without it would lose its entries.
         """
@@ -587,7 +603,7 @@ class Startup:
         self._outbox.control(ColdAwaited(self._reads_until))
 
     def held_up(self, seconds: float) -> None:
-        """Extend the time to read the marker by a time in which the shard did not run."""
+        """Extend the timeout for reading the saved index by the length of a process pause."""
         self._reads_until += seconds
 
     def is_reading(self, now: float) -> bool:
@@ -634,7 +650,7 @@ class Startup:
         self.tick(now)
 
     def store_opened(self, answer: ColdOpened | ColdFailed, now: float) -> None:
-        """Handle the answer to `begin`, and tell the control worker that the node can join.
+        """Process the result of opening the disk store, and tell the control worker what it has.
 
         Saved locks are restored at once, even if the entries are discarded later.
         """
@@ -668,7 +684,8 @@ class Startup:
         """Handle a probe's finding that the disk has no blocks, so that its saved index is wrong.
 
         Args:
-            has_ledger: Whether the ledger is still there. If so, only the blocks are given up.
+            has_ledger: Whether the store of persistent values (the ledger) is still there. If so,
+                only the cached blocks are discarded.
 
         Returns:
             Whether saved entries, or a ledger, were discarded together with the index.
@@ -693,7 +710,7 @@ class Startup:
         return True
 
     def adopt_or_wipe(self, ownership: SlotOwnership, now: float) -> None:
-        """Adopt the saved entries, keep them as unchecked, or wipe them, according to the map.
+        """Decide whether to serve the entries on disk, hide them until validated, or wipe them.
 
         The decision waits until the store is open and this incarnation is in a map that is not
         stopped. Call this before the shard takes over the slots of that map.
@@ -745,14 +762,17 @@ class Startup:
         return Standing.UNCHECKABLE
 
     def _is_disk_of(self, me: Member, opened: ColdOpened) -> bool:
-        """Whether this is the disk that the map names as valid."""
+        """Return whether the opened disk is the one that the tier map records as still current."""
         if not (self.has_crashed and self._found):
             return opened.marker == (me.disk_of, me.tier(Tier.COLD).generation)
         is_void = self._view.map.voids_ledger(me.id, holding_in(opened.index).map)
         return me.has_crashed and process_of(me.disk_of) in self._found.processes and not is_void
 
     def _check(self, opened: ColdOpened, now: float) -> None:
-        """Load all saved entries as hidden, so that a backfill only has to validate them."""
+        """Load the entries on disk, but hide them until their owners confirm that they are current.
+
+        Confirmed entries need not be transferred again.
+        """
         if self._restore(opened, range(SLOTS), now):
             self._doubt(opened, range(SLOTS))
         else:
@@ -761,8 +781,9 @@ class Startup:
     def _doubt(self, opened: ColdOpened, slots: Sequence[int]) -> None:
         """Hide the entries of these slots until they are validated.
 
-        Ledger rows are also suspended, to be restored by a log of changes, if it is known up to
-        which point they are current (their baseline).
+        Persistent values are also set aside for restoring, if it is known until when they were
+        current. Another node's log of the keys that changed since then will show which are still
+        good.
         """
         store = self._store
         header = header_in(opened.index)
@@ -775,7 +796,10 @@ class Startup:
         store.doubt(slots)
 
     def _baselines(self, holding: Holding, slots: Sequence[int]) -> dict[int, Baseline]:
-        """Return, for each of these slots that the node held, up to when its rows are current."""
+        """Return, by hash slot, the tier map version and commit up to which this disk is current.
+
+        Slots that the previous process did not store are left out.
+        """
         node = self._view.node
         last_map = self._view.previous if self._has_held_on(holding) else holding.map
         baseline = Baseline(last_map.version, self._store.ledger.durable)
@@ -790,7 +814,7 @@ class Startup:
         }
 
     def _may_be_checked(self, opened: ColdOpened) -> bool:
-        """Whether a check, or a log of changes, can rely on the versions on this disk.
+        """Return whether other nodes can tell which entries on this disk are still current.
 
         The disk must be from an earlier map of the same history. A cluster that was founded anew,
         reconfigured by force or restored from a backup may reuse a version for another value.
@@ -804,7 +828,7 @@ class Startup:
         return is_same_history and then.version < now.version
 
     def _resume(self, opened: ColdOpened, now: float) -> None:
-        """Adopt the entries of a disk that the map names as valid.
+        """Load the entries of a disk that is still current, and resume their replication.
 
         Entries outside `_valid_slots` stay hidden until they are validated.
         """
@@ -838,14 +862,17 @@ class Startup:
             store.missing.custody.forget(slots)
 
     def _is_seal_valid(self, holding: Holding) -> bool:
-        """Return whether no map has made this node start empty since these entries were saved.
+        """Return whether the cluster has not reset this node to empty since it saved these slots.
 
-        That includes maps that this process never saw.
+        The tier map records the last such reset, so one that this process never saw counts too.
         """
         return self._view.me is not None and self._view.me.emptied_in <= holding.map.version
 
     def _is_unbroken(self, holding: Holding) -> bool:
-        """Whether this node has missed no acknowledged write to the sealed slots."""
+        """Return whether the saved hash slots have missed no acknowledged write.
+
+        That is so if this node stored them until the whole cluster stopped, and has not crashed.
+        """
         return self._has_held_on(holding) and not self.has_crashed
 
     def _has_held_on(self, holding: Holding) -> bool:
@@ -887,7 +914,8 @@ class Startup:
     def _held_until(self, holding: Holding) -> int:
         """Return the last map version under which this node certainly held the saved slots.
 
-        It tells `ReplicaState` whether there was a gap before the present map.
+        `ReplicaState` compares it with the current version to tell whether the node may have missed
+        writes.
         """
         before = self._view.version - 1
         if self._is_unbroken(holding):
@@ -897,10 +925,11 @@ class Startup:
     def _resume_replication(
         self, holding: Holding, unreplicated: Unreplicated, min_epochs: Sequence[int]
     ) -> None:
-        """Resume replication of an earlier incarnation's slots, as if there had been no restart.
+        """Resume replication of the saved hash slots, as if there had been no restart.
 
-        Members that are back with their disks get their new incarnations in the sealed map.
-        Otherwise their restarts would look like gaps, and hide the saved entries.
+        The saved tier map is updated with the new incarnations (membership ids) of the members that
+        are back with their disks. Otherwise their restarts would suggest missed writes, and the
+        saved entries would be hidden.
         """
         store = self._store
         state = self._replica_state
@@ -962,7 +991,7 @@ class Startup:
         return True
 
     def _is_ledger_current(self, opened: ColdOpened) -> bool:
-        """Whether the disk has the ledger that belongs to this index."""
+        """Return whether the persistent store on disk is at the commit that the index expects."""
         found = self._found
         return found is not None and (self.has_crashed or found.commit in commits_in(opened.index))
 
@@ -973,9 +1002,9 @@ class Startup:
         self._ledger.adopt(found, claim, count, shift_s)
 
     def _reject_ledger(self) -> None:
-        """Give up a ledger that was not adopted.
+        """Discard the persistent store that was found on disk, unless it has been taken into use.
 
-        The map must declare it void before any key changes, in case its removal from the disk
+        The tier map must declare that store invalid before any key changes, in case deleting it
         fails.
         """
         if self._found is not None:
@@ -983,7 +1012,11 @@ class Startup:
             self._store.ledger.abandon()
 
     def _keep_parts(self, now: float) -> None:
-        """Discard the entries, and take over the parts that the ledger lists."""
+        """Discard the entries on disk, but keep the chunk files of large values.
+
+        Chunks are immutable, so they cannot be stale. If the persistent store lists none, the whole
+        disk is wiped.
+        """
         parts = SavedParts(self._found.parts if self._found else None)
         if not parts.held:
             self.wipe(now)

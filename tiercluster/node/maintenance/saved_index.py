@@ -42,11 +42,11 @@ _LeafShape = tuple[int, float, int]  # `Leaf.first`, `Leaf.earliest`, and the nu
 
 @dataclass(frozen=True, slots=True)
 class Holding:
-    """What a node held when its store was sealed, from which its next incarnation resumes.
+    """A snapshot of the hash slots that a node stored, from which it resumes after a restart.
 
     Attributes:
-        map: The map in force at the seal.
-        incarnation: The node's incarnation at the seal.
+        map: The tier map at the time of the snapshot.
+        incarnation: The node's incarnation at that time.
         slots: The slots that the node owned or replicated.
         owned: The slots that it owned.
         incomplete: The slots of which it may lack entries.
@@ -62,7 +62,7 @@ class Holding:
 
     @property
     def complete_in(self) -> int:
-        """The version of the map, or 0 if any slot is incomplete."""
+        """The tier map version under which the node had all its entries; 0 if it may lack some."""
         return 0 if self.incomplete & self.slots else self.map.version
 
     def encode(self) -> bytes:
@@ -78,17 +78,21 @@ class Holding:
 
 
 class Header(NamedTuple):
-    """The start of a saved index, which is all that the ledger keeps of it.
+    """The metadata at the start of a saved index, which the next process needs to reuse the disk.
+
+    The ledger (the durable store of persistent values) also saves a header with each commit, for
+    recovery after a crash.
 
     Attributes:
         holding: An encoded `Holding`. It is slow to encode, and most commits repeat the last.
         stamp: When it was made, by which the next process translates expiry times.
         version: The highest version that an entry has had.
-        rows: The number of rows in the ledger.
+        rows: The number of entries in the ledger.
         ledger_shift_s: The offset from the ledger's clock to that of the writing process.
         marks: The prefix, the slots and the version of each prefix delete that is not swept yet.
-        suspended: By slot, the `Baseline` and the changed keys of rows that must stay hidden.
-        unsettled: By slot, the keys whose rows other holders may lack (`peering`).
+        suspended: For each hash slot whose persistent values are hidden as possibly stale: until
+            when they were current (`Baseline`), and the keys known to have changed since.
+        unsettled: By hash slot, the keys whose last change other nodes may lack (see `peering`).
         commits: After a clean stop, the bounds of the range in which the last commit lies.
         locks: After a clean stop, the serialized locks.
         logs: After a clean stop, the logs of changes of the owned slots; see `plain_log`.
@@ -110,7 +114,7 @@ class Header(NamedTuple):
     def of(
         cls, store: EntryStore, holding: bytes, stamp: Stamp, unsettled: Mapping[int, Changes]
     ) -> Header:
-        """Describe the store as it is now."""
+        """Build a header from the current state of the store."""
         return cls(
             holding=holding,
             stamp=stamp,
@@ -147,10 +151,13 @@ def plain_log(log: SlotHistory) -> Sequence[Any]:
 
 
 class _LogTable(NamedTuple):
-    """The log's index without its columns, which follow in the order of the last three fields.
+    """The metadata of the saved index of the on-disk block log.
+
+    The index's large arrays follow it as raw bytes, in the order of the last three fields. A *leaf*
+    is a section of one hash slot's key index.
 
     Attributes:
-        parts: See `PartTable.saved`.
+        parts: The records of the chunk files of large values; see `PartTable.saved`.
         shift_s: The offset from the expiry times in the leaves to the writing process's clock.
         last_block: The highest number that a block has had.
         figures: See the log's `saved_figures`.
@@ -169,7 +176,7 @@ class _LogTable(NamedTuple):
 
 
 class _SavedLog(NamedTuple):
-    """A `_LogTable`, and the arrays and leaves that it describes."""
+    """The decoded index of the on-disk block log: its metadata, arrays and key index sections."""
 
     table: _LogTable
     columns: list[array[Any]]
@@ -189,7 +196,7 @@ class Unpacked(NamedTuple):
 
 
 def saved(store: EntryStore, header: Header, unreplicated: Unreplicated) -> bytes:
-    """Serialize the index of a clean stop."""
+    """Serialize the index of the entries on disk at a clean stop, for the next process to load."""
     packed = store.packed
     leaves = packed.index.leaves
     dead = [*packed.unreleased, *(leaf for mark in store.clears for leaf in mark.cut)]
@@ -213,7 +220,11 @@ def saved(store: EntryStore, header: Header, unreplicated: Unreplicated) -> byte
 
 
 def with_locks(index: bytes, locks: bytes) -> bytes:
-    """Replace the locks in an index, for a node that stops before it has adopted its disk."""
+    """Return a saved index with its serialized client locks replaced by ``locks``.
+
+    A node that stops before it has loaded the previous process's index saves that index again in
+    this way.
+    """
     reader = _Reader(index)
     header = reader.header()._replace(locks=locks)
     return header.encode() + reader.rest
@@ -275,12 +286,15 @@ def header_in(index: bytes) -> Header:
 
 
 def holding_in(index: bytes) -> Holding:
-    """Read the slots of an index, and the map under which they were held."""
+    """Read from a saved index which hash slots the node stored, and under which tier map."""
     return Holding.decode(header_in(index).holding)
 
 
 def commits_in(index: bytes) -> range:
-    """Read the range in which the ledger's last commit lay at a clean stop."""
+    """Read from a saved index which commit numbers the matching persistent store may be at.
+
+    The range is empty unless the index was saved at a clean stop.
+    """
     return range(*header_in(index).commits)
 
 

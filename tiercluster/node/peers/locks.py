@@ -74,7 +74,8 @@ SWEEP_SLOTS = 64  # in one sweep
 # After checking this many locks against new credentials, a sweep starts on no further slot.
 REVIEWED_LOCKS = 5000
 
-REFUSED = 0  # in place of a version
+# Returned instead of a lock's version when a request is refused.
+REFUSED = 0
 
 MAX_REPORTED = 5000  # locks in one message, and so in one slot
 MAX_KEPT = 200_000  # locks in all records; a report that would exceed it is not taken
@@ -213,7 +214,7 @@ class LockRequests:
 
 
 def _with_doubt(report: Locks) -> Locks:
-    """Return a copy of the report in which every slot with a lock is in doubt, as after a crash.
+    """Return a copy of a lock report that marks every hash slot with a lock as uncertain.
 
     After a reboot, a wrong wall clock may have expired those locks early. A slot in doubt grants no
     new locks, which gives the holders time to register theirs again.
@@ -279,9 +280,11 @@ class LockTable:
         self._unreviewed: dict[int, frozenset[int]] = {}
         # The unanswered queries, by member: the slot, and when it was first and last asked for.
         self._queries: dict[str, tuple[int, float, float]] = {}
-        self._inherited: tuple[Locks, float] | None = None  # from an earlier process, and its time
+        # The lock report that this node's previous process saved, and the time of the report.
+        self._inherited: tuple[Locks, float] | None = None
         self._is_stopped = False
-        self._last_reports: dict[str, Locks] = {}  # of the members that are stopping
+        # The final lock report of each member that is stopping.
+        self._last_reports: dict[str, Locks] = {}
         self._sweep_at = -inf
         self._swept = 0
         # How many requests were refused because their slot was in doubt.
@@ -292,7 +295,7 @@ class LockTable:
         return self._counts.total()
 
     def keys(self, slot: int, now: float) -> list[bytes]:
-        """Return the keys of a slot's unexpired locks; none if no request has opened the slot."""
+        """Return the keys of a hash slot's unexpired locks; none until a request loads them."""
         return list(alive(self._open[slot], now)) if slot in self._open else []
 
     # --- requests, each after `prepare` ---------------------------------------------------------
@@ -335,10 +338,11 @@ class LockTable:
         return self._put(key, slot, Held(self._next_version(), held.holder, now + ttl, application))
 
     def renew(self, key: bytes, slot: int, own: Held, may_put_back: bool, now: float) -> int:
-        """Renew the lock ``own``, as its holder knows it, and return the version, or REFUSED.
+        """Renew a client's lock, and return its version, or REFUSED.
 
-        While the slot is in doubt, a holder may put back a lock that this node does not know. If
-        two holders do so, the higher version wins.
+        ``own`` describes the lock as the client knows it. During the grace period after a previous
+        owner's locks were lost, ``may_put_back`` lets the client register a lock that this node
+        does not know. If two clients do so, the higher version wins.
         """
         held = self._find(key, slot, now)
         if held is not None and held.holder == own.holder:
@@ -394,7 +398,7 @@ class LockTable:
                 del counts[held.application]
 
     def _set_locks(self, slot: int, locks: dict[bytes, Held]) -> None:
-        """Open a slot with these locks, in place of any that it has."""
+        """Replace a hash slot's active locks with these, and update the counts by application."""
         self._open[slot] = locks
         self._counts -= self._slot_counts[slot]
         self._slot_counts[slot] = Counter([held.application for held in locks.values()])
@@ -453,8 +457,9 @@ class LockTable:
     def prepare(self, slot: int, now: float) -> bool:
         """Load the locks that earlier owners granted in a slot, before a request uses the slot.
 
-        If the locks cannot be known, the slot is in doubt. It then stays unopened until a lock
-        changes, because a member that was only frozen may still send its report.
+        If those locks cannot be determined, the hash slot grants no new ones for a grace period.
+        Until one of its locks changes, each call tries again, because a member that was only frozen
+        may still send its report.
 
         Returns:
             False while other members are still being asked. The request must then be retried.
@@ -475,9 +480,10 @@ class LockTable:
         return True
 
     def _needed(self, slot: int, now: float) -> int | None:
-        """Return the map version that a slot's record must reach to contain all of its locks.
+        """Return up to which tier map version this node must know a slot's locks to miss none.
 
-        Query the members that have not reported yet, and return None while waiting for them.
+        Earlier owners may have changed locks until that version. Members that have not reported
+        their locks yet are queried, and the result is None while this node waits for them.
         """
         gained = self._gained.get(slot, EVER)
         records = self._records
@@ -540,13 +546,16 @@ class LockTable:
         ]
 
     def report(self, now: float, wanted: int | None = None) -> Locks:
-        """Return as many lock records as fit one message, including the slot ``wanted``."""
+        """Build a message that tells other members the locks of slots that are not in use here.
+
+        It covers as many hash slots as fit into one message, including the slot ``wanted``.
+        """
         slots = self._records.page([s for s in range(SLOTS) if s not in self._open], wanted)
         version = EVER if self._is_stopped else self._view.version
         return self._records.report(self._me, version, slots, now)
 
     def stop(self, now: float) -> None:
-        """Turn the locks of all owned slots into records: this process changes no more locks."""
+        """Freeze the locks of all owned hash slots at shutdown, so that they can be passed on."""
         self._is_stopped = True
         for slot, gained in self._gained.items():
             self._close(slot, gained, self._view.version + 1, now)
@@ -635,13 +644,16 @@ class LockTable:
         self._records.of[slot] = record
 
     def handoff_completed(self, now: float) -> None:
-        """Start the grace period of the gained slots, whose previous owners have now stopped."""
+        """Start timing the grace period in which clients re-register locks in gained hash slots.
+
+        Call this once the previous owners have stopped, so that this node serves the slots.
+        """
         while self._unserved:
             slot = self._unserved.pop()
             self._served[slot] = min(self._served[slot], self._serving_time(now))
 
     def held_up(self, since: float, now: float) -> None:
-        """Extend the grace periods by a pause in which this node was frozen or refused writes.
+        """Extend the time for clients to re-register their locks by a pause in this node's service.
 
         No holder could register its lock again between ``since`` and ``now``.
         """
@@ -691,14 +703,15 @@ class Held:
 class SlotRecord(NamedTuple):
     """What a node knows of one slot's locks, and how current that knowledge is.
 
-    ``exact`` and ``through`` differ once an owner without a record has served for a whole grace
-    period.
+    ``through`` is later than ``exact`` if an owner that did not know the earlier locks has served
+    the hash slot for a whole grace period, in which all holders had to register theirs again.
 
     Attributes:
         exact: ``locks`` reflects every change made under maps before this version.
         locks: The locks, by key.
         through: The map version up to which ``clear_s`` applies.
-        clear_s: Every change is known from this many last seconds in which the slot was served.
+        clear_s: For how many seconds of serving, counted back from ``through``, every lock change
+            is known. The next owner shortens its grace period by this much.
     """
 
     exact: int
@@ -737,7 +750,7 @@ class Records:
         self._reports: dict[str, _Report] = {}
 
     def forgotten_by(self, member: Member, slot: int, gained: int) -> int | None:
-        """Return the map version before which a member may have made unrecorded lock changes.
+        """Return the tier map version before which a member's lock changes may be lost in a crash.
 
         Return None if the member is running but has not reported on this slot since map version
         ``gained``, and so has to be asked.

@@ -24,7 +24,8 @@ TURN_S = 0.01  # after this much of a turn, bulk requests wait
 BULK_KEYS = 64  # a request with more is a bulk request
 BULK_BYTES = 2**18  # and so is one with a larger body
 PACKED_BYTES = 2**20  # a transaction with more is unpacked in one turn, and run in the next
-MAX_BYTES = 256 * 2**20  # of bulk requests; above it, a new one is served at once
+# The limit on the memory of queued bulk requests. Beyond it, a new one is served at once.
+MAX_BYTES = 256 * 2**20
 MAX_HELD_BYTES = 64 * 2**20  # of reads that wait for their client; above it, they are refused
 KEY_BYTES = 100  # memory overhead of a decoded key
 REQUEST_BYTES = 500  # memory overhead of a request
@@ -76,7 +77,10 @@ class Backlog:
         return name in self.waiting
 
     def holds(self, identity: bytes, request: Request) -> bool:
-        """Queue or refuse a read of a clogged connection; False for any other request."""
+        """Defer a read whose client has too many unread responses, or refuse it if too many wait.
+
+        Return False if the request is no such read, and so is left to the caller.
+        """
         if request.kind not in _READS or not (identity in self.held or self._is_clogged(identity)):
             return False
         name = (request.client, request.rid)
@@ -88,7 +92,7 @@ class Backlog:
         return True
 
     def serve_some(self) -> None:
-        """Serve bulk requests and held reads alternately, for about TURN_S."""
+        """Serve deferred bulk requests and deferred reads alternately, for about TURN_S."""
         until = self._clock() + TURN_S
         free = [identity for identity in self.held if not self._is_clogged(identity)]
         while (self.waiting or free) and self._clock() < until:
@@ -110,7 +114,11 @@ class Backlog:
         return True
 
     def _serve_held(self, identity: bytes) -> bool:
-        """Serve a connection's oldest read, and move it to the end; True if it may have more."""
+        """Serve a connection's oldest deferred read, unless it has too many unread responses.
+
+        The connection then goes to the back of the queue. Return whether a read was served and more
+        are waiting.
+        """
         if self._is_clogged(identity):
             return False
         reads = self.held.pop(identity)

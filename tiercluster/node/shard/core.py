@@ -85,8 +85,10 @@ from .subscribers import Subscribers
 
 STATS_PERIOD_S = 1.0
 TICK_S = 0.01  # while the shard has work under way
-TIDY_S = 0.25  # otherwise, for expiries
-WHOLE_TICK_S = 0.1  # for all else, while a node with clients repairs
+# The interval for expiring old state, which also applies while the shard is idle.
+TIDY_S = 0.25
+# The interval for other background work while a node with clients is restoring missing copies.
+WHOLE_TICK_S = 0.1
 LONG_TURN_S = 2 * TICK_S  # the most that one turn counts towards a deadline of the disk
 ADMIN_TIMEOUT_S = 10.0  # by then the caller of an admin request has given up
 MAX_ADMIN_REQUESTS = 256  # waiting at one time
@@ -97,7 +99,10 @@ _OF_BACKGROUND_WORK = Kind.INSPECT, Kind.PEEK, Kind.RETIRE  # members send these
 
 
 class ShardCore:
-    """One node's data path. ``now`` is in monotonic seconds."""
+    """The state machine of a node's request-serving thread: it turns events into I/O to perform.
+
+    In all methods, ``now`` is in monotonic seconds.
+    """
 
     def __init__(self, settings: NodeSettings, token: str, now: float) -> None:
         self._settings = settings
@@ -135,7 +140,9 @@ class ShardCore:
         self._whole_tick_at = 0.0
         self._is_dismissed = False
         self.has_work = False  # this turn has left something to do at its end
-        self._is_continued = False  # this turn has brought what background work may wait for
+        # Whether this loop iteration has received something that background work may be waiting
+        # for.
+        self._is_continued = False
         self._is_working = False  # whether the shard was at work at the end of the last turn
         self.due = 0.0  # the latest time for the next turn
 
@@ -209,7 +216,7 @@ class ShardCore:
             self.engine.locks.table.held_up(now - gap_s, now)
 
     def _end_turn(self, now: float, turn: events.TurnEnded) -> None:
-        """Run the timers if they are due, flush the turn's writes, and schedule the next turn.
+        """End an iteration of the event loop: run due timers, flush writes, and schedule the next.
 
         Answers from the disk or from peers let background work continue at once.
         """
@@ -277,9 +284,10 @@ class ShardCore:
         )
 
     def _flush(self, now: float) -> None:
-        """Send the writes of this turn to the replicas, one message to each, and to the ledger.
+        """Send this loop iteration's writes to the replicas and the persistent store, in batches.
 
-        If the ring has changed, tell the lease grantors. One ping covers all maps of the turn.
+        If the hash ring has changed, also ping the lease-granting nodes to say that it has been
+        applied.
         """
         if self._heartbeats.has_news:
             self._heartbeats.send_news(now, self._is_fully_synced(now))
@@ -544,8 +552,8 @@ class ShardCore:
     def _is_fully_synced(self, now: float) -> bool:
         """Return whether to report that this node has all entries of its slots.
 
-        A backfilling member gets its slots on that report. So it also waits until it has seen
-        writes for long enough to deduplicate retries.
+        A member that is still syncing becomes an owner on that report. So it also waits until it
+        has seen replicated writes for long enough to recognize their retries.
         """
         dedup_window = self.engine.replica_state.dedup_window
         agreed_at = self._ownership.agreed_at
@@ -586,7 +594,7 @@ class ShardCore:
         return self.reports.report(stats, self._serving_report(now), too_far, now)
 
     def _awaited(self) -> str:
-        """Describe what this node is waiting for, until it is a member under the newest map."""
+        """Return the status text that says what a node that has not joined yet is waiting for."""
         if source := self._settings.joins_through or self._settings.map:
             return f"waiting for the tier map, from {source}"
         others = ", ".join(node for node, _ in self._settings.peers)
@@ -685,7 +693,10 @@ class PendingAdmin:
 
 
 class Outbound(Protocol):
-    """The shell's connections. All methods return at once; False: the message was not taken."""
+    """The connections over which the shard sends to clients, peers and this node's other workers.
+
+    No method blocks. A result of False means that the message could not be queued.
+    """
 
     def reply(self, identity: bytes, reply: Reply) -> bool: ...
 

@@ -323,7 +323,7 @@ class ShardEngine:
     # --- the map ----------------------------------------------------------------------------------
 
     def use_map(self, state: MapState, now: float) -> None:
-        """Advance the view, and bring this node's tiers into the state that it shows."""
+        """Adopt a new tier map, and put this node's tiers into or out of service to match it."""
         self.view.advance(state, now)
         self.background.use_map(state.map)
         if not self.store.hashes.secret:  # a process never changes its cluster
@@ -340,8 +340,8 @@ class ShardEngine:
     def _keep_disk_if_rejoined(self) -> None:
         """Keep the disk's entries when this process rejoins after it was voted out.
 
-        A crashed node keeps them too. The new incarnation begins each slot anew, which hides the
-        entries until their owners confirm them (`ReplicaState`).
+        A node that restarts after a crash keeps them too. They may be stale, so they stay hidden
+        until their owners confirm them (`ReplicaState`).
         """
         view = self.view
         was = view.previous.member(view.node)
@@ -395,21 +395,24 @@ class ShardEngine:
         self.ledger.tick(now)
 
     def held_up(self, seconds: float) -> None:
-        """Extend the timeouts after which entries are given up, because the shard was paused."""
+        """Extend the timeouts of startup, shutdown and drains by the length of a process pause.
+
+        Otherwise the pause could make them time out, and discard entries.
+        """
         self.startup.held_up(seconds)
         self.shutdown.held_up(seconds)
         self._drains.held_up(seconds)
 
     @property
     def is_fully_synced(self) -> bool:
-        """Whether this node lacks no entry of its slots, and is not about to."""
+        """Whether this node has all entries of its hash slots, and no drain may soon drop any."""
         self.store.watch_tiers()
         return self.replica_state.is_fully_synced and not self._drains.may_drop_entries
 
     # --- events -----------------------------------------------------------------------------------
 
     def handle(self, request: Request, origin: Origin, now: float) -> Answer | None:
-        """Answer a request that needs no lease: a peer's, an operator's, or one about parts.
+        """Answer a request that needs no lease: from a peer or operator, or about chunk files.
 
         Returns:
             The answer, or None if a `LateAnswer` with ``origin`` will follow.
@@ -452,7 +455,7 @@ class ShardEngine:
                 return _NOT_OURS
 
     def _inject(self, fault: Fault, now: float) -> Answer:
-        """Begin the fault in its tier, or end it if it names no kind."""
+        """Start simulating a failure in a tier for testing, or stop if ``fault.kind`` is empty."""
         how = fault.kind, fault.ms, fault.rate, fault.for_ms
         try:
             tier = Tier(fault.tier)
@@ -473,7 +476,7 @@ class ShardEngine:
             self.tiering.rebalance(now)
 
     def seal(self) -> None:
-        """Keep what this node holds for its next incarnation, and accept no more changes."""
+        """Freeze the store for a stop: accept no more changes, and keep all entries for later."""
         if not self.store.is_sealed:
             unsettled = self._peering.seal()
             incarnation = self.replica_state.incarnation
@@ -482,7 +485,7 @@ class ShardEngine:
             self._backfill.stop()
 
     def begin_stop(self, now: float, grace_s: float) -> None:
-        """Begin to move hot and warm to cold, and then close the store with a clean marker.
+        """Begin to write the entries in memory to disk, after which the store is closed cleanly.
 
         No requests may follow. See `StopServing`.
         """
@@ -496,7 +499,7 @@ class ShardEngine:
 
     @property
     def is_working(self) -> bool:
-        """True while there is background work that `tick` can continue when an answer arrives."""
+        """Whether any background work is in progress, so that `tick` must be called frequently."""
         is_disk_idle = self.cold_queue.unanswered == self.parts.moving  # those need no ticks
         is_answered = is_disk_idle and self.peers.is_idle and self.writer.is_idle
         if self._is_repairing or not is_answered:
@@ -505,7 +508,7 @@ class ShardEngine:
 
     @property
     def only_repairs(self) -> bool:
-        """Whether a repair is the only background work, so that `tick_repair` is enough."""
+        """Whether restoring missing copies is the only background work (see `tick_repair`)."""
         return self._is_repairing and not self._has_other_work
 
     @property
@@ -553,7 +556,7 @@ class ShardEngine:
         self.sender.tick(now)
 
     def tick(self, now: float) -> None:
-        """Run what is due: deadlines, a slice of the sweep, of each drain and of each walk."""
+        """Check all components' timeouts, and advance each background task by one small step."""
         self.store.hot.faults.tick(now)
         self.store.warm.faults.tick(now)
         self._recovery.tick(now)
@@ -609,7 +612,7 @@ class ShardEngine:
         )
 
     def usage(self, now: float) -> NodeUsage:
-        """Return the usage figures by namespace. They name no keys."""
+        """Return this node's usage statistics by namespace, without the hottest or largest keys."""
         read = self.verbs.reads.usages(now)
         ring_version = self.view.map.ring_version
         return replace(
@@ -668,7 +671,10 @@ class ShardEngine:
         )
 
     def _repair_counters(self, now: float) -> tuple[tuple[str, int], ...]:
-        """Return the figures for `View.repair`. Slots are measured only during a backfill."""
+        """Return the byte counts and copy rate from which the progress of a resync is estimated.
+
+        The sizes of the hash slots are measured only while some are incomplete or being copied.
+        """
         store = self.store
         incomplete = store.completeness.incomplete
         slots = store.directory.kept if incomplete or not self._backfill.is_idle else []

@@ -28,7 +28,10 @@ class Started:
 
 @dataclass(slots=True)
 class TurnBegan:
-    """A turn of the loop begins. ``wall``: the wall clock in seconds, read up to ``age_s`` ago."""
+    """The event that starts an iteration of the shard's loop, and tells it the wall-clock time.
+
+    ``wall`` is in seconds, and was read at most ``age_s`` seconds ago.
+    """
 
     wall: float
     age_s: float = 0.0
@@ -63,7 +66,10 @@ class Requested:
 
 @dataclass(slots=True)
 class Intercepted:
-    """The shell's own answer to a request that is malformed, forbidden or shed."""
+    """A response that the I/O layer has decided on itself, and that the shard only has to send.
+
+    Usually it rejects a request that is malformed, forbidden, or dropped because of overload.
+    """
 
     identity: bytes
     rid: int
@@ -82,9 +88,12 @@ class PeerReplied:
 
 @dataclass(slots=True)
 class ChannelArrived:
-    """A connection for a part's transfer has presented its ticket's number.
+    """A connection has been opened to transfer a chunk file of a large value.
 
     The socket's ``descriptor`` is valid only during this step.
+
+    ``number`` is the ticket number that the connection has presented, which identifies the
+    transfer.
     """
 
     number: bytes
@@ -93,7 +102,7 @@ class ChannelArrived:
 
 @dataclass(slots=True)
 class NotSent:
-    """The queue for this effect was full, or its connection was down."""
+    """An outgoing message could not be sent, because its queue was full or its connection down."""
 
     effect: Effect
 

@@ -64,17 +64,17 @@ class ShardShell(Protocol):
         """Return all messages that the control worker and the cold process have sent."""
 
     def serve_tcp(self, now: float) -> None:
-        """Give the direct port and the Redis port their turns."""
+        """Serve pending requests on the direct TCP port and the Redis port, for a limited time."""
 
     def do_chores(self, now: float) -> None:
-        """Do the shell's own periodic work. This is called about every CHORES_S."""
+        """Do the periodic housekeeping of the I/O layer. This is called about every CHORES_S."""
 
     def is_clogged(self, identity: bytes) -> bool:
         """Whether this connection has too many unread answers."""
 
 
 class ShardLoop:
-    """Runs the turns of the shard's thread.
+    """The event loop of the request-serving thread, which shares its time among all inputs.
 
     Args:
         step: Gives ``core`` an event, and carries out the effects.
@@ -116,7 +116,7 @@ class ShardLoop:
         return min(pause_s, UNREAD_POLL_S) if self._backlog.held else pause_s
 
     def turn(self, has_messages: bool, peers: Sequence[Receive], clients: Receive | None) -> None:
-        """Run one turn.
+        """Run one iteration of the event loop: handle messages, replies, requests and timers.
 
         Args:
             has_messages: The other workers have sent something.
@@ -227,14 +227,17 @@ class ShardLoop:
         self._step(Requested(identity, request, has_room), now)
 
     def _defer(self, identity: bytes, request: Request, is_late: bool) -> bool:
-        """Whether the backlog has taken the request."""
+        """Queue a bulk request, or a slow client's read, for later if it should not run now.
+
+        Return False if the caller has to serve the request at once.
+        """
         backlog = self._backlog
         if (self._unread.size_bytes or backlog.held) and backlog.holds(identity, request):
             return True
         return is_late and backlog.takes(identity, request)
 
     def serve(self, identity: bytes, request: Request, now: float) -> None:
-        """Give the core a request of the backlog or of the Redis port."""
+        """Handle a request that was deferred earlier, or that comes from the Redis port."""
         self._step(Requested(identity, request), now)
 
     def _shed(self, identity: bytes, request: Request) -> None:

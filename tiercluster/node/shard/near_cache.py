@@ -44,7 +44,8 @@ MAX_WATCHERS = 1000
 MAX_A_WATCHER = 100_000  # keys; above it the client is told to drop everything
 MAX_WATCHES = 200_000  # of all clients; above it one must drop everything (`_largest`)
 MAX_INVALIDATED_KEYS = 1000  # per message
-MAX_PREFIX_KEYS = 5000  # watched, of one prefix delete; above it all clients must drop everything
+# If a prefix delete affects more cached keys than this, all clients must empty their caches.
+MAX_PREFIX_KEYS = 5000
 TIDY_KEYS = 2000  # dropped watches that leave the buckets in one `expire`
 WATCHER_S = 15.0  # of silence, after which a client is forgotten
 
@@ -57,7 +58,7 @@ class InvalidationBatch(NamedTuple):
 
 
 class Watcher:
-    """One client: its connection, its keys, and the changes to report."""
+    """A client with a local cache: its connection, its cached keys, and pending invalidations."""
 
     __slots__ = (
         "application",
@@ -76,7 +77,8 @@ class Watcher:
         self.subscription = subscription
         self.until = 0.0
         self.seq = 0  # of the last message
-        # Each with its slot. With its bucket, the garbage collector would walk all in one turn.
+        # The cached keys, each with its slot number. References to the buckets instead would make
+        # the garbage collector walk all of them at once.
         self.keys: dict[bytes, int] = {}
         self.changed: list[bytes] = []  # for the next message
         self.everything = False
@@ -124,9 +126,11 @@ class InvalidationTable:
         self._counts = Counter[int]()  # of the watchers, by application
         # Most keys have one watcher, some have several. By slot, like the directory.
         self._buckets: tuple[_Bucket, ...] = tuple(_Bucket() for _ in range(SLOTS))
-        self._open: dict[Watcher, None] = {}  # those with something to report
+        # The clients that have pending invalidations.
+        self._open: dict[Watcher, None] = {}
         self._sealed: list[InvalidationBatch] = []
-        self._dropped: list[tuple[Watcher, dict[bytes, int]]] = []  # still in the buckets
+        # Cancelled registrations that `_tidy` has yet to remove from the buckets.
+        self._dropped: list[tuple[Watcher, dict[bytes, int]]] = []
 
     # --- clients --------------------------------------------------------------------------------
 
@@ -178,7 +182,7 @@ class InvalidationTable:
     # --- keys -----------------------------------------------------------------------------------
 
     def watch(self, client: bytes, keys: Sequence[bytes], slots: Sequence[int]) -> Watching:
-        """Watch keys that the client reads and caches.
+        """Register that a client caches these keys, so that it is told when they change.
 
         Call this before they are read, so that no change is missed while a value is on its way.
         """
@@ -200,7 +204,7 @@ class InvalidationTable:
             self._drop(self._largest())
 
     def _largest(self) -> Watcher:
-        """Return the client with the most watches, within the application with the most."""
+        """Return the client that caches the most keys, in the application that caches the most."""
         held = Counter[int]()
         for watcher in self._watchers.values():
             held[watcher.application] += len(watcher.keys)
@@ -245,7 +249,11 @@ class InvalidationTable:
             watcher.keys = {}
 
     def _tidy(self, most: int) -> None:
-        """Take some dropped watches out of the buckets."""
+        """Remove up to ``most`` cancelled key registrations from the index of who caches what.
+
+        This is done gradually, because removing all of a client's keys at once could stall the
+        shard.
+        """
         while self._dropped and most:
             most -= 1
             watcher, keys = self._dropped[-1]
@@ -298,7 +306,7 @@ class InvalidationTable:
     # --- messages -------------------------------------------------------------------------------
 
     def pop_invalidations(self) -> list[InvalidationBatch]:
-        """Return the messages since the last call, in order, each with its connection."""
+        """Remove and return the pending invalidation messages, in order, with their connections."""
         for watcher in tuple(self._open):
             self._seal(watcher)
         messages, self._sealed = self._sealed, []
@@ -306,7 +314,7 @@ class InvalidationTable:
         return messages
 
     def _seal(self, watcher: Watcher) -> None:
-        """Close the watcher's current message; later changes go into the next."""
+        """Turn a client's pending invalidations into a numbered message that is ready to send."""
         if watcher not in self._open:
             return
         del self._open[watcher]

@@ -209,7 +209,10 @@ class Requests:
     def _retry_set(
         self, origin: Origin, request: Request, slots: Sequence[int], now: float
     ) -> None:
-        """Store the keys that the SET's earlier attempts have not."""
+        """Handle a SET retried after a change of owner: store only the keys not stored before.
+
+        If this node cannot tell which those are, respond with UNKNOWN_OUTCOME.
+        """
         done = self.retries.earlier_versions(request, slots, now)
         if done is None:
             self._turn_down(origin, request, Status.UNKNOWN_OUTCOME, _UNSEEN, now)
@@ -291,7 +294,10 @@ class Requests:
             self._answer(origin, answer, now)
 
     def renew_near(self, origin: Origin, request: Request, now: float) -> None:
-        """Let a client serve its near copies a little longer, but not beyond this node's lease."""
+        """Extend the time for which a client may use its locally cached values.
+
+        The time never exceeds this node's own lease, after which another node may own the keys.
+        """
         assert isinstance(request.fields, NearLease)
         subscription = request.fields.subscription
         watching = self._invalidations.renew(
@@ -305,9 +311,10 @@ class Requests:
     # --- answers ----------------------------------------------------------------------------------
 
     def _answer(self, origin: Origin, answer: Answer, now: float) -> None:
-        """Send an answer once the replicas and the ledger have the changes that it shows.
+        """Send a response once the changes that it reveals are replicated and, if need be, on disk.
 
-        The replicas make it hold if this node dies, and the ledger if all nodes do.
+        Replication keeps the response true if this node dies. For persistent values, the commit to
+        disk keeps it true even if all nodes die.
         """
         if self._ledger.is_used and self._engine.ledger.holds(origin, answer, now):
             return
@@ -328,8 +335,9 @@ class Requests:
     def _with_claims(self, origin: Origin, values: Values, now: float) -> Values:
         """Store placeholders for the keys that a read missed, and return their versions too.
 
-        The answer may have hits, so it does not wait for the replicas. If this node dies before
-        they have a claim, its result is refused: no later owner gives out the same version.
+        A placeholder (claim) marks that the client is computing the value. The response may contain
+        hits, so it does not wait for the placeholders to be replicated. If this node dies first,
+        the client's computed value is refused, because no later owner issues the same version.
         """
         claimed = [
             self._claim(key, token, origin.under, now) if token and size == MISS else 0
@@ -338,9 +346,10 @@ class Requests:
         return replace(values, claimed=tuple(claimed))
 
     def _claim(self, key: bytes, token: int, under: int, now: float) -> int:
-        """Store a placeholder and return its version, or 0 if a write would be refused now.
+        """Mark a missing key as being computed by a client, and return the placeholder's version.
 
-        The gate is checked again, because the read may have waited.
+        Return 0 if a write would be refused now. Lease and ownership are checked again, because the
+        read may have waited.
         """
         slots = (slot_of(key),)
         if not self._gate.still_serves(slots, under, now) or self._sender.is_full(slots):
@@ -408,7 +417,7 @@ class Requests:
         return not is_ours or self._gate.has_gained(slots, origin.under)
 
     def _remember_store(self, origin: Origin, fields: Result, now: float) -> None:
-        """Remember the versions of a store that was applied but is not acknowledged.
+        """Remember the versions of a write that was applied, but not acknowledged to its client.
 
         Its retry would otherwise store the values again, over later writes.
         """
@@ -510,7 +519,7 @@ class Gate:
         return PASS if self._ownership.is_handoff_complete else _HANDOFF
 
     def _refusal(self, now: float) -> Admission:
-        """Why this node serves no request at all."""
+        """Return the refusal for a node that is stopped, not ready, or without quorum or lease."""
         if self._view.map.is_stopped:
             return Admission(Status.RETRY, self._view.map.why_stopped)
         if self._lease.has_lost_quorum(now):
@@ -533,11 +542,15 @@ class Gate:
         return PASS
 
     def is_passable(self, now: float) -> bool:
-        """Whether a request for a served slot would pass."""
+        """Return whether this node accepts data requests now: it is ready, and has its lease."""
         return self.open and now < self._lease.held_until
 
     def still_serves(self, slots: Sequence[int], version: int, now: float) -> bool:
-        """Whether a request that has passed under the map of that version would pass again."""
+        """Return whether this node serves these slots now, and has owned them since ``version``.
+
+        A request that was admitted under that tier map version, and then had to wait, may then
+        continue.
+        """
         return self.is_passable(now) and self._check_slots(slots, version) is PASS
 
     def has_gained(self, slots: Sequence[int], version: int) -> bool:

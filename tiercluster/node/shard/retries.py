@@ -50,8 +50,10 @@ from tiercluster.node.common.effects import SetKeys
 
 from .engine import ShardEngine
 
-LIMIT = 65_536  # of each kind
-KEYS_LIMIT = 1_000_000  # in the answers of each kind; 8 MB
+# The most writes in each of the two tables: that for near deadlines, and that for distant ones.
+LIMIT = 65_536
+# The most keys in the saved responses of each table, which take 8 MB.
+KEYS_LIMIT = 1_000_000
 KEY_BYTES = 8  # so many bytes of an answer's body count as a key
 LONG_S = 10.0  # writes with a later deadline are kept separately
 MAX_SET_KEYS = 1_000_000  # 16 MB
@@ -224,13 +226,13 @@ class RequestDedup:
         return began < max(self._soon.forgotten_at, self._late.forgotten_at)
 
     def expire(self, now: float, most: int = 4000) -> None:
-        """Forget writes past their deadline, oldest first, at most ``most`` of each kind."""
+        """Forget the writes past their deadline, at most ``most`` from each of the two tables."""
         self._soon.expire(now, most)
         self._late.expire(now, most)
 
 
 class _Run(NamedTuple):
-    """Keys that were stored together, by their hashes."""
+    """The hashes and versions of keys that one SET has stored, kept to recognize its retry."""
 
     hashes: Sequence[int]
     versions: Sequence[int]
@@ -240,7 +242,7 @@ class _Run(NamedTuple):
 
 
 class Retries:
-    """Decides whether a retried write was already applied, by the tables above.
+    """Decides whether a retried write was already applied, so that it is not applied twice.
 
     The answers to recent writes are in ``answers``. A SET's keys and versions are remembered as
     well if no single answer covers it: when it came from another owner, or its keys have moved.
@@ -294,7 +296,10 @@ class Retries:
     # --- decisions ------------------------------------------------------------------------------
 
     def may_have_forgotten(self, request: Request, deadline: float) -> bool:
-        """Whether an earlier attempt of this retry may have been dropped for lack of room."""
+        """Return whether the record of this retry's earlier attempt may have been evicted.
+
+        If so, this node cannot tell whether the write was applied.
+        """
         answers = self.answers
         may_be_own = answers.may_have_forgotten(deadline, request.sender.application)
         if not request.prior:  # its earlier attempts were sent to this node
@@ -307,7 +312,7 @@ class Retries:
     def earlier_answer(
         self, request: Request, slots: Sequence[int], now: float
     ) -> SavedAnswer | None:
-        """Decide a write, other than a SET, that is retried after a change of owner.
+        """Find out whether a non-SET write that is retried at a new owner was already applied.
 
         Returns:
             The answer to repeat, an UNKNOWN_OUTCOME, or None if the write is to be applied.
@@ -342,7 +347,7 @@ class Retries:
     def earlier_versions(
         self, request: Request, slots: Sequence[int], now: float
     ) -> list[int] | None:
-        """Decide a SET that is retried after a change of owner.
+        """Find out which keys of a SET that is retried at a new owner were already stored.
 
         Returns:
             The version that an earlier attempt gave each key, with 0 where the key is yet to be
@@ -370,7 +375,7 @@ class Retries:
     def _earlier_version(
         self, key: bytes, slot: int, epochs: dict[int, int], began: float, now: float
     ) -> int | None:
-        """Decide one key of a retried SET.
+        """Find out whether an earlier attempt of a retried SET has already stored this key.
 
         The mapping ``epochs`` has the epoch of each version that an earlier attempt gave the key.
 
@@ -426,7 +431,11 @@ def rest_of(request: Request, done: Sequence[int]) -> Request:
 
 
 def answer_for_all(rest: Result, done: Sequence[int]) -> Result:
-    """Merge the answer to `rest_of` with the versions that earlier attempts have stored."""
+    """Build the response for all keys of a retried SET of which only some were stored now.
+
+    ``done`` has the version that earlier attempts gave each key, or 0. ``rest`` is the result for
+    the keys with 0.
+    """
     if not done or not isinstance(rest, Stored):
         return rest
     versions = iter(rest.versions)

@@ -28,7 +28,7 @@ MAX_CALL_S = 60.0  # how long a write without a deadline is remembered
 
 
 class StatusReports:
-    """Answers to requests that touch no entry."""
+    """Builds the responses to HELLO, STATUS and EVENTS requests, and keeps the shard's counters."""
 
     def __init__(self, settings: NodeSettings, token: str, view: MapView, now: float) -> None:
         self._settings = settings
@@ -52,7 +52,7 @@ class StatusReports:
         return replace(stats, counters=(*stats.counters, *sorted(self.counters.items())))
 
     def answer(self, request: Request) -> tuple[Status, Result]:
-        """Answer HELLO and EVENTS."""
+        """Respond to a client's handshake (HELLO), or to a query for the cluster's event log."""
         match request.fields:
             case Hello():
                 return Status.OK, self._welcome()
@@ -69,7 +69,7 @@ class StatusReports:
     def report(
         self, stats: ShardStats, serving: ServingChanged, too_far: Mapping[str, int], now: float
     ) -> Result:
-        """Answer STATUS."""
+        """Build this node's full status report, as the response to a STATUS request."""
         view = self._view
         stats = self.counted(stats)
         status = replace(
@@ -83,6 +83,6 @@ class StatusReports:
         return encode_status(status)
 
     def brief(self) -> Result:
-        """Answer the brief STATUS that a map subscriber asks for."""
+        """Build a short status (node id, Raft leader, quorum) for a member that gets maps here."""
         consensus = self.leader_status
         return encode_brief_status(self._settings.id, consensus.leader, consensus.is_first_hand)

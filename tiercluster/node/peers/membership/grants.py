@@ -42,7 +42,11 @@ class _Holder:
 
 
 class Grants:
-    """Tracks who may still serve under an earlier ring, and confirms the map once nobody can.
+    """Tracks the leases that this node has granted, to tell when previous owners have stopped.
+
+    A *grantor* is a node that grants the leases which members need in order to serve. It *confirms*
+    a tier map once no member can still use its lease to serve under an older assignment of hash
+    slots. New owners wait for these confirmations.
 
     - ``is_grantor``: this process is UP, and one of the map's grantors.
     - ``confirms``: no node that needs our grant serves under an earlier ring than that of our map.
@@ -63,10 +67,11 @@ class Grants:
         self.is_grantor = self.confirms = False
 
     def use_map(self, now: float) -> None:
-        """Apply the view's new map.
+        """Update the lease records for a new tier map.
 
-        If the ring or the grantors have changed, stop confirming the map, and wait for every
-        process that may hold a lease.
+        If the hash ring or the set of lease-granting nodes has changed, withhold this node's
+        confirmation, for which new owners wait. It is given again once every possible lease holder
+        has applied the map, or is out and has no lease.
         """
         view = self._view
         if view.has_new_grantors:
@@ -176,7 +181,7 @@ class Grants:
         return member.address == holder.address and not is_name(holder.address)
 
     def _is_awaited(self, process: _Process, now: float) -> bool:
-        """Return whether a process blocks handoffs, since it may serve under an earlier ring."""
+        """Return whether new owners must wait for a process that may still serve its old slots."""
         holder = self._holders.get(process)
         # A map newer than ours does not count: it may have given the member its slots back.
         if holder is None or self._required <= holder.version <= self._view.version:
@@ -201,7 +206,8 @@ class Grants:
     def granted(self, member: Member, until: float) -> None:
         """Record that this node has granted the member a lease that ends at ``until``.
 
-        If the member is removed, this node confirms no map before then.
+        If the member is removed, this node does not approve the takeover of its hash slots before
+        then.
         """
         holder = self._holder(member)
         holder.granted_until = max(holder.granted_until, until + DRIFT_S)
@@ -214,7 +220,7 @@ class Grants:
         self._awaited = {process for process in self._awaited if self._is_awaited(process, now)}
 
     def begins_to_confirm(self) -> bool:
-        """Confirm the map if no process can still serve under an earlier ring.
+        """Approve the tier map's new owners, if no process can still be serving its old slots.
 
         Returns:
             True only from the call that makes this change, so that the members are told once.
@@ -229,7 +235,7 @@ class Grants:
 
     @property
     def awaited(self) -> list[str]:
-        """The members that are UP and have not reported the required map. They need pings."""
+        """The live members that have not yet reported applying the new tier map, and need pings."""
         return sorted(process[0] for process in self._awaited if self._is_up(process))
 
     def is_doubted(self, node: str, now: float) -> bool:

@@ -71,7 +71,8 @@ MAX_ASKED = 16
 # The most missing members that one heartbeat contacts. If there are more, they take turns.
 MAX_CALLED = 16
 IN_TURN_S = 1.0  # between two pings to members that nothing waits for: their clocks drift
-COMPARED = 8  # members that get our latencies
+# How many members are sent this node's tier latencies for comparison.
+COMPARED = 8
 QUIET_S = 5.0  # without data requests; then the heartbeats slow down
 ROUNDED_S = 0.001  # leases travel as whole milliseconds
 FAR_SHARE = 0.25  # of a lease: with a longer round trip, one late answer ends the lease
@@ -165,7 +166,7 @@ class Heartbeats:
         self.has_news |= any(member.id in self._grantors for member in joined)
 
     def _needed(self) -> int:
-        """How many other grantors must grant this node's lease."""
+        """Return how many other nodes must grant this node's lease before it may serve."""
         view = self._view
         if self._settings.joins_through and not view.map.voters:
             return len(view.grantors) + 1  # none of the voters has joined yet
@@ -186,8 +187,8 @@ class Heartbeats:
     def set_timeout_multiplier(self, factor: float) -> None:
         """Set the factor by which timeouts and granted leases are lengthened on a busy host.
 
-        Only grantors hear enough pings to measure it, so other nodes also take the grantors'
-        factors.
+        Only the nodes that grant leases receive enough pings to measure the delays. Any other node
+        therefore uses the largest of its own factor and theirs for its lease.
         """
         self._timeout_multiplier = factor
         lent = () if self._grants.is_grantor else self._timeout_multiplier_of.values()
@@ -202,7 +203,7 @@ class Heartbeats:
         return frozenset(node for node in self.withheld if not self._grants.is_doubted(node, now))
 
     def _confirm(self, now: float) -> None:
-        """As a grantor, confirm the map if no previous owner of a slot can still serve.
+        """As a lease grantor, approve the new slot owners once no previous owner can still serve.
 
         This node's `SlotOwnership` is told at once, and the other members with the next pings.
         """
@@ -223,10 +224,10 @@ class Heartbeats:
         self._ping(self._view.others_up, now, is_fully_synced)
 
     def send_news(self, now: float, is_fully_synced: bool) -> None:
-        """Send extra pings between heartbeats, to shorten a lease handoff.
+        """Send extra pings between heartbeats, so that new slot owners can start serving sooner.
 
-        They tell the grantors that this node has applied the map, or tell all members that this
-        grantor confirms the map.
+        The pings tell the lease-granting nodes that this node has applied the new tier map. If this
+        node grants leases itself, they may tell all members that the previous owners have stopped.
         """
         self._ping(
             self._view.others_up if self._tells_all else self._grantors, now, is_fully_synced
@@ -264,10 +265,11 @@ class Heartbeats:
 
     @property
     def _asks(self) -> bool:
-        """Whether this node needs to know if all other members are fully synced.
+        """Whether this node needs to know if all other members have all their entries.
 
-        A backfilling member needs to: once the others are synced, it may serve even if it has no
-        room for all its entries.
+        It does before it hands over its hash slots, drains a tier or completes a rebalance. So does
+        a member that is still receiving its entries: once the others are complete, it may serve
+        even without room for all of its own.
         """
         me = self._view.me
         return self.hands_over or self._is_waiting_for_all or (me is not None and me.is_backfilling)
@@ -470,9 +472,11 @@ class Heartbeats:
         return lease_s
 
     def _heard(self, message: Ping | Pong, now: float) -> None:
-        """Advance the lease handoff and the deduplication window with a ping or a pong.
+        """Process what a ping or pong says about the tier map that its sender has applied.
 
-        Both say which map the sender has applied, and whether it confirms that map as a grantor.
+        The message may show that previous owners have stopped, so that new ones can serve. It may
+        also show that the sender now replicates every write to this node, which can then recognize
+        retries.
         """
         member = self._view.members.get(message.node)
         is_known = member is not None and member.incarnation == message.incarnation
@@ -526,7 +530,7 @@ class Heartbeats:
         self._sender.contact.note_clock(node, pong.incarnation, clock_ms / 1000, sent_at, now)
 
     def _announce_recovery(self, node: str, now: float) -> None:
-        """Tell a member whose map differs from ours about the forced reconfiguration.
+        """Tell a member with a different tier map that the Raft voters were replaced by force.
 
         Abandoned voters may come back with their old log, elect a leader in it, and never contact
         us.
@@ -570,7 +574,7 @@ class Heartbeats:
 
 
 def _is_missed(member: Member, tier_map: TierMap) -> bool:
-    """Return whether to keep contacting the address of a member that is not UP.
+    """Return whether to keep contacting the address of a member that is down or removed.
 
     A removed member is contacted only after a forced reconfiguration, because it may be one of the
     lost voters, and return with its old log.
@@ -624,7 +628,7 @@ class Pulse:
 
 
 class Renewals:
-    """Chooses which of the watched members to ping at each heartbeat.
+    """Chooses which members to ping at each heartbeat, so that leases are renewed in time.
 
     A lease four times the usual length is renewed a quarter as often, so the pings back off on a
     busy host. In a large cluster each grantor is pinged at most every second heartbeat, because it

@@ -72,7 +72,7 @@ class ServingLease:
     def use_map(
         self, version: int, others: Iterable[str], needed: int, now: float, is_on_etcd: bool = False
     ) -> None:
-        """Apply a new map, and count the grants that were made under it before it arrived.
+        """Apply a new tier map, and count lease grants from nodes that had applied it earlier.
 
         Args:
             version: The map's version.
@@ -162,7 +162,7 @@ class ServingLease:
         self.held_until = self._enough_since(self._granted)
 
     def _enough_since(self, times: dict[str, float]) -> float:
-        """Return the latest time that enough grantors for a lease have reached in ``times``.
+        """Return the n-th latest of the granting nodes' ``times``, if a lease needs n grants.
 
         Given the end of each grantor's grant, the result is the end of the lease. Given the time of
         each grantor's last pong, it shows whether this node is in a minority.
@@ -202,7 +202,9 @@ class ServingLease:
     def state(self, now: float) -> LeaseState:
         """Return the state of the lease at ``now``.
 
-        A node without a lease is WAITING as long as anything but a lost quorum could explain that.
+        A node without a lease is in the MINORITY only if too few nodes have answered it for a
+        while. It is WAITING as long as a short delay, its own stall or an outdated tier map could
+        be the cause.
         """
         if now < self.held_until:
             return LeaseState.HELD

@@ -26,7 +26,7 @@ from tiercluster.tiermap.types import half_of
 
 
 class SlotState(IntEnum):
-    """What the gate does with a request for a slot."""
+    """Whether this node serves a hash slot, is waiting to take it over, or does not own it."""
 
     NOT_MINE = 0  # refuses it with the newer map
     HANDOFF = 1  # asks the client to retry: the previous owner may still be serving
@@ -34,7 +34,7 @@ class SlotState(IntEnum):
 
 
 class SlotEvent(StrEnum):
-    """What changes the state of a slot."""
+    """An event that changes whether this node owns, or may serve, a hash slot."""
 
     ASSIGNED = auto()  # a new ring names this node as the owner
     UNASSIGNED = auto()  # it names another, or this node's incarnation no longer serves
@@ -93,7 +93,7 @@ class SlotOwnership:
 
     @property
     def is_handoff_complete(self) -> bool:
-        """Whether no slot is in HANDOFF."""
+        """Whether none of this node's hash slots still waits for its previous owner to stop."""
         return self._required == 0
 
     @property
@@ -113,7 +113,9 @@ class SlotOwnership:
         return self.slots[slot] != SlotState.NOT_MINE
 
     def use_map(self, new: TierMap, now: float) -> bool:
-        """Apply a newer map: release the lost slots, and begin the lease handoff of gained ones.
+        """Apply a newer tier map: stop serving the lost hash slots, and prepare the gained ones.
+
+        A gained slot is served only once its previous owner is known to have stopped.
 
         Returns:
             Whether the slots or this node's incarnation may have changed.
@@ -167,9 +169,10 @@ class SlotOwnership:
         return me.process == self._token
 
     def _use_grantors(self, new: TierMap) -> None:
-        """Adopt the map's grantors.
+        """Take the set of lease-granting nodes from a new tier map.
 
-        If they have changed, a handoff in progress now needs their confirmation of this map.
+        If the set has changed, hash slots that this node is still taking over need the new set to
+        confirm this map.
         """
         before = self._grantors
         self._grantors = ids = new.grantors
@@ -178,7 +181,11 @@ class SlotOwnership:
             self._required = new.version
 
     def _assign(self, new: TierMap) -> None:
-        """Apply a new ring to every slot, and raise the map version that the handoff waits for."""
+        """Work out from a new hash ring which slots this node owns.
+
+        Gained slots, including those still waiting from earlier maps, are served only after the
+        lease-granting nodes have confirmed this ring.
+        """
         node = self._node
         slots = self.slots
         gained = self.gained
@@ -199,10 +206,11 @@ class SlotOwnership:
             self._required = max(self._required, ring_version)
 
     def confirm(self, node: str, incarnation: str, version: int, now: float) -> None:
-        """Record that the grantor ``node`` confirms map ``version``, which may end the handoff.
+        """Record a lease grantor's promise that no owner from before map ``version`` still serves.
 
-        A map newer than ours counts only once we have applied it too, because it may return the
-        slots in HANDOFF to their previous owner.
+        With enough such promises, this node starts serving the hash slots that it has gained. One
+        about a tier map newer than ours counts only once we have applied that map, which may return
+        those slots to their previous owner.
         """
         known = self._confirmed.get(node)
         if known is not None and known[0] == incarnation and known[1] >= version:
@@ -214,14 +222,17 @@ class SlotOwnership:
         self._complete_handoff(now)
 
     def _catch_up_with_peers(self) -> None:
-        """Count the confirmations that arrived before the map that they confirm."""
+        """Count the peers' confirmations of tier maps that this node has only now applied."""
         for node, (incarnation, version) in list(self._ahead.items()):
             if version <= self._map.version:
                 del self._ahead[node]
                 self._confirmed[node] = (incarnation, version)
 
     def _complete_handoff(self, now: float) -> None:
-        """Serve the slots in HANDOFF if half of the grantors have confirmed the map."""
+        """Start serving the gained hash slots, if their previous owners have certainly stopped.
+
+        That is certain once half of the lease-granting nodes have confirmed the tier map.
+        """
         # Nodes apply a map at different times:
         # 1. A map moves a slot from A to us. We apply it at once, and A a moment later.
         # 2. A client with the new map writes a key here, and is answered.

@@ -69,6 +69,10 @@ class TimeoutMultiplier:
         return float(self._longest_s * 0.5 ** ((now - self._at) / HALVED_S))
 
     def factor(self, now: float) -> float:
-        """Return the least of STEPS that puts the timeout well above the longest recent silence."""
+        """Return the factor by which to lengthen the timeouts of failure detection now.
+
+        It is the smallest of STEPS that puts the timeout well above the longest recent gap between
+        a member's pings.
+        """
         needed = WORSE * self._longest_lately_s(now) / self._usual_s
         return next((step for step in STEPS if step >= needed), MAX_MULTIPLIER)

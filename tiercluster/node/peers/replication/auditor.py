@@ -27,7 +27,7 @@ KEYS = 64  # checked per period
 
 
 class Auditor:
-    """Checks in production that this node's replicas are not stale (invariant I4).
+    """Samples this node's replicated entries in production, to check that none is stale (I4).
 
     Attributes:
         checked: How many entries were compared with their owner's.

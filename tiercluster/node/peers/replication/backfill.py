@@ -62,20 +62,23 @@ _SELF = ""  # the node of the job in which the owner backfills itself
 
 @dataclass(slots=True, eq=False)
 class _BackfillJob:
-    """The progress of one node's backfill, which goes through the slots page by page.
+    """The progress of copying missing entries to one node, a page of keys at a time.
 
-    - ``tickets``: the slots still to do, each with the ticket of its request.
+    - ``tickets``: the hash slots still to copy. Each has the receiver's loss counter at the time of
+      the request, because the copying repairs only earlier losses.
     - ``page``: the slots of the current page, which ends at ``position``.
     - ``keys``: the keys of that page that are still to be copied.
     - ``seen``: records that the listing has read from disk, so that the lookup need not read them
       again.
     - ``wanted``: in a repair, which has no slots, the keys that are still to be copied.
     - ``check``: what the replica already has of this page, and perhaps of the next ones.
-    - ``unpaid_s``: the work of the current step, which the budget has yet to be charged.
+    - ``unpaid_s``: the estimated seconds of work in the current step that have not yet been charged
+      to the time budget for background work.
     """
 
     node: str
-    epoch: int  # of the stream
+    # The number of the replication stream in which the copies are sent.
+    epoch: int
     tickets: dict[int, int] = field(default_factory=dict)
     page: list[int] = field(default_factory=list)
     position: int = 0
@@ -89,7 +92,7 @@ class _BackfillJob:
 
 
 class Backfill:
-    """Copies the entries of this node's slots to the holders that lack them, itself included.
+    """Copies missing entries of the hash slots that this node owns, to or from their replicas.
 
     At most one backfill runs for each receiving node.
 
@@ -123,16 +126,19 @@ class Backfill:
         self._intake = intake
         self._repairs: dict[str, _BackfillJob] = {}
         self._jobs: dict[str, _BackfillJob] = {}
-        self._no_outage_at = 0.0  # when no tier with entries was out
+        # The last time at which all tiers that contain entries were in service.
+        self._no_outage_at = 0.0
         self._own_look_at = 0.0
-        self._own_ticket = 0  # of the last look
+        # The loss counter at the last scan of this node's own incomplete slots.
+        self._own_ticket = 0
         self.entries = self.bytes = 0
 
     def begin(self, node: str, slots: tuple[int, ...], ticket: int) -> None:
         """Schedule the copying of these slots to ``node``; `tick` does the work.
 
-        The ticket tells the receiver which of its losses the backfill makes up for. Slots that are
-        partly sent keep their older ticket.
+        The ``ticket`` is the receiver's loss counter at the time of its request. It is sent back at
+        the end, so that the receiver can tell whether it has lost more entries meanwhile. Slots
+        that are partly sent keep their older ticket.
         """
         epoch = self._sender.epoch(node)
         job = self._jobs.get(node)
@@ -157,7 +163,7 @@ class Backfill:
         job.wanted |= dict.fromkeys(keys[: max(MAX_WANTED - len(job.wanted), 0)])
 
     def stop(self) -> None:
-        """Abandon all backfills, as when the holders have changed.
+        """Cancel all copying in progress, as when the owners or replicas have changed.
 
         Nodes that still lack entries will ask again.
         """
@@ -184,7 +190,7 @@ class Backfill:
         return self._store.tier_health.is_unplaced or now > self._no_outage_at + OUTAGE_S
 
     def _pressure(self, job: _BackfillJob) -> int:
-        """Return the `Pressure` flags of the job's receiver, which is a replica or this node."""
+        """Return the back-pressure flags (busy, no room) of the node that receives the copies."""
         return self._sender.pressure_of(job.node) if job.node else self._tiering.pressure
 
     def _is_due(self, job: _BackfillJob, now: float) -> bool:
@@ -206,7 +212,7 @@ class Backfill:
         return step_of(is_small=self._meets_clients(job, now))
 
     def _pay(self, job: _BackfillJob, now: float) -> None:
-        """Charge the job's last step to the background budget, and delay its next accordingly."""
+        """Charge the job's last step to the background time budget, and delay the next step."""
         job.due = max(job.due, self._lane.spend(job.unpaid_s, now))
         job.unpaid_s = 0.0
 
@@ -230,9 +236,10 @@ class Backfill:
                 (self._fetch if job.keys else self._list)(job, now)
 
     def _advance_repair(self, job: _BackfillJob, now: float) -> None:
-        """Start to copy the next keys that a holder has asked for.
+        """Start to copy the next batch of the individual keys that a node has requested.
 
-        A backfill to the same node pauses meanwhile, and then asks again what that node has.
+        These valuable keys have priority. A copy of whole hash slots to the same node pauses
+        meanwhile, and afterwards asks again which entries that node has.
         """
         if backfill := self._jobs.get(job.node):
             backfill.due = now + REPAIRS_S
@@ -251,7 +258,7 @@ class Backfill:
             self._lookup.run(query, now)
 
     def _repaired(self, job: _BackfillJob, keys: Keys, outcomes: list[Outcome], now: float) -> None:
-        """Copy the entries that a repair's lookup has found.
+        """Copy the individually requested entries to their receiver, once they have been read.
 
         Keys that the lookup has deferred stay queued for the next step, unless it deferred all.
         """
@@ -328,7 +335,10 @@ class Backfill:
         job.due = now if check else now + PAUSE_S
 
     def _compared(self, job: _BackfillJob, check: Check, same: list[Same], now: float) -> None:
-        """Tell the replica to keep the entries that are current, unless the job was abandoned."""
+        """Tell the replica which entries on its disk are still current, and so will not be sent.
+
+        Nothing is sent if the job has been cancelled meanwhile.
+        """
         job.is_busy = False
         if self._jobs.get(job.node) is job:
             self._checks.vouch(check, same)
@@ -429,7 +439,7 @@ class Backfill:
             self._intake.take(found.record(key), slot, found.expires, now)
 
     def _end_page(self, job: _BackfillJob) -> None:
-        """Mark the slots that end within this page as complete on the receiving node."""
+        """Finish a page of keys: tell the receiver which hash slots are now completely copied."""
         done = tuple(slot for slot in job.page if (slot + 1) << WORD_BITS <= job.position)
         job.page = job.page[len(done) :]
         if job.check and job.position >= job.check.end:

@@ -1,7 +1,8 @@
-"""What an owner's answers wait for, beside the confirmations of their own keys' changes.
+"""Extra conditions that delay an owner's responses, beyond the replication of the write itself.
 
-An answer waits while a replica lacks a log that names its key (`peering`), and while a replica's
-ledger that stands in for the owner's lacks a change of that key (`lag`). A pure core.
+A response about a key waits in two cases. A replica may not have received the log of changed keys
+that lists this key (`peering`). Or a replica that persists values in place of the owner's disk may
+not have committed the key's change (`lag`). This module does no I/O.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from .stream import HeldAnswer, HeldAnswers, Message, Stream
 
 @dataclass(slots=True, eq=False)
 class Barrier:
-    """Holds the answers about some keys until one replica has caught up.
+    """Delays the responses to clients about certain keys until one replica has caught up.
 
     Attributes:
         stream: The stream to that replica.
@@ -28,7 +29,7 @@ class Barrier:
             without keys always wait.
         seq: The message that the replica must confirm.
         position: The other replicas must remember the changes after this position meanwhile.
-        due: The commit that the replica's ledger must make; 0 for none.
+        due: The number of the disk commit that the replica must complete; 0 for none.
         slots: The slots whose logs are in the messages up to ``seq``.
         held: The answers that wait.
     """
@@ -59,9 +60,10 @@ class Barriers:
         self.raised: list[Barrier] = []
 
     def await_logs(self, stream: Stream, slots: frozenset[int], position: int) -> None:
-        """Delay answers about the keys in these slots' change logs until the replica has them.
+        """Delay responses about logged keys until the replica has confirmed receiving the logs.
 
-        The logs must have just been queued in the stream.
+        A hash slot's change log lists the keys that changed while one of its nodes was away. The
+        logs of ``slots`` must have just been queued in the stream.
         """
         names = partial(self._is_logged, slots)
         self._raise(Barrier(stream, names, stream.seq, position, slots=slots))
@@ -95,5 +97,5 @@ class Barriers:
                 self.raised.append(barrier)
 
     def holding(self, origin: Origin) -> list[list[HeldAnswer]]:
-        """Return the `Barrier.held` list of each barrier that concerns this request."""
+        """Return the wait lists of all barriers that must delay the response to this request."""
         return [barrier.held for barrier in self.raised if barrier.holds(origin)]

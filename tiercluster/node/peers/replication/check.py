@@ -102,9 +102,12 @@ class Checks:
         then: Callable[[Check | None, float], None],
         now: float,
     ) -> None:
-        """Ask a replica which versions it has on disk, from position ``first`` on.
+        """Ask a replica which entry versions it has on disk, so that those need not be sent.
 
         ``then`` is called with the result, or with None if no valid answer comes.
+
+        The answer covers one page of ``slots``, which begins at ``first`` in the order of key
+        hashes.
         """
 
         def finish(reply: Reply | None, now: float) -> None:
@@ -149,7 +152,7 @@ class Checks:
         self._versions.read(slots, check.position, check.end, known, now)
 
     def vouch(self, check: Check, same: Iterable[Same]) -> None:
-        """Tell the replica to keep these entries, which are current at this moment."""
+        """Tell the replica that its copies of these entries are current, so it may use them."""
         by_slot = defaultdict[int, dict[int, float]](dict)
         for slot, version, expires in same:
             by_slot[slot][version] = expires
@@ -201,9 +204,9 @@ class Checks:
         return None
 
     def keep(self, keep: Keep) -> None:
-        """Make visible the entries that the owner has declared current.
+        """As a replica, unhide the entries on disk that the owner has confirmed to be current.
 
-        If any is gone by now, the slot needs another backfill.
+        If any of them has been evicted or lost meanwhile, mark the hash slot as incomplete again.
         """
         count = self._versions.confirm(*keep)
         self.kept += count

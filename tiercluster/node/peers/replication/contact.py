@@ -14,7 +14,7 @@ _NO_MAP = 0, -math.inf
 
 
 class Contact:
-    """For each other member that is UP: its last pong, its map version and its clock.
+    """Tracks each other live member's last answer to a ping, tier map version and clock offset.
 
     Most members are pinged rarely, so only a *watched* member can count as silent. A ping starts
     the watch. The answer ends it, unless this node still depends on that member.
@@ -26,11 +26,14 @@ class Contact:
         self._incarnations: dict[str, str] = {}
         self._maps: dict[str, tuple[int, float]] = {}  # by member: its version, and since when
         self._offsets: dict[str, float] = {}  # by member: its clock minus ours
-        self._version, self._version_at = _NO_MAP  # of this node
+        # This node's tier map version, and when that map was applied.
+        self._version, self._version_at = _NO_MAP
         # By member: the map version under which it has reported itself fully synced, or 0.
         self.fully_synced_in: dict[str, int] = {}
-        self.commits: dict[str, int] = {}  # by member: the last one that it has reported
-        self.has_suspended: dict[str, bool] = {}  # by member, as of its last ping
+        # By member, the last commit number that it has reported for its persistent store.
+        self.commits: dict[str, int] = {}
+        # By member, whether its last ping said that it has hidden persistent values to restore.
+        self.has_suspended: dict[str, bool] = {}
         self.handing_over: set[str] = set()  # members that stop once all are fully synced
 
     def use_members(self, incarnations: dict[str, str], version: int, now: float) -> None:
@@ -66,7 +69,7 @@ class Contact:
             self.handing_over.add(node)
 
     def note_commit(self, node: str, commit: int) -> None:
-        """Record the newest known commit of a member's ledger.
+        """Record the highest commit number that a member has reported for its persistent store.
 
         If the member returns with a disk that lacks this commit, the disk is an outdated copy.
         """
@@ -74,7 +77,7 @@ class Contact:
             self.commits[node] = commit
 
     def clear(self, now: float) -> None:
-        """Reset for a new incarnation of this node, which has pinged nobody yet."""
+        """Restart all members' silence timers, because this node has just joined or rejoined."""
         self._heard.clear()
         self.expect(self._incarnations, now)
 

@@ -28,7 +28,8 @@ from tiercluster.node.store.tiers.entry import COLD, GONE
 from tiercluster.store.ranking import is_valuable
 from tiercluster.values.serialization import COST, PERSISTENT
 
-MAX_WANTED = 8192  # keys; the oldest wish is forgotten
+# The most keys whose copies this node awaits at once. Beyond that, the oldest is forgotten.
+MAX_WANTED = 8192
 ASK_AGAIN_S = 2.0
 NO_ROOM = RowState.FULL, RowState.TOO_LARGE
 
@@ -111,8 +112,8 @@ class Intake:
     def place(self, record: Record, slot: int, expires: float, now: float) -> None:
         """Store a copy of an existing entry, and preserve the entry's known hit count.
 
-        An existing ledger row is replaced even if it has the same version, because its version is
-        recorded only on disk.
+        A persistent entry that is here already is overwritten even by the same version, because
+        finding out its version would take a disk read.
         """
         ledger = self._store.ledger
         wish = self._wishes.pop(record.key, None)
@@ -122,7 +123,11 @@ class Intake:
             ledger.note_hits(record.key, slot, hits)
 
     def tick(self, now: float) -> None:
-        """Resume the backfills postponed for a member's outage, once that ends or lasts long."""
+        """Resume the copying that a full disk had postponed while another member was briefly down.
+
+        This node evicts nothing to make room for copies during a short outage. The copying resumes
+        when the member is back, or has been away for too long.
+        """
         if not self._postponed:
             return
         view = self._view
@@ -151,7 +156,12 @@ class Intake:
     # --- offers -----------------------------------------------------------------------------------
 
     def without_need(self, key: bytes, slot: int, worth: int, now: float) -> RowState | None:
-        """Return the reason why an offered entry need not be fetched, or None if it should be."""
+        """Return the reason why an offered entry need not be fetched, or None if it should be.
+
+        The reason is TOO_LARGE if the disk accepts no entry of that size. It is HELD if the entry
+        is here already, or its namespace's quota has no room. ``worth`` packs the entry's size,
+        cost and hit count.
+        """
         store = self._store
         if bytes_in(worth) > self._budget.largest:
             return RowState.HELD if store.ledger.worth(key, slot) else RowState.TOO_LARGE

@@ -1,8 +1,9 @@
-"""The changes in a stream that one of its ends has applied, but not yet committed to its ledger.
+"""Tracks replicated changes that an owner or a replica has applied but not yet committed to disk.
 
-If that end crashes, its ledger has the values from before them. So the other end remembers those
-changes until they are durable, for the log of `peering`. Only the change of a key that had a row
-can lag, so most messages report nothing.
+If that node crashes, its ledger (the durable store of persistent values) still has the older
+values. So the other node remembers those changes until they are durable, to list them in the change
+log of `peering`. This concerns only keys that already had a persistent value, so most messages
+report nothing.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ class OwnLag:
         self.due = 0  # the commit that ends the lag; 0 if there is none
 
     def note(self, ledger: LedgerTable, seq: int, keys: Sequence[bytes], prefix: bytes) -> bool:
-        """Record an applied message, and return whether its changes still await a ledger commit."""
+        """Record an applied message, and return whether its changes still await a disk commit."""
         due = ledger.due_for((*keys, prefix))
         if due:
             self._seq = max(self._seq, seq)
@@ -43,9 +44,10 @@ class OwnLag:
         ledger.awaited = max(ledger.awaited, self.due)
 
     def report(self, ledger: LedgerTable) -> LedgerLag | None:
-        """Return the lag to report to the stream's other end, or None if all is committed.
+        """Describe for the peer which applied messages are not on this disk yet; None if all are.
 
-        A voided ledger has no uncommitted keys, and so no lag.
+        The result is also None if this node's persistent store has been declared invalid, because
+        it then has nothing left to commit.
         """
         if self.due <= ledger.durable or not (ledger.dirty or ledger.cleared):
             self.due = self._awaited = 0
@@ -54,7 +56,11 @@ class OwnLag:
 
 
 class Lagging(NamedTuple):
-    """A confirmed message whose changes the replica's ledger lacks until the commit ``due``."""
+    """A replication message that a replica has applied in memory, but not yet committed to disk.
+
+    ``due`` is the number of the replica's commit that will include the message. ``keys`` are the
+    changed keys, and ``clear`` is the message's prefix delete, if any.
+    """
 
     due: int
     keys: frozenset[bytes]

@@ -43,10 +43,11 @@ LINGER_S = 10.0  # for which the logs stay after the last member is back
 
 
 class Peering:
-    """Logs the keys that change while a holder is away, so that it can restore all others.
+    """Logs which keys change while a node is away, so that it can reuse the rest of its disk.
 
-    A slot's log is divided into *intervals*. A new one begins whenever the slot changes its owner
-    or loses a holder.
+    There is one log for each hash slot. When the node returns, it restores the persistent values
+    whose keys are not in the log. A log is divided into *intervals*: a new one begins whenever the
+    slot changes its owner or loses a replica.
     """
 
     def __init__(
@@ -57,27 +58,32 @@ class Peering:
         self._logs = store.change_log.slots
         self._state = state
         self._sender = sender
-        self._map = TierMap()  # the last one that was applied
+        # The last tier map that was applied.
+        self._map = TierMap()
         # By slot, an upper bound on the map version with which its current interval began.
         self._began = [0] * SLOTS
         self._held_in = 0  # the version of the last map in which this node held slots
         # By slot, the changes that were unsettled when this node or its predecessor stopped.
         self._inherited: Mapping[int, Changes] = {}
-        self._saved_logs: dict[int, SlotHistory] = {}  # of an adopted disk, until the next map
-        self._unshared: dict[int, Changes] = {}  # unsettled until the replicas have the slot's log
-        self._ticket = 0  # of the last loss that the logs know of
+        # The change logs that the previous process saved, kept until the next tier map is applied.
+        self._saved_logs: dict[int, SlotHistory] = {}
+        # By slot, the changes that other nodes may not know of until they have received the slot's
+        # log.
+        self._unshared: dict[int, Changes] = {}
+        # The store's loss counter when the logs were last updated with its losses.
+        self._ticket = 0
         # When the logs may be discarded; infinite while a member is away.
         self._close_at = inf
 
     def unsettled(
         self, lagging: Container[str] = (), *, only_rows: bool = False
     ) -> defaultdict[int, Changes]:
-        """Return, by slot, the changes that some holder or its ledger may still lack.
+        """Return, by hash slot, the changes that may not have reached every copy or its disk.
 
         Args:
             lagging: Replicas whose uncommitted changes are included although no answer waits for
                 them.
-            only_rows: Include only the keys that have rows in this node's ledger.
+            only_rows: Include only the keys that have a value in this node's persistent store.
         """
         store = self._store
         found = defaultdict[int, Changes](Changes)
@@ -114,9 +120,10 @@ class Peering:
         self._inherited = unsettled
 
     def seal(self) -> Mapping[int, Changes]:
-        """Return the changes that another holder may lack, and remember them for later calls.
+        """Return the changes that other copies may lack as this node stops, and keep a snapshot.
 
-        They are derived from the replication streams, which end with the next map.
+        Later calls of `unsettled` need the snapshot, because the replication streams from which it
+        is derived end with the next tier map.
         """
         self._inherited = self.unsettled()
         return self._inherited
@@ -124,7 +131,11 @@ class Peering:
     # --- the map ----------------------------------------------------------------------------------
 
     def suspend(self) -> None:
-        """Set aside the ledger rows that `ReplicaState` is about to hide, to restore them later."""
+        """Set aside the persistent values of hash slots in which this node may miss writes.
+
+        The values are about to be hidden as possibly stale. They stay on disk, so that those whose
+        keys do not change can be restored later.
+        """
         store = self._store
         if store.ledger.is_used and (slots := store.hidden_by(self._state.min_epochs)):
             # Rows have no baseline if only skipped maps hide them:
@@ -135,7 +146,10 @@ class Peering:
             store.suspend(dict.fromkeys(logged, Baseline(self._held_in)), self.unsettled())
 
     def _surely_logged(self) -> set[int]:
-        """Return the slots whose holders have certainly begun to log changes since the last map."""
+        """Return the hash slots for which the new tier map surely makes other nodes log changes.
+
+        Only in those slots can this node find out later which writes it has missed.
+        """
         old = self._map
         new = self._view.map
         me = self._view.me
@@ -174,7 +188,10 @@ class Peering:
         return self._share({*owned, *self._note_losses()})
 
     def _use_holders(self, old: TierMap, new: TierMap) -> list[int]:
-        """Update the logs, and return the slots with a log whose holders may have changed."""
+        """Start, extend or drop each hash slot's change log after a change of owners or replicas.
+
+        Return the slots that have a log and whose owner or replicas may have changed.
+        """
         is_known = self._is_one_change(old, new)
         before = _holders_in(old)
         after = _holders_in(new)
@@ -206,7 +223,10 @@ class Peering:
         return moved
 
     def _is_one_change(self, old: TierMap, new: TierMap) -> bool:
-        """Return whether no skipped map between these two can have named other holders."""
+        """Return whether owners and replicas went directly from those in ``old`` to ``new``.
+
+        The result is False if this node may have skipped a tier map with yet another assignment.
+        """
         if not old.version or new.recovery != old.recovery:
             return False
         has_run_on = self._view.node in _stayed(old, new)  # so no stop of the cluster was skipped
@@ -255,7 +275,11 @@ class Peering:
     # --- losses -----------------------------------------------------------------------------------
 
     def tick(self, now: float) -> None:
-        """Discard the change logs if nobody needs them; send those of slots that lost entries."""
+        """Discard the change logs once no absent member needs them, and announce new losses.
+
+        If a hash slot that this node owns has just lost entries, its log is sent to the replicas,
+        which then restore any unchanged values that they have set aside.
+        """
         if self._unshared and not self._sender.unpeered():
             self._unshared = {}
         if self._logs:
@@ -286,14 +310,21 @@ class Peering:
     # --- restoring --------------------------------------------------------------------------------
 
     def _share(self, slots: Iterable[int]) -> list[SlotHistory]:
-        """Restore this node's rows in these owned slots, and return the logs for their replicas."""
+        """Restore the unchanged persistent values that this node had set aside in its own slots.
+
+        Return the slots' logs of changed keys, with which the replicas can do the same.
+        """
         slots = sorted(slots)
         self._restore(slots)
         table = self._state.table
         return [self._logs[slot].history(slot) for slot in slots if len(table[slot]) > 1]
 
     def follow(self, owner: str, histories: Sequence[SlotHistory]) -> None:
-        """Adopt the change logs that an owner has sent, and restore the rows that are unchanged."""
+        """As a replica, adopt an owner's logs of changed keys, and restore unchanged values.
+
+        These are persistent values that this node set aside while it was away. They are restored
+        only if the log says that an owner has lacked entries.
+        """
         slots = []
         for history in histories:
             slot = history.slot
@@ -319,7 +350,10 @@ class Peering:
 
 
 def stood_in_for(node: str, tier_map: TierMap) -> frozenset[int]:
-    """Return the slots in which this node's ledger takes the place of the owner's."""
+    """Return the hash slots that ``node`` replicates for an owner without a usable disk.
+
+    In these slots it is the replica's disk that makes persistent writes durable.
+    """
     diskless = {m.id for m in tier_map.serving if not (has_working_disk(m) and m.is_placed)}
     table = holders(tier_map) if diskless else ()
     return frozenset(
@@ -337,7 +371,10 @@ def _departed(was: Sequence[str], nodes: Sequence[str], stayed: set[str]) -> tup
 
 
 def _begins_interval(was: Sequence[str], nodes: Sequence[str], stayed: set[str]) -> bool:
-    """Whether a slot has changed its owner, or lost a holder."""
+    """Return whether a hash slot has a new owner, or one of its nodes has left or restarted.
+
+    Either starts a new section in the slot's log of changed keys.
+    """
     return was[:1] != nodes[:1] or bool(_departed(was, nodes, stayed))
 
 

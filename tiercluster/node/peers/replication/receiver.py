@@ -100,10 +100,11 @@ class _Source:
 
 
 class ReplicationReceiver:
-    """Applies the changes that owners send, and asks them for what is missing.
+    """The replica's side of replication: applies owners' changes, and requests missing entries.
 
     - ``is_asking``: a backfill was due at the last tick, so the shard should keep ticking.
-    - ``is_put_off``: some incomplete slots wait for a restarting member instead.
+    - ``is_put_off``: some incomplete hash slots are not being copied, because the member that
+      usually stores them is only restarting.
     """
 
     def __init__(
@@ -139,7 +140,8 @@ class ReplicationReceiver:
         self._lane = background.lane()
         self._peering = peering
         self._visits = visits
-        self._checks_due = math.inf  # when unchecked entries are given up
+        # When to discard the possibly stale entries that no owner has validated.
+        self._checks_due = math.inf
         self._min_epochs = list(replica_state.min_epochs)  # as of the last `use_min_epochs`
         self.temporary_replicas = TemporaryReplicas(node)
         self._view = view
@@ -165,9 +167,10 @@ class ReplicationReceiver:
         self.is_asking = True
 
     def use_min_epochs(self) -> None:
-        """Forget the uncommitted changes of slots whose minimum epoch has changed.
+        """Forget the changes kept for resending in hash slots whose local copy was invalidated.
 
-        Their entries are now invisible, and must not be sent on if this node becomes the owner.
+        A changed minimum epoch shows that the slot's entries have been hidden as possibly stale.
+        They must not be sent to other replicas if this node becomes the owner.
         """
         before, self._min_epochs = self._min_epochs, list(self._replica_state.min_epochs)
         if self._uncommitted:
@@ -178,9 +181,10 @@ class ReplicationReceiver:
     def forget_torn(self) -> None:
         """Keep half of a transaction from being served after two changes of owner.
 
-        A slot is *torn* if its divergent writes may belong to one transaction, and the new owner
-        has changed the slot since (`uncommitted_suffix`). If that owner goes before its backfill
-        has ended, this method removes the slot's divergent writes.
+        A dead owner's last transaction may have reached this replica but not the next owner, which
+        then overwrites some of its keys here. If that owner also goes before it has resynchronized
+        the hash slot, this method deletes the remaining writes that it never had (see
+        `uncommitted_suffix`).
         """
         # 1. A transaction writes x and y. It reaches us but not the other replica B, which takes
         #    over.
@@ -200,9 +204,11 @@ class ReplicationReceiver:
         return lambda slot: sources.get(self._replica_state.owner_of(slot), "")
 
     def use_owners(self, now: float) -> None:
-        """Mark previous owners' uncommitted changes as divergent, and have their slots backfilled.
+        """Have hash slots resynchronized where this replica has writes that a new owner may lack.
 
-        The new owners may lack those changes.
+        These are a previous owner's last changes, which were not known to have reached all
+        replicas. They are marked as divergent, so that the resynchronization overwrites or removes
+        them.
         """
         state = self._replica_state
         slots = self._uncommitted.mark_divergent(self._source_of_slot())
@@ -288,7 +294,10 @@ class ReplicationReceiver:
         return OK, confirmed, b""
 
     def _count_copies(self, message: Replicate, now: float) -> int:
-        """Charge received backfill copies to the budget; return the ms the owner should pause."""
+        """Charge the entries copied in this message to the time budget for background work.
+
+        Return for how many milliseconds the owner should pause before it copies more.
+        """
         self._checks_due = now + UNCHECKED_S
         ops = zip(message.kinds, message.sizes, strict=True)
         sizes = [size for kind, size in ops if kind == _COPY]
@@ -387,10 +396,10 @@ class ReplicationReceiver:
                 self._checks.keep(keep)
 
     def _note_lag(self, lag: OwnLag, message: Replicate, slots: Sequence[int]) -> None:
-        """Record whether an applied message still awaits a commit of this node's ledger.
+        """Record whether an applied message still has to be committed to this node's disk.
 
-        The owner's answers wait for that commit only in slots where this ledger takes the place of
-        the owner's.
+        If this disk persists the keys in place of the owner's, also ask the owner to delay its
+        responses to clients until that commit.
         """
         ledger = self._store.ledger
         is_lagging = lag.note(ledger, message.seq, message.keys, message.prefix)
@@ -527,7 +536,7 @@ class ReplicationReceiver:
                 self._outbox.append(ToPeer(owner, Kind.BACKFILL, fields, b"", 0))
 
     def put_off(self, now: float) -> set[int]:
-        """Return the slots whose backfill is postponed because their usual holder is restarting."""
+        """Return the hash slots not worth copying here, as their usual node is only restarting."""
         return self.temporary_replicas.slots(self._view.map, self._contact.handing_over, now)
 
     @property
@@ -583,10 +592,11 @@ class TemporaryReplicas:
     def __init__(self, node: str) -> None:
         self._node = node
         self._stopped_at: dict[str, float] = {}
-        self._held: set[int] = set()  # ever since the last of those stops
+        # The slots that this node has stored without a break since the latest of those stops.
+        self._held: set[int] = set()
 
     def use_map(self, tier_map: TierMap, now: float) -> None:
-        """Record when members made planned stops, and the slots held here since the last stop."""
+        """Track the members that have stopped cleanly, and the slots stored here ever since."""
         before = self._stopped_at
         self._stopped_at = {
             m.id: before.get(m.id, now)
@@ -616,7 +626,7 @@ class TemporaryReplicas:
         return ring_of(tier_map).best(among, tier_map.copies, tier_map.unplaced)
 
     def slots(self, tier_map: TierMap, leaving: set[str], now: float) -> set[int]:
-        """Return the slots whose backfill is postponed now.
+        """Return the hash slots not to copy now, as a restarting member will take them back.
 
         Args:
             tier_map: The current map.
@@ -641,8 +651,9 @@ def _expects_slots(member: Member) -> bool:
 def _is_expected(member: Member, away_s: float) -> bool:
     """Whether a member that stopped ``away_s`` seconds ago is likely to take its slots back soon.
 
-    A member that cannot be backfilled serves only once its temporary replicas are complete
-    (`control/replica_health`). If those replicas waited for the member, neither would proceed.
+    A member that has rejoined but cannot receive copies is not expected. It may serve only once its
+    temporary replacements have all entries (`control/replica_health`), so if they waited for it,
+    neither side would proceed.
     """
     if not member.is_backfilling:
         return away_s < RESTART_S

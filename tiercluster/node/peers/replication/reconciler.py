@@ -1,4 +1,6 @@
-"""Keeps the holders of a slot agreed on what is worth keeping, so a fault takes nothing costly.
+"""Shares reads and evictions among a hash slot's nodes, and re-replicates costly values.
+
+A *row* is a small persistent value, and a *holder* is the owner or a replica of its hash slot.
 
 - **Reads.** Only the owner sees them, so it tells the replicas.
 - **Evictions.** The replicas follow those of the owner, through the stream. A replica, or an owner
@@ -75,7 +77,9 @@ MAX_PAUSE_S = 300.0
 # The pause after a pass is this many times as long as the time wasted on refused rows.
 PAUSE_FACTOR = 10
 YOUNG_S = 0.5  # for which a row may be newer than the one that another holder has evicted
-MAX_UNDECIDED = 8192  # young rows; further ones stay, and count as lacking a copy
+# The most recently written values that await `evict_if_refused`. Further ones are kept, and count
+# as lacking a copy.
+MAX_UNDECIDED = 8192
 
 _LACKING = bytes((RowState.LACKING,))
 _ACK = OK, Ack(), b""
@@ -83,18 +87,21 @@ _Disk = tuple[str, str, int]  # a member, its incarnation, and the generation of
 
 
 class _Copies(Enum):
-    """Whether the valuable rows are known to have all their copies, which decides what is reported.
+    """Whether this node's costly or often-read persistent values (rows) are fully replicated.
+
+    The state decides how the status reports rows that may lack a copy. They are not reported while
+    it is COMPLETE: a full disk often evicts a row that the next repair pass brings back, so a
+    healthy cluster would otherwise never be called safe.
 
         any --the holders change--> CHECKING --a pass leaves no row--> COMPLETE
         any --a holder has not taken a row--> LACKING --a pass leaves no row--> COMPLETE
-
-    A full disk evicts alone all the time, and gets the row back with the next pass. Those rows are
-    not reported while the state is COMPLETE, or a healthy cluster would never be called safe.
     """
 
     COMPLETE = auto()
-    CHECKING = auto()  # as `rows_to_copy`
-    LACKING = auto()  # as `values_at_risk`
+    # Values that may lack a copy are reported in the counter `rows_to_copy`.
+    CHECKING = auto()
+    # Values that lack a copy are reported in the counter `values_at_risk`.
+    LACKING = auto()
 
 
 class Reconciler:
@@ -148,9 +155,9 @@ class Reconciler:
 
     @property
     def lacking(self) -> int:
-        """The number of valuable rows that another holder may lack.
+        """The number of costly or often-read persistent values that may be missing a copy.
 
-        If this node or its disk is leaving, only rows that no remaining member may have count.
+        If this node or its disk is leaving, only values that may be on no remaining member count.
         """
         return self._offers.lacking
 
@@ -168,13 +175,13 @@ class Reconciler:
 
     @property
     def at_risk(self) -> int:
-        """The number of valuable rows that are known to have too few copies."""
+        """The number of costly or often-read persistent values known to have too few copies."""
         offers = self._offers
         return self._rows(offers.short_slots, offers.copies is _Copies.LACKING).values
 
     @property
     def last_copies(self) -> Amount:
-        """The number and size of the valuable rows that no other member is known to have."""
+        """The count and size of costly or often-read persistent values that may be only here."""
         offers = self._offers
         rows = self._rows(offers.sole_slots, offers.copies is not _Copies.COMPLETE)
         return Amount(rows.values, self._store.budget.room_of_rows(rows.size_bytes))
@@ -184,9 +191,9 @@ class Reconciler:
         return self._offers.keeps_last_copies
 
     def _rows(self, slots: set[int], with_lacking: bool) -> Amount:
-        """Return the number and size of the valuable rows in these slots.
+        """Return the count and size of the costly or often-read persistent values in these slots.
 
-        If ``with_lacking`` is true, add the rows of other slots that may lack a copy.
+        If ``with_lacking`` is true, add such values of other hash slots that may lack a copy.
         """
         worths = self._ledger.worths
         whole = worths.valuable.of(slots)
@@ -215,7 +222,7 @@ class Reconciler:
         self._offers.tick(now)
 
     def handle(self, args: NoteReads | RowsEvicted | OfferRows | WantRows, now: float) -> Answer:
-        """Handle another holder's message about reads, evictions, or offered or wanted rows.
+        """Handle a peer's report of reads or evictions, or its offer of or request for values.
 
         Keys of slots that this node does not hold are ignored.
 
@@ -255,7 +262,10 @@ class Reconciler:
     # --- reads ------------------------------------------------------------------------------------
 
     def share_reads(self, now: float) -> None:
-        """Add the latest reads to the hit counts of their rows, here and on the replicas."""
+        """Add recent client reads to the persistent values' hit counts, here and on the replicas.
+
+        Only the owner sees reads, so replicas would otherwise evict popular values.
+        """
         ledger = self._ledger
         counts = self._recent.pop(now, is_wanted=ledger.is_used or self._sender.is_on)
         keys = [*zip(counts, slots_of([*counts]), strict=True)]
@@ -273,9 +283,10 @@ class Reconciler:
         return NoteReads(self._view.node, keys[some], worths[some])
 
     def _note_reads(self, note: NoteReads, now: float) -> None:
-        """Record the reads that an owner reports, and tell it which valuable rows are missing here.
+        """As a replica, record the client reads that an owner reports.
 
-        A value may have become valuable only after this node had evicted or declined it.
+        Also tell the owner which of the costly or often-read values among them are missing here. A
+        value may have become popular only after this node had evicted or declined it.
         """
         store = self._store
         lacking = list[bytes]()
@@ -293,10 +304,10 @@ class Reconciler:
             self._say_evicted(note.node, lacking, NOT_TO_FOLLOW)
 
     def _note_read_without_row(self, key: bytes, slot: int, hits: int) -> None:
-        """Record reads of a key for which the owner has no row, as when its disk has failed.
+        """Record reads of a key that the owner does not store durably, as when its disk failed.
 
-        Such an owner cannot tell the other holders that the row has become valuable. So this node
-        marks the row, to offer it to them.
+        Such an owner cannot tell the other replicas that the value has become popular enough to
+        need all its copies. So this node marks its own copy to be offered to them.
         """
         ledger = self._ledger
         before = ledger.worth(key, slot) if ledger.is_used else 0
@@ -307,7 +318,7 @@ class Reconciler:
     # --- evictions --------------------------------------------------------------------------------
 
     def note_evicted(self, keys: Keys) -> None:
-        """Tell the other holders that this node's ledger has evicted these entries.
+        """Tell the other nodes with copies that this disk has evicted these persistent entries.
 
         Args:
             keys: Pairs of a key and its slot.
@@ -336,10 +347,11 @@ class Reconciler:
             self._say_evicted(node, held, NOT_TO_FOLLOW)
 
     def _doubt_misses(self) -> None:
-        """Once this disk has been full, make misses consult the holders that have larger disks.
+        """Once this disk has been full, make cache misses ask the replicas with larger disks.
 
-        Marking the slot at each eviction is not enough: a read can find a row gone before the
-        eviction's commit is reported.
+        Those may still have what this node has evicted or declined. Marking a hash slot only at
+        each eviction would be too late: a read can find a value gone before its eviction is
+        reported.
         """
         store = self._store
         slots = self._rule.filled_first(self._view.node).difference(store.completeness.thinned)
@@ -361,7 +373,7 @@ class Reconciler:
         self._tell(node, Kind.ROWS_EVICTED, message, len(keys))
 
     def _follow(self, evicted: RowsEvicted, now: float) -> None:
-        """Handle another holder's evictions: evict each row too, or mark it as lacking a copy."""
+        """Handle a peer's evictions: evict each value here too, or mark it as under-replicated."""
         ledger = self._ledger
         budget = self._store.budget
         for key, slot in zip(evicted.keys, slots_of(evicted.keys), strict=True):
@@ -391,7 +403,11 @@ class Reconciler:
     # --- copies -----------------------------------------------------------------------------------
 
     def _consider(self, offer: OfferRows, now: float) -> bytes:
-        """Return a `RowState` for each offered key, and ask the owners for the wanted keys."""
+        """Decide which of the values that a peer offers to fetch, and request those.
+
+        The values always come through their owners. The result is the reply to the offer: one
+        `RowState` byte for each key, such as HELD, WANTED or FULL.
+        """
         table = self._replica_state.table
         put_off = self._put_off(now)
         states = bytearray()
@@ -414,15 +430,17 @@ class Reconciler:
 
 
 class _Offers:
-    """Repeatedly offers the other holders those persistent entries that they may lack.
+    """Repeatedly offers other nodes the persistent entries (rows) of which they may lack a copy.
+
+    The ``evict`` callback takes a key and its hash slot. It removes the local copy of an entry that
+    another node has evicted.
 
     Attributes:
         short_slots: The slots of this node that have too few working disks for their copies.
         sole_slots: The slots whose rows no other member can have.
         too_large: How many rows were too large for another holder in the last pass.
-        keeps_last_copies: This node is stopping, and a valuable row has found no room.
-
-    ``evict`` removes a key, with its slot, as one that another holder has evicted.
+        keeps_last_copies: Whether this node is stopping with a costly or often-read value for which
+            no other node had room.
     """
 
     def __init__(
@@ -475,7 +493,7 @@ class _Offers:
 
     @property
     def lacking(self) -> int:
-        """The number of rows that may lack a copy, plus one for each slot not yet examined."""
+        """The number of persistent values that may lack a copy, plus one per unexamined slot."""
         return self._ledger.worths.lacking.count + len(self._doubted) if self._can_offer else 0
 
     @property
@@ -483,10 +501,11 @@ class _Offers:
         return self._pass.is_idle and not (self._doubted and self._can_offer)
 
     def evict_if_refused(self, id: int) -> None:
-        """Schedule an offer of a recently written row, and evict the row if that is refused.
+        """Schedule a recently written value to be offered to peers, and evicted if one is full.
 
-        Another holder has evicted either this row or an older value of its key, and the offer
-        reveals which. If the row stayed in one copy, a healthy cluster would not be called safe.
+        A peer has evicted either this value or an older one of the same key, and its reply to the
+        offer reveals which. If the value stayed here as a single copy, a healthy cluster would not
+        be reported as safe.
         """
         # The offer waits, because it could overtake the stream:
         # 1. The replica evicts x = 1, while x = 2 is on its way there.
@@ -496,7 +515,7 @@ class _Offers:
             self._undecided[id] = self._now + YOUNG_S
 
     def use_holders(self, table: Sequence[tuple[str, ...]]) -> None:
-        """Update which disks should have each slot's rows, and recheck the slots that changed.
+        """Update which other disks should store each hash slot, and recheck the changed slots.
 
         A leaving node needs only one copy on a member that stays, which then makes the others.
         """
@@ -589,7 +608,10 @@ class _Offers:
         self._due = self._now + min(max(pause_s, MIN_PAUSE_S), MAX_PAUSE_S)
 
     def _settle(self, id: int) -> None:
-        """Stop offering a row: it has its copies, needs none, or can get none."""
+        """Stop offering a persistent value to peers.
+
+        The value has all its copies, needs none, or cannot get any.
+        """
         self._ledger.worths.note_copies(id, is_lacking=False)
         self._progress.advance("rows", self.lacking)
 
@@ -608,9 +630,9 @@ class _Offers:
             yield batch
 
     def _keys_of(self, ids: list[int]) -> Steps[dict[bytes, int]]:
-        """Read the keys of these rows from disk, and return the row ids by key.
+        """Read the keys of these persistent entries from disk, and return the entries' ids by key.
 
-        Rows that are unreadable, or need no offer now, are left out.
+        Entries that are unreadable, or need not be offered to other nodes now, are left out.
         """
         ledger = self._ledger
         worths = self._ledger.worths
@@ -639,10 +661,11 @@ class _Offers:
         return rows
 
     def _place(self, rows: dict[bytes, int]) -> Steps[list[int]]:
-        """Offer rows to the other holders; return a `RowState` for each that still lacks a copy.
+        """Offer persistent values to peers, and return why each unplaced value still lacks a copy.
 
-        A leaving node offers the refused rows again, as last copies. Unless its disk is going to
-        return, the receiver then evicts for them whatever it would evict for a write.
+        Each reason is a `RowState`. A leaving node offers refused values a second time, flagged as
+        the last copy. Unless this disk is going to return, the receiver then makes room for them as
+        it would for a client's write.
         """
         undecided = {k: id for k, id in rows.items() if self._undecided.get(id, inf) <= self._now}
         left = yield from self._offer(rows, is_last=False)
@@ -661,7 +684,11 @@ class _Offers:
         return [*left.values()]
 
     def _decide(self, rows: dict[bytes, int], left: dict[bytes, int]) -> None:
-        """Evict the ``rows`` that a full holder has refused, and remove them from ``left``."""
+        """Evict the local copies of recently written values that a peer has refused as it is full.
+
+        ``rows`` maps the keys that `evict_if_refused` scheduled to their ids. ``left`` has the
+        peers' reply for each key that still lacks a copy; the refused keys are removed from it.
+        """
         ledger = self._ledger
         for key, id in rows.items():
             if left.get(key) == RowState.FULL and ledger.is_open:
@@ -674,7 +701,7 @@ class _Offers:
                 self._undecided.pop(id, None)
 
     def _offer(self, rows: dict[bytes, int], is_last: bool) -> Steps[dict[bytes, int]]:
-        """Repeat the offer of these rows until no holder is still fetching any, or time is up.
+        """Offer these values repeatedly, until the peers have fetched those they want or time out.
 
         This also keeps the next batch from starting too early.
 
@@ -704,15 +731,19 @@ class _Offers:
         return left
 
     def _poll_s(self, rows: dict[bytes, int]) -> float:
-        """Return the time until the next offer of these rows: when about half may have arrived."""
+        """Return the seconds to wait before asking again whether peers have fetched these values.
+
+        The wait is about half of the time that the transfer is expected to take.
+        """
         size_bytes = sum([bytes_in(self._ledger.worths.get(id)) for id in rows.values()])
         takes_s = self._lane.rest_s(work_of(size_bytes, len(rows)), self._now)
         return max(min(takes_s, PATIENCE_S) / 2, POLL_S)
 
     def _ask(self, rows: dict[bytes, int], is_last: bool) -> Steps[dict[bytes, set[int]]]:
-        """Offer the rows once, and return the `RowState`s that the holders answer for each key.
+        """Offer persistent values to the peers once, and return their replies (`RowState`) by key.
 
-        No answer counts as LACKING. A last copy is offered only to the first holder.
+        A peer that does not reply counts as LACKING. If ``is_last`` says that these are a leaving
+        node's last copies, each is offered to only one peer.
         """
         by_node = defaultdict[str, list[bytes]](list)
         worths = self._ledger.worths

@@ -94,7 +94,7 @@ class ReplicaReads:
         return slot in self._whole and self.exist(slot)
 
     def get(self, keys: Keys, query: Query, then: Callable[[float], None], now: float) -> bool:
-        """Ask all replicas for entries that this owner may lack, so a local loss is no miss.
+        """Fetch entries that this owner may have lost from the replicas, to avoid a cache miss.
 
         Args:
             keys: Pairs of a key and its slot.
@@ -319,7 +319,10 @@ class ReplicaAnswers:
         self._lane = background.lane()
 
     def get(self, request: Request, origin: Origin, now: float) -> Answer | None:
-        """Answer an owner's request for entries, marking writes that the owner may never have had.
+        """As a replica, answer the owner's request for entries that it lacks.
+
+        A value is flagged if it is one of a previous owner's last writes, which the current owner
+        may never have received.
 
         Returns:
             The answer, or None if it will follow after a disk read. The slots' holders are checked

@@ -46,7 +46,7 @@ WATCH_S = 1.0  # a backfilling member watches writes this long: a client's defau
 
 
 class CopyState(StrEnum):
-    """What this process has of a slot."""
+    """Whether this process stores a copy of a hash slot now, did so earlier, or never has."""
 
     # Nothing that it has stored itself. Any entries come from the disk of an earlier process, and
     # `maintenance.restart` decides about those. So gaining the slot hides nothing.
@@ -61,14 +61,23 @@ class CopyState(StrEnum):
 
 
 class CopyEvent(StrEnum):
-    """What changes a copy. A slot is also gained, anew, after skipped maps that hide a gap."""
+    """An event that changes the state (`CopyState`) of this node's copy of a hash slot.
+
+    The GAINED events usually mean that a new tier map assigns the slot to this node. They also
+    occur for a slot that the node already stores, if it has skipped tier map versions during which
+    it may have missed writes. Its copy then starts from scratch.
+    """
 
     GAINED = auto()  # other holders may have entries, so a backfill is needed
-    GAINED_EMPTY = auto()  # as the owner, and no other holder has entries
+    # This node has become the owner, and no other node has entries of the slot.
+    GAINED_EMPTY = auto()
     GAINED_UNREPLICATED = auto()  # the same, in a cluster without replicas
     WRITES_MISSED = auto()  # the owner may have writes that no stream will bring here
-    OWNER_REPLACED = auto()  # by another replica, whose last writes may differ from ours
-    DIVERGED = auto()  # a divergent write was found here, or adopted from a replica
+    # Another replica has become the owner, and its last writes may differ from this node's.
+    OWNER_REPLACED = auto()
+    # A previous owner's write that had not reached all copies was found here, or taken from a
+    # replica.
+    DIVERGED = auto()
     RESUMED = auto()  # an earlier incarnation kept the slot
     RELEASED = auto()  # the map names other holders, or this node holds nothing any more
 
@@ -96,7 +105,10 @@ TRANSITIONS: Mapping[CopyEvent, Mapping[CopyState, CopyState]] = {
 
 
 def next_state(state: CopyState, event: CopyEvent) -> CopyState:
-    """Look up `TRANSITIONS`; `InvariantError` if the event is illegal in this state."""
+    """Return the state of a hash slot's local copy after an event, according to `TRANSITIONS`.
+
+    Raise `InvariantError` if the event cannot happen in this state.
+    """
     try:
         return TRANSITIONS[event][state]
     except KeyError:
@@ -104,10 +116,14 @@ def next_state(state: CopyState, event: CopyEvent) -> CopyState:
 
 
 class ReplicaState:
-    """The copies of slots that one process of ``node`` keeps.
+    """Tracks which hash slots this node owns or replicates, and which entries may be stale.
+
+    Each entry is stamped with the *epoch*, a local counter, in which it was stored. Raising a
+    slot's minimum epoch therefore hides all its older entries at once.
 
     - ``table``: by slot, its holders: the owner, and then the replicas.
-    - ``residents``: the same without guests (`visits`).
+    - ``residents``: like ``table``, but without the returning members that are temporary extra
+      replicas (see `visits`).
     - ``states``: by slot, its `CopyState`.
     - ``epoch``: the current epoch, which only rises.
     - ``min_epochs``: by slot, the epoch below which entries are invisible; NOBODYS if it is not
@@ -122,7 +138,8 @@ class ReplicaState:
         self._node = node
         self._token = token
         self._map = TierMap()
-        self.incarnation = ""  # of this process while it keeps anything
+        # This process's incarnation while it stores any hash slot; otherwise empty.
+        self.incarnation = ""
         self._signature: object = None
         self.table: Choices = ((),) * SLOTS
         self.residents: Choices = self.table
@@ -211,9 +228,10 @@ class ReplicaState:
         return True
 
     def _write_off_thinned(self, before: Choices) -> None:
-        """Record a loss in slots whose departed holder had rows for which this disk had no room.
+        """Record data loss where a departed node had values that did not fit on this node's disk.
 
-        Drained members are exempt, because a drain hands such rows over or reports them.
+        A drained member causes no such loss, because a drain hands those values over or reports
+        them. ``before`` lists the nodes that stored each hash slot under the previous tier map.
         """
         gone = {m.id for m in self._map.members if not m.serves and _keeps_disk(m)}
         slots = [
@@ -277,7 +295,7 @@ class ReplicaState:
     def _lost_slots(
         self, before: Choices, incarnations: set[str], has_gap: bool, copies: int
     ) -> list[int]:
-        """Return the slots in which this node lacks entries and no other holder has stayed.
+        """Return the hash slots that are incomplete here, and whose other copies are all gone.
 
         A slot that is new to this node is counted only if the node owns it. With ``replicas = 1``,
         losing the only copy is expected and not counted.
@@ -303,7 +321,7 @@ class ReplicaState:
         return lost
 
     def _drop_all(self, old: TierMap) -> bool:
-        """Release every slot, and return whether this process was a holder until now."""
+        """Stop storing all hash slots, and return whether this process stored any until now."""
         if not self.incarnation:
             return False
         self.incarnation = ""
@@ -315,9 +333,11 @@ class ReplicaState:
         return True
 
     def _compare(self, before: Choices, has_gap: bool, old: TierMap) -> None:
-        """Update this node's copy of each slot after a change of holders.
+        """Update this node's copy of each hash slot after the owners or replicas have changed.
 
-        An affected copy is released, starts from scratch, or has its deduplication window closed.
+        An affected copy is dropped, or starts from scratch. If another replica has merely become
+        the owner, the entries stay, but the writes seen so far no longer serve to recognize
+        retries.
 
         Args:
             before: Each slot's previous holders.
@@ -377,7 +397,7 @@ class ReplicaState:
     # --- transitions ----------------------------------------------------------------------------
 
     def _release(self, slot: int, old: TierMap) -> None:
-        """Stop keeping the slot: hide all its entries, and want no backfill for it."""
+        """Stop storing a hash slot: hide its local entries, and stop requesting missing ones."""
         if self.states[slot] in _KEPT_STATES:
             self.states[slot] = next_state(self.states[slot], CopyEvent.RELEASED)
             self.min_epochs[slot] = NOBODYS
@@ -394,13 +414,11 @@ class ReplicaState:
         self.since[slot] = self.epoch
 
     def _forget_writes(self, slot: int, event: CopyEvent) -> None:
-        """Apply the event to the slot, and stop judging retries by the writes seen so far.
+        """Apply an event to a hash slot, and stop using its past writes to deduplicate retries.
 
-        This closes the slot's deduplication window. Entries are not affected.
-
-        After the event, the copy may gain writes that this node never saw, or lose writes that it
-        saw. A retry that was judged by the earlier writes could be applied twice, or be
-        acknowledged although its write is gone.
+        The stored entries are not affected. But after the event, the copy may gain writes that this
+        node never saw, or lose writes that it saw. A retry that was judged by the earlier writes
+        could be applied twice, or be acknowledged although its write is gone.
         """
         self._enter_epoch(slot, event)
         self.dedup_window.begin(slot)
@@ -429,14 +447,17 @@ class ReplicaState:
     def was_never_complete(self, slot: int) -> bool:
         """Return whether this node has lacked entries of the slot ever since it gained the slot.
 
-        Such an owner may adopt even the divergent writes of a transaction (`replica_reads`).
+        If so, this node as the owner has no earlier values to mix with a transaction that had
+        reached only a replica. It may therefore take over that transaction's writes (see
+        `replica_reads`).
         """
         return slot in self._completeness.never_complete
 
     def note_time(self, now: float) -> None:
-        """Record when the current epoch and table of holders began, for decisions about retries.
+        """Record the time of a change of the epoch, or of the hash slots' owners and replicas.
 
-        Call this after either has changed.
+        Call this after every such change. The time later tells whether a retried write can have
+        been applied without this node seeing it.
         """
         self.dedup_window.use_table(self.table, now)
         if self.epoch > self._noted:
@@ -446,7 +467,7 @@ class ReplicaState:
                 self._began.popitem(last=False)
 
     def has_table_of(self, version: int) -> bool:
-        """Whether the map of this version is known to name the same holders as ours."""
+        """Return whether that tier map version surely has the same owners and replicas as ours."""
         return self.since_version <= version <= self._map.version
 
     def is_new(self, slots: Sequence[int], now: float) -> bool:
@@ -457,7 +478,11 @@ class ReplicaState:
         return any(now - self._began.get(self.since[slot], -math.inf) < NEW_S for slot in slots)
 
     def began_empty(self, slots: Sequence[int]) -> bool:
-        """Whether all these slots are KEPT_FROM_EMPTY, so that they hold no write unknown here."""
+        """Return whether all these hash slots started empty here, in a cluster without replicas.
+
+        Such slots contain only writes that this node has applied itself, so it can safely apply a
+        retried write of which it has no record.
+        """
         return all(self.states[slot] is CopyState.KEPT_FROM_EMPTY for slot in slots)
 
     # --- the writes of the owners ---------------------------------------------------------------
@@ -465,7 +490,8 @@ class ReplicaState:
     def backfilled(self, owner: str, slots: tuple[int, ...], ticket: int | None = None) -> None:
         """Mark slots as complete, because their owner has sent all its entries.
 
-        Slots of other owners are ignored, and so are those with a loss after ``ticket``.
+        Slots that ``owner`` does not own are ignored. So are slots that have lost entries again
+        since the copying was requested, which is the moment that ``ticket`` identifies.
         """
         owned = [slot for slot in slots if 0 <= slot < SLOTS and self.owner_of(slot) == owner]
         self._completeness.complete(owned, ticket)
@@ -498,14 +524,15 @@ def _keeps_disk(member: Member) -> bool:
 
 
 def _source(replicas: list[str], slot: int, owner: str, old: TierMap) -> str:
-    """Choose the one replica that keeps its copy of a slot when the new owner was not a holder.
+    """Choose which replica keeps its copy of a hash slot whose new owner had no copy.
 
-    The replicas may differ, so all others start from scratch. ``owner`` is the lost owner.
+    The replicas may differ in the last writes of the previous owner, ``owner``, so all others start
+    from scratch. The choice avoids the following replicas, the worst first:
 
-    Replicas that were out of sync or catching up, with that owner or with one before it on the
-    slot's list, come last, and those without a disk before them. Among the rest, those outside the
-    owner's failure domain come first: the others may be dead too, and not voted out yet. A guest is
-    chosen only if there is nobody else.
+    - Returning members that are only temporary extra replicas.
+    - Replicas that were out of sync or catching up, with that owner or an earlier choice of owner.
+    - Replicas whose disk does not count as a copy.
+    - Replicas in the previous owner's failure domain or on its machine, which may be dead too.
     """
     order = ring_of(old).preference(slot)
     owners = set(order[: order.index(owner) + 1])
@@ -528,7 +555,7 @@ def _may_differ(node: str, was: tuple[str, ...], owner: str) -> bool:
 
 
 class DeduplicationWindow:
-    """For each slot, since when this node has seen every visible write with its idempotency key.
+    """Tracks, for each hash slot, since when this node would recognize the retry of any write.
 
     ``since`` has that time, in monotonic seconds. A write first sent later either reached this node
     or was never visible to any client, so an unknown retry of it is safe to apply.
@@ -552,10 +579,11 @@ class DeduplicationWindow:
         self.written_at = -math.inf  # when a client's write last came in a stream
 
     def ready_at(self, agreed_at: float) -> float:
-        """Return when a backfilling member may take over its slots without making retries fail.
+        """Return when a syncing member may take over its hash slots without making retries fail.
 
-        That is ``agreed_at`` (see `SlotOwnership`). If clients are writing, the member must first
-        observe their writes for up to WATCH_S more.
+        The earliest time is ``agreed_at``, since which no previous owner can be serving. If clients
+        are writing, the member first observes the replicated writes for up to WATCH_S more, so that
+        it can recognize their retries.
         """
         # With few entries, a backfill is quicker than a slow call:
         # 1. The owner applies a SET, whose answer waits for a replica on a busy host.
@@ -584,9 +612,10 @@ class DeduplicationWindow:
         return all(began > max(self._sure_since[slot], self.since[slot]) for slot in slots)
 
     def begin(self, slot: int) -> None:
-        """Close the slot's window, because the copy may now hold writes that this node never saw.
+        """Record that this node can no longer recognize every retried write to a hash slot.
 
-        The next message from the slot's owner opens a new window.
+        The slot's copy may now contain writes that this node never saw. The next message from the
+        slot's owner starts a new period in which all writes are seen.
         """
         self.since[slot] = math.inf
         self._closed = None
@@ -597,6 +626,8 @@ class DeduplicationWindow:
         Shorten the windows of slots whose owner has changed, so that none covers more than one
         change of owner. Open the windows of this node's own slots, which need no message from
         another node.
+
+        A slot's window is the period during which this node has seen every write to the slot.
         """
         if table is not self._table:
             for slot, (was, kept_by) in enumerate(zip(self._table, table, strict=True)):
@@ -611,7 +642,10 @@ class DeduplicationWindow:
         self.message_from(self._node, now)
 
     def closed(self) -> dict[str, list[int]]:
-        """Return the kept slots whose windows are closed, by the owner who can open them."""
+        """Return the hash slots stored here whose writes may not all reach this node yet, by owner.
+
+        A message from the owner ends that uncertainty (see `message_from`).
+        """
         if self._closed is None:
             self._closed = {}
             for slot, kept_by in enumerate(self._table):
@@ -620,10 +654,10 @@ class DeduplicationWindow:
         return self._closed
 
     def message_from(self, owner: str, now: float) -> None:
-        """Open the closed windows of this owner's slots.
+        """Record that this node sees every write to this owner's hash slots from ``now`` on.
 
-        Its message must prove that the owner uses the same table of holders, and so sends this node
-        every write from now on.
+        Slots for which that was already known keep their earlier time. Call this only for a message
+        which proves that the owner agrees with this node on who the replicas are.
         """
         for slot in self.closed().pop(owner, ()):
             self.since[slot] = now

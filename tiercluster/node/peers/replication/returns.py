@@ -1,4 +1,4 @@
-"""Tells the other holders when entries have returned that backfills have passed over.
+"""Tells other nodes when entries that were unreadable during a resync can be fetched again.
 
     1. A and B hold x, and both disks are out. B has lost x, or C takes its place.
     2. The backfill waits for A's disk for a while, and then completes the slot without x.
@@ -30,9 +30,10 @@ AGAIN_S = 0.5  # between two attempts
 
 
 class Returns:
-    """Tells other holders when entries that a backfill had to skip are readable again.
+    """Tells other nodes when entries that could not be copied to them are readable again.
 
-    The slots come from `Completeness.passed_over`, once all tiers with entries are back in service.
+    The copying (backfill) skips entries in a failed tier, and notes their hash slots in
+    `Completeness.passed_over`. The notices go out once all tiers with entries are back in service.
     """
 
     def __init__(
@@ -48,7 +49,11 @@ class Returns:
         self._unanswered: list[tuple[int, ...]] = []  # the slots of each message under way
 
     def use_map(self) -> None:
-        """Count as lost the skipped, still unreadable entries of slots that have left this node."""
+        """Count as lost the entries that are stuck in a failed tier when their slot moves away.
+
+        These entries were skipped when the hash slot was copied to other nodes, and this node can
+        no longer pass them on.
+        """
         store = self._store
         slots = self._completeness.passed_over
         if not slots or not store.has_entries_out:
@@ -78,7 +83,7 @@ class Returns:
             self._tell(node, tuple(held), now)
 
     def has_told(self, slots: set[int]) -> bool:
-        """Return whether no notification about these slots is still unsent or unanswered."""
+        """Return whether all notices of recovered entries in these slots have been acknowledged."""
         return all(map(slots.isdisjoint, (self._untold, *self._unanswered)))
 
     @property

@@ -60,7 +60,8 @@ from .stream import (
 from .uncommitted_suffix import Change, UncommittedSuffix
 
 POLL_S = 0.005  # between two empty messages to a peer under pressure
-SETTLE_S = 0.1  # of silence; then an empty message tells both ends what is still unsettled
+# After this much idle time, an empty message updates both ends on what is replicated and on disk.
+SETTLE_S = 0.1
 # How much one replica may have and another lack. Above it, writes are shed.
 MAX_UNREPLICATED_BYTES = 64 * 2**20
 
@@ -72,7 +73,7 @@ _op = partial(tuple.__new__, Op)  # half the time of a named tuple's own constru
 
 
 class OwnedSlots:
-    """The part of the table of holders that concerns ``node`` as an owner.
+    """The hash slots that ``node`` owns, and the nodes that replicate them.
 
     - ``replicas``: by owned slot, its replicas.
     - ``peers``: the nodes that replicate any owned slot. Each needs a stream.
@@ -93,7 +94,7 @@ class OwnedSlots:
 
 
 class ReplicationSender:
-    """Sends this node's changes to its replicas, and holds answers until they have them (I4).
+    """Sends this node's writes to its replicas, and delays responses until they confirm (I4).
 
     - ``is_pressed``: some replica has reported that it is behind with storing entries.
     - ``uncommitted``: the changes that this node has, and another holder of their slot may lack.
@@ -137,7 +138,9 @@ class ReplicationSender:
         now: float,
         logs: Sequence[SlotHistory] = (),
     ) -> None:
-        """Apply a new map: give each replica a stream, and abandon answers about moved keys.
+        """Apply a new tier map: open and close replication streams to match the replicas.
+
+        Responses that wait for replication are failed if their keys now have another owner.
 
         Args:
             tier_map: The new map.
@@ -220,12 +223,12 @@ class ReplicationSender:
                     self._queue(op._replace(kind=_RESENT) if op.kind == _PUT else op)
 
     def unreplicated(self) -> list[Change]:
-        """Return the changes that another holder may lack, for a clean stop to save."""
+        """Return the changes that may not have reached every copy, to be saved at a clean stop."""
         self._keep_unconfirmed(set(self.owned.replicas))
         return self.uncommitted.changes()
 
     def inherit(self, incarnation: str, changes: Iterable[Change]) -> None:
-        """Load the changes that the previous incarnation's `unreplicated` returned.
+        """Load the changes that were not fully replicated when this node last stopped.
 
         Call this before any stream begins.
         """
@@ -236,7 +239,7 @@ class ReplicationSender:
             self.uncommitted.add(source, 1, ops, clear)
 
     def _keep_unconfirmed(self, lost: set[int]) -> None:
-        """Save the unconfirmed changes of the ``lost`` slots in the uncommitted suffix.
+        """Remember the changes that replicas have not confirmed in slots that this node gives up.
 
         The new owner may lack them, and this node may own the slots again.
         """
@@ -264,9 +267,9 @@ class ReplicationSender:
         self._mark_replicated(stream.abandon())
 
     def _give_up_moved(self, is_same_ring: bool) -> None:
-        """Abandon the waiting answers about keys that this node no longer owns.
+        """Fail the responses that wait for replication of keys that this node no longer owns.
 
-        If the ring has changed, also abandon answers that cover all keys, such as listings: they
+        If the hash ring has changed, also fail those that cover all keys, such as listings: they
         may miss keys that this node has gained.
         """
         owns = self.owned.has_all
@@ -275,7 +278,7 @@ class ReplicationSender:
         )
 
     def _forget_moved(self) -> None:
-        """Drop the queued changes of slots that have left this node, or the stream's replica.
+        """Drop queued changes of slots no longer owned here, or no longer kept by their recipient.
 
         Resent under the new map, such a change could overwrite a newer value. Messages keep their
         numbers, so the streams have no holes.
@@ -323,7 +326,7 @@ class ReplicationSender:
             self._answers.watches[id(entries)] = entries
 
     def unwatch(self, entries: ReplicaEntries) -> None:
-        """End a `watch`: changed keys are no longer removed from ``entries``."""
+        """Stop tracking local writes to keys that were being read from replicas (see `watch`)."""
         self._answers.watches.pop(id(entries), None)
 
     def _strike(self, prefix: bytes) -> None:
@@ -364,16 +367,16 @@ class ReplicationSender:
 
     @property
     def durable(self) -> int:
-        """The last commit of this node's ledger."""
+        """The number of the last completed commit of this node's persistent store."""
         return self._ledger.durable
 
     @property
     def has_suspended(self) -> bool:
-        """Whether this node's ledger has rows that wait for a log of changes."""
+        """Whether this node has hidden persistent values until it learns which keys changed."""
         return bool(self._ledger.suspended)
 
     def unsettled(self, lagging: Container[str]) -> tuple[list[bytes], list[Clear]]:
-        """Return the changed keys and the prefix deletes that another holder may lack.
+        """Return the changed keys and prefix deletes that may not have reached every copy.
 
         Changes that a replica has applied but not committed to its ledger are included if answers
         wait for that commit, or if the replica is in ``lagging``.
@@ -395,12 +398,19 @@ class ReplicationSender:
         return keys, clears
 
     def knows_lag(self, node: str, slot: int) -> bool:
-        """Return whether this node knows all the slot's changes that a replica's disk lacks."""
+        """Return whether this owner knows all of a slot's changes that a replica has not persisted.
+
+        The result is False if the record of those changes has overflowed, or ``node`` does not
+        replicate the slot for this node.
+        """
         is_ours = self.owned.is_kept_by(node, slot)
         return is_ours and not self._streams[node].replica_lag.unknown_until
 
     def send_logs(self, logs: Sequence[SlotHistory]) -> None:
-        """Send change logs to their slots' replicas; delay answers about their keys meanwhile."""
+        """Send each replica the logs of the keys that changed while some member was away.
+
+        Responses to clients about those keys wait until the replica has confirmed the logs.
+        """
         for node, stream in self._streams.items():
             if theirs := [log for log in logs if self.owned.is_kept_by(node, log.slot)]:
                 stream.put_logs(theirs, self.now)
@@ -408,14 +418,15 @@ class ReplicationSender:
                 self._barriers.await_logs(stream, slots, self._position)
 
     def unpeered(self) -> set[int]:
-        """Return the slots whose change logs some replica has not confirmed yet.
+        """Return the hash slots whose log of changed keys some replica has not confirmed yet.
 
-        That replica may be about to restore rows, so its answers do not prove that a key is absent.
+        With that log the replica may restore values that it has hidden, so until then a miss there
+        does not prove that a key is absent.
         """
         return set[int]().union(*[barrier.slots for barrier in self._barriers.raised])
 
     def _note_lag(self, stream: Stream, reply: Confirmed, messages: list[Message]) -> None:
-        """Record which newly confirmed messages a replica has yet to commit to its ledger."""
+        """Record which newly confirmed messages a replica has yet to commit to its disk."""
         if reply.applied + len(stream.unconfirmed) < stream.seq:  # a later reply has overtaken it
             return
         lag = reply.lag
@@ -499,7 +510,10 @@ class ReplicationSender:
         self._queue(_op((_PUT, slot, key, version, flags, expires, value, idempotency_key)))
 
     def adopt(self, slot: int, key: bytes, found: Found) -> None:
-        """Replicate and log an earlier owner's write as a change of this node."""
+        """Replicate a previous owner's write, found on a replica, as if this node had made it.
+
+        The key is also added to the log of changes that is kept for absent members.
+        """
         self._change_log.note_keys((key,), (slot,))
         self.put(slot, key, *found[:4])
 
@@ -612,7 +626,7 @@ class ReplicationSender:
             self._streams[node].copied_in = self._streams[node].seq
 
     def has_copies_ahead(self, node: str) -> bool:
-        """Whether a write to this replica would now be queued behind copies of a backfill."""
+        """Return whether a new write to this replica would queue behind background copies."""
         stream = self._streams.get(node)
         return stream is not None and stream.copied_in > stream.seq - len(stream.unconfirmed)
 
@@ -648,9 +662,9 @@ class ReplicationSender:
         return max(stream.size, self._position - self._replicated)
 
     def epoch(self, node: str) -> int:
-        """Return the epoch of the current stream to the node, or 0 if there is none.
+        """Return the serial number of the replication stream to this node; 0 if there is none.
 
-        A backfill compares epochs to detect that its stream has ended.
+        Each new stream gets a higher number, by which a backfill detects that its stream has ended.
         """
         stream = self._streams.get(node)
         return stream.epoch if stream is not None else 0
@@ -708,9 +722,10 @@ class ReplicationSender:
     def _send(self, stream: Stream, message: Message, now: float) -> None:
         """Send one message or query to a replica.
 
-        It carries the time on the replica's clock, from which TTLs count. It also carries the
-        queued position, the fully replicated position and the lag of this node's ledger, by which
-        the replica trims its uncommitted suffix.
+        The message carries the time on the replica's clock, from which TTLs count. It also says how
+        much this node has queued, how much all replicas have confirmed, and what this node has
+        committed to disk. The replica can then forget the changes that it kept for resending after
+        a failover.
         """
         self.sent += 1
         sent_ms = self.contact.clock_ms(stream.node, now)

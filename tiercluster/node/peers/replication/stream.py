@@ -91,7 +91,10 @@ class Keep(NamedTuple):
 
 
 def keeps_in(message: Replicate, sent_at: float) -> Iterator[Keep]:
-    """Decode a message's `Keep`s, counting their TTLs from ``sent_at``."""
+    """Yield a message's lists of the entries on this replica's disk that are still current.
+
+    Their TTLs are converted to expiry times, counted from ``sent_at``.
+    """
     expiries = [NEVER if ttl is None else sent_at + ttl for ttl in message.kept_ttls]
     entries = list(zip(message.kept, expiries, strict=True))
     end = 0
@@ -152,15 +155,16 @@ class Message:
     def is_closed(self) -> bool:
         """Whether further changes need a new message.
 
-        A replica applies a prefix delete or a `Keep` after the message's changes, so a later change
-        in the same message would overtake it.
+        That is so if this message is full, or contains a prefix delete or a list of entries to
+        keep. A replica applies those after the message's changes, so a later change in the same
+        message would overtake them.
         """
         is_full = len(self.ops) >= MESSAGE_OPS or self.size >= MESSAGE_BYTES
         return is_full or self.clear is not None or bool(self.keeps)
 
 
 class Phase(Enum):
-    """The states of a `Stream`; see the diagram at the top."""
+    """Whether a replication stream is sending, asking the replica what arrived, or resending."""
 
     SENDING = auto()
     QUERYING = auto()
@@ -171,7 +175,9 @@ _SENDING = Phase.SENDING
 
 
 class Stream:
-    """The queue of unconfirmed messages to the incarnation ``to`` of one replica.
+    """The ordered queue of replication messages that one replica has not confirmed yet.
+
+    ``to`` is the replica's incarnation, so a replica that restarts gets a new stream.
 
     - ``seq``: the number of the newest message.
     - ``position``: the sender's count of queued bytes, as of its last flush.
@@ -179,7 +185,8 @@ class Stream:
     - ``copied_in``: the number of the newest message with copies of a backfill.
     - ``rests_until``: until when the replica has asked its backfill to pause, for its clients.
     - ``own_lag``, ``replica_lag``: what the ledgers at the two ends lack of the messages (`lag`).
-    - ``is_unsettled``: a message since the last poll has told the replica to remember some changes.
+    - ``is_unsettled``: since the last poll, the replica was sent changes that were not yet on all
+      replicas or on the owner's disk. It keeps them until a later message says that they are.
     """
 
     __slots__ = (
@@ -282,7 +289,7 @@ class Stream:
         self.size += cost
 
     def put_logs(self, logs: Sequence[SlotHistory], now: float) -> None:
-        """Queue these logs of changed keys. They get messages of their own, which they may fill."""
+        """Queue these logs of changed keys in messages of their own, because they can be large."""
         for at in range(0, len(logs), MESSAGE_LOGS):
             self.open = None
             self.message(now).logs = tuple(logs[at : at + MESSAGE_LOGS])
@@ -317,7 +324,10 @@ class Stream:
         return list(islice(self.unconfirmed, WINDOW))
 
     def due_query(self, now: float) -> Message | None:
-        """Return a query for the replica's progress if it has long been silent or has refused."""
+        """Return a message that asks the replica what it has received, or None if none is due.
+
+        One is due when confirmations are overdue, or after the replica has refused a message.
+        """
         if not self.unconfirmed or now < self._next_query_at():
             return None
         if self._phase is _SENDING:
@@ -448,7 +458,10 @@ class Stream:
 def _kept(
     keeps: Sequence[Keep], now: float
 ) -> tuple[tuple[int, ...], tuple[float | None, ...], tuple[int, ...]]:
-    """Encode `Keep`s for the wire; `keeps_in` decodes them."""
+    """Encode the lists of entries that a replica may keep, as versions, TTLs and hash ranges.
+
+    `keeps_in` decodes them.
+    """
     versions = tuple([version for keep in keeps for version in keep.expiries])
     expiries = tuple([expires for keep in keeps for expires in keep.expiries.values()])
     spans = [(slot, words[0], words[-1], len(entries)) for slot, words, entries in keeps]
@@ -463,7 +476,7 @@ def _ttls(expiries: tuple[float, ...], now: float) -> tuple[float | None, ...]:
 
 
 class HeldAnswer:
-    """An answer that waits for ``waits`` messages to be confirmed."""
+    """A response to a client that is delayed until ``waits`` more confirmations have arrived."""
 
     __slots__ = ("answer", "origin", "waits")
 
@@ -474,7 +487,7 @@ class HeldAnswer:
 
 
 class HeldAnswers:
-    """Which keys have unconfirmed changes, and which answers wait for them."""
+    """Tracks keys with unreplicated changes, and the client responses that wait for replicas."""
 
     def __init__(self, outbox: Outbox) -> None:
         self._dirty: dict[bytes, int] = {}  # by key: how many changes are unconfirmed
@@ -536,7 +549,10 @@ class HeldAnswers:
         self._held[held] = None
 
     def hold_also(self, concerns: Callable[[Origin], bool]) -> list[HeldAnswer]:
-        """Make the held answers to these requests wait for one more confirmation; return them."""
+        """Make the delayed responses that ``concerns`` selects wait for one more confirmation.
+
+        Return them, so that the caller can pass them to `count_confirmation` later.
+        """
         answers = [held for held in self._held if concerns(held.origin)]
         for held in answers:
             held.waits += 1
@@ -564,6 +580,6 @@ class HeldAnswers:
                 self._outbox.append(Release(held.origin, held.answer, is_good=False))
 
     def fail_all(self) -> None:
-        """Give up all answers and changes: their outcomes are unknown."""
+        """Fail all delayed responses with an unknown outcome, and forget unconfirmed changes."""
         self.give_up(lambda held: True)
         self._dirty.clear()

@@ -62,7 +62,7 @@ Change = tuple[str, tuple[Op, ...], Clear | None]  # from an incarnation; "": it
 
 
 class UncommittedSuffix:
-    """The recent changes that this node has, and another holder of their slot may lack.
+    """Keeps recent changes that may not have reached every replica, to resend after a failover.
 
     It keeps prefix deletes and the last change of each key. The owners limit its size
     (`sender.MAX_UNREPLICATED_BYTES`).
@@ -102,10 +102,9 @@ class UncommittedSuffix:
     def _after(self, op: Op) -> Op:
         """Return the change to remember for a key, given its remembered change and a new one.
 
-        A touch must not displace the value that it applies to, and an answer is kept without its
-        body.
-
-        Every value is remembered as a put: even a copy may stand for an unconfirmed write.
+        A change of expiry (a touch) is merged into the remembered value instead of replacing it.
+        The response to a transaction is kept without its body. Copied and resent values become
+        plain puts, because they too may carry a write that another replica lacks.
         """
         if op.kind == _TOUCH and op.key in self._ops:
             return self._ops[op.key][0]._replace(expires=op.expires)
@@ -114,9 +113,10 @@ class UncommittedSuffix:
         return op._replace(value=b"") if op.kind == _ANSWER else op
 
     def mark_replicated(self, source: str, position: int, durable: float = inf) -> None:
-        """Forget the changes that an owner sent up to ``position``, since all holders have them.
+        """Forget the changes that an owner sent up to ``position``, since all replicas have them.
 
-        Keep those that the owner's ledger, whose last commit is ``durable``, still lacks.
+        Keep those that the owner has not yet committed to its disk. ``durable`` is the number of
+        its last commit.
         """
         lagging = []
         changesets = self._changesets[source]
@@ -196,17 +196,18 @@ class UncommittedSuffix:
         ]
 
     def is_divergent(self, key: bytes | int) -> bool:
-        """Return whether the key's last change is from a previous owner, and the new may lack it.
+        """Return whether a key's last change is a previous owner's, which the new owner may lack.
 
         Given a slot number instead of a key, answer for the slot's last transaction.
         """
         return key in self._ops and self._ops[key][1] is None
 
     def slots_in_doubt(self, slots: Iterable[int]) -> set[int]:
-        """Return the slots in which adopting a single divergent write could split a transaction.
+        """Return the hash slots that may contain a transaction which the new owner never received.
 
-        These are the ``slots`` in which several divergent writes may belong to one transaction, and
-        all torn slots (see `tear`).
+        Taking over a single write from such a slot could expose half of the transaction. The result
+        has those ``slots`` in which several writes may belong to it, and all slots that `tear` has
+        marked.
         """
         marked = set(filter(self.is_divergent, slots))
         divergent_writes = (
@@ -218,18 +219,19 @@ class UncommittedSuffix:
     def tear(self, source: str, ops: Iterable[Op]) -> None:
         """Mark the slots that may now mix a previous owner's transaction with the new one's values.
 
-        Such a mixture must never be served.
-
-        Each slot in doubt (`slots_in_doubt`) that the owner ``source`` changes with ``ops`` becomes
-        torn. A put that only repeats a remembered one does not count.
+        Such a *torn* hash slot must never be served. A slot becomes torn when the new owner,
+        ``source``, changes it with ``ops`` while it may contain a transaction that this owner never
+        received (`slots_in_doubt`). A put that only repeats a remembered one does not count.
         """
         slots = {op.slot for op in ops if not self._has(op)}
         self._torn |= dict.fromkeys(slots & self.slots_in_doubt(slots), source)
 
     def slots_left_torn(self, source_of: Callable[[int], str]) -> set[int]:
-        """Return the torn slots whose owner has gone before its backfill could repair them.
+        """Return the hash slots in which a departed owner has partly overwritten a transaction.
 
-        They may hold half of a transaction, so the caller must remove their divergent writes.
+        That owner never received the transaction, and left before it had resynchronized this
+        replica. The caller must delete the transaction's remaining writes, so that half of it is
+        never served.
         """
         return {slot for slot, source in self._torn.items() if source != source_of(slot)}
 
@@ -244,7 +246,10 @@ class UncommittedSuffix:
         return {op.slot for op, changeset in self._ops.values() if not changeset}
 
     def pop_divergent_writes(self, slots: Container[int]) -> list[Op]:
-        """Remove and return the divergent writes in these slots, which are then no longer torn."""
+        """Remove and return previous owners' writes in these slots that the new owner may lack.
+
+        Also clear the marks that `tear` has set on the slots.
+        """
         self._torn = {slot: source for slot, source in self._torn.items() if slot not in slots}
         keys = [
             key for key, (op, changeset) in self._ops.items() if not changeset and op.slot in slots

@@ -1,4 +1,4 @@
-"""A member that has returned visits the slots that have moved meanwhile, to bring its rows there.
+"""Lets a returning member pass its persistent values to the nodes that took over its hash slots.
 
     suspended while the member is away --it serves, but does not hold the slot--> Visit in the map
     a guest --the holders have fetched what it has restored--> Visit without that slot
@@ -41,7 +41,8 @@ class Visits:
     chooses the slots to visit, and answers the guests of this node's own slots.
 
     Attributes:
-        brought: The slots whose rows have outlasted an absence, and may be lacking elsewhere.
+        brought: The hash slots whose persistent values this node has kept through an absence, and
+            which other nodes may lack.
     """
 
     def __init__(
@@ -62,21 +63,28 @@ class Visits:
         self._peers = peers
         self._gives_up = gives_up
         self.brought: set[int] = set()
-        self._owners: dict[int, str] = {}  # of the slots that are being visited
-        self._questions: _Questions | None = None  # that are left; None until the holders are told
+        # The owner of each slot of which this node is a temporary replica.
+        self._owners: dict[int, str] = {}
+        # The questions still to ask; None until the other nodes have been told of the restored
+        # values.
+        self._questions: _Questions | None = None
         self._is_asking = False
         self._ask_at = 0.0
 
     @property
     def wanted(self) -> tuple[int, ...]:
-        """The slots in which this node wants to be a guest."""
+        """The hash slots that this node wants to join as a temporary extra replica.
+
+        They moved away while this node was absent, and their new nodes may lack values on this
+        disk.
+        """
         residents = self._state.residents
         return tuple(sorted(s for s in self.brought if self._view.node not in residents[s]))
 
     def use_holders(self) -> None:
-        """Restart the questions to the visited slots' holders, after the holders have changed.
+        """Start asking anew who has fetched our values, because owners or replicas have changed.
 
-        A new owner may not have been told of the restored rows.
+        A new owner may not have been told of the values that this node has restored from its disk.
         """
         completeness = self._store.completeness
         before = self._owners
@@ -88,7 +96,10 @@ class Visits:
                 completeness.passed_over.add(slot)
 
     def tick(self, now: float) -> None:
-        """Ask the next holder if it has fetched this node's rows; end the visit if all have."""
+        """Ask the next node whether it has fetched the values that this node returned with.
+
+        Once all have, this node stops being a temporary replica of those hash slots.
+        """
         if not self.brought:
             return
         store = self._store
@@ -109,10 +120,10 @@ class Visits:
             self._ask(self._questions, now)
 
     def _leave(self, slots: set[int]) -> None:
-        """End the visit to these slots, except where rows could not be restored.
+        """Stop being a temporary replica of these slots, unless values could not be restored there.
 
-        Only a backfill shows which of those rows are lost. So the guest requests one, and stays
-        until `losses` has counted them.
+        Only a resynchronization with the owner shows which of those values are lost. So this node
+        requests one, and stays until `losses` has counted them.
         """
         store = self._store
         refused = {slot for slot, rows in store.ledger.suspended.items() if rows.is_refused}
@@ -121,7 +132,7 @@ class Visits:
         self.brought -= slots - refused - uncounted
 
     def _questions_about(self, slots: set[int]) -> _Questions:
-        """Return a `HasFetched` question for each holder of these slots, in the order of asking.
+        """Build the queue of requests that ask each node whether it has fetched these slots.
 
         The owners come first, because they tell the replicas that there is more to fetch.
         """
