@@ -1,4 +1,4 @@
-"""The commands that change the tier map: absolute, conditional, idempotent.
+"""The commands that change the tier map, each of which is safe to deliver late or twice.
 
 Each carries a unique ``id``, its proposer ``by`` and the proposer's wall clock ``time`` (evidence,
 never input). A command that was applied before, or whose condition no longer holds, changes
@@ -59,16 +59,18 @@ class CommandHeader:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeJoined(CommandHeader):
-    """A node starts, restarts, or returns after it was marked DOWN.
+    """Reports that a node has started, restarted, or returned after it was marked DOWN.
 
-    Hot and warm get new generations. Cold keeps its generation only if ``disk_of`` was the last
-    incarnation to hold these keys: the stopped cluster awaits that disk, or that incarnation still
-    serves in the map. If that incarnation also belongs to the joining process, memory is intact
-    too, and all tiers keep their generations.
+    Each join has a new id, the ``incarnation``. The node's entries in memory are invalidated. Those
+    on its disk stay valid only if no other node has taken over their keys since the incarnation
+    ``disk_of``: the stopped cluster awaits that disk, or the map still shows that incarnation as
+    serving. If that incarnation also belongs to the joining process, the entries in memory stay
+    valid too.
 
     Attributes:
         expected: The node's incarnation in the map, or "" for none. The command is stale otherwise.
-        disk_of: The incarnation that closed the node's disk cleanly, or whose ledger it has.
+        disk_of: The incarnation that closed the node's disk cleanly, or that wrote the persistent
+            entries on it.
         has_crashed: The disk was not closed cleanly, so only its persistent entries are valid.
         complete_in: As in `NodeSaved`, for a process that has run on through a cluster stop.
         voters: The configured voters, if this node is one. The map adopts the first such list. From
@@ -111,10 +113,10 @@ class StopCluster(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AwaitDisks(CommandHeader):
-    """Records a cluster stop after the fact.
+    """Marks the cluster as stopped after the fact, so that its restart waits for the saved disks.
 
     A starting node proposes this when it finds that the last serving members exited without a
-    quorum. The command is stale if the ring has changed since version ``known``.
+    quorum. The command is ignored if keys may have changed owner since map version ``known``.
     """
 
     known: Count
@@ -174,8 +176,8 @@ class ReportUnreachable(CommandHeader):
     Attributes:
         by_incarnation: The reporter's incarnation, so that a report from before the reporter's
             restart does not count. "" skips the check.
-        lost: The silence has lasted several timeouts. Such reports count even beyond the guard's
-            limit.
+        lost: The silence has lasted several timeouts. Such reports count even if too many members
+            are out of service already.
         also: Further silent members, each judged separately.
     """
 
@@ -193,7 +195,7 @@ class ReportUnreachable(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReportReachable(CommandHeader):
-    """The grantor ``by`` withdraws its reports about ``node`` and the members in ``also``."""
+    """Withdraws the sender's reports that ``node`` and the members in ``also`` are unreachable."""
 
     node: NodeId
     incarnation: Id
@@ -248,7 +250,7 @@ class VoterReady(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OfferVote(CommandHeader):
-    """A stable member offers to vote at the address ``raft``, so that there are three voters.
+    """A member volunteers as a Raft voter, in a cluster that has fewer than three voters.
 
     If the member is next in line (`growth.py`), this begins a change as ChangeVoters does.
     """
@@ -282,7 +284,9 @@ class RecoverVoters(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ResolveSplitBrain(CommandHeader):
-    """Ends a split brain, by raising the map's version past both histories.
+    """Ends a split brain, in which two parts of a cluster have each continued the tier map.
+
+    The map's version is raised past both of these histories.
 
     Each side has missed the other's writes, so all members go DOWN and rejoin empty. The other
     history stems from another forced reconfiguration, or from the time before the voters' files
@@ -301,11 +305,11 @@ class ResolveSplitBrain(CommandHeader):
 class TierFailed(CommandHeader):
     """Reports that a node has stopped using one of its tiers, so that the tier is marked DOWN.
 
-    The command is stale under another ``generation``, and the guard may refuse it.
+    The command is ignored if the tier has been emptied since (its ``generation`` differs). It is
+    refused if too many tiers would be out of service, and the tier is then only flagged as suspect.
 
     If the reason begins with SLOW, the tier works, but much more slowly than its peers. Its node
-    keeps using it until this command takes effect, and if the guard refuses, the tier is not marked
-    as suspect.
+    keeps using it until this command takes effect, and a refusal does not flag it.
     """
 
     ref: TierRef
@@ -320,7 +324,7 @@ class TierFailed(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TierRecovering(CommandHeader):
-    """Reports that a failed tier has passed its first probe after the hold-down period."""
+    """Reports that a failed tier has passed its first health probe, and is being tested further."""
 
     ref: TierRef
     generation: Count
@@ -345,7 +349,8 @@ class TierRecovered(CommandHeader):
 class DiskReadOnly(CommandHeader):
     """Reports that the node's disk has become read-only, or accepts writes again.
 
-    The guard cannot refuse this command, but counts a read-only disk as out of service.
+    A read-only disk counts toward the limit on tiers that are out of service, but that limit never
+    causes this command to be refused.
     """
 
     node: NodeId
@@ -357,7 +362,7 @@ class DiskReadOnly(CommandHeader):
 class DiskUnplaced(CommandHeader):
     """Reports that the node's disk has stayed out of service, and no longer counts as a replica.
 
-    The next members on each preference list then store its copies. The guard may refuse this.
+    Other members then store its data. The command is refused if too few working disks remain.
     """
 
     node: NodeId
@@ -382,7 +387,7 @@ class Drain(CommandHeader):
     """An operator takes tiers of a node out of service, after their data has been moved.
 
     Attributes:
-        force: Bypass the guard.
+        force: Drain even if too many tiers would then be out of service.
         along: Further members to drain, such as the other shards of the machine. The command takes
             effect for all members or for none.
     """
@@ -407,7 +412,7 @@ class DrainStalled(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Drained(CommandHeader):
-    """The node has moved the entries that it could, and no longer reads from these tiers."""
+    """Reports that a drain is complete: the node has moved what it could off these tiers."""
 
     node: NodeId
     tiers: Tiers
@@ -419,8 +424,9 @@ class Drained(CommandHeader):
 class Restore(CommandHeader):
     """An operator puts tiers back into service, which ends a drain.
 
-    A drained tier gets a new generation, because its medium may have been replaced. Drained,
-    latched and DOWN tiers become RECOVERING and are probed again.
+    A drained tier's old entries are invalidated, because its disk may have been replaced. Drained
+    and failed tiers become RECOVERING and are probed again, even if they had failed so often that
+    probing had stopped.
 
     Attributes:
         along: Further members to restore. The command takes effect for all members or for none.
@@ -433,10 +439,10 @@ class Restore(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeBackfilled(CommandHeader):
-    """Reports that a joining or lagging node has received all its entries, or has timed out.
+    """Reports that a joining or lagging node has copied the entries it lacked, or has timed out.
 
-    This ends the node's backfill or catching up. The command is stale under another incarnation, or
-    if the node fell out of sync or the ring changed after version ``known``.
+    The node then counts as a full owner and replica. The command is ignored if the node has
+    rejoined, or if it missed writes or keys changed owner after map version ``known``.
     """
 
     node: NodeId
@@ -447,7 +453,7 @@ class NodeBackfilled(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rebalanced(CommandHeader):
-    """Ends a rebalance, so that the new ring places the keys.
+    """Ends a rebalance, so that keys are assigned to members by the new hash ring.
 
     As of version ``known``, all serving members have the entries that the new ring assigns to them,
     or the wait has timed out.
@@ -465,11 +471,12 @@ class HandedOver(CommandHeader):
     incarnation.
 
     Attributes:
-        known: The version in which all other serving members were fully synced.
+        known: The map version in which all other serving members had all their entries.
         stops: True if the node is stopping, False if it is being drained.
         along: Members of the same machine that leave in the same step for the same reason. Each
             slot must have a holder that stays.
-        keeping: Those of all these members whose disks keep last copies of costly values.
+        keeping: Those of the leaving members whose disks hold the only copy of some values that are
+            expensive to recompute.
     """
 
     node: NodeId
@@ -505,10 +512,10 @@ class ReplicaInSync(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Visit(CommandHeader):
-    """Sets the slots for which a returning node is a temporary extra replica (a "guest").
+    """Sets the hash slots of which a returning node is temporarily an extra replica (a "guest").
 
-    The node stays a guest until the slots' holders have the persistent values that it has brought
-    back from its absence.
+    These slots moved to other members while the node was away. The node stays a guest until those
+    members have fetched the persistent values that are still on its disk.
     """
 
     node: NodeId
@@ -539,7 +546,11 @@ class VoidLedger(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ValuesLost(CommandHeader):
-    """Reports that ``count`` more costly values have lost their last copy; only logs an event."""
+    """Reports that the cluster has lost the last copy of values that were worth keeping.
+
+    These are values that are expensive to recompute or often read. The command only adds an event
+    for operators to see.
+    """
 
     cause: Loss
     count: Count
@@ -555,7 +566,10 @@ class LimitNamespace(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Barrier(CommandHeader):
-    """Changes nothing. A proposer that has applied its barrier has applied all earlier commits."""
+    """A no-op command with which a node makes sure that its tier map is up to date.
+
+    Once the node has applied its own barrier, it has applied all commands committed before.
+    """
 
 
 Command = (

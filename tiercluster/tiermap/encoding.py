@@ -1,4 +1,4 @@
-"""Frames of the tier map: states, maps, events and deltas as canonical CBOR.
+"""Serializes tier maps, and their states, events and deltas, as canonical CBOR frames.
 
 A frame is one array ``[version, kind, fields...]``; equal values give equal frames. The fields and
 their limits are those of the class (`tiercluster.common.codec`).
@@ -77,7 +77,10 @@ def event_to_json(event: Event) -> dict[str, object]:
 
 
 def build_frame(kind: str, value: object, max_bytes: int) -> bytes:
-    """Build a frame. Runs the decoder's checks too, so that no unreadable frame enters the log."""
+    """Serialize a dataclass as a CBOR array of the format version, ``kind``, and its fields.
+
+    The decoder's checks run here too, so that nothing unreadable enters the consensus log.
+    """
     fields = to_plain(value)
     from_plain(type(value), fields)  # for its checks
     frame = dumps([VERSION, kind, *fields])

@@ -84,7 +84,7 @@ class Content:
 
 
 class MapLog:
-    """One node's view of the log, and the state derived from it."""
+    """One node's access to the log of tier map commands in etcd, and the resulting state."""
 
     def __init__(self, name: str, node: str, call: Call) -> None:
         self._state_key = f"{name}/state"
@@ -143,7 +143,10 @@ class MapLog:
     # --- reading --------------------------------------------------------------------------------
 
     def _read_all(self) -> list[MapState]:
-        """Read everything: on the first call, and whenever the snapshot has changed."""
+        """Rebuild the state from etcd's snapshot and whole command log, and return the new states.
+
+        This happens on the first read, and whenever the snapshot has changed.
+        """
         found = self._fetch(since=0)
         if not found.snapshot_at and not self._snapshot_at:
             self._write_snapshot(MapState(), [])  # if several nodes start at once, one succeeds
@@ -169,7 +172,7 @@ class MapLog:
         return _last_of_each_version(states)
 
     def _fetch(self, since: int) -> Content:
-        """Read the log from this revision on; 0 also reads the snapshot."""
+        """Read the command log in etcd from revision ``since``; 0 also reads the snapshot."""
         state = {"key": b64(self._state_key), "keys_only": since > 0}
         log = {
             "key": b64(self._log),
@@ -231,7 +234,9 @@ class EtcdDriver:
         self._barriers.append((token, requested_at + BARRIER_S))
 
     def exchange(self, entry_id: str, frames: list[bytes]) -> list[ConsensusEvent[MapState]]:
-        """Append the encoded commands to the log, and then read the new entries.
+        """Append the encoded commands to the command log in etcd, and then read its new entries.
+
+        A barrier is a request to be told once this node has applied everything committed before it.
 
         Returns:
             An event for each new state, followed by an event for each completed barrier.
@@ -322,7 +327,7 @@ def _content(answer: dict[str, Any]) -> Content:
 
 
 def _entry(pair: dict[str, Any]) -> EtcdEntry:
-    """Decode a log entry. Every node treats a malformed value as having no frames."""
+    """Decode an etcd key-value pair as a log entry. A malformed value yields no commands."""
     try:
         frames = tuple(b64decode(f, validate=True) for f in b64decode(pair["value"]).split(b"\n"))
     except (ValueError, KeyError):

@@ -1,4 +1,4 @@
-"""Which members the autopilot may make voters, until there are three. Pure.
+"""Chooses the members to promote automatically to Raft voters, until there are three.
 
 `node/control/autopilot.py` proposes the steps, and `machine/voters.py` applies them.
 """
@@ -16,6 +16,8 @@ def candidates(tier_map: TierMap) -> list[Member]:
 
     The list is empty unless the candidates suffice to reach ENOUGH_VOTERS, all voters are UP, and
     the autopilot is on.
+
+    The autopilot automatically promotes members to Raft voters until there are three.
     """
     missing = ENOUGH_VOTERS - len(tier_map.raft_voters)
     if missing <= 0 or tier_map.autopilot.is_off or not _are_all_voters_up(tier_map):
@@ -34,7 +36,7 @@ def standby(tier_map: TierMap) -> Member | None:
 
 
 def next_in_line(tier_map: TierMap) -> list[Member]:
-    """Return the candidates that may offer their vote now, preferring zones without a voter."""
+    """Return the members that may be promoted to Raft voter now, preferring zones without one."""
     if tier_map.voter_change.since or tier_map.is_stopped:
         return []
     third = standby(tier_map)
@@ -48,7 +50,7 @@ def next_in_line(tier_map: TierMap) -> list[Member]:
 
 
 def unfinished_since(tier_map: TierMap) -> int:
-    """Return the version in which the autopilot began its unfinished change of voters, or 0.
+    """Return the map version at which an unfinished automatic change of voters began, or 0.
 
     Adding a second voter counts as unfinished until the third voter has been added.
     """
@@ -58,7 +60,7 @@ def unfinished_since(tier_map: TierMap) -> int:
 
 
 def is_stranded(tier_map: TierMap) -> bool:
-    """Return whether the autopilot has added a second voter, but lost the intended third."""
+    """Return whether a second voter was added automatically, but the intended third is gone."""
     is_leaving = tier_map.voter_change.node == tier_map.autopilot.second
     return bool(tier_map.autopilot.second) and not is_leaving and standby(tier_map) is None
 

@@ -277,7 +277,7 @@ class TierRecord:
     health: Health = Health.UP
     admin: AdminState = AdminState.IN
     generation: Count = 1
-    suspect: bool = False  # the tier is failing, but the guard refused to mark it DOWN
+    suspect: bool = False  # the tier is failing, but stays UP as too many others are out
     reason: Reason = ""
     by: Name = ""  # proposer of the last change
     since_version: Count = 0
@@ -291,7 +291,7 @@ class TierRecord:
 
     @property
     def is_forced(self) -> bool:
-        """Whether the tier is in a forced drain that still waits for other copies."""
+        """Whether the tier is in a forced drain, and still waits for others to copy its data."""
         return self.admin is AdminState.DRAINING and self.reason == FORCED
 
     @property
@@ -323,7 +323,10 @@ class TierRecord:
 
 
 def process_of(incarnation: str) -> str:
-    """Return the part of an incarnation that identifies the process: ``abc`` for ``abc#2``."""
+    """Return the part of an incarnation that identifies the process: ``abc`` for ``abc#2``.
+
+    An incarnation is one period of a node's membership; each restart or rejoin starts a new one.
+    """
     return incarnation.partition("#")[0]
 
 
@@ -359,7 +362,7 @@ class Member:
     state: NodeState = NodeState.UP
     incarnation: Name = ""  # unique for each start and each rejoin
     unreachable_by: NodeIds = ()  # grantors that report the member unreachable, sorted
-    lost_by: NodeIds = ()  # the subset that reports it ``lost``
+    lost_by: NodeIds = ()  # those of them that have not heard from it for several timeouts
     reason: Reason = ""  # why the state or the incarnation last changed
     since_version: Count = 0  # the version of that change
     tiers: TierRecords = tuple(TierRecord(t) for t in TIERS)
@@ -375,12 +378,12 @@ class Member:
     disk_of: Name = ""  # the incarnation whose closed disk is still valid (`ClusterStop`)
     grants_leases: bool = False  # on etcd: it is one of `TierMap.grantors`
     emptied_in: Count = 0  # the last version in which its earlier entries became invalid
-    has_crashed: bool = False  # the disk of ``disk_of`` has only its ledger
+    has_crashed: bool = False  # it did not stop cleanly, so only its persistent entries are valid
     ledger_void_until: Count = 0  # the last version under which its ledger may have missed changes
-    unplaced_in: Count = 0  # the version in which its disk left the placement; 0: it is placed
+    unplaced_in: Count = 0  # the version since which its disk is no replica; 0 if it is one
     whole_in: Count = 0  # the resumption at which it had all entries while others had crashed
     declines_vote: bool = False  # the autopilot must not make it a voter (`start --no-vote`)
-    visits: Slots = ()  # the slots that it replicates as a guest (`Visit`)
+    visits: Slots = ()  # the hash slots of which it is temporarily an extra replica (`Visit`)
     keeps_last_copies: bool = False  # its stop left costly values that others had no room for
 
     def tier(self, tier: Tier) -> TierRecord:
@@ -388,7 +391,11 @@ class Member:
 
     @property
     def process(self) -> str:
-        """The process that joined: its incarnations are ``process#1``, ``process#2``, ..."""
+        """The id of the operating system process with which the member has joined.
+
+        Each join of that process has its own incarnation id: ``process#1``, ``process#2``, and so
+        on.
+        """
         return process_of(self.incarnation)
 
     @property
@@ -416,20 +423,20 @@ class Member:
 
     @property
     def changed_in(self) -> int:
-        """The last map version that changed this member in a way that affects its entries.
+        """The last tier map version that changed this member in a way that affects its entries.
 
-        That is a change of its incarnation, `NodeState` or tiers, or marking it out of sync or
-        unplaced.
+        Such changes are a rejoin, a new `NodeState`, a change of a tier, being marked as having
+        missed writes, and its disk ceasing to count as a replica.
         """
         marked_in = max(self.out_of_sync_version, self.unplaced_in)
         return max(self.since_version, marked_in, *(t.since_version for t in self.tiers))
 
     @property
     def is_placed(self) -> bool:
-        """Whether the member counts toward the number of copies of the slots that it holds.
+        """Whether the member's disk counts as one of the replicas of the keys that it holds.
 
-        If not, the member keeps its slots, and the next members on their preference lists stand in
-        for its disk.
+        A failed or drained disk stops counting. The member then keeps its keys, but other members
+        store additional copies of them.
         """
         return not self.unplaced_in
 
@@ -454,7 +461,7 @@ class Member:
 
     @property
     def is_going(self) -> bool:
-        """Whether the member holds entries only in draining tiers.
+        """Whether the member still holds entries, but all its working tiers are being drained.
 
         Unlike `is_leaving`, this ignores a request to stop, and may be true during a backfill.
         """
@@ -462,7 +469,7 @@ class Member:
 
     @property
     def is_leaving(self) -> bool:
-        """Whether the member is stopping or being drained, and serves only until its handover."""
+        """Whether the member is stopping or draining, and serves until others have its data."""
         return self.lifecycle is MemberState.LEAVING
 
     @property
@@ -477,12 +484,15 @@ class Member:
 
     @property
     def may_visit(self) -> bool:
-        """Whether the member may be an extra replica: it serves, and is in sync with all owners."""
+        """Whether the member may temporarily be an extra replica of other members' hash slots.
+
+        It must be serving, and no owner may have reported that its writes do not reach the member.
+        """
         return self.serves and not self.out_of_sync
 
     @property
     def is_backfilling(self) -> bool:
-        """Whether the member's lifecycle state is BACKFILLING.
+        """Whether the member is running but still copying its entries, and so owns no keys yet.
 
         The stored flag alone does not tell, because a cluster stop preserves the flag of a member
         that is DOWN.
@@ -498,10 +508,10 @@ def has_working_disk(member: Member) -> bool:
 
 
 def relied_on(members: Sequence[Member]) -> Sequence[Member]:
-    """Select the members that must be fully synced before maintenance may rely on their copies.
+    """Select the members that must have all their entries before maintenance may go ahead.
 
-    An unplaced member (one whose disk is out) may never become fully synced, and its stand-ins have
-    its entries. So unplaced members are returned only if no placed member is left.
+    A member whose disk is out of service may never get all its entries, and other members store
+    them instead. So such members are left out, unless no other member remains.
     """
     return [m for m in members if m.is_placed] or members
 
@@ -517,7 +527,7 @@ Members = Annotated[tuple[Member, ...], Size(MAX_MEMBERS), _check_order]
 
 
 def places_of(members: Sequence[Member]) -> Places:
-    """Describe the members as the input of a ring: id, weight, zone number and host number.
+    """Describe the members as input for the hash ring: id, weight, zone number and host number.
 
     Zones and hosts are numbered because placement depends only on which members share one; renaming
     a machine therefore moves no key. A host without a zone counts as its own zone. All numbers are
@@ -546,7 +556,7 @@ def _numbers(names: list[str]) -> list[int]:
 
 
 def are_strangers(founded: str, other: str) -> bool:
-    """Return whether two values of `TierMap.founded` belong to different clusters.
+    """Return whether two founding ids (`TierMap.founded`) belong to different clusters.
 
     An empty value, from a map that no node has joined, matches every cluster.
     """
@@ -554,7 +564,7 @@ def are_strangers(founded: str, other: str) -> bool:
 
 
 def half_of(grantors: int) -> int:
-    """Return the smallest number of grantors that overlaps every majority."""
+    """Return half of this many nodes, rounded up: the fewest that overlap every majority."""
     return (grantors + 1) // 2
 
 
@@ -587,7 +597,7 @@ NO_CHANGE = VoterChange()
 
 @dataclass(frozen=True, slots=True)
 class AutopilotState:
-    """How far the cluster has come on its way to three voters (`growth.py`).
+    """The progress of automatically promoting members until there are three Raft voters.
 
     Attributes:
         is_off: An operator has taken or refused a vote, or recovered the voters.
@@ -616,7 +626,7 @@ class Saved:
 
 @dataclass(frozen=True, slots=True)
 class ClusterStop:
-    """A stop of the entire cluster, during which no member serves and no slot changes holders.
+    """A stop of the entire cluster, during which no member serves and no hash slot changes holders.
 
     All fields are empty while the cluster runs.
 
@@ -651,6 +661,8 @@ class History:
 
     A forced reconfiguration cannot stop the lost voters from continuing their log, so one cluster
     may have several histories with overlapping versions. The fields are those of `TierMap`.
+
+    A forced reconfiguration replaces lost Raft voters without a quorum.
     """
 
     recovered_in: int
@@ -658,11 +670,11 @@ class History:
     version: int
 
     def gives_way_to(self, other: History) -> bool:
-        """Return whether the ``other`` history supersedes this one.
+        """Return whether the ``other`` line of tier maps supersedes this one.
 
-        That is so if a forced reconfiguration took ``other`` past all versions of this history, so
-        that nodes and clients accept its maps as newer. The maps that led up to that
-        reconfiguration always give way.
+        That is so if a forced replacement of lost voters raised the version of ``other`` past all
+        versions of this line, so that nodes and clients accept its maps as newer. The maps that led
+        up to that replacement are always superseded.
         """
         return (
             other.recovered_in > self.version
@@ -670,9 +682,10 @@ class History:
         )
 
     def must_resolve_split_brain(self, other: History) -> bool:
-        """Return whether the two histories form a split brain that this side must resolve.
+        """Return whether two lines of tier maps form a split brain that this side must resolve.
 
-        The side with the later forced reconfiguration does so, by proposing ResolveSplitBrain.
+        The side that has more recently replaced its voters by force does so, by proposing
+        ResolveSplitBrain.
         """
         is_later = (self.recovered_in, self.recovery) > (other.recovered_in, other.recovery)
         return is_later and not other.gives_way_to(self)
@@ -698,7 +711,7 @@ class _CachedProperty(Generic[T]):
 
 @dataclass(frozen=True)  # no slots, for `_CachedProperty`
 class TierMap:
-    """The state that the cluster has agreed on, at one version.
+    """The cluster's agreed record of its members, their storage tiers, and who holds which keys.
 
     docs/protocol.md compares the version stamps.
 
@@ -708,23 +721,25 @@ class TierMap:
         ring_version: The last version that changed who may own keys: the ring, the serving members
             or their incarnations.
         members: All members, including LEFT ones, sorted by id.
-        max_unavailable: The guard's limit. Set by the first node that joined, so that all members
-            use the same value.
+        max_unavailable: The fraction of the tiers of one kind that may be out of service at once.
+            Set by the first node that joined, so that all members use the same value.
         founded: The incarnation of that first node. Distinguishes clusters of the same name, such
             as one that was wiped and set up again.
         replicas: How many nodes should hold each entry. Also set by the first node; 0 before.
         old_ring: The ring that still places keys during a rebalance; empty otherwise.
         voters_since: The version that set the current voters; 0 for the configured voters.
         first_voters: The configured voters, until the voters are changed.
-        recovered_in: The version of the last forced reconfiguration, at least
-            FORCED_RECONFIGURATION_GAP above its predecessor.
+        recovered_in: The version in which lost voters were last replaced by a forced
+            reconfiguration, at least FORCED_RECONFIGURATION_GAP above its predecessor.
         recovery: The id of the command that made that reconfiguration.
         displaced_in: The last version that may have taken a slot from a member that kept serving,
             other than by marking that member out of sync.
         has_ledgers: Whether any member has had a persistent entry.
         taken_in: The last version that may have given a serving owner's slot to another member.
-        returned_after: The last such version after which a slot may have come back to that owner.
-        holders_version: The last version of a running cluster that may have changed any holders.
+        returned_after: The value of ``taken_in`` at the last change that may have given a serving
+            member a hash slot, which may be one that it had lost.
+        holders_version: The last version of a running cluster that may have changed the owner or
+            the replicas of any hash slot.
         previous_holders_version: The last such version before that one.
         quotas: The namespaces that have a limit, each with its bytes. Only members get them.
         hash_secret: Keys the hashes in every index. Set by the first node; only members get it.
@@ -775,7 +790,7 @@ class TierMap:
 
     @property
     def awaited(self) -> tuple[str, ...]:
-        """The members of a stopped cluster whose disks are valid, and that are not back."""
+        """The ids of the members with valid saved disks for which a stopped cluster still waits."""
         members = self.members if self.is_stopped else ()
         return tuple([m.id for m in members if m.disk_of and not self.is_back(m)])
 
@@ -804,10 +819,10 @@ class TierMap:
 
     @_CachedProperty
     def is_replicating(self) -> bool:
-        """Return whether any slot may have replicas now.
+        """Return whether any hash slot may have replicas now.
 
         Even with one copy of each entry, a slot that is about to move is replicated to its next
-        owners, and an unplaced member has stand-ins.
+        owners, and other members store the data of a member whose disk is out of service.
         """
         is_moving = bool(self.old_ring) or any(
             m.lifecycle in (MemberState.BACKFILLING, MemberState.LEAVING) for m in self.members
@@ -875,10 +890,10 @@ class TierMap:
 
     @_CachedProperty
     def new_ring(self) -> Places:
-        """Return the ring that places keys once any rebalance has finished.
+        """Return the hash ring that assigns keys to members once any rebalance has finished.
 
-        It has the members that have not LEFT, with their weights and, if there are copies to
-        spread, their failure domains.
+        It lists the members that have not been removed, with their weights and, if there are
+        replicas to spread, their zones and hosts.
         """
         return (places_of if self.copies > 1 else _without_domains)(self.present)
 
@@ -889,7 +904,7 @@ class TierMap:
 
     @_CachedProperty
     def roles(self) -> object:
-        """Return a comparable value of all inputs that decide which members hold each slot.
+        """Return a comparable value of all inputs that decide which members hold each hash slot.
 
         Most map versions leave this value unchanged.
         """
@@ -901,7 +916,7 @@ class TierMap:
 
     @property
     def holders_signature(self) -> object:
-        """A comparable value that changes when `roles` does, or when a member restarts."""
+        """A value that differs between maps if keys may have moved, or a member has restarted."""
         return self.roles, tuple(member.incarnation for member in self.present)
 
     @property
@@ -926,9 +941,10 @@ class TierMap:
         )
 
     def started_as(self) -> dict[str, str]:
-        """Map each member's id to the id that was given to `start`, which all shards share.
+        """Map each member's id to the id of the node whose shard it is, such as ``n1.3`` to ``n1``.
 
-        An id such as 10.0.0.2 is taken for a shard only if 10.0.0 is a member on the same host.
+        `tiercluster start --shards` runs several members under one node id. An id such as 10.0.0.2
+        is taken for a shard only if 10.0.0 is a member on the same host.
         """
         hosts = {m.id: m.host for m in self.members}
         return {
@@ -937,7 +953,7 @@ class TierMap:
         }
 
     def leaves_slots_with(self, node: str, earlier: TierMap) -> bool:
-        """Return whether ``node`` kept its slots in every map from ``earlier`` to this one.
+        """Return whether ``node`` kept its hash slots in every map from ``earlier`` to this one.
 
         If so, the node missed no acknowledged write. The caller must also check
         `Member.emptied_in`.
@@ -952,7 +968,9 @@ class TierMap:
         )
 
     def voids_ledger(self, node: str, earlier: TierMap) -> bool:
-        """Return whether a node's ledger of persistent entries may lack an acknowledged change.
+        """Return whether a node's database of persistent entries may lack an acknowledged write.
+
+        That database, the ledger, must then not be trusted after a restart.
 
         Args:
             node: The node's id. Only the slots that it owns in both maps are considered.
@@ -969,9 +987,10 @@ class TierMap:
         return not (is_same_disk and self.returned_after <= earlier.version)
 
     def releases_ledger(self, node: str, earlier: TierMap) -> bool:
-        """Return whether this map rules out that a node's ledger is trusted after a crash.
+        """Return whether this map ensures that a node's ledger would be ignored after a crash.
 
-        If so, writes can be acknowledged without waiting for that ledger.
+        The ledger is a node's on-disk database of persistent entries. If it would be ignored
+        anyway, writes can be acknowledged without waiting for them to reach it.
 
         Args:
             node: The node's id.
@@ -1030,7 +1049,7 @@ class Event:
 
 
 class Loss(StrEnum):
-    """How costly or much-read values have lost their last copy."""
+    """Why the last copy of values that are expensive to recompute, or often read, was lost."""
 
     DAMAGED = "damaged"
     GIVEN_UP = "given_up"
@@ -1046,7 +1065,7 @@ class OutcomeCode(StrEnum):
     DONE = "done"  # applied, the map changed
     NOOP = "noop"  # already in that state
     STALE = "stale"  # its condition no longer holds; nothing changed
-    REFUSED = "refused"  # by the guard
+    REFUSED = "refused"  # a rule forbids it, such as the limit on tiers out of service
     UNKNOWN = "unknown"  # no such node or tier
 
 

@@ -43,7 +43,7 @@ class Admitted:
         )
 
     def may_write(self, application: int, key: bytes) -> bool:
-        """Whether an application of this name may write the encoded key."""
+        """Return whether the reloaded credentials let this application write the cache key."""
         rights = self._rights.get(application)
         return application == TRUSTED or (rights is not None and _allow(rights, Right.WRITE, key))
 

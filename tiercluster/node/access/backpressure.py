@@ -1,4 +1,4 @@
-"""The limits on what a client may cost this node: memory, and time in the shard's turn.
+"""Limits how much of this node's memory and event loop time a client may use.
 
 Pure: the ports in `node/workers` report sizes and times, and hang up on the connections that they
 are told to.
@@ -50,7 +50,7 @@ class TimeSlice:
         self._until = self._clock() + PORT_TURN_S
 
     def has_time(self) -> bool:
-        """Whether more work may begin."""
+        """Return whether the port has time left in this iteration of the event loop."""
         return self._clock() < self._until
 
 
@@ -377,7 +377,11 @@ class Strangers(Generic[C]):
         return reads <= MAX_STRANGER_READS or self._is_only_way
 
     def spend(self, seconds: float, now: float) -> None:
-        """Charge one step to the time budget. Unused budget is saved, up to one turn's worth."""
+        """Charge time spent on an unauthenticated connection, which postpones serving the next.
+
+        Such connections get a fixed fraction of the thread's time. At most PORT_TURN_S of unused
+        time is saved up.
+        """
         share = ONLY_WAY_SHARE if self._is_only_way else STRANGER_SHARE
         self.due = max(self.due, now - PORT_TURN_S / share) + max(seconds, MIN_STEP_S) / share
 
@@ -413,6 +417,8 @@ class Receipt(Protocol):
 @dataclass(slots=True)
 class _Answers:
     """The answers that ZeroMQ has queued for one connection.
+
+    A receipt is a ZeroMQ message tracker, which tells when an answer has left the send queue.
 
     Attributes:
         progress_at: When a receipt was last found done.
@@ -461,7 +467,11 @@ class UnreadAnswers:
         return size < RECEIPT_BYTES or self._is_within(identity, MAX_UNREAD_ANSWER_BYTES)
 
     def _is_within(self, identity: bytes, limit: int) -> bool:
-        """Whether the connection's application is within its share of this limit."""
+        """Return whether this connection's application may have more answers queued for sending.
+
+        All applications share ``limit`` bytes, and each must leave some of that free for the
+        others.
+        """
         return may_take(self._held, self._application_of(identity), limit, 0)
 
     def needs_receipt(self, identity: bytes, size: int) -> bool:
@@ -482,14 +492,18 @@ class UnreadAnswers:
             self._uncounted = {client: self._uncounted.get(client, 0) for client in known}
 
     def is_clogged(self, identity: bytes) -> bool:
-        """Whether this connection's reads must wait, as of the last `recount`."""
+        """Return whether to delay a client's read requests because too many answers are unsent.
+
+        The backlog of the connection and that of its whole application both count, as of the last
+        `recount`.
+        """
         queue = self._queues.get(identity)
         return not self._is_within(identity, CROWDED_BYTES) or (
             queue is not None and queue.size_bytes > CLOGGED_BYTES
         )
 
     def recount(self, now: float) -> None:
-        """Forget the answers that have left, and hang up on clients that do not read."""
+        """Stop counting answers that ZeroMQ has sent, and disconnect clients that do not read."""
         crowded = [
             application
             for application in self._held
@@ -533,7 +547,7 @@ class _Requests:
 
 
 class UnreadRequests:
-    """The bytes that ZeroMQ has received, and the shard has not read yet.
+    """Estimates and limits the bytes of requests that wait in ZeroMQ's receive queues.
 
     ZeroMQ cannot be told to stop reading, and its queue must be long (`workers/peer_links.py`). But
     the system says how much a connection has ``received``, and a connection can be closed.
@@ -562,7 +576,7 @@ class UnreadRequests:
         self._read[descriptor] += sum(map(len, frames)) + FRAME_BYTES * len(frames)
 
     def recount(self, now: float) -> list[bytes]:
-        """Update the estimates of the next few connections, and of those with a growing backlog.
+        """Re-estimate the unread request bytes of the next few connections, and of growing ones.
 
         Once all connections have been counted, MAX_UNREAD_REQUEST_BYTES is enforced.
 
@@ -583,7 +597,7 @@ class UnreadRequests:
         return [self._identities[fd] for fd in self._growing if fd in self._identities]
 
     def _count(self, descriptor: int, now: float) -> bool:
-        """Update one connection's estimate, and return whether its backlog is growing.
+        """Re-estimate one connection's unread request bytes, and return whether they are growing.
 
         A backlog that small requests and heartbeats can explain does not count.
         """

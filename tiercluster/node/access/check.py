@@ -129,7 +129,11 @@ class Credential:
 
     @cached_property
     def checked(self) -> frozenset[Kind]:
-        """The kinds of requests that must pass `AccessCheck` and `bind`; others may skip both."""
+        """The kinds of requests for which this credential needs any access control.
+
+        These must be authorized (`AccessCheck`) and tagged with their sender (`bind`). Other kinds
+        may skip both steps.
+        """
         bound = BOUND if self.role is Role.CLIENT else {Kind.MOVE_PART}
         return self.forbidden.union(self.restricted, bound, _AUDITED if self.name else ())
 

@@ -45,7 +45,7 @@ def may_take(held: Mapping[int, int], application: int, limit: int, amount: int 
 
 
 def holding_more(held: Mapping[int, int], application: int, amount: int = 1) -> list[int]:
-    """Return the applications that hold more than this one would after taking ``amount``.
+    """Return the applications that use more of a resource than this one would with ``amount`` more.
 
     The largest holder comes first.
     """

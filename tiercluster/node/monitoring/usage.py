@@ -1,4 +1,4 @@
-"""The nodes' reports of usage, put together for the command line and the page."""
+"""Adds up the nodes' usage reports by namespace, for the command line and the dashboard."""
 
 from __future__ import annotations
 

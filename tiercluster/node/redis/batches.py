@@ -1,4 +1,4 @@
-"""MULTI, EXEC and WATCH: a batch becomes one transaction for each slot.
+"""MULTI, EXEC and WATCH: a batch becomes one transaction for each hash slot.
 
     queued commands --> fragments: a command, or its share for one key --> by slot --> the owners
 
@@ -271,7 +271,10 @@ class _Batch:
                     yield None
 
     def _keep_source(self, source: bytes) -> None:
-        """Charge an EVALSHA's script to the connection: the batch may outlive the cached copy."""
+        """Count the source of an EVALSHA's script toward the connection's memory.
+
+        The batch keeps the source alive, even if the script cache evicts it meanwhile.
+        """
         if id(source) not in self._sources:
             self._sources[id(source)] = source
             self.source_bytes += len(source)
@@ -294,9 +297,10 @@ class _Batch:
             self._stages.append(_Stage())
 
     def _groups(self, stage: _Stage, may_split: bool) -> Steps[list[_Group]]:
-        """Build one transaction for each slot of the stage, paired with its fragments.
+        """Group queued commands into one transaction for each hash slot.
 
-        With ``may_split``, a slot that exceeds the limits of a transaction gets one for each key.
+        Each transaction is returned with its commands. With ``may_split``, a slot whose commands
+        exceed the limits of a transaction gets one transaction for each key.
         """
         groups = []
         yield None
@@ -431,7 +435,7 @@ def _emptied(items: list[T], step: int) -> Steps[None]:
 
 
 def _tried(steps: Steps[T]) -> Steps[T | bytes]:
-    """Run a procedure, and return its result or its error encoded as RESP.
+    """Run one command generator of an EXEC, and return its result or its error encoded as RESP.
 
     Other commands have been applied, so the error is never of a kind that makes a client resend the
     batch.
@@ -504,7 +508,7 @@ def _answers_of_terms(
 
 
 def _fragments_of(command: Command, request: Request, prefix: bytes) -> Iterator[_Fragment]:
-    """Split a command into fragments: one for each key if it is like MGET, otherwise just one.
+    """Split a queued command like MGET into one command for each key; yield any other whole.
 
     An invalid command becomes a fragment without keys. It then runs at this node, which produces
     its error.

@@ -1,4 +1,4 @@
-"""Sends commands to the owner of their keys, which runs them in one step (`owner`).
+"""Sends Redis commands to the node that owns their keys, which runs them atomically.
 
 A command that reads a key and then writes it is written once. At the port it ends in `change`,
 which sends it on. At the owner it runs again, and the same call applies it to the `View`.
@@ -93,11 +93,11 @@ class Outcome(NamedTuple):
 
 
 class Transaction:
-    """Collects commands on the keys of one slot, to run them atomically at the slot's owner.
+    """Collects commands on the keys of one hash slot, to run them atomically at the slot's owner.
 
     Args:
-        watched: The stamp that WATCH got for each encoded key. The commands run only if these
-            stamps are unchanged.
+        watched: For each watched key, the number that WATCH got from the owner to detect changes.
+            The commands run only if these numbers are unchanged.
     """
 
     def __init__(self, watched: Mapping[bytes, int] | None = None) -> None:
@@ -124,7 +124,7 @@ class Transaction:
 
     @property
     def is_too_large(self) -> bool:
-        """Whether the transaction exceeds one of the LIMITS."""
+        """Whether the transaction has too many commands, keys, arguments or bytes to be sent."""
         return (
             len(self._counts) > MAX_TRANSACTION_COMMANDS
             or len(self.keys) > MAX_REQUEST_KEYS
@@ -205,7 +205,7 @@ def pack_words(words: Sequence[bytes]) -> bytes:
 
 
 def unpack_words(body: bytes) -> list[bytes]:
-    """Parse the output of `pack_words`; raise WireError if the body is malformed."""
+    """Split a body made by `pack_words` into its byte strings; raise WireError if malformed."""
     count = int.from_bytes(body[:SIZE_BYTES], "little")
     start = SIZE_BYTES * (1 + count)
     if count > MAX_WORDS or start > len(body):

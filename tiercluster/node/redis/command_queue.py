@@ -88,7 +88,7 @@ class Executor(Protocol):
         """
 
     def has_time(self) -> bool:
-        """Whether more work may begin in this turn."""
+        """Return whether this iteration of the event loop has time left to begin more work."""
 
     def defer(self, run: Run) -> None:
         """Schedule `CommandQueue.continue_run` for a later turn of the event loop."""
@@ -292,7 +292,7 @@ class CommandQueue:
         self.resume()
 
     def _advance(self, run: Run) -> None:
-        """Run a command's procedure until it ends or has to wait."""
+        """Resume a command's generator, and execute its operations until it ends or has to wait."""
         script = run.script
         executor = self._executor
         assert script is not None
@@ -326,7 +326,7 @@ class CommandQueue:
                 executor.defer(run.parent)
 
     def _fork(self, run: Run, together: Together) -> bool:
-        """Schedule each procedure as a child run. Return True if there is none to wait for."""
+        """Schedule a command's subtasks to run concurrently; return True if there are none."""
         run.children = len(together.scripts)
         for script in together.scripts:
             child = Run(self, script)
@@ -360,7 +360,7 @@ class CommandQueue:
             self._answer(push)
 
     def _answer(self, answer: Answer) -> None:
-        """Queue an answer that needs no operation."""
+        """Queue a reply that is already known, to be sent after the replies to earlier commands."""
         run = Run(self, None)
         run.answer = pieces_of(answer, self.client.protocol)
         self._running.append(run)

@@ -126,7 +126,11 @@ def _cpu(server: ServerState, status: NodeStatus) -> Figures:
 
 
 def _ask_for_usage(server: ServerState) -> Steps[None]:
-    """Refresh ``server.usages`` round-robin. A silent member also goes to the back."""
+    """Ask the members that were asked longest ago for their key counts, for the INFO command.
+
+    The answers go into ``server.usages``. A member that does not answer keeps its old figures, and
+    also moves to the end of the queue.
+    """
     serving = dict.fromkeys(member.id for member in server.router.tier_map.serving)
     known = {node: usage for node, usage in server.usages.items() if node in serving}
     server.usages = {node: NodeUsage() for node in serving if node not in known} | known
@@ -148,9 +152,9 @@ def _ask_for_usage(server: ServerState) -> Steps[None]:
 
 
 def _counted(server: ServerState) -> list[NodeUsage]:
-    """Return the usage reports that were counted under the current ring.
+    """Return the members' key counts that were taken since keys last changed owner.
 
-    A report from another ring may cover slots that other members have counted too.
+    A count from another assignment of keys may include keys that other members have counted too.
     """
     ring = server.router.tier_map.ring_version
     usages = server.usages.values()

@@ -57,7 +57,7 @@ def exists(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 
 def rename(client: ClientState, args: list[bytes]) -> CommandSteps:
-    """Run RENAME. Both keys must be in one slot, and the value readable by Redis clients."""
+    """Run RENAME. Both keys must be in one hash slot, and the value readable by Redis clients."""
     view = client.view
     if view is None:
         return (yield from at_owner(client, [b"RENAME", *args], args))
@@ -273,7 +273,11 @@ def flush(server: ServerState, args: list[bytes], prefixes: Sequence[bytes]) -> 
 
 
 def _flush_owners(server: ServerState, router: Router, prefixes: Sequence[bytes]) -> Steps[Router]:
-    """Delete the keys on every owner, stopping if the ring changes. Return the newest map."""
+    """Delete the keys with these prefixes on every serving member, and return a routing table.
+
+    If keys change owner meanwhile, this stops early and returns the newer table, with which the
+    caller must start again.
+    """
     ring = router.tier_map.ring_version
     for node, prefix in product(_serving(router), prefixes):
         operation = DeletePrefixOp(node, prefix, 0)
@@ -371,7 +375,7 @@ def _serving(router: Router) -> list[str]:
 
 
 def _newest(server: ServerState, operation: Operation) -> Router:
-    """Return the router with the newer map: this node's, or the one that the operation used.
+    """Return the router with the newer tier map: this node's, or the one that the operation used.
 
     The session that forwarded the operation may learn of a map before this node does.
     """

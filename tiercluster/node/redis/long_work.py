@@ -1,4 +1,4 @@
-"""Long commands: their keys in slices, and their answers counted while they grow."""
+"""Splits Redis commands with many keys into short steps, and tracks their replies' memory."""
 
 from __future__ import annotations
 

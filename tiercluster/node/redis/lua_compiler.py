@@ -56,7 +56,7 @@ class Script:
     Attributes:
         source: The text that the client has sent.
         sha: The SHA-1 of the source, as 40 hexadecimal digits.
-        code: The bytecode, with metering instructions.
+        code: The bytecode, with inserted instructions that charge the script's time budget.
         may_write: Whether the shebang line allows writes; None without such a line.
     """
 
@@ -133,7 +133,7 @@ def compile_script(source: bytes) -> Script:
 
 
 def bytecode(text: bytes, name: bytes) -> bytes:
-    """Compile Lua source without metering; raise CommandError if it is not valid Lua."""
+    """Compile Lua source to plain bytecode, without time checks; raise CommandError if invalid."""
     code, why = lua().LuaRuntime(encoding=None).execute(_COMPILE, text, name)
     if code is None:
         raise _not_compiled(why.decode(errors="replace"))
@@ -203,7 +203,9 @@ class _Dump:
 
 
 def _function(dump: _Dump, out: bytearray) -> None:
-    """Copy the dump's next function and its nested functions to ``out``, adding metering.
+    """Copy the next Lua function in the bytecode, with nested ones, to ``out``, adding metering.
+
+    Metering is the inserted code that charges slow instructions to the script's time budget.
 
     Speed matters: a script may have a thousand functions or 40,000 instructions, and must be
     compiled within one turn of the event loop.
@@ -278,6 +280,8 @@ _MAY_BE_OPEN = _CALLS | {_RETURN, _SETLIST}  # if B is 0, it takes all that its 
 def _metering_code(code: Sequence[int], constants: Sequence[bytes], spare: int) -> list[bytes]:
     """Return the metering instructions to insert before each instruction of a function.
 
+    Metering is the inserted code that charges slow instructions to the script's time budget.
+
     Args:
         code: The function's instructions.
         constants: The function's constants.
@@ -306,7 +310,10 @@ def _metering_code(code: Sequence[int], constants: Sequence[bytes], spare: int) 
 
 
 def _meters_of(instruction: int) -> list[tuple[int, int]]:
-    """Return the charges for an instruction, as pairs of a kind of cost and an operand."""
+    """Return what a Lua instruction must charge to the script's time budget before it runs.
+
+    Each charge is a pair of a kind of cost and the operand that it applies to.
+    """
     operation = instruction & 63
     a = instruction >> 6 & 255
     c = instruction >> 14 & 511
@@ -328,6 +335,8 @@ def _meters_of(instruction: int) -> list[tuple[int, int]]:
 
 def _move(code: array[int], starts: Sequence[int]) -> None:
     """Adjust jump offsets for the inserted metering, and turn tail calls into ordinary calls.
+
+    Metering is the inserted code that charges slow instructions to the script's time budget.
 
     Args:
         code: The original instructions, which are changed in place.

@@ -1,4 +1,4 @@
-"""Runs a transaction at the owner of its keys: the commands on a `View`, then one commit.
+"""Runs a Redis transaction at the node that owns its keys: on a private copy, then committed.
 
     run --an entry is not in memory--> fetch all entries (`lookup`), and run again
      |--a watched key has changed, or a limit is reached--> nothing is changed
@@ -100,7 +100,7 @@ class Transactions:
         self._work_us = 0  # the work of all transactions in that step
 
     def count_in(self, counters: Counter[str]) -> None:
-        """Use the Redis port's counters for the unsupported commands that scripts call."""
+        """Set the counters in which scripts' calls of unsupported Redis commands are counted."""
         self._server.counters = counters
 
     def handle(

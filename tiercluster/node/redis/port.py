@@ -127,7 +127,7 @@ class RedisPort:
 
     @property
     def due(self) -> float:
-        """When the next turn is needed, if nothing arrives."""
+        """The monotonic time at which `turn` must be called next, even if no input arrives."""
         return 0.0 if self._pushed_to else min(self.executor.due, self._tracker.due)
 
     def turn(self, now: float, is_session_readable: bool) -> bool:
@@ -189,9 +189,9 @@ class RedisPort:
 
 @dataclass(slots=True)
 class _LocalCall:
-    """An operation that was given to this node's own shard core.
+    """A Redis command's operation that this node serves itself, instead of forwarding it.
 
-    ``is_late`` is true if the core did not answer at once.
+    ``is_late`` is true if the answer did not come at once, as when it needs the disk or a replica.
     """
 
     rid: int
@@ -204,7 +204,7 @@ class _LocalCall:
 
 
 class ClusterExecutor:
-    """The `Executor`: runs an operation here if this node owns its keys, else at their owner."""
+    """Runs Redis commands' operations on this node if it owns their keys, or else forwards them."""
 
     def __init__(
         self,
@@ -235,7 +235,7 @@ class ClusterExecutor:
 
     @property
     def due(self) -> float:
-        """When the next turn is needed, if nothing arrives."""
+        """The monotonic time at which pending operations need attention, even without input."""
         if self._answered or self._has_unsent or self.runnable:
             return 0.0
         wake = self._session.wake_at() if self._forwarded else math.inf
@@ -319,7 +319,7 @@ class ClusterExecutor:
         self._serve(IDENTITY, request, now)
 
     def reply_received(self, reply: Reply) -> bool:
-        """Handle an answer or a CLIENT TRACKING message from this node's shard core.
+        """Handle a reply or a CLIENT TRACKING message from this node's own request handler.
 
         Returns:
             False if nothing was waiting for the message.
@@ -333,7 +333,7 @@ class ClusterExecutor:
         return True
 
     def _finish(self, call: _LocalCall) -> bool:
-        """Process the local core's answer, and forward the operation if it must be retried.
+        """Process this node's own reply to an operation, and forward it if it must be retried.
 
         Returns:
             Whether the operation has finished, successfully or with ``run.error``.
@@ -428,7 +428,7 @@ class ClusterExecutor:
                 self.runnable.append(run)
 
     def _expire(self, now: float) -> None:
-        """Fail the calls that the core has not answered in time: a replica may be down."""
+        """Fail the locally served operations that have timed out, as when a replica is down."""
         while self._unanswered:
             call = next(iter(self._unanswered.values()))
             if now < call.began + CALL_S:
@@ -440,7 +440,11 @@ class ClusterExecutor:
     # --- CLIENT TRACKING --------------------------------------------------------------------------
 
     def _watch(self, client_id: int, keys: Sequence[bytes]) -> None:
-        """Watch the keys of a read, or invalidate them at once if they cannot be watched."""
+        """Subscribe to changes of the keys that a client with CLIENT TRACKING is about to read.
+
+        If that is impossible, the client is sent invalidations at once, so that it does not keep
+        the values cached.
+        """
         tracker = self._tracker
         if keys and self._clock() >= tracker.renew_at:
             self.renew_tracking_lease()

@@ -24,14 +24,14 @@ from tiercluster.values.limits import MAX_VALUE_BYTES
 
 @dataclass(frozen=True, slots=True)
 class Simple:
-    """A short text such as OK."""
+    """A RESP simple string: a short status reply such as OK."""
 
     text: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Verbatim:
-    """Lines for people, which redis-cli shows without quotes. In RESP2 a plain string."""
+    """A RESP3 verbatim string, which redis-cli shows without quotes; a bulk string in RESP2."""
 
     text: bytes
 
@@ -89,7 +89,7 @@ def encode(answer: Answer, protocol: int = 2) -> bytes:
 
 
 def pieces_of(answer: Answer, protocol: int) -> Sequence[bytes]:
-    """Like `encode`, but a long answer is not copied into one string."""
+    """Encode a reply in RESP as a sequence of byte strings, so that a long one is not copied."""
     return answer.pieces if type(answer) is Encoded else (encode(answer, protocol),)
 
 

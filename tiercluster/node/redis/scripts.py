@@ -124,7 +124,7 @@ def _compile(client: ClientState, source: bytes) -> Steps[Script]:
 
 
 def compile_ahead(server: ServerState, requests: Iterable[Request]) -> int:
-    """Compile a transaction's uncached scripts at the owner, as many as fit into MAX_WORK_US.
+    """Compile a transaction's uncached Lua scripts before it runs, within MAX_WORK_US of work.
 
     Returns:
         The work done, in estimated microseconds.

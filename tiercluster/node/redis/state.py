@@ -32,7 +32,10 @@ CommandSteps = Steps[Answer]
 
 
 class Together(Operation):
-    """An operation that runs procedures concurrently until all end, and ignores their results."""
+    """A request to run several command generators concurrently, and wait until all have ended.
+
+    Their results are ignored.
+    """
 
     is_repeatable = is_set = False
 
@@ -96,7 +99,7 @@ class Process(NamedTuple):
 
 @dataclass(slots=True)
 class ServerState:
-    """This node, as the commands see it."""
+    """The node-wide state for Redis commands: settings, routing, connections and statistics."""
 
     node: str
     wall_clock: Callable[[], float]
@@ -119,12 +122,12 @@ class ServerState:
 
     @property
     def wall(self) -> float:
-        """The time of day in seconds."""
+        """The current Unix time in seconds."""
         return self.wall_clock()
 
     @property
     def memory_bytes(self) -> int:
-        """The size of hot and warm together."""
+        """The combined capacity of the node's two in-memory tiers, hot and warm."""
         return self.settings.hot.capacity_bytes + self.settings.warm.capacity_bytes
 
 

@@ -102,9 +102,10 @@ def _read_all(client: ClientState, keys: Sequence[bytes]) -> Steps[BoundedRead]:
 
 
 def _read_rest(client: ClientState, read: BoundedRead) -> Steps[None]:
-    """Fetch the values that the owners left out of ``read``, and add them to it.
+    """Fetch the values that nodes omitted from their replies to ``read``, and add them to it.
 
-    Each round has its own deadline, and meanwhile the values count toward the connection's memory.
+    This repeats until no value is missing. Each request has its own deadline, and meanwhile the
+    values count toward the connection's memory.
     """
     keys = read.keys
     while left := read.left:
@@ -209,7 +210,10 @@ def set_(client: ClientState, args: list[bytes]) -> Answer | CommandSteps:
 def _set_in_view(
     view: View, key: bytes, value: bytes, given: SetOptions, ttl: float | None
 ) -> Answer:
-    """Run SET inside a transaction. The old entry, maybe on disk, is read only for an option."""
+    """Run SET on a transaction's private copy of its keys, and return the reply.
+
+    The old entry may be on disk, so it is read only if NX, XX, GET or KEEPTTL needs it.
+    """
     words = given.words
     before = view.text(key) if b"GET" in words else None
     is_allowed = not words or (b"XX" if view.entry(key) is None else b"NX") not in words
@@ -226,7 +230,7 @@ def _set_nx_or_xx(key: bytes, value: bytes, given: SetOptions, ttl: float | None
 
 
 def _set_if(mode: Mode, key: bytes, value: bytes, ttl: float | None) -> Steps[bool]:
-    """Store under the condition of ``mode``; return whether it held."""
+    """Store a value only if its key is absent (ADD) or present (REPLACE); return whether stored."""
     operation = OnceStoreOp(mode, (key,), (value,), bytes((flags_for(value),)), ttl)
     yield operation
     if operation.versions[0] == UNSTORED:

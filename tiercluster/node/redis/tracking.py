@@ -72,7 +72,7 @@ class Tracker:
 
     @property
     def due(self) -> float:
-        """When `expire` or a new lease is due."""
+        """The monotonic time when a tracked key next expires, or the subscription needs renewal."""
         if not (self._clients_by_key or self._unanswered):
             return inf
         return min(self.renew_at, self._expiries[0][0]) if self._expiries else self.renew_at
@@ -80,7 +80,7 @@ class Tracker:
     # --- reads ----------------------------------------------------------------------------------
 
     def watch_started(self, rid: int, client_id: int, keys: Sequence[bytes], now: float) -> None:
-        """Track these keys for a connection, before the shard is asked to watch them."""
+        """Record that a connection may cache these keys, before subscribing to their changes."""
         # Tracking them only when the answer is handled would be too late:
         # 1. The core reads the key; the answer waits for the port's next turn.
         # 2. Another client writes the key. The core sends its one invalidation, which finds nobody.
@@ -96,7 +96,11 @@ class Tracker:
         self._unanswered[rid] = _Watch(client_id, keys, now + WATCH_S)
 
     def watch_answered(self, reply: Reply, now: float) -> None:
-        """Invalidate the keys whose next change the shard would not report."""
+        """Handle the store's reply to a request to report changes of keys that a client caches.
+
+        Keys whose next change would not be reported are invalidated at the client at once. For keys
+        with a TTL, an invalidation is scheduled for their expiry.
+        """
         watch = self._unanswered.pop(reply.rid, None)
         fields = reply.fields
         if watch is None:
@@ -134,7 +138,11 @@ class Tracker:
     # --- changes --------------------------------------------------------------------------------
 
     def lease_renewed(self, grant: NearGrant, now: float) -> None:
-        """Handle a lease renewal; invalidate everything if the subscription changed or ended."""
+        """Handle the reply to renewing the Redis port's subscription to changes of keys.
+
+        If the subscription has ended or was replaced, changes may have been missed, so all clients
+        are told to drop their cached values.
+        """
         subscription = grant.subscription if grant.valid_ms else 0
         self.renew_at = now + RENEW_S
         if subscription != self.subscription:
@@ -148,7 +156,7 @@ class Tracker:
             self._invalidate_for_all(invalidated.keys)
 
     def expire(self, now: float) -> None:
-        """Invalidate expired keys, and keys whose watch the shard has not confirmed in time.
+        """Tell clients to drop cached keys that expired, or whose change subscription timed out.
 
         The work of one call is limited; `due` says when to call again.
         """

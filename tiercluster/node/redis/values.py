@@ -116,7 +116,7 @@ def text_or_none(data: bytes, flags: int) -> bytes | None:
 
 
 def text_of(data: bytes, flags: int) -> bytes:
-    """Like `text_or_none`, but raises CommandError for an unsupported type."""
+    """Convert a stored value to a Redis string; raise CommandError if its type has no such form."""
     text = text_or_none(data, flags)
     if text is None:
         raise CommandError(TOO_LARGE if is_manifest(data, flags) else WRONG_TYPE)

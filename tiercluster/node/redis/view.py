@@ -101,7 +101,10 @@ class View:
     # --- limits -----------------------------------------------------------------------------------
 
     def spend(self, work_us: int) -> None:
-        """Charge work to the budget; raise Abandoned if it is exceeded, or after `abandon`."""
+        """Charge estimated microseconds of work to the transaction's time budget.
+
+        Raises Abandoned if the budget is exceeded, or if the transaction was already aborted.
+        """
         self.work_left_us -= work_us
         if self.work_left_us < 0:
             self.abandon(Abandoned(TOO_MUCH))
@@ -139,7 +142,11 @@ class View:
     # --- entries ----------------------------------------------------------------------------------
 
     def entry(self, key: bytes) -> Found | None:
-        """Return the key's entry with the changes so far; raise CommandError if undeclared."""
+        """Return a key's entry as the transaction sees it, including its uncommitted changes.
+
+        The result is None for a missing key. Raises CommandError if the transaction or script has
+        not declared that it uses the key.
+        """
         self.check_declared(key)
         if key in self.changes:
             return self.changes[key]
@@ -151,7 +158,10 @@ class View:
         return self.stored[key]
 
     def read(self, key: bytes) -> Found | None:
-        """Return the entry like `entry`, record the read, and charge for the value's size."""
+        """Return a key's entry as the transaction sees it, and record that its value was read.
+
+        The transaction's time budget is charged according to the value's size.
+        """
         found = self.entry(key)
         self.read_keys.add(key)
         if found is not None:
@@ -211,7 +221,7 @@ class View:
     # --- operations -------------------------------------------------------------------------------
 
     def carry_out(self, operation: Operation) -> None:
-        """Execute an operation on this view instead of the store, and fill in its results."""
+        """Execute an operation on the transaction's private copy, and fill in its results."""
         self.spend(len(operation.keys))
         match operation:
             case GetOp():

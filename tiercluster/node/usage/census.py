@@ -115,7 +115,7 @@ class Census:
         )
 
     def recount(self, wish: Wish) -> None:
-        """Start a new count as soon as possible.
+        """Have the node's entries counted by namespace again, as soon as possible.
 
         A count in progress may have missed the caller's latest writes, so it is abandoned, unless
         another caller waits for it.
@@ -125,14 +125,20 @@ class Census:
             self._count = None
 
     def report(self, now: float) -> NodeUsage:
-        """Return the last count, or an empty report if the owned slots have changed since."""
+        """Return the entries and bytes of each namespace, as last counted on this node.
+
+        The report is empty if there is no count yet, or the node owns other hash slots by now.
+        """
         if self._result is None or self._owned != self._store.directory.owned:
             return NodeUsage(is_counting=self.is_hurried)
         age_s = 0.0 if self._counted_state == self._state else now - self._counted_at
         return replace(self._result, age_s=age_s, is_counting=self.is_hurried)
 
     def count_if_quick(self, now: float) -> None:
-        """Bring the count of a small store up to date, at once unless it needs the disk."""
+        """Recount the entries by namespace right now, if the node has few and they have changed.
+
+        Such counts are rate-limited. A count that has to read from disk finishes later.
+        """
         self._follow_slots(now)
         is_small = self._store.held + self._locks.count <= QUICK_ENTRIES
         if is_small and now >= self._quick_at and self._is_outdated and not self.is_hurried:
@@ -182,10 +188,10 @@ class Census:
 
 @dataclass(slots=True)
 class _Sum:
-    """The running totals of one namespace.
+    """The running totals of one namespace, while the node's entries are being counted.
 
-    ``example`` is the smallest packed entry seen, as its index in SIZES and its location. That
-    entry is read to learn the namespace's name.
+    Below the hot tier, the index has only a hash of the namespace's name. So ``example`` keeps the
+    size class and the location of the smallest such entry, which is read to learn the name.
     """
 
     entries: int = 0
@@ -360,10 +366,10 @@ class _Count:
             yield ROW_US * len(keys)
 
     def _count_parts(self, value: LargeValue) -> Steps:
-        """Add the parts of a large value that lie in this node's slots to the namespace's totals.
+        """Add the sizes of a large value's chunk files to its namespace's totals.
 
-        A part's offset gives a lower bound on the value's size, so the node that has the last part
-        knows the exact size.
+        Only chunks in hash slots that this node owns are added. A chunk's offset gives a lower
+        bound on the value's size, so the node that has the last chunk knows the exact size.
         """
         store = self._store
         stored = [held.part for held in value.parts.values() if held.is_stored]
@@ -386,7 +392,7 @@ class _Count:
             yield ROW_US * (1 + len(stretches)) + KEY_US * larger + SUMMED_US * len(leaf.words)
 
     def _stretches(self, leaf: Leaf, cuts: int) -> tuple[list[tuple[int, int]], int]:
-        """Divide a leaf of the index into ranges of rows, each of which is sampled once.
+        """Divide one section (leaf) of the key index into ranges, to sample one record from each.
 
         Up to ``cuts`` ranges are ended early at a namespace boundary, so that even the smallest
         namespace gets ranges of its own.
@@ -410,11 +416,11 @@ class _Count:
     def _count_stretch(
         self, index: PackedIndex, slot: int, leaf: Leaf, start: int, end: int
     ) -> None:
-        """Count a range of index rows from one sampled row.
+        """Add a range of key index records to the namespace totals, checking only one of them.
 
-        The sample decides whether the rows are alive and, if namespaces are mixed, which one they
-        belong to. Sizes are summed where possible: a sample would miss the few entries that may
-        take most of the room.
+        That sample decides whether the entries count as live and, if the range spans namespaces,
+        which one they belong to. Sizes are summed where possible: a sample would miss the few
+        entries that may take most of the room.
         """
         words = leaf.words
         rows = end - start
@@ -430,7 +436,10 @@ class _Count:
             found.example = leaf.sizes[at], NeedsFetch(slot, address)
 
     def _find_candidates(self, index: PackedIndex, slot: int, leaf: Leaf) -> int:
-        """Note the leaf's large values; return how many rows that took."""
+        """Search one section (leaf) of the key index for values that may be among the largest.
+
+        Return how many index records had to be examined, as a measure of the work done.
+        """
         least = bisect_right(SIZES, self._big_bytes)
         if max(leaf.sizes, default=0) < least:
             return 0
@@ -444,7 +453,7 @@ class _Count:
         return len(larger)
 
     def _address_of(self, index: PackedIndex, slot: int, leaf: Leaf, at: int) -> int:
-        """Return the address of an index row's entry, or 0 if the entry is not to be counted.
+        """Return the storage address of the entry at one position of the index; 0 to skip it.
 
         Entries that are expired or unreadable, upload leases, catalog records, and entries that are
         also in hot are not counted.

@@ -1,4 +1,8 @@
-"""Keeps each limited namespace within this node's share of its quota.
+"""Enforces namespace quotas by evicting entries that exceed this node's fraction of each quota.
+
+A round is one pass that measures a namespace and evicts its excess. An entry's rank is its place in
+the eviction order. Its worth is the computing time that it saves per byte. The ledger is a node's
+on-disk database of persistent entries.
 
     writes add up --> a round: count --above the share--> evict large values, and then entries
                                 '--a sample of the ranks--> the rank up to which entries go
@@ -65,7 +69,7 @@ _MERITS_AN_OCTAVE = 1024
 
 
 class Quotas:
-    """Enforces namespace quotas, in rounds that count a namespace and evict its excess."""
+    """Enforces namespace quotas, by repeatedly measuring each namespace and evicting excess."""
 
     def __init__(self, view: MapView, store: EntryStore, walk: Walk, parts: PartService) -> None:
         self._view = view
@@ -80,9 +84,10 @@ class Quotas:
         self._listed_epoch = -1
 
     def use_map(self) -> None:
-        """Recompute this node's share of each quota from the current tier map.
+        """Recompute how many bytes of each cluster-wide namespace quota this node may store.
 
-        Call this after the store has learned its slots from that map.
+        That is proportional to the hash slots that the node holds. Call this after the store has
+        learned its slots from the current tier map.
         """
         accounts = self._accounts
         tier_map = self._view.map
@@ -155,7 +160,10 @@ class Quotas:
         return account.max_entry_bytes(part_bytes) - max(account.entry_bytes, 0)
 
     def _is_ahead(self, account: Account, slacks: int) -> bool:
-        """Return whether recent writes may exceed the quota by ``slacks`` times its tolerance."""
+        """Return whether writes since a namespace was last measured may have overrun its quota.
+
+        An excess of up to ``slacks`` times ``account.slack_bytes`` is tolerated.
+        """
         free_bytes = max(self._free_bytes(account), 0)
         return account.written_bytes > free_bytes + slacks * account.slack_bytes
 
@@ -192,7 +200,7 @@ class Quotas:
             self._step(due[0], STEP_US, now)
 
     def _routine(self, now: float) -> list[Account]:
-        """Return the accounts that are due for a periodic recount, the longest waiting first."""
+        """Return the namespaces whose size is due to be measured again, longest waiting first."""
         rested = [
             (account, state)
             for account, (began, state) in self._last.items()
@@ -246,9 +254,11 @@ class Quotas:
         self._routine_at = self._now + work_us / 1e6 / TIME_SHARE
 
     def _list_shared(self) -> Iterator[None]:
-        """Charge upload leases and catalog records (SHARED) that their accounts do not know yet.
+        """Charge uncounted internal entries (those in SHARED) to their namespaces' quotas.
 
-        Such entries were stored before the quota was set, or were hidden after a replication gap.
+        These entries are leases on uploads and records about cached functions. They are uncounted
+        if they were stored before the quota was set, or were invisible while the node checked that
+        it had missed no write to them.
         """
         for prefix in SHARED:
             position = 0
@@ -271,11 +281,12 @@ class Quotas:
 
 
 def _evict(account: Account, kinds: list[_Ranking], max_bytes: float, fixed_bytes: float) -> Steps:
-    """Divide ``max_bytes`` among the kinds of entries, and evict what exceeds each allowance.
+    """Evict a namespace's entries down to ``max_bytes``, divided among the places that hold them.
 
-    The protected valuable rows get their room first. Hot comes next, because it has the newest and
-    most read entries. The ages of the other kinds cannot be compared, so each may claim an equal
-    share of the rest, less the ``fixed_bytes`` that cannot be evicted.
+    Each of ``kinds`` covers one such place, with the hot tier last. Protected persistent entries,
+    which are expensive to recompute or often read, get their room first. The hot tier comes next,
+    because it has the newest and most read entries. The ages of the other kinds cannot be compared,
+    so each may claim an equal share of the rest, less the ``fixed_bytes`` that cannot be evicted.
     """
     *lower, hot = kinds
     spared = {kind: min(kind.pinned_bytes, SPARED_SHARE * max_bytes) for kind in lower}
@@ -289,10 +300,10 @@ def _evict(account: Account, kinds: list[_Ranking], max_bytes: float, fixed_byte
 
 
 class _Chunk(NamedTuple):
-    """A batch of eviction candidates, as they were during one step.
+    """A snapshot of a small batch of a namespace's entries, as candidates for eviction.
 
     Attributes:
-        ranks: The rank of each entry. The lowest rank is evicted first.
+        ranks: Each entry's place in the eviction order. The lowest is evicted first.
         sizes: The bytes that each entry is charged.
         handles: What ``evict`` needs to find each entry.
         evict: Takes an entry's rank and handle, and returns whether the entry was still alive.
@@ -307,7 +318,10 @@ class _Chunk(NamedTuple):
 
 
 class _Ranking:
-    """Measures one kind of entries, whose ranks are comparable, and evicts the lowest ranked.
+    """Measures a namespace's entries in one storage area, and evicts those of lowest priority.
+
+    An entry's priority, such as the time of its last use, is called its rank. Ranks are comparable
+    only within one area.
 
     Args:
         chunks: Starts a pass over the entries.
@@ -324,7 +338,10 @@ class _Ranking:
         self.pinned_bytes = 0.0
 
     def count(self) -> Generator[float, None, float]:
-        """Sum the entries' sizes and sample their ranks; return the work in microseconds."""
+        """Sum the entries' sizes, and sample their eviction priorities to choose a cutoff later.
+
+        This yields the estimated microseconds of work after each batch, and returns their total.
+        """
         stride = 1
         seen = 0
         total_us = 0.0
@@ -346,7 +363,7 @@ class _Ranking:
         return total_us
 
     def shrink(self, account: Account, max_bytes: float) -> Steps:
-        """Evict down to about this size."""
+        """Evict the entries of lowest priority, in steps, until about ``max_bytes`` remain."""
         if self.size_bytes <= max_bytes:
             return
         highest = self.highest_beyond(max_bytes)
@@ -362,7 +379,10 @@ class _Ranking:
             yield work_us + LOOKUP_US * len(due)
 
     def highest_beyond(self, max_bytes: float) -> float:
-        """Estimate the rank up to which entries must be evicted so that ``max_bytes`` remain."""
+        """Estimate the priority up to which entries must be evicted so that ``max_bytes`` remain.
+
+        Entries with a lower priority are evicted first. The result is -inf if all entries fit.
+        """
         if self.size_bytes <= max_bytes:
             return -inf
         share = 1 - max_bytes / self.size_bytes
@@ -395,7 +415,10 @@ class _Entries:
         self._spared_above = inf  # ledger rows with a higher `_merit` are evicted last
 
     def choose_spared(self) -> Generator[float, None, float]:
-        """Find the `_merit` above which persistent entries are protected from eviction.
+        """Choose the score above which a namespace's persistent entries are evicted last.
+
+        The score (`_merit`) favors recent entries that save much computing time. The cutoff is set
+        so that the protected entries fill at most SPARED_SHARE of the namespace's room.
 
         Returns:
             The work done, in estimated microseconds.
@@ -411,9 +434,10 @@ class _Entries:
         return work_us
 
     def _valuable(self) -> Iterator[_Chunk]:
-        """Yield the user's costly or much-read ledger rows, ranked by `_merit`, for counting.
+        """Yield the scores and sizes of persistent entries that are expensive or often read.
 
-        Tag tokens are left out: they would all qualify, whether their tags are in use or not.
+        The caller uses them to decide which to protect from eviction. The internal entries that
+        represent tags are left out: they would all qualify, whether their tags are in use or not.
         """
         ledger = self._store.ledger
         for slot in [*ledger.index.leaves]:
@@ -430,10 +454,13 @@ class _Entries:
                 yield _Chunk(merits, sizes, (), self._forget, LOOKUP_US + WORTH_US * len(rows))
 
     def _merit(self, id: int) -> int | None:
-        """Score a ledger row by the logarithm of its worth (time saved per byte) divided by age.
+        """Score how much a persistent entry deserves to be kept when its namespace is over quota.
+
+        The score is the logarithm of the computing time that the entry saves per byte, divided by
+        its age.
 
         Returns:
-            None unless the row is costly or much read.
+            None unless the entry is expensive to recompute or often read.
         """
         band = band_in(self._store.ledger.worths.get(id))
         if not is_valuable(band):
@@ -460,7 +487,7 @@ class _Entries:
         return found is not None and self._is_spared(found[0])
 
     def hot(self) -> Iterator[_Chunk]:
-        """Yield the entries in the hot tier, ranked by their last use.
+        """Yield the namespace's entries in the hot tier, to be evicted least recently used first.
 
         If the namespace is at its limit, the first pass also decrements each entry's read counter.
         """
@@ -493,9 +520,10 @@ class _Entries:
             yield _Chunk(ranks, sizes, keys, self._evict_hot, PIECE / 10 + each_us * len(keys))
 
     def _evict_hot(self, rank: int, key: bytes) -> bool:
-        """Evict a hot entry, and return whether that happened.
+        """Evict an entry of the hot tier to enforce a quota, and return whether that happened.
 
-        An entry that was written or demoted since it was ranked is left to the next round.
+        ``rank`` holds the entry's time of last use when it was chosen. An entry that has since been
+        rewritten or moved to a lower tier is kept.
         """
         row = self._store.directory.rows[slot_of(key)].get(key, 0)
         return (
@@ -505,7 +533,11 @@ class _Entries:
         )
 
     def shared(self) -> Iterator[_Chunk]:
-        """Yield the upload leases and catalog records (SHARED) below hot, ranked by age."""
+        """Yield the namespace's bookkeeping entries in warm or on disk, to be evicted oldest first.
+
+        These are leases on uploads and records about cached functions, which are stored under the
+        prefixes in SHARED.
+        """
         sizes = self._account.shared
         keys = [*self._account.shared]
         for start in range(0, len(keys), LISTED_KEYS):
@@ -530,9 +562,10 @@ class _Entries:
         return True
 
     def packed(self) -> Iterator[_Chunk]:
-        """Yield the entries in warm and in the disk's log, ranked by age.
+        """Yield the namespace's entries in compressed blocks, to be evicted oldest first.
 
-        An entry that is read twice returns to hot, and so becomes new.
+        The blocks are in the warm tier or on disk. An entry that is read twice returns to the hot
+        tier, and so becomes new.
         """
         packed = self._store.packed
 
@@ -543,7 +576,9 @@ class _Entries:
         return self._rows(lambda: packed.index, evict)
 
     def persistent(self) -> Iterator[_Chunk]:
-        """Yield the ledger's entries that have no copy in hot, ranked by age.
+        """Yield the namespace's persistent entries that are only on disk, as eviction candidates.
+
+        The oldest are evicted first, apart from those that are protected.
 
         They count toward the quota only while the disk accepts writes.
         """
@@ -592,11 +627,11 @@ class _Entries:
         return number + _PINNED if is_spared else number, word, size
 
     def _spares_expired(self, size_bytes: float) -> bool:
-        """Add an expired entry to this round's total, and return whether the entry may stay.
+        """Count an expired entry's size, and return whether the entry may stay stored for now.
 
-        Expired entries do not count toward the quota, but ledgers and replicas keep them for
-        GRACE_S. A round keeps only ``slack_bytes`` of them, or a flood of writes with short TTLs
-        would fill the disk.
+        Expired entries do not count toward the quota, but persistent and replicated ones are kept
+        for GRACE_S. Each pass over a namespace leaves only ``slack_bytes`` of them, or a flood of
+        writes with short TTLs would fill the disk.
         """
         self._expired_bytes += size_bytes
         return self._expired_bytes <= self._account.slack_bytes

@@ -1,1 +1,1 @@
-"""The threads of a node: each owns its data, its sockets and its clock, and drives pure cores."""
+"""The threads of a node, which do the I/O and read the clocks for its I/O-free state machines."""

@@ -106,7 +106,7 @@ class ClientPort:
         poller.register(self.connections.monitor)
 
     def use_keys(self, keys: NodeKeys) -> None:
-        """Apply reloaded keys, and close the connections whose key has lost its role.
+        """Apply reloaded security keys, and disconnect clients that were revoked or changed role.
 
         Thus no pushed message and no late answer reaches those clients.
         """
@@ -131,7 +131,7 @@ class ClientPort:
     # --- requests ---------------------------------------------------------------------------------
 
     def receive(self) -> bool:
-        """Pass on the next request; False if no other is waiting.
+        """Read one request and pass it to `on_request`; return whether more input is waiting.
 
         A message may have millions of frames, and ZeroMQ gives no other before its last. So one
         with too many is refused for its first frames, and the rest are thrown away in slices.
@@ -187,7 +187,10 @@ class ClientPort:
             self.on_request(identity, frames, sender, source not in self.connections.without_room)
 
     def _application_of(self, identity: bytes) -> int:
-        """Return the application of a connection's identity or public key; _SILENT if unknown."""
+        """Return the id of the client application that a connection or public key belongs to.
+
+        The result is _SILENT for an unknown key, and TRUSTED if the node runs without keys.
+        """
         if self._access is None:
             return TRUSTED
         sender = self._access.credentials.get(identity[-KEY_CHARACTERS:])

@@ -1,4 +1,4 @@
-"""The node's end of its cold process: starts it, sends it commands, and notices its death.
+"""Starts the child process that does the node's disk I/O, sends it commands, and sees it die.
 
 Used only by the shard's thread, which it never blocks: commands that the process cannot accept yet
 are buffered here, and refused beyond a limit.
@@ -258,9 +258,10 @@ class _Child:
         return True
 
     def _tell_about_part(self, command: ColdPartCommand | ColdLedgerCommand) -> bool:
-        """Send a command about a part of a large value or the ledger; return False if refused.
+        """Send the disk process a command about a large value's chunk file or persistent entries.
 
-        These commands have their own limit, so that they never crowd out those for blocks.
+        Return False if it cannot be sent. These commands have their own limit, so that they never
+        crowd out the reads and writes of ordinary entries.
         """
         reserved = 1 if isinstance(command, ColdLedgerCommand) else 0
         if len(self._about_parts) >= PART_COMMANDS_LIMIT + reserved:
@@ -292,9 +293,10 @@ class _Child:
                 send(self._socket, self.unsent)
 
     def count_answer(self, answer: ColdAnswer) -> None:
-        """Stop counting the answered command against the limits.
+        """Remove an answered command from the count of commands that the disk process has pending.
 
-        Commands are answered in the order in which they were sent, except those about parts.
+        Commands are answered in the order in which they were sent, except those about chunk files
+        and persistent entries, which are matched by their tokens.
         """
         if (token := getattr(answer, "token", UNASKED)) in self._about_parts:
             self._about_parts.remove(token)

@@ -1,4 +1,4 @@
-"""The control worker: the thread and the inbox around `node/control/loop.py`."""
+"""The thread that runs a node's control plane (`node/control/loop.py`), and its message queue."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ class ControlWorker:
         self._thread.start()
 
     def report(self, report: ShardReport) -> bool:
-        """Enqueue a report of the shard; False if there is no room."""
+        """Queue a report from the request-serving thread; return False if the queue is full."""
         self._shard_reported_at = monotonic()
         if may_wait(report):
             return self.inbox.tell_quietly(report)
@@ -115,7 +115,7 @@ class ControlWorker:
 
     @property
     def weight(self) -> float:
-        """The weight with which the node has joined, after `on_ready`."""
+        """The node's relative share of the keys, as it has joined. Valid once the node is ready."""
         return self._coordinator.weight
 
     def view(self) -> NodeView:
@@ -126,12 +126,12 @@ class ControlWorker:
         return Life.of(self._view, self._turned_at, self._shard_reported_at, self.is_stopping)
 
     def is_alive(self) -> bool:
-        """Whether neither this worker nor the shard hangs."""
+        """Return whether both this thread and the request-serving thread have run recently."""
         return self.life().is_alive(monotonic())
 
     @property
     def finish(self) -> Finish:
-        """How the node has ended, after `on_end`."""
+        """Whether the node stopped cleanly, failed or was rejected. Valid once it has ended."""
         return self._loop.finish or Finish(ok=False)
 
     # --- the thread -----------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""The direct port: TCP for our own clients, with the messages that ZeroMQ carries.
+"""The direct port, on which our own clients send requests over TCP instead of through ZeroMQ.
 
 A request costs half as much here, because no other thread is involved. Clients that cannot reach
 the port fall back to ZeroMQ. With keys it has TLS, and trust comes from the client port:
@@ -81,7 +81,7 @@ class DirectPort:
     # --- keys -------------------------------------------------------------------------------------
 
     def use_keys(self, keys: NodeKeys) -> None:
-        """Apply reloaded keys, and close the connections whose key has lost its role.
+        """Apply reloaded security keys, and disconnect clients that were revoked or changed role.
 
         A new cluster key also invalidates everything issued under the old one: the certificate, the
         tokens, and their connections.
@@ -120,7 +120,7 @@ class DirectPort:
         return Ticket(port, fingerprint, self._tokens.issue(key)) if fingerprint else None
 
     def channel_offer(self, port: int) -> ChannelOffer:
-        """Return what a client needs to open connections for the parts of large values.
+        """Return what a client needs to open extra connections that carry chunks of large values.
 
         The offer is empty if the node has keys but no TLS certificate.
         """

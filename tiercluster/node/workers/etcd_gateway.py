@@ -33,7 +33,7 @@ PASSWORD = "password"
 
 @dataclass(frozen=True, slots=True)
 class EtcdPlace:
-    """The addresses of etcd's members, and the prefix of the map's keys."""
+    """The addresses of etcd's members, and the prefix of the tier map's keys."""
 
     endpoints: tuple[str, ...]
     name: str
@@ -161,7 +161,10 @@ class Gateway:
     # --- the watch ------------------------------------------------------------------------------
 
     def poll_watch(self) -> bool:
-        """Whether something may have changed under the map's name since the last call."""
+        """Return whether etcd's watch suggests that the tier map has changed since the last call.
+
+        If no watch is open, this opens one and returns True.
+        """
         with self._failing_over():
             if self.watch is not None:
                 return self._has_fired(self.watch)
@@ -190,7 +193,10 @@ class Gateway:
         return watch
 
     def _has_fired(self, watch: socket.socket) -> bool:
-        """Whether the watch has fired. Its events are discarded: the caller reads the log."""
+        """Return whether etcd has sent change notifications on the watch's socket.
+
+        Their content is discarded, because the caller fetches the changes with a separate request.
+        """
         has_fired = False
         try:
             while watch.recv(CHUNK_BYTES):

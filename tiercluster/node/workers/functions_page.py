@@ -1,4 +1,4 @@
-"""The dashboard's list of cached functions, which the node reads from the catalog as a client."""
+"""Builds the dashboard's list of cached functions, by querying the cluster as a client would."""
 
 from __future__ import annotations
 

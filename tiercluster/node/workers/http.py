@@ -384,7 +384,7 @@ class StatusPage:
         self._made_at = monotonic()
 
     def use_keys(self, keys: NodeKeys) -> None:
-        """Use these newly read keys."""
+        """Use these reloaded security keys for the dashboard's queries to other members."""
         with self._lock:
             self._members.use_keys(keys)
             self._usage_at = -math.inf  # it may have names that are hidden now
@@ -394,7 +394,7 @@ class StatusPage:
             self._members.close()
 
     def close_if_idle(self, now: float) -> None:
-        """Close the connections to other members if nobody has read for a while."""
+        """Close the connections to other members if nobody has viewed the dashboard for a while."""
         if now - self._read_at > IDLE_S and self._lock.acquire(blocking=False):
             try:
                 self._members.close()
@@ -422,7 +422,7 @@ class MemberReports:
         return self._keys is not None
 
     def use_keys(self, keys: NodeKeys) -> None:
-        """Use these newly read keys."""
+        """Switch to reloaded security keys, and close the connections made with the old keys."""
         self._keys = keys.for_links
         self.close()
 
@@ -513,7 +513,7 @@ class MemberReports:
                 wait_for(waiting.values(), min(until - now, RESEND_S) if unsent else until - now)
 
     def _receive(self, link: Link, now: float) -> bool:
-        """Keep the newest answer; True if it answers the latest request."""
+        """Store the replies received from a member; return True if the latest query is answered."""
         try:
             while (reply := link.receive(now)) is not None:
                 self._answers.setdefault(link.address, {})[reply.kind] = now, reply.fields

@@ -32,7 +32,7 @@ class Inbox(Generic[M]):
         self._closed = False
 
     def fileno(self) -> int:
-        """Readable when there may be messages."""
+        """Return a file descriptor that becomes readable when messages may be waiting."""
         return self._read_fd
 
     def __len__(self) -> int:

@@ -84,7 +84,7 @@ class MapOnEtcd:
 
     @property
     def stalled_s(self) -> float:
-        """Seconds since the thread's last turn. A DNS lookup may block it."""
+        """Seconds since the thread last went through its loop, which a DNS lookup may block."""
         return monotonic() - self._turned_at
 
     # --- the thread -----------------------------------------------------------------------------
@@ -114,7 +114,11 @@ class MapOnEtcd:
             self._gateway.close_watch()  # it has missed a change: replace it
 
     def _drain_inbox(self) -> list[bytes]:
-        """Read the inbox: give the barriers to the driver, and return the proposed commands."""
+        """Take messages from the inbox, and return the tier map commands among them.
+
+        The other messages are barriers, which are passed to the `EtcdDriver`. A barrier is a
+        request to be told once this node has applied everything committed before it.
+        """
         taken = self._inbox.drain(TURN_LIMIT)
         for message in taken:
             if isinstance(message, _Barrier):

@@ -1,7 +1,7 @@
-"""The thread and the connection of a subscriber, in the place of a voter's Raft worker.
+"""The thread with which a node gets the tier map from another member instead of through Raft.
 
-`node/control/map_subscription.py` decides. It uses the client's connection but not its session,
-which subscribes at any member that answers.
+The logic is in `node/control/map_subscription.py`. The thread uses the client library's connection,
+but not its session, which would subscribe at any member that answers.
 """
 
 from __future__ import annotations
@@ -77,11 +77,15 @@ class MapSubscriberWorker:
         self._thread.start()
 
     def propose(self, frame: bytes) -> bool:
-        """Enqueue a command for the member; False if too many are waiting."""
+        """Queue a tier map command for forwarding to another member; False if the queue is full."""
         return self._inbox.tell(frame)
 
     def barrier(self, token: str) -> None:
-        """BarrierDone(token) follows once a no-op is committed and its version is applied here."""
+        """Request a `BarrierDone` event for when this node's tier map has all earlier commits.
+
+        A no-op command is proposed, and the event follows once the map version at which it was
+        committed has arrived here.
+        """
         if not self._inbox.tell(barrier_frame(self._node, token)):
             self._deliver(BarrierDone(token, ok=False))
 

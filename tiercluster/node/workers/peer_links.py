@@ -156,7 +156,7 @@ class PeerLinks:
     def send(
         self, node: str, kind: Kind, rid: int, version: int, fields: Fields, body: bytes = b""
     ) -> bool:
-        """Send a request. False if no link takes it now; it is not queued then."""
+        """Send a request to a member; return False, without queuing it, if it cannot be sent."""
         link = self._links.get(node)
         if link is None:
             return False
@@ -166,7 +166,7 @@ class PeerLinks:
         return link.dialer.send(encode_request(request))
 
     def _receive(self, node: str, socket: zmq.Socket[bytes]) -> bool:
-        """Pass on the next reply on this link; False if no other is waiting."""
+        """Read one reply from a member and pass it to ``on_reply``; return whether more wait."""
         # Handling a reply may lead to a send, and that to a new connection: this one is closed.
         if not socket.closed and (reply := self._read(node, socket)) is not None:
             self._on_reply(node, reply)

@@ -109,7 +109,7 @@ class WrongSettings(StartError):
 
 
 class Dismissed(StartError):
-    """The node must not join: it was removed, or its history was given up."""
+    """The node must not join: it was removed, or its tier map was abandoned by the cluster."""
 
 
 def run_node(
@@ -538,7 +538,7 @@ def _namesake_in(tier_map: TierMap, settings: NodeSettings, keys: CurveKeys | No
 
 
 def _ask(address: str, keys: CurveKeys | None) -> tuple[str, TierMap]:
-    """Return the id and the map of the node at this address.
+    """Return the id and the tier map of the node at this address.
 
     Both are empty if it does not answer, because a failed check must not block the start.
     """

@@ -1,4 +1,4 @@
-"""Starts and retires this node's Raft workers and learners, as `tiermap/raft/groups.py` decides."""
+"""Starts and stops this node's Raft threads as it gains or loses a vote, or the voters change."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ TIER_MAP: Application[MapState] = Application(
 
 
 def forget_unfounded(data: Path) -> None:
-    """Remove the log of a start that was refused, or died, before it had founded its cluster.
+    """Delete the Raft log of an earlier start that ended before it had created a cluster.
 
     Such a log holds no map, and no promise to another voter. If it stayed:
     1. The only voter loses its disk. Started without flags, it creates a log, and is refused.
@@ -179,7 +179,7 @@ class RaftWorkers:
             self._learner.start()
 
     def _retire(self) -> Callable[[], None]:
-        """Let go of the already stopped Raft worker, or stop the learner.
+        """Forget the stopped Raft worker, or stop the thread that tests if this node could vote.
 
         Returns:
             A function that waits until their threads, and all earlier ones, have ended.
@@ -199,7 +199,7 @@ class RaftWorkers:
         return wait
 
     def next(self, state: MapState, had_vote: bool) -> RaftWorker[MapState] | None:
-        """Create the Raft worker for the map's new voters. Stop the previous worker first.
+        """Create the Raft worker for the tier map's new voters. Stop the previous worker first.
 
         All disk I/O is left to another thread.
 

@@ -1,4 +1,4 @@
-"""The wire between members: a ZeroMQ DEALER receives from all peers, and one per peer sends.
+"""The transport between Raft members: one ZeroMQ socket receives, and one for each peer sends.
 
 With keys, every connection uses CURVE, only the peers' keys are accepted, and the sender of a
 message is the peer whose key the connection has proven. Without keys (loopback only), the
@@ -110,7 +110,10 @@ class ZmqWire:
                 self._dial(peer)
 
     def use_learner(self, node: str, address: str) -> None:
-        """Connect to the node that is to become a voter, in place of the last; "" for none."""
+        """Connect to a node that is about to become a Raft voter, so that it can test the network.
+
+        The connection to the previous such node is closed. An empty ``node`` only closes it.
+        """
         if (node, address) == self._learner:
             return
         if last := self._learner[0]:
@@ -123,7 +126,10 @@ class ZmqWire:
             self._dialers[node] = Dialer(self._opener(), address, self._keys_of(node))
 
     def _dial(self, peer: str) -> None:
-        """Dial a peer at its addresses from settings, map and hellos, as any may be outdated."""
+        """Connect to a peer at all its known addresses, because any of them may be outdated.
+
+        They come from the settings, the tier map, and the peer's own handshake messages.
+        """
         given = (address for node, address in self._other_addresses if node == peer)
         others = filter(_is_address, (*given, self._advertised.get(peer, "")))
         self._dialers[peer].use_addresses((self._peers[peer], *others))
@@ -267,7 +273,7 @@ class ZmqWire:
 
 
 def _is_address(text: str) -> bool:
-    """Whether it can be dialled: ZeroMQ raises for what only looks like an IP address."""
+    """Return whether the text is a HOST:PORT to which ZeroMQ can connect without raising."""
     try:
         host, _ = split(text)
         if len(versions(text)) == 1:

@@ -87,7 +87,11 @@ class RaftWorker(Generic[S]):
         return is_taken
 
     def barrier(self, token: str) -> None:
-        """Commit a no-op, then deliver BarrierDone; not ok after ``barrier_timeout_s``."""
+        """Request a `BarrierDone` event for when this node has applied all earlier Raft commits.
+
+        A no-op is committed to find that out. The event reports failure after
+        ``barrier_timeout_s``.
+        """
         self._barrier_tokens.append(token)
         self._wake()
 
@@ -102,7 +106,7 @@ class RaftWorker(Generic[S]):
         self._wake()
 
     def use_learner(self, node: str, address: str) -> None:
-        """Answer the greetings of a node that is to become a voter; "" for none."""
+        """Answer the connection tests of a node that is about to become a voter; "" for none."""
         self._learner = node, address
         self._wake()
 
@@ -155,7 +159,7 @@ class RaftWorker(Generic[S]):
         self._deliver_all(self._driver.expire_barriers(math.inf))
 
     def prepare(self) -> None:
-        """Call the constructor's ``prepare``, unless it has succeeded already."""
+        """Run the one-time setup function given to the constructor, unless it has succeeded."""
         if self._prepare is not None:
             self._prepare()
             self._prepare = None

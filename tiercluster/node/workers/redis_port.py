@@ -1,6 +1,6 @@
-"""The sockets of the Redis port, in the shard's thread: its clients', and those to other nodes.
+"""The sockets of the Redis port: those of its clients, and those that forward to other nodes.
 
-`node/redis/port.py` decides.
+They are used in the thread that serves requests. The logic is in `node/redis/port.py`.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class RedisSockets:
 
     @property
     def due(self) -> float:
-        """When the next turn is needed, if nothing arrives."""
+        """The monotonic time at which `turn` must be called next, even if no input arrives."""
         return min(self.port.due, self.tcp.due)
 
     def turn(self, ready: dict[object, int], now: float) -> None:

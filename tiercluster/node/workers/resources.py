@@ -1,4 +1,4 @@
-"""What the system allows this process: open files, and so connections, and disk space."""
+"""Derives connection limits and the default disk size from what the system allows this process."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def client_places(tcp_ports: int = 0) -> Places:
 
 
 def tcp_places() -> int:
-    """Return the connection limit of the direct port, which is also that of the Redis port."""
+    """Return how many connections each plain TCP port (native or Redis) may have open at once."""
     return _limit() // 4
 
 

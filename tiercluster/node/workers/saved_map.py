@@ -56,16 +56,16 @@ def _read(path: Path) -> tuple[str, MapState]:
 
 
 def forget(data: Path) -> None:
-    """Delete the saved map of a node that does not start from it.
+    """Delete the saved tier map from a data directory, because the node is starting without it.
 
-    It would contradict the log of the cluster that the node founds or joins now.
+    The old map would contradict the Raft log of the cluster that the node now founds or joins.
     """
     with suppress(OSError):
         (data / NAME).unlink()
 
 
 class MapSaver:
-    """Writes the newest map that it was given, so that no other thread waits for the disk."""
+    """Writes the newest tier map that it was given, so that no other thread waits for the disk."""
 
     def __init__(self, data: Path, node: str, saved: MapState) -> None:
         self._path = data / NAME
@@ -80,13 +80,13 @@ class MapSaver:
         self._thread.start()
 
     def save(self, state: MapState) -> None:
-        """Have this map written in the background. Only one thread may call this."""
+        """Have this tier map written in the background. Only one thread may call this."""
         if state.map is not self._newest.map:
             self._newest = state
             self._wake.set()
 
     def close(self) -> None:
-        """Write the last map, unless that takes longer than CLOSE_S."""
+        """Write the last tier map, unless that takes longer than CLOSE_S."""
         self._closing.set()
         self._wake.set()
         self._thread.join(CLOSE_S)

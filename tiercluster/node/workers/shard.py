@@ -1,7 +1,8 @@
-"""The shard worker: the thread that owns the node's ports, its links and its cold process.
+"""The thread that serves requests: it owns the node's sockets and its disk I/O child process.
 
-It waits for any of them, and gives `node/shard/loop.py` a turn, which decides what is read and for
-how long. Then it carries out the effects of the core.
+It waits until any of them is ready, and then runs one iteration of `node/shard/loop.py`, which
+decides what is read and for how long. It also performs the I/O that the request logic (the core)
+asks for.
 """
 
 from __future__ import annotations
@@ -65,7 +66,10 @@ log = structlog.get_logger("tiercluster.shard")
 
 
 class ShardWorker:
-    """The thread that serves a node's requests. ``tell_control`` must only enqueue."""
+    """The thread that serves a node's requests.
+
+    It sends reports to the control thread through ``tell_control``, which must not block.
+    """
 
     def __init__(
         self,
@@ -207,9 +211,10 @@ class ShardWorker:
         self._offer(0 if is_full else self._direct_port)
 
     def _offer(self, port: int) -> None:
-        """Set the number of the direct port that new clients are told of; 0 for none.
+        """Set the TCP port that new clients are told they may use instead of ZeroMQ; 0 for none.
 
-        Without keys the core's greeting names the port. With keys, `_with_ticket` adds it.
+        Without security keys, the reply to a client's handshake names the port. With keys,
+        `_with_ticket` adds it together with an access token.
         """
         self._offered_port = port
         self._core.reports.direct_port = 0 if self._has_keys else port
@@ -230,9 +235,10 @@ class ShardWorker:
     # --- the loop's `ShardShell` ------------------------------------------------------------------
 
     def worker_messages(self) -> Iterator[ShardOrder | ColdAnswer]:
-        """Yield the pending orders, and the cold process's answers, for the core.
+        """Yield the waiting messages from the node's other threads and from its disk I/O process.
 
-        Orders with keys and secrets are applied to the ports here, and do not reach the core.
+        Messages with reloaded security keys or Redis secrets are applied to the ports here, and are
+        not passed on as they are.
         """
         if self.orders.fileno() in self._ready:
             self._poller.has_used_zmq = True
@@ -268,7 +274,10 @@ class ShardWorker:
         return UseCredentials(Admitted(self._credentials, before))
 
     def _use_rights(self, restrictions: Mapping[str, Rights]) -> None:
-        """Apply changed access rights, and invalidate near caches so their reads are rechecked."""
+        """Apply changed access rights, and invalidate the values that clients cache locally.
+
+        Those clients must then read the values again, which checks their new rights.
+        """
         if restrictions != self._restrictions:
             self._restrictions = restrictions
             engine = self._core.engine

@@ -50,8 +50,8 @@ class TcpClient(Connection):
     Attributes:
         events: The events for which the socket is polled.
         is_broken: Whether the socket has failed, so that answers are thrown away.
-        is_new: Whether its first bytes are still to come. They may show that it is a channel, which
-            carries a part of a large value.
+        is_new: Whether its first bytes are still to come. They show whether the connection carries
+            requests, or transfers a chunk of a large value.
     """
 
     __slots__ = (

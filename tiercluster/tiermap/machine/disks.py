@@ -1,4 +1,4 @@
-"""The rules for disks: whether a disk counts as a replica, and whether its ledger is valid.
+"""Handles the tier map commands about disks: which count as replicas, and which are outdated.
 
 See decisions 0076 and 0061.
 """
@@ -50,7 +50,10 @@ def disk_read_only(tier_map: TierMap, command: DiskReadOnly) -> Verdict:
 
 
 def disk_unplaced(tier_map: TierMap, command: DiskUnplaced) -> Verdict:
-    """Stop counting a member as one of the copies of its slots, unless too few disks work."""
+    """Stop counting a member's failed disk as a replica, so that other members store its data.
+
+    The command is refused if too few working disks remain.
+    """
     member = up_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
         return member
@@ -63,7 +66,10 @@ def disk_unplaced(tier_map: TierMap, command: DiskUnplaced) -> Verdict:
 
 
 def disk_placed(tier_map: TierMap, command: DiskPlaced) -> Verdict:
-    """Count a member as one of the copies of its slots again, which releases its stand-ins."""
+    """Count a member's repaired and refilled disk as a replica again.
+
+    The members that stored its data in the meantime may then drop those copies.
+    """
     member = present_member(tier_map, command.node)
     if isinstance(member, Verdict):
         return member
@@ -82,9 +88,10 @@ def disk_placed(tier_map: TierMap, command: DiskPlaced) -> Verdict:
 
 
 def with_drained_disks_unplaced(tier_map: TierMap, version: int) -> TierMap:
-    """Stop counting drained and draining disks as replicas, as far as the guard allows.
+    """Stop counting drained and draining disks as replicas, while enough other disks work.
 
-    A member that is drained as a whole needs no stand-ins, because it hands its slots over.
+    Other members then store their data. A member whose tiers are all drained is skipped, because it
+    gives up its keys altogether.
     """
     for member in tier_map.present:
         is_drained = member.tier(Tier.COLD).admin is not AdminState.IN and member.has_usable
@@ -100,9 +107,10 @@ def use_ledgers(tier_map: TierMap) -> Verdict:
 
 
 def void_ledger(tier_map: TierMap, command: VoidLedger) -> Verdict:
-    """Mark a member's ledger as untrusted if it was last written under ``known`` or earlier.
+    """Mark a member's on-disk database of persistent entries (its ledger) as outdated.
 
-    A late duplicate of the command does not affect a ledger whose header names a newer map version.
+    This applies only to a ledger that was last written under tier map version ``command.known`` or
+    earlier. So a late duplicate of the command does not affect a newer ledger.
     """
     member = tier_map.member(command.node)
     if member is None:

@@ -1,4 +1,4 @@
-"""Applies a command: dispatches it to its rule, derives the consequences, and stamps the map."""
+"""Applies one committed command to the tier map, and produces the map's next version."""
 
 from __future__ import annotations
 
@@ -80,11 +80,12 @@ _MOVE_KEYS = (
 
 
 def apply(state: MapState, command: Command) -> MapState:
-    """Apply one committed command, and return the next state.
+    """Apply one committed command to the tier map's state, and return the next state.
 
-    A command whose id is already among the outcomes is a duplicate, and changes nothing. Any other
-    command adds an outcome. If it takes effect, it also makes the next version of the map, and adds
-    the events of that change.
+    The state records the results (outcomes) of recent commands. A command whose id is already among
+    them is a duplicate, and changes nothing. Any other command adds its outcome. If the command
+    takes effect, it also makes the next version of the map, and adds events that describe the
+    change.
     """
     if any(outcome.command_id == command.id for outcome in state.outcomes):
         return state
@@ -111,7 +112,11 @@ def outcome_of(state: MapState, command_id: str) -> Outcome | None:
 
 
 def _judge(tier_map: TierMap, command: Command) -> Verdict:
-    """Dispatch the command to its rule. While the cluster is stopped, no command may move keys."""
+    """Call the function that handles this type of command, and return its decision.
+
+    While the cluster is stopped, commands that would move keys between members are rejected as
+    stale.
+    """
     if tier_map.is_stopped and isinstance(command, _MOVE_KEYS):
         return stale(tier_map.why_stopped)
     match command:
@@ -194,7 +199,10 @@ def _judge(tier_map: TierMap, command: Command) -> Verdict:
 
 
 def _committed(before: TierMap, verdict: Verdict, command: Command) -> TierMap:
-    """Derive the consequences of a verdict, and stamp the result as the next map version.
+    """Build the next version of the tier map from the change that a command's handler has made.
+
+    This adds the side effects of the change, such as members that go DOWN or must copy missing
+    entries, and then updates the map's version numbers and digest.
 
     Returns:
         The new map, or ``before`` if the verdict changes nothing.
@@ -230,9 +238,9 @@ def _committed(before: TierMap, verdict: Verdict, command: Command) -> TierMap:
 
 
 def _may_move(before: TierMap, after: TierMap) -> bool:
-    """Return whether this step may change which members hold a slot.
+    """Return whether this change of the tier map may give any hash slot other owners or replicas.
 
-    During a cluster stop, only the step that ends the stop does.
+    While the whole cluster is stopped, only the change that resumes the cluster does.
     """
     if before.is_stopped or after.is_stopped:
         return not after.is_stopped
@@ -240,9 +248,9 @@ def _may_move(before: TierMap, after: TierMap) -> bool:
 
 
 def _moves_of_slots(before: TierMap, after: TierMap) -> tuple[bool, bool]:
-    """Determine how this step may move slots to or from members that keep serving.
+    """Determine whether a change of the tier map may move hash slots of members that keep serving.
 
-    A stopped cluster changes owners only where a disk is missing.
+    While the cluster is stopped, owners change only if a member's saved disk has become invalid.
 
     Returns:
         Whether such a member may lose a slot that it owns, and whether it may gain a slot.
@@ -257,13 +265,14 @@ def _moves_of_slots(before: TierMap, after: TierMap) -> tuple[bool, bool]:
 
 
 def _may_displace(before: TierMap, after: TierMap) -> bool:
-    """Whether this step may take a slot from a member that keeps serving.
+    """Return whether this map change may take a hash slot from a member that keeps serving.
 
-    The answer sets `TierMap.displaced_in`, which lets a node that skipped maps keep its entries. If
-    other members only go DOWN or begin to backfill, a serving member can only move up in each
-    preference list, and loses nothing. That argument fails for slots held because of a failure
-    domain or a rebalance, so those cases always count as displacing. A member that is marked out of
-    sync is displaced too, which `Member.out_of_sync_version` records for that member alone.
+    The answer sets `TierMap.displaced_in`, from which a node that missed some map versions learns
+    whether its entries are still current. If other members only go DOWN or begin to copy entries, a
+    serving member can only move up in each slot's list of preferred members, and loses nothing.
+    That argument fails for slots held because of a failure domain or a rebalance, so those cases
+    always count. A replica that is marked out of sync loses slots too, but
+    `Member.out_of_sync_version` records that for that member alone.
     """
     if before.recovered_in != after.recovered_in:
         return True
@@ -284,13 +293,20 @@ def _may_displace(before: TierMap, after: TierMap) -> bool:
 
 
 def _ends_visit(before: TierMap, after: TierMap) -> bool:
-    """Return whether a guest (a temporary extra replica) leaves a slot voluntarily in this step."""
+    """Return whether this map change ends a member's role as an extra replica of some hash slot.
+
+    Only a member that gives up the role voluntarily counts; see `Visit`.
+    """
     guests = ((after.member(node), slots) for node, slots in before.guests)
     return any(m and m.may_visit and set(slots).difference(m.visits) for m, slots in guests)
 
 
 def _may_release_temporary_replicas(before: TierMap, after: TierMap) -> bool:
-    """Whether a member may lose a slot in this step because another one is or was out of sync."""
+    """Return whether this map change may take a hash slot away from a temporary replica.
+
+    A temporary replica substitutes for a regular replica that the slot's owner cannot reach, or
+    that is still catching up on missed writes.
+    """
     # The usual steps of a failover must not count:
     # 1. A freezes. B and C mark it out of sync, and it is voted out. B skips one of these maps.
     # 2. B would distrust its replicas of A's slots, which are the only copies left.
@@ -306,12 +322,11 @@ def _may_release_temporary_replicas(before: TierMap, after: TierMap) -> bool:
 
 
 def _stamped(before: Member | None, after: Member, version: int, by: str) -> Member:
-    """Return the member, stamped with the version in which it changed.
+    """Return the member's new record, with the map version noted on each part that has changed.
 
-    A new incarnation or `NodeState` gets the version. Each changed tier gets the version and the
-    proposer.
-
-    Other rules compare these versions to reject stale commands, and drains take turns by them.
+    The member gets ``version`` if it has joined anew or changed its `NodeState`. Each changed tier
+    gets ``version`` and the proposer ``by``. These versions later serve to reject outdated
+    commands, and to order concurrent drains.
     """
     if before == after:
         return after
@@ -338,7 +353,10 @@ def _is_same_tier(old: TierRecord | None, new: TierRecord) -> bool:
 
 
 def _serving(members: tuple[Member, ...]) -> list[tuple[str, str]]:
-    """List the id and incarnation of each serving member. Any change raises the ring version."""
+    """List the id and incarnation of each serving member, to detect that owners may have changed.
+
+    An incarnation is one period of a node's membership; each restart or rejoin starts a new one.
+    """
     return [(m.id, m.incarnation) for m in members if m.serves]
 
 

@@ -46,10 +46,10 @@ def has_new_state_or_incarnation(before: Member | None, after: Member) -> bool:
 
 
 def events_of(before: TierMap, after: TierMap, command: Command) -> Iterator[Event]:
-    """Yield the events that describe a step for `tiercluster events`.
+    """Yield the events that describe one change of the tier map, for `tiercluster events`.
 
-    They cover a stop or resumption of the cluster, lost values, quotas, and each change of a
-    member's incarnation, state or vote, or of a tier's state or suspicion.
+    They cover a stop or restart of the cluster, lost values, changed quotas, members that join or
+    change their state or vote, and tiers that change their state or are flagged as failing.
     """
     if before.version == after.version:
         return

@@ -62,11 +62,11 @@ class Guard:
         return cls(tier_map.max_unavailable)
 
     def allowed_out(self, members: int) -> int:
-        """How many tiers of a class may be out in a cluster with this number of members."""
+        """Return how many of this many members may have the same tier (say cold) out of service."""
         return max(1, math.floor(members * self.max_unavailable + _ROUNDING))
 
     def refusal(self, before: TierMap, after: TierMap, *, is_planned: bool = False) -> str:
-        """Check the step from one map to the next against the guard's rules.
+        """Check whether a change of the tier map would take too many tiers out of service.
 
         Args:
             before: The current map.
@@ -81,7 +81,11 @@ class Guard:
         return found or (_refusal_of_last_tier(before, after) if is_planned else "")
 
     def _refusal_in(self, tier: Tier, before: TierMap, after: TierMap, is_planned: bool) -> str:
-        """Check rules 1 and 2 for one class of tiers; empty if the step is allowed."""
+        """Explain why a map change takes too many tiers of one kind (say cold) out of service.
+
+        Both their number and their share of the members' weight are limited by ``max_unavailable``.
+        The result is empty if the change is allowed.
+        """
         were_out = unavailable(before, tier)
         are_out = unavailable(after, tier)
         if not set(are_out) - set(were_out):
@@ -104,9 +108,10 @@ class Guard:
 
 
 def _written_off(tier_map: TierMap) -> set[str]:
-    """Return the members whose failed disks do not count against planned maintenance.
+    """Return the members whose failed disks are ignored when deciding if a drain is safe.
 
-    Other members stand in for these disks, and enough working disks remain for all copies.
+    Other members already store the data in place of these disks. The result is empty unless enough
+    working disks remain for all replicas.
     """
     working = [m for m in tier_map.present if m.is_placed and has_working_disk(m)]
     if len(working) < tier_map.copies:
@@ -115,13 +120,14 @@ def _written_off(tier_map: TierMap) -> set[str]:
 
 
 def refusal_of_unplacing(tier_map: TierMap, node: str) -> str:
-    """Check whether other members may take over the copies of a member's disk.
+    """Check whether other members may store the replicas of a member's failed or drained disk.
 
-    At least half of all disks must be left to take its copies, unless the missing ones are a single
-    fault. Otherwise the copies would overload the few disks that work, or have nowhere to go.
+    At least half of all disks must still work, unless all missing disks are in one host or zone
+    that the cluster can do without. Otherwise the replicas would overload the few disks that work,
+    or have nowhere to go.
 
     Returns:
-        The reason to keep the disk in the placement; empty if the disk may leave it.
+        The reason to refuse; empty if other members may take over.
     """
     present = tier_map.present
     missing = [m for m in present if m.id == node or not (m.is_placed and has_working_disk(m))]
@@ -139,6 +145,8 @@ def is_one_fault(tier_map: TierMap, members: Sequence[Member]) -> bool:
 
     That is so if they share a host or zone that has fewer than half of the lease grantors, so that
     the cluster can do without that host or zone.
+
+    Grantors are the few nodes that monitor all members and grant them leases to serve.
     """
     ids = tier_map.grantors
     grantors = [m for m in tier_map.members if m.id in ids]
@@ -191,12 +199,12 @@ def is_available(member: Member, tier: Tier) -> bool:
 
 
 def unavailable(tier_map: TierMap, tier: Tier) -> tuple[str, ...]:
-    """Return the ids of the members, except LEFT ones, whose tier of this class is unavailable."""
+    """Return the ids of the members, except removed ones, on which this tier is unavailable."""
     return tuple(m.id for m in tier_map.present if not is_available(m, tier))
 
 
 def _weight_share(members: Sequence[Member], out: tuple[str, ...]) -> float:
-    """Return the fraction of the total weight that the members in ``out`` have (rule 2)."""
+    """Return the fraction of all members' total weight that the members in ``out`` have."""
     return sum(m.weight for m in members if m.id in out) / sum(m.weight for m in members)
 
 
@@ -208,7 +216,7 @@ def _too_many_out_text(tier: Tier, were_out: tuple[str, ...], members: int, allo
 
 
 def _refusal_of_last_tier(before: TierMap, after: TierMap) -> str:
-    """Check the guard's rule 3; empty unless the step removes the cluster's last usable tier."""
+    """Return a refusal if the change takes the cluster's last usable tier out of service, or ""."""
     if _count_usable(after) or not _count_usable(before):
         return ""
     return "no usable tier would be left in the whole cluster"

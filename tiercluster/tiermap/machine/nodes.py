@@ -45,7 +45,7 @@ from .verdicts import (
 
 
 def node_joined(tier_map: TierMap, command: NodeJoined) -> Verdict:
-    """Admit a new member, or start a new incarnation of a known member."""
+    """Add a new member to the tier map, or record that a known member has restarted or rejoined."""
     if tier_map.cluster and command.cluster != tier_map.cluster:
         return refused(f"this is cluster {tier_map.cluster}, not {command.cluster or 'a new one'}")
     if not tier_map.raft_voters:
@@ -68,14 +68,18 @@ def node_joined(tier_map: TierMap, command: NodeJoined) -> Verdict:
 
 
 def _joined_already(member: Member) -> Verdict:
-    """Answer a repeated join. An incarnation that went DOWN never comes back."""
+    """Answer a duplicate of a join command that the tier map has already applied.
+
+    The duplicate is a no-op while the member is UP. If the member has gone DOWN since, the command
+    is stale: the node must join under a new incarnation (the id of one period of membership).
+    """
     if member.state is NodeState.UP:
         return noop(f"{member.id} has joined as {member.incarnation} already")
     return stale(f"{member.incarnation} of {member.id} is over; it needs a new incarnation")
 
 
 def _join_first(tier_map: TierMap, command: NodeJoined) -> Verdict:
-    """Admit a node that the map does not list, if the map has room."""
+    """Add a node that joins for the first time, unless the cluster has reached MAX_MEMBERS."""
     if command.expected:
         return stale(f"{command.node} is not a member, so it has no earlier incarnation")
     roomy = _make_room(tier_map)
@@ -141,7 +145,11 @@ def _joins_drained_machine(tier_map: TierMap, member: Member) -> bool:
 
 
 def _with_joined(tier_map: TierMap, member: Member, command: NodeJoined) -> TierMap:
-    """Return the map with the member's new incarnation. The first join also names the cluster."""
+    """Return the tier map with the record of a member that has just joined or rejoined.
+
+    The member's earlier reports of unreachable nodes are removed. The very first join also sets the
+    cluster's name.
+    """
     # Reports by an earlier incarnation of this node do not count for the new one.
     after = without_reports_of({member.id}, with_member(tier_map, member))
     return replace(after, cluster=tier_map.cluster or command.cluster)
@@ -193,9 +201,10 @@ def _newcomer(command: NodeJoined) -> Member:
 
 
 def _rejoined(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:
-    """Build the record of a known member that joins with a new incarnation.
+    """Build the record of a known member that joins again, after a restart or after being DOWN.
 
-    Each tier whose contents can no longer be trusted gets a new generation.
+    Each tier whose contents can no longer be trusted gets a new generation number, which
+    invalidates its old entries.
     """
     keeps_cold = bool(command.disk_of) and command.disk_of == _valid_disk(tier_map, member)
     if command.has_crashed and not tier_map.is_stopped:
@@ -228,7 +237,11 @@ def _rejoined(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:
 
 
 def _valid_disk(tier_map: TierMap, member: Member) -> str:
-    """Return the incarnation whose disk contents the member may reuse; empty if there is none."""
+    """Return which earlier run of a rejoining member has left a disk that is still up to date.
+
+    The run is identified by its incarnation id. The result is empty if the disk may be outdated,
+    because other members may have taken over its keys.
+    """
     # A disk that was closed cleanly may still be out of date:
     #   1. A stops, with a key on its disk. B owns the key from then on, and overwrites it.
     #   2. A comes back, and gets the key back. If it kept its disk, the old value would be there.
@@ -256,7 +269,7 @@ def _healthy(record: TierRecord) -> TierRecord:
 
 
 def _emptied(record: TierRecord) -> TierRecord:
-    """Mark the tier healthy and empty: the new generation hides all earlier entries."""
+    """Mark the tier healthy, and invalidate all its entries by raising its generation number."""
     return replace(_healthy(record), generation=record.generation + 1, suspect=False)
 
 
@@ -276,7 +289,10 @@ def node_stopped(tier_map: TierMap, command: NodeStopped) -> Verdict:
 
 
 def remove_node(tier_map: TierMap, command: RemoveNode) -> Verdict:
-    """Mark a member LEFT, and cancel a change of voters that cannot complete without the member."""
+    """Mark a member as permanently removed (LEFT) on an operator's request.
+
+    A pending change of the Raft voters is canceled if it cannot complete without the member.
+    """
     member = tier_map.member(command.node)
     if member is None:
         return unknown(command.node)
@@ -293,7 +309,7 @@ def remove_node(tier_map: TierMap, command: RemoveNode) -> Verdict:
 
 
 def _is_voter_change_blocked(tier_map: TierMap) -> bool:
-    """Return whether the pending change of voters needs a VoterReady from removed members."""
+    """Return whether a pending change of voters waits for confirmation from removed members."""
     left = [m.id for m in tier_map.next_voters if m.state is NodeState.LEFT]
     return tier_map.voter_change.learner in left or 2 * len(left) >= len(tier_map.next_voters)
 
@@ -301,7 +317,7 @@ def _is_voter_change_blocked(tier_map: TierMap) -> bool:
 def readmit(tier_map: TierMap, member: Member, command: Restore) -> Verdict:
     """Let a removed (LEFT) member join again, as if it were new.
 
-    The member's old entries are invalid, and there is no incarnation for a join to expect.
+    The member is marked DOWN, its old entries are invalidated, and its last join is forgotten.
     """
     reason = brief(f"readmitted by {command.by}" if command.by else "readmitted")
     tiers = tuple(_emptied(replace(record, admin=AdminState.IN)) for record in member.tiers)

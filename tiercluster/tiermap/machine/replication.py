@@ -58,7 +58,11 @@ from .verdicts import (
 
 
 def node_backfilled(tier_map: TierMap, command: NodeBackfilled) -> Verdict:
-    """End a member's backfill or catching up, unless the member may have missed writes since."""
+    """Record that a joining or lagging member has copied all the entries that it lacked.
+
+    The member then counts as a full owner and replica. The command is rejected as stale if the
+    member may have missed further writes since it sent the command.
+    """
     member = current_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
         return member
@@ -85,6 +89,8 @@ def rebalanced(tier_map: TierMap, command: Rebalanced) -> Verdict:
 
     The command is stale if a member or the ring has changed since the proposer saw that all copies
     were complete.
+
+    The ring is the consistent-hashing assignment of keys to members.
     """
     if not tier_map.old_ring:
         return noop("all keys are already placed by the current ring")
@@ -102,7 +108,10 @@ def rebalanced(tier_map: TierMap, command: Rebalanced) -> Verdict:
 
 
 def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
-    """Release leaving members from their slots, if the remaining members have all their entries."""
+    """Let members that are stopping or being drained give up their hash slots.
+
+    The command is rejected as stale if the remaining members may lack some of their entries.
+    """
     after = tier_map
     serving = set[str]()  # the named members that still serve
     for node, incarnation in ((command.node, command.incarnation), *command.along):
@@ -142,7 +151,11 @@ def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
 def _member_to_hand_over(
     tier_map: TierMap, node: str, incarnation: str, stops: bool
 ) -> Member | Verdict:
-    """Return the member, or a verdict if this incarnation has no handover to complete."""
+    """Return the member if it still has to pass its keys on to others before a stop or drain.
+
+    Otherwise return the verdict for the command: the node is unknown, is not UP, has rejoined, has
+    passed its keys on already, or is back in service.
+    """
     member = tier_map.member(node)
     if member is None:
         return unknown(node)
@@ -189,7 +202,7 @@ def replica_in_sync(tier_map: TierMap, command: ReplicaInSync) -> Verdict:
 
 
 def visit(tier_map: TierMap, command: Visit) -> Verdict:
-    """Record the slots for which a member is a guest (a temporary extra replica).
+    """Record the hash slots of which a returning member is temporarily an extra replica.
 
     If an outdated command arrives late, the member corrects the map with another command.
     """
@@ -207,9 +220,10 @@ def visit(tier_map: TierMap, command: Visit) -> Verdict:
 def _replica_of_proposer(
     tier_map: TierMap, command: ReplicaOutOfSync | ReplicaInSync
 ) -> Member | Verdict:
-    """Return the replica that the command names, or a rejection.
+    """Return the replica that an owner's command reports on, or a rejection of the command.
 
-    Owner and replica must be two different UP members with the named incarnations.
+    Owner and replica must be two different UP members, and neither may have restarted or rejoined
+    since the command was proposed.
     """
     replica = up_member(tier_map, command.node, command.incarnation)
     if isinstance(replica, Verdict):
@@ -221,12 +235,12 @@ def _replica_of_proposer(
 
 
 def normalize_replicas(before: TierMap, after: TierMap, version: int) -> TierMap:
-    """Derive what a change of the map means for replication.
+    """Update the members' replication state after a change of the tier map.
 
-    This decides which members must backfill or catch up, which disks leave the placement, and
-    whether a rebalance begins. ``version`` is the version that ``after`` will get.
+    This decides which members must copy missing entries, which drained disks stop counting as
+    replicas, and whether a rebalance begins. ``version`` is the version that ``after`` will get.
 
-    If no member serves, there is no source to copy from, so backfilling members serve at once.
+    If no member serves, there is no source to copy from, so joining members serve at once.
     """
     earlier = {m.id: m for m in before.members}
     joined = {m.id for m in after.members if _starts_afresh(earlier.get(m.id), m)}
@@ -247,8 +261,9 @@ def normalize_replicas(before: TierMap, after: TierMap, version: int) -> TierMap
 
 
 def _old_ring(before: TierMap, after: TierMap, members: tuple[Member, ...]) -> Places:
-    """Return the ring that stays in force until all members have their entries of the new ring.
+    """Return the previous hash ring, if it must keep assigning keys during a rebalance.
 
+    It stays in force until all members have copied the entries that the new ring assigns to them.
     The result is empty if the rings are equal, or if no member of the old ring serves.
     """
     ring = after.old_ring or before.new_ring
@@ -258,7 +273,10 @@ def _old_ring(before: TierMap, after: TierMap, members: tuple[Member, ...]) -> P
 
 
 def _end_hand_over(was: Member | None, member: Member, joined: set[str]) -> Member:
-    """Clear ``handed_over`` if the member has restarted, or one of its tiers is usable again.
+    """Let a member that gave up its keys for a stop or drain hold keys again, if it is back.
+
+    The flag ``handed_over`` is cleared if the member has restarted, or one of its tiers is usable
+    again.
 
     Args:
         was: The member in the previous map.
@@ -272,7 +290,7 @@ def _end_hand_over(was: Member | None, member: Member, joined: set[str]) -> Memb
 
 
 def _starts_afresh(was: Member | None, member: Member) -> bool:
-    """Return whether to reset a member's replication state: on a new incarnation, or when LEFT."""
+    """Return whether to reset a member's replication state, after a new join or a removal."""
     is_same = was is not None and was.incarnation == member.incarnation
     return not is_same or member.state is NodeState.LEFT
 
@@ -282,7 +300,11 @@ def _begins_backfill(was: Member | None, member: Member) -> bool:
 
 
 def with_backfills(before: TierMap, after: TierMap) -> TierMap:
-    """Mark the members that begin to backfill, before reports are judged."""
+    """Mark members that have just joined or regained a tier as still copying their entries.
+
+    This must happen before failure reports are evaluated, so that those members do not count as
+    serving when the map decides whether another member may be marked DOWN.
+    """
     # Otherwise they would seem to serve for that moment:
     #   1. A is DOWN. B is reported too, but the guard keeps it UP.
     #   2. A joins, empty. That makes room for B to go DOWN, with the only copies of their entries.

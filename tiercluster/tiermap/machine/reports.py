@@ -29,7 +29,10 @@ MIN_DOMAINS = 3  # for a majority of the grantors to survive the loss of any one
 
 
 def report_unreachable(tier_map: TierMap, command: ReportUnreachable) -> Verdict:
-    """Record a grantor's reports. `normalize_reports` then decides which members go DOWN."""
+    """Record in the tier map that a monitoring node (a grantor) cannot reach some members.
+
+    `normalize_reports` then decides which members have enough such reports to be marked DOWN.
+    """
     reporter = tier_map.member(command.by)
     refusal = _refusal_of_reporter(tier_map, reporter, command)
     # A report counts only against the incarnation that was silent:
@@ -46,7 +49,11 @@ def report_unreachable(tier_map: TierMap, command: ReportUnreachable) -> Verdict
 def _refusal_of_reporter(
     tier_map: TierMap, reporter: Member | None, command: ReportUnreachable
 ) -> Verdict | None:
-    """Return a rejection, or None if the reporter is the current incarnation of an UP grantor."""
+    """Return a rejection unless the sender may report members as unreachable; None if it may.
+
+    The sender must be a grantor that is UP and has not restarted since. Grantors are the few nodes
+    that monitor all members and grant them leases to serve.
+    """
     if reporter is None or reporter.state is not NodeState.UP:
         return stale(f"{command.by or 'nobody'} is not another member that is UP")
     if command.by_incarnation not in ("", reporter.incarnation):
@@ -57,7 +64,10 @@ def _refusal_of_reporter(
 def _reported(
     member: Member | Verdict, refusal: Verdict | None, command: ReportUnreachable
 ) -> Member | Verdict:
-    """Return the member with the report added, or a verdict that explains why nothing changes."""
+    """Return the member's record with a note that the command's sender cannot reach the member.
+
+    If the report is invalid or a duplicate, return a verdict that says so instead.
+    """
     if isinstance(member, Verdict):
         return member
     if member.state is not NodeState.UP:
@@ -72,13 +82,16 @@ def _reported(
 
 
 def report_reachable(tier_map: TierMap, command: ReportReachable) -> Verdict:
-    """Withdraw a grantor's reports, so that they no longer count toward marking members DOWN."""
+    """Withdraw a node's reports that members are unreachable, because it reaches them again."""
     named = (current_member(tier_map, *subject) for subject in command.about)
     return _combined_verdict(tier_map, [_withdrawn(member, command.by) for member in named])
 
 
 def _withdrawn(member: Member | Verdict, by: str) -> Member | Verdict:
-    """Return the member without the report of grantor ``by``, or a verdict if there is none."""
+    """Return the member's record without node ``by``'s report that the member is unreachable.
+
+    If there is no such report, return a verdict that says so instead.
+    """
     if isinstance(member, Verdict):
         return member
     if by not in member.unreachable_by:
@@ -99,9 +112,10 @@ def _combined_verdict(tier_map: TierMap, results: list[Member | Verdict]) -> Ver
 
 
 def normalize_grantors(before: TierMap, after: TierMap) -> TierMap:
-    """Choose the lease grantors anew on etcd, if the members or their hosts or zones changed.
+    """Choose the grantors anew if the tier map is kept in etcd and the members have changed.
 
-    With Raft the voters are the grantors, and there is nothing to choose.
+    Grantors are the few nodes that monitor all members and grant them leases to serve. A changed
+    host or zone counts too. With Raft the voters are the grantors, and there is nothing to choose.
     """
     were, are = ([(m.id, m.host, m.zone) for m in tier_map.present] for tier_map in (before, after))
     if were == are or not after.is_on_etcd:
@@ -113,10 +127,11 @@ def normalize_grantors(before: TierMap, after: TierMap) -> TierMap:
 
 
 def _chosen_grantors(members: Sequence[Member]) -> set[str]:
-    """Choose up to MAX_GRANTORS members, so that leases survive the loss of one failure domain.
+    """Choose up to MAX_GRANTORS members to monitor the others and grant them leases to serve.
 
-    Seats are spread over zones, or over hosts if there are too few zones. Current grantors are
-    preferred. With at least MIN_DOMAINS domains, no domain gets half of the seats.
+    A majority of them should survive the loss of one failure domain. So they are spread over zones,
+    or over hosts if there are too few zones. With at least MIN_DOMAINS domains, no domain gets half
+    of them. Current grantors are preferred.
     """
     has_zones = len({m.domain for m in members}) >= MIN_DOMAINS
     domain: Callable[[Member], str] = attrgetter("domain" if has_zones else "machine")
@@ -139,6 +154,8 @@ def normalize_reports(tier_map: TierMap) -> TierMap:
 
     Only reports by UP grantors count. Members therefore go DOWN one at a time, in the order of
     their ids, and each loses its own reports before the next is judged.
+
+    Grantors are the few nodes that monitor all members and grant them leases to serve.
     """
     grantors = tier_map.grantors
     while True:
@@ -155,10 +172,10 @@ def normalize_reports(tier_map: TierMap) -> TierMap:
 
 
 def _is_voted_out(member: Member, grantors: int, tier_map: TierMap) -> bool:
-    """Return whether enough grantors report the member unreachable to mark it DOWN.
+    """Return whether enough monitoring nodes (grantors) miss the member to mark it DOWN.
 
-    Once the guard's limit is reached, only ``lost`` reports (see `ReportUnreachable`) count: a busy
-    host must not empty the cluster.
+    Half of the grantors must report it unreachable. Once too many members are out of service, only
+    reports of a silence of several timeouts count: a busy host must not empty the cluster.
     """
     needed = half_of(grantors)
     if member.state is not NodeState.UP or len(member.unreachable_by) < needed:
@@ -169,10 +186,10 @@ def _is_voted_out(member: Member, grantors: int, tier_map: TierMap) -> bool:
 
 
 def _is_room_for(member: Member, tier_map: TierMap) -> bool:
-    """Return whether the guard's limit on unavailable members allows this member to go DOWN.
+    """Return whether this member may go DOWN without too many members being out of service.
 
-    Drained and backfilling members count as already out, because this member may have the only copy
-    of entries that they lack.
+    Members that are drained or still copying their entries count as already out, because this
+    member may have the only copy of entries that they lack.
     """
     present = tier_map.present
     out = [m for m in present if m is member or not m.serves]
@@ -182,7 +199,7 @@ def _is_room_for(member: Member, tier_map: TierMap) -> bool:
 
 
 def _voted_out(member: Member, grantors: tuple[str, ...]) -> Member:
-    """Mark the member DOWN, with a reason that names the grantors that reported it."""
+    """Mark the member DOWN, with a reason that names the nodes that reported it unreachable."""
     by = member.unreachable_by
     others = len(grantors) - 1 if member.id in grantors else len(grantors)
     reason = f"unreachable from {len(by)} of its {others} grantors ({', '.join(by)})"

@@ -37,7 +37,7 @@ from .verdicts import OWNERS_CHANGED, Verdict, done, noop, stale, taken_out, up_
 
 
 def node_stopping(tier_map: TierMap, command: NodeStopping) -> Verdict:
-    """Record that a member was asked to stop. A serving member serves on until its handover."""
+    """Record that a member was asked to stop. It serves on until others have copied its entries."""
     member = up_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
         return member
@@ -57,7 +57,10 @@ def stop_cluster(tier_map: TierMap) -> Verdict:
 
 
 def await_disks(tier_map: TierMap, command: AwaitDisks) -> Verdict:
-    """Record a cluster stop that the members could not commit before they exited."""
+    """Mark the cluster as stopped after the fact, so that its restart waits for the saved disks.
+
+    This is needed if the members exited before they could commit the stop themselves.
+    """
     if tier_map.is_stopped:
         return noop(tier_map.why_stopped)
     if tier_map.ring_version > command.known:
@@ -66,10 +69,10 @@ def await_disks(tier_map: TierMap, command: AwaitDisks) -> Verdict:
 
 
 def with_stop(tier_map: TierMap) -> TierMap:
-    """Return the map with a cluster stop that begins in the next version, unless one is in force.
+    """Return the tier map with the whole cluster marked as stopped, unless it already is.
 
-    Each member that holds entries records its incarnation in ``disk_of``, so that the next start
-    waits for its disk.
+    For each member that holds entries, ``disk_of`` records the id of its current run (its
+    incarnation), so that the next start waits for the disk of that run.
     """
     if tier_map.is_stopped:
         return tier_map
@@ -117,7 +120,11 @@ def with_complete(tier_map: TierMap, node: str, complete_in: int) -> TierMap:
 
 
 def resume_cluster(tier_map: TierMap, command: ResumeCluster) -> Verdict:
-    """End a cluster stop. Members with valid disks keep their roles; other UP members backfill."""
+    """Let a stopped cluster serve again, once the members that it waits for are back.
+
+    Members that have returned with up-to-date disks keep their keys. Other running members must
+    first copy their entries from the rest.
+    """
     if not tier_map.is_stopped or tier_map.stop.since != command.since:
         return stale("that stop is over")
     # A process from before the stop may have missed the stop and still serve: it must go DOWN.
@@ -136,7 +143,11 @@ def resume_cluster(tier_map: TierMap, command: ResumeCluster) -> Verdict:
 
 
 def _at_resumption(member: Member) -> Member:
-    """Give up the disk of a member that is not back: writes will now make that disk outdated."""
+    """Return a member's record for the moment when a stopped cluster serves again.
+
+    If the member has not returned, its saved disk is marked invalid, because it will now miss
+    writes.
+    """
     if member.state is NodeState.UP:
         return member
     reason = "not back in time when the cluster started" if member.disk_of else member.reason
@@ -176,10 +187,11 @@ def _with_whole_members(tier_map: TierMap, members: tuple[Member, ...]) -> tuple
 
 
 def _have_others_saved(tier_map: TierMap, present: list[Member], lacking: list[Member]) -> bool:
-    """Return whether every member outside ``lacking`` has reported saving its disk.
+    """Return whether all members but ``lacking`` reported saving their data at the cluster stop.
 
-    If so, it does not matter how many votes the lacking members have. Without such reports it does,
-    because the replicas on a disk that was closed without a quorum may be invalid.
+    ``lacking`` are the members without a complete disk. The reports show that the others' replicas
+    can replace those disks, however many Raft votes the lacking members have. Replicas on a disk
+    that was closed without a quorum, and so without a report, may be invalid.
     """
     saved = {(report.node, report.incarnation) for report in tier_map.stop.saved}
     unreported = {m.id for m in present if (m.id, m.disk_of) not in saved}
@@ -199,13 +211,19 @@ def _are_others_complete(tier_map: TierMap, members: tuple[Member, ...]) -> bool
 
 
 def _has_its_replicas(member: Member) -> bool:
-    """Whether the member can read the disk that it has saved, and was in sync with all owners."""
+    """Return whether a member's saved disk holds up-to-date replicas after a cluster stop.
+
+    The disk must be valid and readable, and the member must not have crashed or missed any writes.
+    """
     is_behind = member.has_crashed or member.out_of_sync or member.catching_up
     return bool(member.disk_of) and member.tier(Tier.COLD).is_readable and not is_behind
 
 
 def _is_one_of_several(some: list[Member], members: list[Member]) -> bool:
-    """Whether ``some`` are within one member, host or zone, and ``members`` are not."""
+    """Return whether ``some`` are confined to one of several failure domains of ``members``.
+
+    A failure domain is a single member, a host or a zone.
+    """
     return any(
         len(set(map(level, some))) == 1 and len(set(map(level, members))) > 1
         for level in map(attrgetter, ("id", "machine", "domain"))
@@ -217,10 +235,11 @@ def _without_incarnation(member: Member) -> Member:
 
 
 def normalize_stop(before: TierMap, after: TierMap, version: int) -> TierMap:
-    """Derive the consequences of a change, for a running or a stopped cluster.
+    """Apply the side effects of a tier map change on replication and on a cluster-wide stop.
 
-    A running cluster updates its replication state, and stops once all UP members are stopping. A
-    stopped cluster keeps its ring; its stopping members go DOWN together once all have saved.
+    A running cluster updates its replication state, and is marked as stopped once all UP members
+    are stopping. A stopped cluster keeps its assignment of keys, and its stopping members go DOWN
+    together once all have saved their entries to disk.
     """
     if not after.is_stopped:
         after = normalize_replicas(before, after, version)
@@ -244,11 +263,12 @@ def normalize_stop(before: TierMap, after: TierMap, version: int) -> TierMap:
 
 
 def _while_stopped(was: Member | None, member: Member, has_ledgers: bool) -> Member:
-    """Correct a member's record for the rules that apply during a cluster stop.
+    """Adjust a member's changed record for the rules that apply while the cluster is stopped.
 
-    Going DOWN with a valid disk does not complete a drain, which continues after the resumption. A
-    disk stops being valid when the cold tier becomes unreadable or changes its generation, or the
-    member is removed. A failed disk may still have a valid ledger.
+    Going DOWN with a valid disk does not complete a drain, which continues after the restart. The
+    saved disk stops being valid if its contents are invalidated, if the member is removed, or if it
+    becomes unreadable. A failed disk stays valid if it may still hold the database of persistent
+    entries (``has_ledgers``).
     """
     if was is None:
         return member

@@ -52,7 +52,11 @@ from .verdicts import (
 
 
 def tier_failed(tier_map: TierMap, command: TierFailed) -> Verdict:
-    """Mark a tier DOWN. If the guard refuses, mark the tier as suspect, unless it is only slow."""
+    """Handle a node's report of a failed tier by marking the tier DOWN in the tier map.
+
+    The command is refused if too many tiers would then be out of service. The tier then stays UP
+    and is flagged as suspect, unless it was reported only for being slow.
+    """
     record = _current_record(tier_map, command)
     if isinstance(record, Verdict):
         return record
@@ -82,7 +86,7 @@ def _failed(record: TierRecord, command: TierFailed) -> TierRecord:
 def _suspected(
     tier_map: TierMap, record: TierRecord, command: TierFailed, reason: str
 ) -> TierMap | None:
-    """Mark the tier as suspect: failing, but kept UP by the guard.
+    """Flag a failing tier as suspect: it stays UP because too many tiers are out of service.
 
     Returns:
         The new map; None if the tier is already marked, so that repeated failures make no new
@@ -113,7 +117,11 @@ def tier_recovering(tier_map: TierMap, command: TierRecovering) -> Verdict:
 
 
 def tier_recovered(tier_map: TierMap, command: TierRecovered) -> Verdict:
-    """Mark a failed or suspect tier healthy, in a new generation unless its entries are intact."""
+    """Mark a tier healthy again in the tier map, after it has passed its health probes.
+
+    Unless the node has found the tier's entries intact (``command.keep``), the tier's generation
+    number is raised, which invalidates those entries.
+    """
     record = _current_record(tier_map, command)
     if isinstance(record, Verdict):
         return record
@@ -133,8 +141,9 @@ def tier_recovered(tier_map: TierMap, command: TierRecovered) -> Verdict:
 def _current_record(
     tier_map: TierMap, command: TierFailed | TierRecovering | TierRecovered
 ) -> TierRecord | Verdict:
-    """Return the tier's record, or a rejection if the command is about another generation.
+    """Return the tier's record, or a rejection if the command names another generation of it.
 
+    A generation numbers one lifetime of a tier's contents; raising it invalidates the old entries.
     A delayed command about earlier contents must neither fail nor recover the tier.
     """
     member = present_member(tier_map, command.ref.node)
@@ -147,7 +156,10 @@ def _current_record(
 
 
 def drain(tier_map: TierMap, command: Drain) -> Verdict:
-    """Begin to drain the tiers of all named members. The guard judges the combined change."""
+    """Begin to move the data off the named tiers of all named members, for maintenance.
+
+    Unless the drain is forced, it is refused as a whole if too many tiers would be out of service.
+    """
     after = tier_map
     changed = []
     for node in (command.node, *command.along):
@@ -166,9 +178,10 @@ def drain(tier_map: TierMap, command: Drain) -> Verdict:
 
 
 def _draining(tier_map: TierMap, member: Member, command: Drain) -> Member:
-    """Return the member with its drain begun.
+    """Return the member's record with the command's tiers marked as being drained.
 
-    A forced drain stops waiting at once if no other member can take the data.
+    A drain normally waits until other members have copied the data. A forced drain skips that wait
+    if no other member can take the data.
     """
     changed = _with_each_tier(member, command.tiers, lambda record: _drain(record, member, command))
     others = [m for m in tier_map.up if m.id not in (command.node, *command.along)]
@@ -180,7 +193,10 @@ def _draining(tier_map: TierMap, member: Member, command: Drain) -> Member:
 
 
 def drain_stalled(tier_map: TierMap, command: DrainStalled) -> Verdict:
-    """End the wait of a member's forced drains for other copies."""
+    """Let a member's stalled forced drains finish without waiting for their data to be copied.
+
+    Data that no other member has copied by then is lost.
+    """
     member = up_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
         return member
@@ -191,9 +207,9 @@ def drain_stalled(tier_map: TierMap, command: DrainStalled) -> Verdict:
 
 
 def _given_up(member: Member, tiers: tuple[Tier, ...]) -> Member:
-    """Return the member with the forced drains of these tiers no longer waiting for copies.
+    """Return the member with these tiers' forced drains no longer waiting for data to be copied.
 
-    If the member has no usable tier left, its handover ends too.
+    If the member has no usable tier left, it also gives up its keys at once.
     """
     forced = [record for record in member.tiers if record.tier in tiers and record.is_forced]
     changed = with_records(member, *(replace(record, reason=GIVEN_UP) for record in forced))
@@ -205,7 +221,8 @@ def _given_up(member: Member, tiers: tuple[Tier, ...]) -> Member:
 def _refusal_of_drain(before: TierMap, after: TierMap, changed: list[Member]) -> str:
     """Explain why a drain is unsafe; return an empty string if it is allowed.
 
-    A drain is unsafe if the guard objects, or if the only member would lose all its entries.
+    A drain is unsafe if too many tiers would be out of service, or if the cluster's only member
+    would lose all its entries.
     """
     reasons = [Guard.of(before).refusal(before, after, is_planned=True)]
     member = next((member for member in changed if member.is_going), None)
@@ -217,7 +234,7 @@ def _refusal_of_drain(before: TierMap, after: TierMap, changed: list[Member]) ->
 
 
 def _drain(record: TierRecord, member: Member, command: Drain) -> TierRecord:
-    """Mark one tier DRAINING, or OUT at once if its node is not UP."""
+    """Mark one tier DRAINING, or as already drained (OUT) if its node is not running."""
     if record.admin is AdminState.DRAINING and command.force and record.reason != GIVEN_UP:
         return replace(record, reason=FORCED)
     if record.admin is not AdminState.IN:
@@ -234,7 +251,7 @@ def _drain(record: TierRecord, member: Member, command: Drain) -> TierRecord:
 
 
 def drained(tier_map: TierMap, command: Drained) -> Verdict:
-    """Complete a drain: mark the named tiers OUT, unless they were restored meanwhile."""
+    """Complete a drain: mark the tiers as out of service, unless they were restored meanwhile."""
     member = present_member(tier_map, command.node)
     if isinstance(member, Verdict):
         return member
@@ -256,7 +273,7 @@ def _drained(record: TierRecord, command: Drained) -> TierRecord:
 
 
 def restore(tier_map: TierMap, command: Restore) -> Verdict:
-    """Put tiers back into service. Restoring all tiers of a LEFT member readmits the member."""
+    """Put tiers back into service. Restoring all tiers of a removed member lets it join again."""
     member = tier_map.member(command.node)
     if member is None:
         return unknown(command.node)
@@ -270,10 +287,10 @@ def restore(tier_map: TierMap, command: Restore) -> Verdict:
 
 
 def _restore(record: TierRecord, member: Member) -> TierRecord:
-    """Apply a Restore to one tier's record.
+    """Return a tier's record as it is after an operator has put the tier back into service.
 
-    A tier that may have been closed starts a new generation, and any tier that is not known to work
-    must pass its probes first.
+    A tier that may have been closed gets a new generation number, which invalidates its old
+    entries. Any tier that is not known to work must first pass its health probes.
     """
     match record.admin, record.health:
         case AdminState.OUT, _:

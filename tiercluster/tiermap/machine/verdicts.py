@@ -1,4 +1,4 @@
-"""What all rules share: their result type, lookups of members, and small edits of the map."""
+"""What the handlers of tier map commands share: their result type, lookups, and small edits."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _ForSeveral = TypeVar("_ForSeveral", Restore, RemoveNode)
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What a command's rule has decided, before the map is normalized and stamped.
+    """A handler's decision about one tier map command: accepted or rejected, and the new map.
 
     Attributes:
         code: The result that the proposer will see.
@@ -43,7 +43,10 @@ class Verdict:
 
 
 def done(after: TierMap, reason: str = "") -> Verdict:
-    """Accept a command. Without a ``reason``, the outcome lists the command's events."""
+    """Return the verdict that accepts a command, with ``after`` as the new tier map.
+
+    Without a ``reason``, the proposer is given a list of the state changes that the command caused.
+    """
     return Verdict(OutcomeCode.DONE, reason, after)
 
 
@@ -74,9 +77,10 @@ def unknown(node: str) -> Verdict:
 def for_all(
     tier_map: TierMap, command: _ForSeveral, judge: Callable[[TierMap, _ForSeveral], Verdict]
 ) -> Verdict:
-    """Apply a rule atomically to the command's node and to each node in ``along``.
+    """Apply a command to several nodes atomically: ``command.node`` and all of ``command.along``.
 
-    If the rule rejects the command for any node, no node changes.
+    The handler ``judge`` is called once for each node. If it rejects the command for any node, no
+    node changes.
     """
     after = tier_map
     for node in (*command.along, command.node):
@@ -88,7 +92,10 @@ def for_all(
 
 
 def current_member(tier_map: TierMap, node: str, incarnation: str) -> Member | Verdict:
-    """Return the member, or a rejection if the node is unknown or has another incarnation."""
+    """Return the member, or a rejection if the node is unknown or has another incarnation.
+
+    An incarnation is one period of a node's membership; each restart or rejoin starts a new one.
+    """
     member = tier_map.member(node)
     if member is None:
         return unknown(node)
@@ -98,7 +105,10 @@ def current_member(tier_map: TierMap, node: str, incarnation: str) -> Member | V
 
 
 def up_member(tier_map: TierMap, node: str, incarnation: str) -> Member | Verdict:
-    """Return the member if it is UP with this incarnation, and otherwise a rejection."""
+    """Return the member if it is UP with this incarnation, and otherwise a rejection.
+
+    An incarnation is one period of a node's membership; each restart or rejoin starts a new one.
+    """
     member = tier_map.member(node)
     if member is None or member.state is not NodeState.UP:
         return stale(f"{node or 'nobody'} is not a member that is UP")
@@ -106,7 +116,7 @@ def up_member(tier_map: TierMap, node: str, incarnation: str) -> Member | Verdic
 
 
 def present_member(tier_map: TierMap, node: str) -> Member | Verdict:
-    """Return the member, or a rejection if the node is unknown or has LEFT."""
+    """Return the member, or a rejection if the node is unknown or was removed (LEFT)."""
     member = tier_map.member(node)
     if member is None:
         return unknown(node)

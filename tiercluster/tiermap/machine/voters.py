@@ -57,6 +57,8 @@ def change_voters(tier_map: TierMap, command: ChangeVoters) -> Verdict:
 
     The request replaces any pending step of the autopilot. The autopilot is turned off if it could
     undo the operator's choice.
+
+    The autopilot automatically promotes members to Raft voters until there are three.
     """
     pending = tier_map.voter_change
     autopilot = tier_map.autopilot
@@ -74,7 +76,10 @@ def change_voters(tier_map: TierMap, command: ChangeVoters) -> Verdict:
 
 
 def offer_vote(tier_map: TierMap, command: OfferVote) -> Verdict:
-    """Begin the autopilot's next step, if it is this member's turn."""
+    """Begin to promote a member that has offered to be a Raft voter, if it is next in line.
+
+    This is how a cluster automatically grows to three voters.
+    """
     member = current_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
         return member
@@ -85,7 +90,11 @@ def offer_vote(tier_map: TierMap, command: OfferVote) -> Verdict:
 
 
 def abandon_step(tier_map: TierMap, command: AbandonStep) -> Verdict:
-    """Cancel the autopilot's pending change. If it has made a second voter, take that vote back."""
+    """Cancel an unfinished automatic promotion of a member to Raft voter.
+
+    If a second voter was added but no third has followed, begin to remove the second again, because
+    two voters are more fragile than one.
+    """
     if not command.since or command.since != growth.unfinished_since(tier_map):
         return stale("the autopilot has moved on")
     if not (second := tier_map.autopilot.second):
@@ -159,10 +168,11 @@ def voter_ready(tier_map: TierMap, command: VoterReady) -> Verdict:
 
 
 def _complete_change(tier_map: TierMap, changing: Member) -> Verdict:
-    """Carry out the pending change of voters.
+    """Carry out the pending change of the Raft voters, now that enough future voters are ready.
 
-    The autopilot adds a second voter only while a third stands by. Otherwise the member that has
-    just proved able to vote becomes that standby.
+    An automatic promotion adds a second voter only if another member has already proved that it can
+    be the third. If none has, ``changing`` is recorded as that future third voter, and gets no vote
+    yet.
     """
     change = tier_map.voter_change
     autopilot = tier_map.autopilot
@@ -209,7 +219,10 @@ def recover_voters(tier_map: TierMap, command: RecoverVoters) -> Verdict:
 
 
 def resolve_split_brain(tier_map: TierMap, command: ResolveSplitBrain) -> Verdict:
-    """Make this history supersede the other one of a split brain. All members rejoin empty."""
+    """End a split brain by raising this tier map's version far above that of the rival map.
+
+    Each side has missed the other's writes, so all members go DOWN and rejoin without entries.
+    """
     if not tier_map.raft_voters or command.since != tier_map.recovered_in:
         return stale(f"the voters were last recovered in version {tier_map.recovered_in}")
     if command.known > MAX_SPLIT_BRAIN_VERSION:
@@ -223,9 +236,10 @@ def resolve_split_brain(tier_map: TierMap, command: ResolveSplitBrain) -> Verdic
 def _force_reconfiguration(
     tier_map: TierMap, past: int, recovery: str, survivors: tuple[str, ...], why: str
 ) -> Verdict:
-    """Begin a new log, far above version ``past``, so that all nodes and clients prefer its maps.
+    """Start a new Raft log whose map version is far above ``past``, to supersede all older maps.
 
-    All members but the ``survivors`` go DOWN, and lose their entries.
+    Nodes and clients prefer the map with the higher version. All members but the ``survivors`` go
+    DOWN, and lose their entries.
     """
     version = past + FORCED_RECONFIGURATION_GAP
     members = tuple(m if m.id in survivors else _abandoned(m, why) for m in tier_map.members)
@@ -234,7 +248,11 @@ def _force_reconfiguration(
 
 
 def _abandoned(member: Member, why: str) -> Member:
-    """Mark a member that a forced reconfiguration leaves behind: not UP, and its disk invalid."""
+    """Mark a member DOWN if it is UP, and its saved disk invalid, in a forced reconfiguration.
+
+    A forced reconfiguration replaces lost Raft voters without a quorum. Members that do not take
+    part may hold outdated entries.
+    """
     member = replace(member, disk_of="")
     return taken_out(member, NodeState.DOWN, why) if member.state is NodeState.UP else member
 

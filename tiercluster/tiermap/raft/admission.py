@@ -1,4 +1,4 @@
-"""Admission to voting: a member that may have forgotten its promises has to catch up first.
+"""Keeps a Raft member with an empty disk, which may have forgotten votes, from voting too soon.
 
 A member without an admitted marker (first start, or a wiped disk: it cannot tell which) asks every
 other voter. Each answers in a hello that echoes the member's session, so old answers do not count.
@@ -37,7 +37,10 @@ FIRST_TERM = 1  # of a later group, until its first election
 
 
 class AdmissionPhase(Enum):
-    """How far a member has come toward voting; see the module's diagram."""
+    """How far a Raft member that started with an empty disk has come toward being allowed to vote.
+
+    It first collects its peers' log positions, then catches up with their logs, and then votes.
+    """
 
     COLLECTING = "collecting"
     CATCHING_UP = "catching up"
@@ -100,7 +103,7 @@ class VoterAdmission:
         return self.phase is AdmissionPhase.VOTER
 
     def may_lead(self, last_index: int) -> bool:
-        """Whether this member may stand for election with a log that ends at this index."""
+        """Whether this member may stand for election with a Raft log that ends at this index."""
         return self.may_vote and last_index >= self._least
 
     @property
@@ -109,11 +112,11 @@ class VoterAdmission:
         return self.phase is not AdmissionPhase.COLLECTING
 
     def on_answer(self, peer: str, term: int, last_index: int) -> None:
-        """Record the term and log position with which a peer has answered our current session.
+        """Record the term and last log index that a peer has reported since this member started.
 
-        Only the peer's first answer counts, unless its log was still empty then. That is the
-        earliest answer given after the peer stopped using the acknowledgements of our earlier
-        sessions.
+        They determine how far this member must catch up before it may vote. Only the peer's first
+        answer counts, unless its log was still empty then. By that answer, the peer has stopped
+        relying on anything that this member acknowledged in an earlier run.
         """
         if self.phase is AdmissionPhase.COLLECTING and peer in self._peers:
             known = self._answers.get(peer)
@@ -121,17 +124,25 @@ class VoterAdmission:
                 self._answers[peer] = LogPosition(term, last_index)
 
     def on_successor(self, peer: str) -> None:
-        """Record that a peer has moved on to a later group of voters, so our group is not new."""
+        """Record that a peer already belongs to a later set of voters than ours.
+
+        That proves that our set has had a leader, so this member is not needed for a first
+        election.
+        """
         self._has_successor = True
         self.on_answer(peer, FIRST_TERM, EMPTY_INDEX)
 
     def forget_answers(self) -> None:
-        """Discard the peers' answers, because they were given to a session that has ended."""
+        """Discard the log positions that peers have reported, as our handshakes start over."""
         if self.phase is AdmissionPhase.COLLECTING:
             self._answers.clear()
 
     def decide(self, commit_index: int, now: float) -> Step | None:
-        """Return the next step, which the caller must carry out; None if there is none yet."""
+        """Return what the caller must do next so that this member can vote, or None for nothing.
+
+        That is either to adopt the peers' highest term (`Adopt`), or to record on disk that the
+        member may vote (`Admit`).
+        """
         if self.phase is AdmissionPhase.CATCHING_UP:
             return self._admit() if commit_index >= self._target else None
         if self.phase is AdmissionPhase.VOTER:

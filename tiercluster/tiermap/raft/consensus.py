@@ -1,4 +1,4 @@
-"""One member's Raft: pysyncobj 0.3.17, with its known hazards closed.
+"""One member's Raft algorithm: the library pysyncobj 0.3.17, with its known bugs worked around.
 
 The library keeps the terms, counts the votes, sends the log and advances a leader's commit index.
 `HardenedSyncObj` overrides the private methods around that core, and handles every message first:
@@ -117,7 +117,7 @@ class Poller(Protocol):
 
 
 class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
-    """One member of the consensus. Not thread-safe: its one thread ticks it and feeds its links.
+    """A Raft member: pysyncobj's `SyncObj` with its known bugs fixed. It is not thread-safe.
 
     Names that begin with ``_SyncObj__`` are the library's private ones.
     """
@@ -235,10 +235,11 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         return bool(self._clock() - self._leader_heard_at < 3 * self.conf.appendEntriesPeriod)
 
     def has_quorum(self, now: float) -> bool:
-        """Return whether the leader and a majority have been in contact within the fallback time.
+        """Return whether a Raft leader has recently been in contact with a majority.
 
-        Being the leader proves nothing: a partitioned leader keeps its role until it steps down
-        (H14).
+        A leader counts the peers that have answered within ``leaderFallbackTimeout``, and a
+        follower checks that it has heard the leader in that time. Being the leader proves nothing:
+        a partitioned leader keeps its role until it steps down (hazard H14).
         """
         if self.leader_id is None:
             return False
@@ -551,7 +552,7 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
             self._answer_leader(leader, verified + 1, success=True)
 
     def _merge(self, entries: list[Entry]) -> None:
-        """Append the new entries, in place of those that conflict, and sync the log."""
+        """Append the new entries, in place of those that conflict, and sync the Raft log."""
         journal = self._journal
         # H3. The library cuts off all that follows prevLogIdx, and then appends the batch:
         #   1. B has asked more than once to go back. A sends the batches, and B stores them all.
@@ -671,7 +672,7 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
     # --- snapshots --------------------------------------------------------------------------------
 
     def _SyncObj__tryLogCompaction(self) -> None:
-        """Write a durable snapshot, and only then trim the log (H8)."""
+        """Compact a long Raft log: write a durable snapshot, and only then trim it (hazard H8)."""
         journal = self._journal
         is_forced = self._SyncObj__forceLogCompaction
         if len(journal) <= self.conf.logCompactionMinEntries and not is_forced:
@@ -686,7 +687,11 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
         journal.deleteEntriesTo(at - 1)
 
     def _on_snapshot(self, leader: Node, snapshot: Snapshot) -> None:
-        """Install a snapshot. It verifies the log up to its own index, no further (H2)."""
+        """Install a snapshot from the leader if it is ahead of our commits, and acknowledge it.
+
+        The commit index advances only to the snapshot's index, because later entries in our log may
+        differ from the leader's (hazard H2).
+        """
         if snapshot.index > self.commit_index:
             try:
                 state = self._application.decode(snapshot.state)
@@ -741,7 +746,10 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
 
 @dataclass(slots=True)
 class PreVote:
-    """One member's pre-vote rounds. Pure: times and answers in, decisions out."""
+    """Tracks Raft's pre-vote, in which a member asks if it would win before starting an election.
+
+    Each attempt to ask the peers is a numbered round. This class does no I/O.
+    """
 
     voters: int  # all of them, including this member
     retry_s: float
@@ -751,7 +759,10 @@ class PreVote:
     _granted: set[str] = field(default_factory=set)
 
     def has_won(self, now: float) -> bool:
-        """Whether a majority would vote for this member now. If so, the answers are used up."""
+        """Return whether a majority has recently said that it would vote for this member.
+
+        If so, those answers are cleared, so that they start only one election.
+        """
         won = 2 * (1 + len(self._granted)) > self.voters
         if won and (self.voters == 1 or now - self._asked_at <= self.valid_s):
             self._granted.clear()
@@ -759,7 +770,10 @@ class PreVote:
         return False
 
     def begins_round(self, now: float) -> bool:
-        """Begin a new round if it is time to ask again; returns whether it did."""
+        """Return whether it is time to ask the peers again if they would vote for this member.
+
+        If so, the request number (``round``) is raised, and earlier answers are discarded.
+        """
         if now - self._asked_at < self.retry_s:
             return False
         self.round += 1
@@ -768,13 +782,13 @@ class PreVote:
         return True
 
     def granted(self, peer: str, asked_round: int) -> None:
-        """Count a granted pre-vote, unless it answers an earlier round."""
+        """Record that a peer would vote for this member, unless it answers an outdated request."""
         if asked_round == self.round:
             self._granted.add(peer)
 
 
 class Digests:
-    """One member's digests, compared with those that its peers report for the same log index.
+    """Compares hashes of this member's state with its peers' hashes at the same Raft log index.
 
     A mismatch means that a member has applied different entries from the rest, which the protocol
     rules out. If it happens anyway, it is logged and counted, and a member that differs from a
@@ -789,7 +803,10 @@ class Digests:
         self.mismatches = 0
 
     def record_own(self, index: int, digest: str) -> None:
-        """Record our digest after entry ``index``. DigestError if a majority disagrees."""
+        """Record our state's hash after log entry ``index``, and compare it with the peers'.
+
+        Raises DigestError if a majority of the voters has a different hash.
+        """
         self._ours[index] = digest
         if len(self._ours) > MAX_DIGESTS:
             self._ours.popitem(last=False)
@@ -798,7 +815,10 @@ class Digests:
                 self._compare(peer)
 
     def record_peer(self, peer: str, index: int, digest: str) -> None:
-        """Record a peer's digest after entry ``index``. DigestError if a majority disagrees."""
+        """Record the hash of a peer's state after log entry ``index``, and compare it with ours.
+
+        Raises DigestError if a majority of the voters differs from this member.
+        """
         if self._theirs.get(peer) != (index, digest):
             self._theirs[peer] = (index, digest)
             self._compare(peer)

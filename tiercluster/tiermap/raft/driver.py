@@ -38,6 +38,8 @@ class _Barrier:
 class RaftDriver(Generic[S]):
     """Holds a node's pending proposals and barriers, across restarts of its Raft member.
 
+    A barrier is a request to be told once this node has applied everything committed before it.
+
     Args:
         settings: The limits and timeouts.
         application: The replicated state machine.
@@ -72,7 +74,7 @@ class RaftDriver(Generic[S]):
     # --- into the log -----------------------------------------------------------------------------
 
     def propose(self, frame: bytes, now: float) -> bool:
-        """Queue an encoded command for the log.
+        """Queue an encoded command for the Raft log.
 
         Returns:
             False if the command is too large, the queue is full, or the member cannot use its log.
@@ -98,7 +100,7 @@ class RaftDriver(Generic[S]):
         self._barriers[key] = _Barrier(token, now + self._settings.barrier_timeout_s, now)
 
     def due_entries(self, can_propose: bool, now: float) -> list[bytes]:
-        """Take the log entries that the member should propose now.
+        """Take the Raft log entries that the member should propose now.
 
         Without a leader the result is empty, and proposals stay queued until they expire.
         """
@@ -117,15 +119,16 @@ class RaftDriver(Generic[S]):
 
     @property
     def wait_s(self) -> float:
-        """The longest that a tick may wait for messages."""
+        """How long one iteration of the Raft loop may wait for messages, in seconds."""
         return self._settings.tick_s if self._barriers else self._settings.keep_warm_s
 
     # --- to the node ------------------------------------------------------------------------------
 
     def after_tick(self, member: RaftMember[S], now: float) -> list[ConsensusEvent[S]]:
-        """Return the events for the node, after the member has applied its committed entries.
+        """Return the events for the node, after the Raft member has applied its committed entries.
 
-        New states come before the barriers that certify them as current.
+        Events with new states come before any `BarrierDone`, which tells the node that its state is
+        up to date.
         """
         consensus = member.consensus
         events: list[ConsensusEvent[S]] = []
@@ -152,7 +155,11 @@ class RaftDriver(Generic[S]):
         return [BarrierDone(self._barriers.pop(key).token, ok=False) for key in late]
 
     def _new_states(self, member: RaftMember[S]) -> list[Applied[S]]:
-        """Return an event for every new version, in order: replication must not skip any."""
+        """Return an `Applied` event for each version of the state that the node has not seen yet.
+
+        The events are in order and include intermediate versions, which the replication of cache
+        entries needs.
+        """
         version = self._application.version
         founded = self._application.founded
         consensus = member.consensus

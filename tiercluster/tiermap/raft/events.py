@@ -1,4 +1,4 @@
-"""The events that a source of the map sends to its node: frozen, delivered from its own thread."""
+"""The immutable events that the thread for Raft, etcd or a map subscription sends to its node."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ S = TypeVar("S")
 
 @dataclass(frozen=True, slots=True)
 class Applied(Generic[S]):
-    """The applied state has changed since the last tick, by entries or by a snapshot."""
+    """Announces a new replicated state, after committed log entries or a snapshot were applied."""
 
     state: S
 
@@ -79,7 +79,7 @@ class Sick:
 
 @dataclass(frozen=True, slots=True)
 class Healed:
-    """This member has recovered from being `Sick`, and takes part in the consensus again."""
+    """Announces that this member takes part in the consensus again after a failure (`Sick`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +91,10 @@ class Stalled:
 
 @dataclass(frozen=True, slots=True)
 class Superseded:
-    """These voters, a majority, now belong to another cluster: ours will never decide again."""
+    """Announces that a majority of our Raft voters now belongs to another cluster.
+
+    This node's cluster can therefore never reach a quorum again.
+    """
 
     voters: tuple[str, ...]
 

@@ -81,7 +81,7 @@ def seal_record(magic: bytes, record: object) -> bytes:
 
 
 def unseal_record(cls: type[T], path: Path, magic: bytes, data: bytes, most: int) -> T:
-    """Decode the output of `seal_record`; raise DamagedError if the file holds anything else."""
+    """Verify a file's checksum and decode it as ``cls``; raise DamagedError if it is invalid."""
     try:
         return from_plain(cls, loads(unseal(path, magic, data), most))
     except ValueError as error:
@@ -108,6 +108,9 @@ def read_file(path: Path, most: int) -> bytes | None:
 def with_reserve(directory: Path, write: Callable[[], None]) -> None:
     """Call ``write``; while the disk is full, shrink the reserve file and retry.
 
+    The reserve file in ``directory`` only occupies disk space, so that Raft can still write when
+    other data has filled the disk.
+
     Raises:
         OSError: The write failed for another reason, or the reserve is used up.
     """
@@ -132,7 +135,10 @@ def _shrink(path: Path, size_bytes: int) -> bool:
 
 
 def refill_reserve(directory: Path) -> None:
-    """Grow the reserve file back to RESERVE_BYTES, as far as the disk has room."""
+    """Grow the reserve file back to RESERVE_BYTES, as far as the disk has room.
+
+    The file only occupies disk space, which is released for Raft's writes when the disk is full.
+    """
     with suppress(OSError):
         fd = os.open(directory / RESERVE_FILE, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:

@@ -51,12 +51,15 @@ NOBODY = "(the last voters)"  # placeholder for the candidate voted for in term 
 class Participation:
     """A node's role in one group of voters.
 
+    Each change of the Raft voters starts a new numbered group, which has its own log.
+
     Attributes:
         node: The node's id.
         group: The map version that named the group's voters; 0 for the configured voters.
         peers: The group's other voters.
         is_voter: Whether the node is one of the group's voters.
-        may_begin: Whether the node may vote at once, without going through admission.py.
+        may_begin: Whether the node may vote at once, without first catching up with the other
+            voters.
     """
 
     node: str
@@ -66,7 +69,10 @@ class Participation:
     may_begin: bool = False
 
     def fits(self, tier_map: TierMap) -> bool:
-        """Whether this is the role that the map gives the node, or the map is out of date."""
+        """Return whether the node can keep its current Raft role under this tier map.
+
+        That is so if the map agrees with the role, names no voters, or predates the role.
+        """
         voters = set(dict(tier_map.raft_voters))
         if not voters or tier_map.voters_since < self.group:
             return True
@@ -77,7 +83,7 @@ class Participation:
         return voters == {self.node, *dict(self.peers)}
 
     def after(self, tier_map: TierMap, process: str, had_vote: bool) -> Participation:
-        """Return the role that the map gives the node.
+        """Return the node's Raft role (voter or not, and with which peers) under a new tier map.
 
         Args:
             tier_map: The new map.
@@ -93,7 +99,7 @@ class Participation:
         return Participation(self.node, group, peers, is_voter, is_voter and begins)
 
     def is_given_up_by(self, tier_map: TierMap) -> bool:
-        """Return whether a forced reconfiguration has abandoned this node's Raft log.
+        """Return whether this node's Raft log is obsolete, as the voters were replaced by force.
 
         No entry has ended that log, so it could elect a leader again at each start, and must be
         replaced by the map.
@@ -102,10 +108,12 @@ class Participation:
 
 
 def may_begin(group: int, version: int, had_vote: bool, was_there: bool) -> bool:
-    """Whether a member with the state of ``version`` may start ``group`` from it and vote at once.
+    """Return whether a member may start the Raft log of a new set of voters, and vote at once.
 
-    ``had_vote``: its disk still has the vote of an earlier group, so no promise was forgotten.
-    ``was_there``: its process has been running since the voters changed, so it would remember.
+    Its map ``version`` must be the one that named those voters (``group``). It must also be sure
+    that it has not voted among them before and forgotten that: either its disk has survived from an
+    earlier set of voters (``had_vote``), or its process has been running since the change
+    (``was_there``).
     """
     # The state alone is not enough:
     #   1. B enters a new group, and votes for A in its first election.
@@ -119,15 +127,19 @@ def directory_of(data: Path, group: int) -> Path:
 
 
 def newest_group(data: Path) -> int:
-    """Return the number of the newest group of voters that has a directory on this disk."""
+    """Return the number of the newest group of voters that has a directory on this disk.
+
+    Each change of the Raft voters starts a new numbered group, which has its own log.
+    """
     found = [_NAME.fullmatch(path.name) for path in data.glob("raft-*")]
     return max((int(match[1]) for match in found if match), default=0)
 
 
 def least_index(settings: RaftSettings) -> int:
-    """Return the log index that some peer must have reached before this member may vote.
+    """Return the Raft log index that some peer must have reached before this member may vote.
 
-    A member that entered the first group with a known state must not help to begin that group anew.
+    The index is above that of an empty log if the cluster is known to have had a state already.
+    That keeps members with empty disks from starting the cluster anew.
     """
     if settings.group:
         return FIRST[-1][1]
@@ -137,6 +149,8 @@ def least_index(settings: RaftSettings) -> int:
 def peers_of(data: Path, group: int) -> tuple[tuple[str, str], ...] | None:
     """Read the ids and addresses of a group's other voters; None if the group is not on disk.
 
+    Each change of the Raft voters starts a new numbered group, which has its own log.
+
     Raises:
         JournalError: The group's marker file cannot be read.
     """
@@ -145,7 +159,7 @@ def peers_of(data: Path, group: int) -> tuple[tuple[str, str], ...] | None:
 
 
 def founder_commands(directory: Path) -> list[bytes] | None:
-    """Read all commands from a log that a sole voter began from an empty state.
+    """Read all commands from a Raft log that a sole voter began from an empty state.
 
     Returns:
         The encoded commands; None for any other directory, and once the log has been trimmed.
@@ -165,6 +179,8 @@ def founder_commands(directory: Path) -> list[bytes] | None:
 
 def enter(settings: RaftSettings, state: bytes, has_vote: bool) -> None:
     """Create this member's directory for a group of voters atomically, unless it exists.
+
+    Each change of the Raft voters starts a new numbered group, which has its own log.
 
     Args:
         settings: The directory, the group and its voters.
@@ -191,10 +207,10 @@ def enter(settings: RaftSettings, state: bytes, has_vote: bool) -> None:
 
 
 def _prepare(staging: Path) -> None:
-    """Make an empty directory, and move the largest reserve file of the earlier logs into it.
+    """Make an empty directory for a new Raft log, and move an earlier log's reserve file into it.
 
-    On a full disk that reserve is all the room there is, and another program would take the room if
-    it were freed.
+    A reserve file only occupies disk space, to be released when the disk is full. The largest one
+    is moved rather than recreated, because another program could take the freed space.
     """
     reserves = sorted(
         staging.parent.glob(f"raft*/{RESERVE_FILE}"), key=lambda file: file.stat().st_size
@@ -225,6 +241,8 @@ def _fill(staging: Path, settings: RaftSettings, state: bytes, has_vote: bool) -
 def known_before(directory: Path) -> bytes | None:
     """Read the encoded state that this member had when it entered its group of voters.
 
+    Each change of the Raft voters starts a new numbered group, which has its own log.
+
     Returns:
         None if no state was saved, or once the member is admitted and has the group's own state.
 
@@ -249,7 +267,7 @@ def _begin(path: Path, state: bytes, fsync: bool) -> None:
 
 
 def forget_earlier(data: Path, group: int) -> None:
-    """Remove the logs of earlier groups: this member takes part in a later one."""
+    """Delete the Raft logs of the sets of voters that preceded the set numbered ``group``."""
     for path in (data / "raft", *data.glob("raft-*")):
         match = _NAME.fullmatch(path.name)
         if (group and path.name == "raft") or (match and int(match[1]) < group):

@@ -162,7 +162,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
             self._durable = self._end
 
     def replace(self, entries: Sequence[Entry]) -> None:
-        """Replace the log; whatever happens, it holds these entries or the old ones."""
+        """Replace the whole Raft log atomically: after a crash it has these entries or the old."""
         self._raise_if_broken()
         self._rewrite(entries)
 
@@ -173,7 +173,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
         self.replace(self._entries[entryTo:])
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:
-        """Truncate the log durably, so that new entries cannot mix with the old ones."""
+        """Truncate the Raft log durably, so that new entries cannot mix with the old ones."""
         self._raise_if_broken()
         if entryFrom >= len(self._entries):
             return
@@ -209,7 +209,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
         return self._entries[-1][2]
 
     def term_at(self, index: int) -> int:
-        """Return the term of the entry with this index, which must be in the log."""
+        """Return the term of the entry with this index, which must be in the Raft log."""
         return self._entries[index - self.first_index][2]
 
     def is_synced(self) -> bool:
@@ -349,7 +349,7 @@ def _record_at(data: bytes, at: int) -> tuple[int, Entry, int] | None:
 
 
 def _scan(path: Path, data: bytes) -> tuple[list[Entry], list[int], int]:
-    """Parse the log into its valid entries, their start offsets, and the offset of their end.
+    """Parse the Raft log into its valid entries, their start offsets, and the offset of their end.
 
     Raises:
         DamagedError: The log is damaged before its tail.

@@ -1,4 +1,4 @@
-"""Links to the other voters: sessions, keep-warm hellos, and a filter for messages.
+"""The connections between Raft voters: handshakes, keep-alives, and dropping of stale messages.
 
 A link is up once both sides know each other's session. A message counts only between the two
 sessions it was sent for, so messages from or to an earlier incarnation of a process are dropped.
@@ -54,7 +54,7 @@ class Wire(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class OwnStatus:
-    """The part of a hello that describes this member."""
+    """This Raft member's term, log position and state hash, as sent in its keep-alive messages."""
 
     term: int
     last_index: int
@@ -74,7 +74,9 @@ class _Peer:
 
 
 class Links(Transport):  # type: ignore[misc]
-    """The transport for pysyncobj: one link with checked sessions to each other voter.
+    """The transport for pysyncobj, which keeps a logical connection to each other Raft voter.
+
+    Messages from or to an earlier run of a member are dropped.
 
     The consensus object sets the four callbacks below before its first tick.
     """
@@ -116,9 +118,10 @@ class Links(Transport):  # type: ignore[misc]
     # --- called by the wire's owner ---------------------------------------------------------------
 
     def receive(self, sender: str, data: bytes) -> None:
-        """Handle bytes from a sender that the wire has verified.
+        """Decode and handle a message from a peer whose identity the transport has verified.
 
-        No content makes this raise. A JournalError comes from our own disk.
+        Invalid messages are counted and dropped. Only a failure of our own disk raises
+        (JournalError).
         """
         peer = self._peers.get(sender)
         if peer is None and sender == self.learner and self._answer_learner(data):
@@ -144,7 +147,7 @@ class Links(Transport):  # type: ignore[misc]
         return tuple(node for node, peer in self._peers.items() if peer.is_up)
 
     def tick(self) -> None:
-        """Keep links warm, and take down those that have gone silent."""
+        """Send keep-alive messages when they are due, and mark silent peers as disconnected."""
         now = self._clock()
         for peer in self._peers.values():
             if peer.is_up and now - peer.heard_at > self._link_timeout_s:
@@ -224,7 +227,7 @@ class Links(Transport):  # type: ignore[misc]
         return True
 
     def _refuse(self, peer: _Peer, why: str) -> None:
-        """Forget the peer's session, so that none of its messages counts."""
+        """Disconnect an incompatible peer, so that its Raft messages are ignored; log why, once."""
         self.refused += 1
         self._mark_down(peer)
         peer.session = 0
@@ -233,9 +236,9 @@ class Links(Transport):  # type: ignore[misc]
             log.error("no link to %s: %s", peer.node.id, why)
 
     def _on_other_group(self, peer: _Peer, group: int) -> None:
-        """Handle a hello from a peer in another group of voters, which gets no link.
+        """Handle a handshake from a peer with an older or newer set of voters, without connecting.
 
-        A peer in an earlier group is told about our group.
+        A peer with an older set is sent our handshake, from which it learns that it is behind.
         """
         if group < self._group:
             self._send_hello(peer)
@@ -271,7 +274,7 @@ class Links(Transport):  # type: ignore[misc]
             self._onNodeConnected(peer.node)
 
     def _on_unechoed_hello(self, peer: _Peer) -> None:
-        """Reconnect to a peer whose hellos keep showing that it does not receive ours.
+        """Reconnect to a peer whose keep-alive messages keep showing that it does not get ours.
 
         Another node may have taken the peer's old address.
         """

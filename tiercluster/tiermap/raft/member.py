@@ -1,4 +1,4 @@
-"""One member, assembled: directory, journal, snapshots, links and the consensus over a wire."""
+"""Assembles one Raft member from its directory, log, snapshots, connections and algorithm."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ S = TypeVar("S")
 
 
 class PolledWire(Wire, Protocol):
-    """A wire that passes received bytes to ``deliver`` while it is polled."""
+    """A transport between Raft members that passes received bytes to ``deliver`` when polled."""
 
     deliver: Callable[[str, bytes], None]
     denied: int  # connections with an unknown key
@@ -36,7 +36,8 @@ class PolledWire(Wire, Protocol):
 class RaftMember(Generic[S]):
     """One Raft member: opens its files and sockets, and runs the consensus on them.
 
-    With ``was_sick``, the journal is rewritten before it is trusted.
+    ``was_sick`` says that the node could not vote before, as after a disk error. The Raft log is
+    then rewritten first, to prove that the disk works.
 
     Raises:
         JournalError: The member cannot take part, and has closed everything again. It is a
@@ -116,7 +117,7 @@ class RaftMember(Generic[S]):
         self.wire.deliver = self.links.receive
 
     def tick(self, wait_s: float) -> None:
-        """Run one round of the consensus.
+        """Run one iteration of Raft's event loop: handle timers, apply commits, and read messages.
 
         Args:
             wait_s: The longest time to wait for messages. The wait ends earlier if work is due.
@@ -136,7 +137,7 @@ class RaftMember(Generic[S]):
         return self.consensus.is_leader or self.consensus.hears_leader()
 
     def propose(self, entry: bytes) -> None:
-        """Propose one of the driver's entries. It may be lost on its way."""
+        """Propose an entry for the Raft log, without any guarantee that it will be committed."""
         self.consensus.append(entry)
 
     def counters(self) -> RaftCounters:

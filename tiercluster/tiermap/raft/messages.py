@@ -46,13 +46,13 @@ class PeerHello:
     Attributes:
         cluster: The cluster's name.
         sender: The sender's node id.
-        session: The sender's session, which lasts at most as long as its process.
+        session: A number that identifies the sender's current run, and rises when it restarts.
         echo: The receiver's session as the sender knows it; 0 if unknown.
         term: The sender's current term.
         last_index: The index of the sender's last log entry.
         applied: The index of the last entry that the sender has applied.
         digest: The hash of the state at ``applied``, by which members compare their states.
-        group: The sender's group of voters (groups.py).
+        group: The number of the sender's set of voters, which rises when the voters change.
         founded: Distinguishes clusters of the same name; see `Application`.
         voters: A checksum of the ids of the voters that the sender counts.
         address: Where the sender can be reached; may be empty.
@@ -74,7 +74,11 @@ class PeerHello:
 
 @dataclass(frozen=True, slots=True)
 class Raft:
-    """A message of the consensus, valid only between these two sessions."""
+    """A Raft message, with the sessions of its sender and its intended receiver.
+
+    A session is a number that identifies one run of a Raft member. The message is dropped if either
+    side has a new session by the time it arrives.
+    """
 
     session: int
     to_session: int
@@ -100,7 +104,10 @@ class PreVote(TypedDict):
 
 
 class PreVoteAnswer(TypedDict):
-    """Says whether the sender would vote for the member that asked in this round."""
+    """Answers a `PreVote`: whether the sender would vote for the asking member in an election.
+
+    ``round`` repeats the number of the request, so that late answers can be ignored.
+    """
 
     round: Unsigned
     term: Unsigned

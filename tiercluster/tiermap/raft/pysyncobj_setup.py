@@ -155,14 +155,14 @@ install()
 
 
 class NullNotifier:
-    """Replaces the library's wake-up pipe: our own loop has one."""
+    """A no-op replacement for pysyncobj's wake-up pipe, as our event loop has its own."""
 
     def notify(self) -> None:
         pass
 
 
 def library_conf(**options: Any) -> SyncObjConf:
-    """Build pysyncobj's configuration; raise ValueError for an option it would ignore (H18)."""
+    """Build pysyncobj's configuration; raise ValueError for an unknown option (hazard H18)."""
     unknown = set(options) - set(vars(SyncObjConf()))
     if unknown:
         raise ValueError(f"pysyncobj knows no option {', '.join(sorted(unknown))}")
@@ -178,7 +178,10 @@ def close_pipe(notifier: PipeNotifier | None) -> None:
 
 
 def is_append(command: bytes) -> bool:
-    """Whether ``command`` calls the one replicated method with one frame."""
+    """Return whether a pickled Raft log command is a method call with one bytes argument.
+
+    That is the form of `HardenedSyncObj.append`, the only call that peers may propose.
+    """
     if command[:1] != REGULAR or len(command) > MAX_COMMAND_BYTES:
         return False
     try:
@@ -193,7 +196,7 @@ def is_append(command: bytes) -> bool:
 
 
 def frame_of(command: bytes) -> bytes | None:
-    """Extract the application's command from a log entry; None for a no-op or a barrier."""
+    """Extract the application's command from a Raft log entry; None for a no-op or a barrier."""
     if not is_append(command):
         return None
     _, (frame,) = loads(command[1:])
@@ -201,7 +204,7 @@ def frame_of(command: bytes) -> bytes | None:
 
 
 def call_back(callback: Callable[..., None] | None, result: Any, reason: int) -> None:
-    """Call a callback. If it raises, nothing else is affected (H13)."""
+    """Call a proposal's callback, if any, and log its exception instead of raising (hazard H13)."""
     if callback is None:
         return
     try:

@@ -1,4 +1,4 @@
-"""Snapshots: the state at one log index, as a sealed CBOR file and as chunks on the wire.
+"""Raft snapshots: the state at one log index, as a checksummed file and as chunks for sending.
 
 ``SnapshotStore`` takes the place of pysyncobj's Serializer (pickle, gzip, a file renamed without an
 fsync, open files left behind). Nothing here is pickled.

@@ -1,1 +1,1 @@
-"""The one judgement of health: from what the nodes say about themselves to findings."""
+"""Derives the cluster's health problems from the statuses that its nodes report."""

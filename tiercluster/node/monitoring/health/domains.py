@@ -30,7 +30,7 @@ class SharedVotes(NamedTuple):
 
 
 def slots_in_one_domain(tier_map: TierMap) -> list[tuple[str, int]]:
-    """Find the machines, or else zones, that hold all copies of some slots.
+    """Find the machines, or else zones, that hold all copies of some hash slots.
 
     Returns:
         Pairs of a domain's label and its number of such slots, the highest number first. Slots with
@@ -47,7 +47,7 @@ def slots_in_one_domain(tier_map: TierMap) -> list[tuple[str, int]]:
 
 
 def overloaded(tier_map: TierMap) -> tuple[str, float] | None:
-    """Find the machine that gets most excess copies because failure domains are unequal.
+    """Find the machine that is most overloaded with replicas because zones or hosts are unequal.
 
     Returns:
         The machine's label, and its copies as a multiple of its share by weight, assuming that all
@@ -74,9 +74,9 @@ def overloaded(tier_map: TierMap) -> tuple[str, float] | None:
 
 
 def shared_votes(tier_map: TierMap) -> SharedVotes | None:
-    """Find a machine, or else zone, that has several votes and that every majority needs.
+    """Find a machine, or else zone, with several Raft voters whose loss would end the quorum.
 
-    On etcd the lease grantors count as voters.
+    If the tier map is kept in etcd, the members that grant leases to serve count as voters.
     """
     voters = tuple(m for m in tier_map.members if m.votes or m.grants_leases)
     for level in _LEVELS:

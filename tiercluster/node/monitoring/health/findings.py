@@ -1,4 +1,4 @@
-"""What is wrong with the cluster: one function from a view to findings.
+"""Derives a list of health problems (findings) from the tier map and the nodes' statuses.
 
 Nothing else judges health. `status`, `doctor`, `check`, `--wait`, `/readyz`, the page and the
 alerts choose among these findings by their kind or level (decision 0028).
@@ -46,7 +46,7 @@ from .view import BackfillStatus, View
 
 
 class Level(IntEnum):
-    """The severity of a finding."""
+    """The severity of a health problem."""
 
     NOTE = 0  # intended by an operator, or already over
     WARNING = 1  # it passes by itself, or it can wait
@@ -125,7 +125,7 @@ class Runbook(StrEnum):
 
 
 class Rule(NamedTuple):
-    """How one kind of finding is ranked and presented.
+    """The severity and presentation of one kind of health problem (finding).
 
     Attributes:
         level: The severity.
@@ -271,10 +271,10 @@ def findings(view: View) -> list[Finding]:
 
 
 def awaited(view: View) -> list[Finding]:
-    """Return the findings that must clear before another node can safely be stopped.
+    """Return the health problems that must clear before another node can safely be stopped.
 
-    A failed disk is not among them once other members stand in for it. The findings of those
-    members are awaited instead.
+    A failed disk is not among them once other members store its data instead. Any copying that
+    those members still have to do is among them.
     """
     unplaced = {str(TierRef(node, Tier.COLD)) for node in view.map.unplaced}
     return [
@@ -286,7 +286,7 @@ def awaited(view: View) -> list[Finding]:
 
 
 def causes(found: list[Finding]) -> list[Finding]:
-    """Omit the findings that merely follow from a stopped cluster, for a summary."""
+    """Return the health problems without those that merely follow from a stopped cluster."""
     implied = (FindingKind.NO_QUORUM, FindingKind.NODE_DOWN, FindingKind.NOT_SERVING)
     is_stopped = any(finding.kind is FindingKind.STOPPED for finding in found)
     return [finding for finding in found if not (is_stopped and finding.kind in implied)]
@@ -365,7 +365,7 @@ _HOLD_ON = "wait before you stop or drain anything else"
 
 
 def _of_stop(view: View) -> Finding:
-    """Say what a stopped cluster waits for."""
+    """Build the health report for a stopped cluster, which says what its restart is waiting for."""
     reasons = {node: status.serving_reason for node, status in view.statuses.items()}
     disks = [f"{node} is {why}" for node, why in reasons.items() if why.startswith(AWAITS_DISK)]
     needs = [] if view.has_quorum else ["it needs a quorum to start"]
@@ -477,7 +477,7 @@ def of_voters_together(tier_map: TierMap) -> Iterator[Finding]:
 
 
 def _of_few_voters(view: View) -> Iterator[Finding]:
-    """Yield a finding if there are fewer than three voters, so that the quorum needs each."""
+    """Yield a health problem if there are under three Raft voters, so that none may fail."""
     tier_map = view.map
     voters = [node for node, _ in view.map.raft_voters]
     if not 0 < len(voters) < growth.ENOUGH_VOTERS:
@@ -607,7 +607,7 @@ def _advice_on_silence(view: View, member: Member) -> str:
 
 
 def _of_role(view: View, member: Member) -> Iterator[Finding]:
-    """Yield a finding that explains why the map gives this member no keys, if that is so."""
+    """Yield a finding that explains why the tier map gives this member no keys, if that is so."""
     node = member.id
     if member.is_backfilling:
         text = f"{node} is syncing{_progress(view, node)} and is not serving keys yet"
@@ -675,7 +675,7 @@ def _of_copies(view: View, member: Member) -> Iterator[Finding]:
 
 
 def _at_risk(view: View, node: str, count: int) -> Finding:
-    """Build the finding for a node whose costly values have too few copies.
+    """Build the warning that a node's expensive or often read values have too few replicas.
 
     `status --wait` and `check` show no advice, so the text itself says what to do.
     """
@@ -694,7 +694,7 @@ def _at_risk(view: View, node: str, count: int) -> Finding:
 
 
 def _others_have_room(view: View, node: str) -> bool:
-    """Return whether every other node could store all of this node's costly values."""
+    """Return whether each other node has room for this node's expensive or often read values."""
     own = view.statuses[node]
     if own.count("rows_too_large") or own.count("parts_without_room"):
         return False
@@ -704,9 +704,10 @@ def _others_have_room(view: View, node: str) -> bool:
 
 
 def _of_unplaced(view: View, member: Member) -> Iterator[Finding]:
-    """Yield the finding for a member whose disk does not count as a replica.
+    """Yield the health problem of a member whose failed or drained disk counts as no replica.
 
-    Missing entries are reported only once the disk works again.
+    While the disk has failed, the text says that other nodes store its values. Once it works again,
+    the text says that the member is copying the entries that it lacks.
     """
     node = member.id
     ref = str(TierRef(member.id, Tier.COLD))
@@ -813,10 +814,10 @@ def _is_read_only(record: TierRecord, report: TierReport) -> bool:
 
 
 def _cause(record: TierRecord) -> _Cause:
-    """Look up the explanation and the advice for a tier's failure.
+    """Look up the explanation and the operator's advice for a tier's failure.
 
-    The kind of failure is in a breaker's evidence, or is the prefix of the text that a failed probe
-    or a slow tier has left.
+    The kind of failure is taken from the details that the tier's circuit breaker has recorded, or
+    else from the start of the message of a failed probe or a slow tier.
     """
     evidence = dict(record.evidence)
     kind = str(evidence.get("kind") or evidence.get("probe") or record.reason).partition(":")[0]

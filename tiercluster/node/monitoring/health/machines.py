@@ -1,4 +1,4 @@
-"""The members of a cluster by machine, as people see them and name them (decision 0044)."""
+"""Groups a cluster's members by machine, for display and operators' commands (decision 0044)."""
 
 from __future__ import annotations
 

@@ -39,7 +39,7 @@ class View:
 
     @property
     def version(self) -> int:
-        """The newest version of the map that anybody has."""
+        """The newest version of the tier map that anybody has."""
         return max([self.map.version, *(status.version for status in self.statuses.values())])
 
     @property
@@ -81,7 +81,7 @@ class View:
         return self.statuses.get(node, _SILENCE).tier(tier)
 
     def values_at_risk(self, node: str) -> int:
-        """Return how many costly or much-read values on the node have too few copies."""
+        """Return how many of the node's expensive or often read values have too few replicas."""
         return self.statuses.get(node, _SILENCE).count("values_at_risk")
 
     def backfill(self, node: str) -> BackfillStatus:
@@ -147,7 +147,7 @@ class BackfillStatus(NamedTuple):
 
     @property
     def text(self) -> str:
-        """A description to print after the node's name; empty if no slot is incomplete."""
+        """A description to print after the node's name; empty if no hash slot is incomplete."""
         if not self.slots:
             return ""
         slots = "1 slot" if self.slots == 1 else f"{self.slots} slots"

@@ -1,4 +1,4 @@
-"""The page's data as one JSON document: the map, every member's figures, committed changes.
+"""Builds the dashboard's JSON document: the tier map, members' statistics, and recent events.
 
 Its shape is in docs/dashboard.md. The changes are encoded once and not for each reader.
 """
@@ -28,7 +28,7 @@ MAX_NAMESPACES = 20  # that the page names
 
 @dataclass(frozen=True, slots=True)
 class Changes:
-    """The committed changes from the map's state, oldest first, with their JSON encodings."""
+    """The committed changes from the tier map's state, oldest first, with their JSON encodings."""
 
     events: tuple[Event, ...] = ()
     encoded: tuple[str, ...] = ()
@@ -42,7 +42,7 @@ class Changes:
         return Changes(events, tuple(encoded))
 
     def after(self, version: int) -> Sequence[str]:
-        """Return the JSON of each event that is newer than this map version."""
+        """Return the JSON of each event that is newer than this tier map version."""
         return self.encoded[bisect_right(self.events, version, key=lambda e: e.version) :]
 
 

@@ -23,7 +23,7 @@ class Life:
 
     @classmethod
     def of(cls, view: NodeView, control_at: float, shard_at: float, is_stopping: bool) -> Life:
-        """Combine the signs of life of the control worker and the shard.
+        """Combine the last activity of the control thread and the request-serving (shard) thread.
 
         Args:
             view: This node's state.

@@ -1,4 +1,4 @@
-"""What a machine tells monitors: the answers of its nodes, put together."""
+"""Merges the health checks and metrics of a machine's node processes into one HTTP response."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which members the page asks for their figures: in a large cluster they take turns. Pure."""
+"""Chooses the members that the dashboard polls for statistics, round-robin in a large cluster."""
 
 from __future__ import annotations
 
@@ -44,6 +44,6 @@ class Turns(Generic[T]):
         return replace(tier_map, members=tuple(due))
 
     def answered(self, asked: TierMap, statuses: Mapping[str, T]) -> None:
-        """Take the answers of the members that `due` has named."""
+        """Store the answers of the members that were just polled, and note which did not answer."""
         self.statuses |= statuses
         self._silent |= {m.id for m in asked.members} - statuses.keys()
