@@ -31,7 +31,7 @@ _EMPTY_SOURCES = ("LOAD_CONST", "BUILD_MAP")
 
 
 class Role(Enum):
-    """What an attribute is to its object."""
+    """The purpose of an attribute: ordinary state, or some kind of cache."""
 
     STATE = auto()
     PROPERTY = auto()  # the value of a `functools.cached_property`, or of its like
@@ -42,17 +42,22 @@ class Role(Enum):
 
 
 class _Write(Enum):
-    """One place in a method that writes to an attribute."""
+    """The kind of one write to an attribute, as seen in a method's bytecode."""
 
-    LOAD = auto()  # of what it has not found, from nothing but the object itself
-    REMEMBER = auto()  # of an item that it has not found, and reads
-    RESET = auto()  # of None, or of something else that is empty
+    LOAD = auto()  # fills a missing attribute, using nothing but the object itself
+    REMEMBER = auto()  # stores a missing item, which the method also reads
+    RESET = auto()  # assigns None or another empty value
     CHANGE = auto()
 
 
 @lru_cache(MAX_CLASSES)
 def roles(kind: type, names: tuple[str, ...]) -> Mapping[str, Role]:
-    """The roles of those among these attributes that are not `Role.STATE`."""
+    """Classify the attributes of an object, and return those that are not ordinary state.
+
+    Args:
+        kind: The object's class.
+        names: The names of the object's attributes.
+    """
     found = {name: _role(kind, name) for name in names if type(name) is str and name}
     return {name: role for name, role in found.items() if role is not Role.STATE}
 
@@ -75,24 +80,31 @@ def _role(kind: type, name: str) -> Role:
 
 
 def is_written(kind: type, name: str) -> bool:
-    """Whether the class writes to this attribute after it has made the object."""
+    """Return whether any method other than a constructor writes to this attribute."""
     return bool(_writes(kind, name))
 
 
 @lru_cache(MAX_CLASSES)
 def names_in_library(kind: type) -> frozenset[str]:
-    """All that the library's part of this class defines or mentions. An attribute by any other name
-    was set by the application."""
+    """Return all names that the library's base classes of a class define or mention.
+
+    An attribute with any other name was set by the application.
+    """
     bases = [base for base in kind.__mro__ if not is_users(base)]
     found = {name for base in bases for name in vars(base)}
     for base in bases:
         for code in _methods_of(base):
-            found.update(code.co_names, (one for one in code.co_consts if type(one) is str))
+            found.update(
+                code.co_names, (constant for constant in code.co_consts if type(constant) is str)
+            )
     return frozenset(found)
 
 
 def _is_cached_property(member: Any) -> bool:
-    """Only a descriptor without ``__set__`` lets an attribute take its place."""
+    """Return whether a class member stores its result in an attribute of the same name.
+
+    Only a descriptor without ``__set__`` can be shadowed by such an attribute.
+    """
     kind: type = type(member)
     if kind.__name__ == cached_property.__name__:
         return True
@@ -101,7 +113,10 @@ def _is_cached_property(member: Any) -> bool:
 
 
 def _is_behind_compiled_property(kind: type, name: str) -> bool:
-    """Code that Cython has compiled cannot be read, but ``_x`` is mostly what ``x`` has found."""
+    """Return whether the attribute ``_x`` belongs to a read-only Cython property ``x``.
+
+    Compiled code cannot be analyzed, but such an attribute usually caches the property's result.
+    """
     shown = inspect.getattr_static(kind, name[1:], None)
     if type(shown) is not property or shown.fset is not None:
         return False
@@ -119,16 +134,16 @@ def _is_scratch(kind: type, name: str) -> bool:
 
 def _is_assigned_in(kind: type, method: str, name: str) -> bool:
     members = (vars(base).get(method) for base in kind.__mro__)
-    codes = (one.__code__ for one in members if type(one) is FunctionType)
+    codes = (member.__code__ for member in members if type(member) is FunctionType)
     return any(name in analyze(code).assigned for code in codes if name in code.co_names)
 
 
 def _is_afterthought(kind: type, name: str) -> bool:
-    """Whether the attribute is neither declared, nor initialized, nor set from a variable."""
+    """Return whether an attribute is neither declared, initialized, nor set from a variable."""
     if any(name in vars(base) for base in kind.__mro__):
         return False
     return not any(
-        code.co_name == "__init__" or any("FAST" in one for one in _sources(code, name))
+        code.co_name == "__init__" or any("FAST" in source for source in _sources(code, name))
         for code in _mentioning(kind, name)
     )
 
@@ -138,7 +153,7 @@ def _is_afterthought(kind: type, name: str) -> bool:
 
 @lru_cache(MAX_CLASSES)
 def _methods_of(kind: type) -> Sequence[CodeType]:
-    """The code that this very class defines."""
+    """Return the code of the methods that a class defines itself, without inherited ones."""
     return [code for member in list(vars(kind).values()) for code in _codes(member, MAX_WRAPPERS)]
 
 
@@ -153,8 +168,9 @@ def _codes(member: Any, levels: int) -> Iterator[CodeType]:
         inner = [held.get("__wrapped__"), held.get("func")]
     else:
         inner = []
-    for one in inner if levels else ():
-        yield from _codes(one, levels - 1)
+    if levels:
+        for wrapped in inner:
+            yield from _codes(wrapped, levels - 1)
 
 
 def _mentioning(kind: type, name: str) -> list[CodeType]:
@@ -164,7 +180,10 @@ def _mentioning(kind: type, name: str) -> list[CodeType]:
 
 @lru_cache(MAX_CLASSES)
 def _writes(kind: type, name: str) -> frozenset[_Write]:
-    """It stops at the first change, as reading bytecode takes a millisecond for each method."""
+    """Return the kinds of writes that a class makes to an attribute outside its constructors.
+
+    The search stops at the first real change, since each method takes a millisecond to analyze.
+    """
     found = set[_Write]()
     for code in _mentioning(kind, name):
         if code.co_name not in _CONSTRUCTORS and _Write.CHANGE not in found:
@@ -174,11 +193,11 @@ def _writes(kind: type, name: str) -> frozenset[_Write]:
 
 def _writes_in(code: CodeType, name: str, is_own: bool) -> Iterator[_Write]:
     course = [
-        (one._replace(path=(*one.path, one.target)) if one.target else one, is_certain)
-        for one, is_certain in analyze(code).course
-        if isinstance(one, Use)
+        (step._replace(path=(*step.path, step.target)) if step.target else step, is_certain)
+        for step, is_certain in analyze(code).course
+        if isinstance(step, Use)
     ]
-    uses = [one for one, _ in course]
+    uses = [use for use, _ in course]
     for at, (use, is_certain) in enumerate(course):
         if use.name != code.co_varnames[0] or use.path[:1] != (name,):
             continue
@@ -194,8 +213,11 @@ def _writes_in(code: CodeType, name: str, is_own: bool) -> Iterator[_Write]:
 
 
 def _test_before(uses: Sequence[Use], at: int) -> int | None:
-    """Where the method has last looked for an attribute that it writes: the one at ``at``, or a
-    flag such as ``_is_loaded``."""
+    """Return the index of the last check that precedes the write ``uses[at]``, or None.
+
+    A check is a call of `hasattr` or `getattr`, or a read of any attribute that the method also
+    writes, such as an ``_is_loaded`` flag.
+    """
     own = [use for use in uses if use.name == uses[at].name and use.access is Access.WRITE]
     written = {use.path[:1] for use in own}
     for earlier in reversed(range(at)):
@@ -209,7 +231,16 @@ def _test_before(uses: Sequence[Use], at: int) -> int | None:
 def _write_at(
     code: CodeType, uses: Sequence[Use], at: int, test_at: int | None, is_own: bool
 ) -> _Write:
-    """``is_own``: of the user's class, where a doubt costs a warning that the user can act on."""
+    """Classify one write to an attribute.
+
+    Args:
+        code: The method.
+        uses: The method's uses of variables, in order.
+        at: The index of the write.
+        test_at: The index of the check that guards the write; None if there is no check.
+        is_own: The class is the user's. A doubtful write then counts as a change, since the user
+            can act on the warning.
+    """
     name, *rest = uses[at].path
     if test_at is None:
         return _Write.RESET if not rest and _is_reset(code, name) else _Write.CHANGE
@@ -224,7 +255,13 @@ def _write_at(
 
 
 def _reads_arguments(code: CodeType, before: Sequence[Use], during: Sequence[Use]) -> bool:
-    """Whether ``during`` reads an argument other than ``self``, or what may be made of one."""
+    """Return whether an assigned value may derive from an argument other than ``self``.
+
+    Args:
+        code: The method.
+        before: Earlier uses, which may have copied an argument into a local variable.
+        during: The uses that compute the value.
+    """
     declared = inspect.getargs(code)
     parameters = {*declared.args[1:], declared.varargs, declared.varkw}
     variables = {use.name for use in during if not use.is_global} - {code.co_varnames[0]}
@@ -238,8 +275,10 @@ def _is_reset(code: CodeType, name: str) -> bool:
 
 
 def _sources(code: CodeType, name: str) -> list[str]:
-    """For each ``x.name = value``, the name of the instruction that leaves the value. It is empty
-    if that is unknown, or a true constant."""
+    """Return the name of the instruction that produces the value of each ``x.name = value``.
+
+    A name is empty if the instruction is unknown, or loads a truthy constant.
+    """
     return [source for assigned, source in _assignments(code) if assigned == name]
 
 

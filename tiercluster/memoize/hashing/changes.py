@@ -22,7 +22,7 @@ _fills: Recent[bytes, bytes] = Recent(MAX_FILLS)  # the digest of each, by its p
 
 
 class Entry(NamedTuple):
-    """A cached attribute, or an item of a memo. ``digest``: empty if it has no fingerprint."""
+    """A cached attribute or a memo's item. The digest is empty if the value cannot be hashed."""
 
     name: str
     role: Role
@@ -30,21 +30,21 @@ class Entry(NamedTuple):
 
 
 class Position(NamedTuple):
-    """Where a stream in memory stands."""
+    """The position of an in-memory stream, such as a `BytesIO`."""
 
     offset: int
     is_at_end: bool
 
 
 class Fingerprint(NamedTuple):
-    """What a `Description` has found in one value.
+    """The hashes of one value, and the details that tell whether a run has changed the value.
 
     Attributes:
-        digest: The hash of all that counts.
-        settled: The same without caches, shared parts, positions of streams, the order within
+        digest: The hash that goes into a key.
+        settled: The hash without caches, shared parts, positions of streams, the order within
             sparse matrices, and the environment.
-        entries: What its caches hold, by a hash of ``settled`` and of the entry's place.
-        positions: Those of its streams.
+        entries: The entries of its caches, by a hash of ``settled`` and of the entry's place.
+        positions: The positions of its in-memory streams.
         refusal: Why ``digest`` must not be used; empty if it may.
         secrets: The credentials that ``digest`` leaves out, by name.
         objects: The class name, attribute names and attribute descriptions of each object of the
@@ -79,13 +79,20 @@ def changed_attributes(before: Fingerprint, after: Fingerprint) -> list[str]:
 
 
 def is_fill(place: bytes, entry: Entry) -> bool:
+    """Return whether a cached function was seen to put this entry into an object's cache."""
     return _fills.get(place) == entry.digest
 
 
 def is_changed(before: Fingerprint, after: Fingerprint, assigned: Collection[str]) -> bool:
-    """``assigned``: the names of the attributes that the function's own code assigns.
+    """Return whether a run has changed a value, apart from filling the value's caches.
 
-    A stream that was read to its end is used up and not changed, as nothing is left to read."""
+    Reading a stream to its end is no change, since nothing is left for the program to read.
+
+    Args:
+        before: The value's fingerprint before the run.
+        after: Its fingerprint after the run.
+        assigned: The names of the attributes that the function's own code assigns.
+    """
     if before.settled != after.settled:
         return True
     moves = zip(before.positions, after.positions, strict=False)
@@ -100,15 +107,18 @@ def is_changed(before: Fingerprint, after: Fingerprint, assigned: Collection[str
 
 
 def note_fills(before: Fingerprint, after: Fingerprint) -> None:
-    """Call this for a value that a function has not changed. If an equal object was filled with
-    something else, that does not follow from its state, and goes on counting."""
+    """Remember the cache entries that a run has added to a value, so that keys leave them out.
+
+    Call this only for a value that is otherwise unchanged. If an equal object was filled with a
+    different entry, the entry does not follow from the object's state, and stays in keys.
+    """
     for place, entry in _differing(before, after).items():
         if entry.role is Role.NOTE or _fills.get(place) is None:
             _fills.put(place, entry.digest)
 
 
 def adopt_fills(before: Fingerprint, after: Fingerprint) -> bool:
-    """Note the fills, if there are any and nothing else has changed."""
+    """Remember new cache entries, and return whether they are the value's only difference."""
     if is_changed(before, after, ()) or not (filled := _differing(before, after)):
         return False
     note_fills(before, after)

@@ -119,7 +119,7 @@ def note_received(jar: Any, cookies: Iterable[Any], functions: Sequence[str]) ->
 
 
 class Settings:
-    """What counts of one client at one moment.
+    """A snapshot of the settings of an API client that belong in a cache key.
 
     Args:
         client: An object that `may_be_client` and `holds_headers`.

@@ -55,9 +55,10 @@ def by_kind(items: Column) -> tuple[bytes, list[Column]]:
 
 
 def columns_of(group: Column, most_cells: int) -> list[Column] | None:
-    """Take apart containers, dates or numpy values of one class.
+    """Split containers, dates or numpy values of one class into lists of their components.
 
-    Returns None for another class, or if a column would be longer than ``most_cells``."""
+    Returns None for another class, or if a column would be longer than ``most_cells``.
+    """
     kind: type = type(group[0])
     if kind in (list, tuple, dict, set, frozenset):
         return _of_containers(kind, group, most_cells)
@@ -105,9 +106,11 @@ def are_sortable(members: Collection[Any]) -> bool:
 
 
 def plain_containers(rows: Column) -> Column | None:
-    """Return the lists and dicts in these rows, at each occurrence.
+    """Return every occurrence of a list or dict in some rows, or None if they are not plain.
 
-    None unless the rows are *plain*: only those, tuples and primitive values, within the limits."""
+    *Plain* rows hold only lists, dicts, tuples and primitive values, within the size and depth
+    limits.
+    """
     found: Column = []
     level = rows
     for _ in range(MAX_PLAIN_DEPTH):
@@ -126,7 +129,7 @@ def plain_containers(rows: Column) -> Column | None:
 
 
 def plain_memory(rows: Column) -> bytes:
-    """Serialize plain rows in the quickest way. Equal rows may differ here, but no others agree."""
+    """Serialize plain rows quickly. Equal bytes imply equal rows, but not the reverse."""
     return marshal.dumps(rows, 4)
 
 
@@ -179,7 +182,10 @@ def batches(items: Collection[Any], size: int = BATCH_ROWS) -> Iterator[Column]:
 
 
 class _Cells(NamedTuple):
-    """A view as it was hashed. ``copy`` keeps other objects from getting one of its addresses."""
+    """The remembered hash of one view of an object array.
+
+    The ``copy`` keeps the elements alive, so that no other object can reuse their addresses.
+    """
 
     copy: Any
     pointers: bytes  # their checksum
@@ -198,9 +204,10 @@ _views: dict[int, _Views] = {}  # by the id of the array that owns the memory, w
 
 
 def digest_of_cells(array: Any, describe: Callable[[Column], bytes]) -> bytes:
-    """Hash the objects in a numpy array by ``describe``.
+    """Hash the elements of a numpy object array, with ``describe`` for non-primitive ones.
 
-    If all are immutable, that is needed only once: the same pointers then mean the same values."""
+    If all elements are immutable, the hash is remembered: equal pointers then mean equal values.
+    """
     array = array.T if array.flags.fnc else array
     if array.size < MIN_ROWS:
         return describe(array.ravel().tolist())

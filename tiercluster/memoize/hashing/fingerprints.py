@@ -127,21 +127,23 @@ class StandsFor:
 
     Their attributes (sockets, threads) have no fingerprint, so `_stands_for` supplies a value to
     use instead. The name of the class is included, too: moving or renaming a subclass changes the
-    keys of cached functions."""
+    keys of cached functions.
+    """
 
     def _stands_for(self) -> object:
         raise NotImplementedError
 
 
 class Labels:
-    """Gives each thing a label of its own: its name, with a number if another thing has that.
+    """Gives each object a unique label: its name, numbered if another object has that name.
 
     Attributes:
-        modules: Those of the things that count by name alone, such as the functions of libraries.
+        modules: The modules of the objects that are hashed by name alone, such as library
+            functions.
     """
 
     def __init__(self) -> None:
-        self._labels: dict[tuple[int, str], tuple[str, object]] = {}  # holding it keeps its id
+        self._labels: dict[tuple[int, str], tuple[str, object]] = {}  # the reference pins the id
         self._counts: dict[str, int] = {}
         self.modules: set[str] = set()
 
@@ -158,13 +160,15 @@ class Labels:
         return other
 
     def hashed(self, label: str) -> str:
-        """What stands for this label in a fingerprint."""
+        """Return the text that represents a label in a fingerprint."""
         return label
 
 
 class MergingLabels(Labels):
-    """Hashes all functions or variables of one name alike, unless it is among the ``distinct``.
-    Classes and sentinels keep their numbers, as code tells them apart by identity."""
+    """Labels that hash all functions or variables of one name alike, except ``distinct`` names.
+
+    Classes and sentinels keep their numbers, since code tells them apart by identity.
+    """
 
     def __init__(self, distinct: Collection[str]) -> None:
         super().__init__()
@@ -194,7 +198,7 @@ class Scope(NamedTuple):
 
 
 class Holder(Enum):
-    """Whose state a part of a value is."""
+    """The kind of object whose state contains the value that is being described."""
 
     USER = auto()
     LIBRARY = auto()  # its strings may refer to files and to the environment
@@ -202,15 +206,24 @@ class Holder(Enum):
 
 
 class _Context(NamedTuple):
-    """Where a part lies. ``owner``: the outermost of the library's objects that hold it, among
-    those that are compared by identity. If the part is a socket or a lock, that is a handle."""
+    """The surroundings of the value that is being described.
+
+    Attributes:
+        holder: The kind of object that contains the value.
+        owner: The outermost enclosing library object that is compared by identity. If the value is
+            a socket or a lock, the owner is a *handle*, and is hashed by its class alone.
+    """
 
     holder: Holder = Holder.USER
     owner: Any = None
 
 
 class _Cached(NamedTuple):
-    """What a cache holds. ``place``: its object's number, the attribute, and the key in a memo."""
+    """An entry of an object's internal cache, which is hashed separately from the object.
+
+    Attributes:
+        place: The object's number, the attribute's name, and the key if the cache is a dict.
+    """
 
     place: tuple[int, str, Any]
     role: Role
@@ -219,18 +232,21 @@ class _Cached(NamedTuple):
 
 
 class _Nesting(NamedTuple):
-    """Where a column comes from.
+    """The position of a column within a nested collection.
 
     Attributes:
-        most_cells: The limit on the length of the columns within it.
-        groups: Those that were taken apart on the way to it.
+        most_cells: The limit on the length of the columns nested in this column.
+        groups: The enclosing groups of values, from which this column was split.
     """
 
     most_cells: int
     groups: tuple[Column, ...] = ()
 
     def most_cells_of(self, group: Column) -> int:
-        """Return the limit for this group. Rows often share a larger container of settings."""
+        """Return the limit on the length of a group's columns.
+
+        Inner groups get a lower limit, since rows often share a larger container of settings.
+        """
         if not self.groups:
             return self.most_cells
         return min(self.most_cells, columns.MAX_INNER_CELLS * len(group))
@@ -246,7 +262,7 @@ class _Nesting(NamedTuple):
 
 
 class TooLarge(TypeError):
-    """No part of the value is to blame, so none can be left out."""
+    """A value is too large to hash. No single part is the cause, so none can be left out."""
 
 
 _OUTSIDE = _Context()
@@ -257,7 +273,8 @@ class _Graph:
 
     Mostly an object stands for itself by the hash of its state. But one that is compared by
     identity, contains itself or lies too deep gets a number, and is described later. The numbers
-    follow the order of the walk, so they are the same in every process."""
+    follow the order of the walk, so they are the same in every process.
+    """
 
     def __init__(self) -> None:
         self.known: dict[int, tuple[Any, Any]] = {}  # with the object, so that its id stays its own
@@ -287,13 +304,14 @@ class _Graph:
 
 
 class Description:
-    """Converts values to nested lists of primitive values, and hashes those. Each list begins with
-    the kind of thing that it describes, so different types never look alike.
+    """Converts values to nested lists of primitive values, and hashes those lists.
+
+    Each list begins with the kind of thing that it describes, so different types never look alike.
 
     Attributes:
-        definitions: The functions, classes and modules in the values whose names do not say
-            everything about them, by label.
-        paths: The paths in the values.
+        definitions: The functions, classes and modules in the values whose code must be hashed too,
+            by label.
+        paths: The file paths in the values.
         secrets: The credentials in the values that their fingerprints leave out, by name.
         has_tensors: The values hold a tensor or a module of PyTorch.
         classes_count: The code of the classes will be added, so their names need not be unique.
@@ -308,8 +326,8 @@ class Description:
     _leaves = LEAVES
     _context = _OUTSIDE
     _graph: _Graph
-    _mutables: list[Any] | None = None  # those of all arguments so far
-    _enclosing: Sequence[_Graph] = ()  # those of the values in whose caches this one lies
+    _mutables: list[Any] | None = None  # the mutable objects in all arguments so far
+    _enclosing: Sequence[_Graph] = ()  # the graphs of the values whose caches hold this value
 
     def __init__(self, labels: Labels, hash_by: HashBy, checkout: str = "") -> None:
         self._labels = labels
@@ -327,19 +345,26 @@ class Description:
         return self._labels.modules
 
     def _note_module(self, name: str) -> None:
-        if self._context.holder is Holder.USER:  # what a library holds inside is its own business
+        if self._context.holder is Holder.USER:  # the dependencies of libraries are not recorded
             self._labels.modules.add(name)
 
     def digest(self, value: Any) -> bytes:
-        """The hash of a value. TypeError says which part of it has no fingerprint."""
+        """Return the hash of a value.
+
+        Raises:
+            TypeError: A part of the value cannot be hashed. The message says which.
+        """
         found = self.fingerprint(value)
         if found.refusal:
             raise TypeError(found.refusal)
         return found.digest
 
     def argument(self, value: Any) -> Fingerprint:
-        """Like `fingerprint`, but ``hash_by`` also applies to a built-in type. It must not do so
-        further down, where such types make up the state of all other objects."""
+        """Return the fingerprint of a call's argument, applying ``hash_by`` to built-in types too.
+
+        That must not happen in nested values, where built-in types make up the state of all
+        objects.
+        """
         if type(value) in self._hash_by and type(value) in _BUILT_IN:
             identity = unshielded(self._hash_by[type(value)], value)
             digest = digest_of(["identified", type(value).__name__, self.digest(identity)])
@@ -350,7 +375,11 @@ class Description:
         return self.fingerprint(value)
 
     def fingerprint(self, value: Any) -> Fingerprint:
-        """TypeError if a part other than a cache has none."""
+        """Return the hashes of a value, with and without its internal caches.
+
+        Raises:
+            TypeError: A part other than a cache cannot be hashed.
+        """
         if type(value) in self._leaves:
             is_long = length_hint(value) > columns.SLICE_CHARS
             digest = columns.digest_of_text(value) if is_long else digest_of(value)
@@ -362,15 +391,18 @@ class Description:
             raise
         except Exception as error:  # raised by the value's own methods
             raise TypeError(f"{type(error).__name__}: {error}") from error
-        for one in self._graph.numbered:
-            self._earlier[id(one)] = ["earlier", len(self._earlier)], one
+        for numbered in self._graph.numbered:
+            self._earlier[id(numbered)] = ["earlier", len(self._earlier)], numbered
         return found
 
     # --- the walk -------------------------------------------------------------------------------
 
     def _settled(self, value: Any) -> bytes:
-        """The hash of all but the caches. A handle counts by its class alone, since the rest of it
-        changes with use. That an object is one turns out only within it, so walk once more."""
+        """Return the hash of a value without its internal caches.
+
+        A handle, such as a connection, is hashed by its class alone, since its state changes with
+        use. A handle is only recognized from its contents, so finding one requires a second walk.
+        """
         definitions = dict(self.definitions)
         paths = len(self.paths)
         handles = len(self._handles)
@@ -427,10 +459,11 @@ class Description:
         return graph.known[address][0]
 
     def _shared(self) -> list[tuple[int, int]]:
-        """Return where a mutable object of the arguments occurs again, and where it did first.
+        """Return the position of each repeated mutable object, with that of its first occurrence.
 
-        Code can tell one list or array that it gets twice from two equal ones. What a library
-        shares within its objects is its own business."""
+        Code can tell one list or array that it gets twice from two equal ones. Sharing within a
+        library's objects is ignored.
+        """
         if self._mutables is None or not self._graph.mutables:
             return []
         start = len(self._mutables)
@@ -441,7 +474,7 @@ class Description:
         return list(compress(enumerate(firsts, start), map(ne, firsts, count(start))))
 
     def _known(self, address: int) -> Any:
-        """What stands for an object that was met before; None for a new one."""
+        """Return the description of an object that was met before, or None for a new object."""
         graph = self._graph
         if address in graph.with_caches:  # its hash is also that of a copy with other caches
             graph.repeats.append((graph.objects, graph.with_caches[address]))
@@ -453,6 +486,7 @@ class Description:
         return None
 
     def _tolerantly(self, value: Any, levels: int) -> Any:
+        """Describe a value, or only its class if that fails and `_leaves_out` permits it."""
         try:
             return self._described(value, levels - 1)
         except Exception as error:  # also from the value's own methods
@@ -463,14 +497,14 @@ class Description:
             return ["unseen", self.any_class(type(value))]
 
     def _leaves_out(self, error: Exception) -> bool:
-        """Whether to go on without a part that has no fingerprint."""
+        """Return whether to skip a part that cannot be hashed, instead of raising the error."""
         return self._context.holder is Holder.WRAPPER
 
     def _note_empty(self, container: Any) -> None:
-        """Called for an empty container that is not described further."""
+        """Let a subclass observe an empty container that is not described further."""
 
     def _note_volatile(self) -> None:
-        """Called for a part that can change although it holds the same objects."""
+        """Tell a subclass that the value can change while it holds the same objects."""
 
     def _described(self, value: Any, levels: int) -> Any:
         kind: type = type(value)
@@ -486,7 +520,7 @@ class Description:
             members = (self._each([member], levels) for member in _in_order(value))
             return [kind.__name__, *sorted(map(digest_of, members))]
         if self._hash_by and (listed := self._listed_class(value)):
-            others = {one: how for one, how in self._hash_by.items() if one is not listed}
+            others = {other: how for other, how in self._hash_by.items() if other is not listed}
             return self._identified(value, self._hash_by[listed](value), others)
         if kind is OrderedDict and not vars(value):
             return ["OrderedDict", self._each(value, levels), self._each(value.values(), levels)]
@@ -514,14 +548,14 @@ class Description:
     def _with_texts_read(self, items: Collection[Any]) -> Collection[Any]:
         if self._context.holder is Holder.LIBRARY:
             self._note_references(texts_in(items))
-        if self._context.holder is Holder.WRAPPER:  # which often draws itself a random name
-            return [_UUID.sub("", one) if type(one) is str else one for one in items]
+        if self._context.holder is Holder.WRAPPER:  # a decorator often generates a random name
+            return [_UUID.sub("", item) if type(item) is str else item for item in items]
         return items
 
     def _note_references(self, texts: Sequence[str]) -> None:
         for text in texts:
             if "$" in text and (variables := variables_in(text)):
-                self._graph.variables += [one for one in variables if one[1] is not None]
+                self._graph.variables += [pair for pair in variables if pair[1] is not None]
                 self._note_volatile()
             elif path := path_in(text):
                 self.paths.append(path)
@@ -529,7 +563,7 @@ class Description:
             raise TooLarge(f"it names more than {MAX_PATHS:,} files")
 
     def _inner(self, hash_by: HashBy) -> Description:
-        """A plain description for a part, with numbers of its own."""
+        """Return a new `Description` for a nested value, which numbers its objects separately."""
         inner = Description(self._labels, hash_by, self._checkout)
         inner.classes_count = self.classes_count
         inner.scope = self.scope
@@ -552,7 +586,7 @@ class Description:
     # --- many values at once --------------------------------------------------------------------
 
     def _batch(self, rows: Column, levels: int) -> bytes:
-        """Hash a part of a long collection. Plain rows that were seen before are only checked."""
+        """Hash a slice of a long collection, reusing the hash of plain rows seen before."""
 
         def compute(description: Description) -> bytes:
             nesting = _Nesting(columns.MAX_CELLS * len(rows))
@@ -569,7 +603,7 @@ class Description:
         return remembered(lambda: [b"rows", columns.plain_memory(rows)], partial(compute, inner))
 
     def _takes_as_plain(self, rows: Column, containers: Column) -> bool:
-        """Note the containers in plain rows, unless the rows need a closer look."""
+        """Record the containers in plain rows, and return whether the fast path may be used."""
         self._graph.mutables += containers
         return True
 
@@ -636,7 +670,7 @@ class Description:
         return [*found, rests]
 
     def _number_all(self, records: Column) -> bool:
-        """Give each a number, by which it is known from then on; False unless all are new."""
+        """Give each record a reference number. Return False if any was met before."""
         graph = self._graph
         addresses = set(map(id, records))
         known = graph.known, self._earlier, *(outer.known for outer in self._enclosing)
@@ -648,25 +682,25 @@ class Description:
         return True
 
     def _note_group(self, group: Column) -> None:
-        """Called for values that are described by their columns."""
+        """Record values that are described column by column, and so do not pass through `of`."""
         if type(group[0]).__hash__ is None and self._context is _OUTSIDE:
             self._graph.mutables += group
 
     # --- caches ---------------------------------------------------------------------------------
 
     def _without_caches(self, value: Any, held: dict[str, Any]) -> dict[str, Any]:
-        """The attributes that are the object's state. Its caches are put aside."""
+        """Return an object's attributes without its caches, which are queued for `_with_caches`."""
         kind: type = type(value)
         self._graph.objects += 1
         if not (special := roles(kind, tuple(held))):
             return held
         state = {}
-        for name, one in held.items():
-            role = _role_with(kind, special.get(name, Role.STATE), one)
+        for name, attribute in held.items():
+            role = _role_with(kind, special.get(name, Role.STATE), attribute)
             if role is Role.STATE or (role is not Role.SCRATCH and self._keeps_caches_inline()):
-                state[name] = one
+                state[name] = attribute
             elif role is not Role.SCRATCH:
-                self._put_aside(name, role, one)
+                self._put_aside(name, role, attribute)
         return state
 
     def _keeps_caches_inline(self) -> bool:
@@ -675,14 +709,14 @@ class Description:
     def _put_aside(self, name: str, role: Role, value: Any) -> None:
         graph = self._graph
         if role is Role.MEMO and type(value) in _MEMOS:
-            items = [((key,), one) for key, one in list(value.items())]
+            items = [((key,), item) for key, item in list(value.items())]
         else:
             items = [((), value)] if value is not None or role is Role.PROPERTY else []
-        for key, one in items:
-            graph.cached.append(_Cached((graph.objects, name, key), role, one, self._context))
+        for key, item in items:
+            graph.cached.append(_Cached((graph.objects, name, key), role, item, self._context))
 
     def _with_caches(self, settled: bytes) -> Fingerprint:
-        """Add what the caches hold, unless a cached function has filled that in."""
+        """Complete a fingerprint with the cache entries that no cached function has filled in."""
         graph = self._graph
         entries: dict[bytes, Entry] = {}
         counted: list[Any] = []
@@ -697,7 +731,7 @@ class Description:
                 counted.append([place, found.digest])
                 refusal = refusal or found.refusal
                 self._adopt(inner)
-        offsets = [one.offset for one in graph.positions]
+        offsets = [position.offset for position in graph.positions]
         caches = counted and [counted, graph.repeats]
         extras: list[Any] = [caches, self._shared(), graph.variables, offsets]
         extras += graph.layouts
@@ -713,8 +747,10 @@ class Description:
         )
 
     def _in_cache(self, cached: _Cached, enclosing: Sequence[_Graph]) -> tuple[bytes, Fingerprint]:
-        """The fingerprints of the key and of the value. Each entry is described on its own, so that
-        it looks the same whichever others there are."""
+        """Return the hash of a cache entry's key, and the fingerprint of its value.
+
+        Each entry is described separately, so that its hash does not depend on the other entries.
+        """
         self._enclosing = enclosing
         self._context = cached.context
         key = b""
@@ -727,17 +763,17 @@ class Description:
     # --- the exact rules ------------------------------------------------------------------------
 
     def _listed_class(self, value: Any) -> type | None:
-        """The most specific class in ``hash_by`` that the value is an instance of."""
-        listed = [one for one in self._hash_by if isinstance(value, one)]
-        return max(listed, key=lambda one: len(one.__mro__), default=None)
+        """Return the most specific class in ``hash_by`` that the value is an instance of."""
+        listed = [kind for kind in self._hash_by if isinstance(value, kind)]
+        return max(listed, key=lambda kind: len(kind.__mro__), default=None)
 
     def _identified(self, value: Any, identity: Any, hash_by: HashBy) -> list[Any]:
-        """Describe an object by what its class, or ``hash_by``, says identifies it."""
+        """Describe an object by the substitute value that its class or ``hash_by`` supplies."""
         self._note_volatile()
         return ["identified", self.any_class(value.__class__), self._exactly(identity, hash_by)]
 
     def _table(self, name: str, value: Any, levels: int) -> Any:
-        """Describe a value that has a shape in `values.arrays`, if that shape can hold it all."""
+        """Describe an array or table by its serialized components, or else as a general object."""
         self._note_module(name)
         if name.startswith("torch.") and hasattr(value, "requires_grad"):
             self.has_tensors = True
@@ -792,8 +828,10 @@ class Description:
         return None
 
     def _wrapper(self, value: Any, wrapped: Any, levels: int) -> list[Any]:
-        """Describe what a library's decorator has made of a function, by that function and the
-        options. A private attribute that its class changes later is a cache, or compiled code."""
+        """Describe the object of a library's decorator by the wrapped function and the options.
+
+        Private attributes that its class changes later are left out as caches or compiled code.
+        """
         kind: type = type(value)
         self._note_module(package_of(kind))
         if kind is MEMO:
@@ -801,8 +839,8 @@ class Description:
         inside = self._each((wrapped, own_attribute(value, "_self_wrapper")), levels)  # of wrapt
         state = _wrapper_state(value)
         held = {
-            name: one
-            for name, one in state.held.items()
+            name: option
+            for name, option in state.held.items()
             if not (name.startswith("_") and is_written(kind, name))
         }
         options = self._within(_Context(Holder.WRAPPER), value, state._replace(held=held), levels)
@@ -869,7 +907,7 @@ class Description:
             self.paths.append(DataPath(name) if self._context.holder is Holder.LIBRARY else name)
             name = portable(name, self._checkout)
         # pathlib's own slots are caches.
-        added = {name: one for name, one in attributes(path).items() if not hasattr(Path, name)}
+        added = {name: value for name, value in attributes(path).items() if not hasattr(Path, name)}
         parsed = (PureWindowsPath if isinstance(path, PureWindowsPath) else PurePath)(str(path))
         if (segments := (path.drive, path.parts)) != (parsed.drive, parsed.parts):
             added["parts"] = segments  # Python 3.11 prints some different paths alike
@@ -938,7 +976,10 @@ class Description:
         return State(attributes(stream), (content, newline))
 
     def _sentinel(self, value: Any) -> State:
-        """Only a library's own sentinel has a place that says what it stands for."""
+        """Return the empty state of a sentinel within a library's object, or raise TypeError.
+
+        Only there does the position of a sentinel say what it stands for.
+        """
         if self._context.holder is Holder.USER:
             raise TypeError(f"{type(value).__qualname__} objects are compared by identity")
         return State({})
@@ -960,7 +1001,9 @@ class Description:
             held = state.held
             if context.holder is Holder.WRAPPER:  # its pickle has the options; the rest is compiled
                 held = {
-                    n: one for n, one in held.items() if n not in state.omitted or _is_plain(one)
+                    n: attribute
+                    for n, attribute in held.items()
+                    if n not in state.omitted or _is_plain(attribute)
                 }
             held = self._without_caches(value, held)
             owner = type(value).__name__
@@ -989,11 +1032,14 @@ def _is_small(container: Any) -> bool:
 
 
 def _in_order(members: Collection[Any]) -> Collection[Any]:
-    """The order of a set follows addresses, but objects must get the same numbers everywhere. A tie
-    between two that differ further down can only cause a miss."""
+    """Sort the members of a set, so that they are numbered alike in every process.
+
+    A set's own order follows addresses. The sort compares only `OUTLINE_DEPTH` levels; a tie
+    between members that differ further down can only cause a miss.
+    """
     if LEAVES.issuperset(map(type, members)):
         return members
-    return sorted(members, key=lambda one: digest_of(_outline(one, OUTLINE_DEPTH)))
+    return sorted(members, key=lambda member: digest_of(_outline(member, OUTLINE_DEPTH)))
 
 
 def _outline(value: Any, levels: int) -> Any:
@@ -1003,11 +1049,11 @@ def _outline(value: Any, levels: int) -> Any:
     if not levels or callable(value) or _is_disguised(value):
         return kind.__name__
     items = value if kind in (tuple, list) else attributes(value).values()
-    return [kind.__name__, *(_outline(one, levels - 1) for one in islice(items, MAX_INLINE))]
+    return [kind.__name__, *(_outline(item, levels - 1) for item in islice(items, MAX_INLINE))]
 
 
 def _role_with(kind: type, role: Role, value: Any) -> Role:
-    """The role of an attribute, now that its value is known."""
+    """Refine the role of an attribute by its present value."""
     held: type = type(value)
     if role is Role.NOTE:
         return role if held in (bool, int, float) else Role.STATE
@@ -1031,20 +1077,24 @@ def _function_name(function: FunctionType) -> str:
 
 
 def _is_callback(function: FunctionType) -> bool:
-    """Whether a library has made this closure for itself. No pickle can hold one, and it leads to
-    all that is running, such as the application behind a request."""
+    """Return whether a function is a closure that a library has made for its own use.
+
+    Such a closure cannot be pickled, and may lead to the whole application behind a request.
+    """
     is_wrapper = "__wrapped__" in vars(function)
     return bool(function.__closure__) and not is_wrapper and not is_users(function)
 
 
 def _imported_name(value: Any) -> str | None:
-    """The name under which an installed library offers this callable, if one does."""
+    """Return the name under which an installed library exports a callable, or None."""
     kind = type(value)
     if kind is MethodType or is_users(value if kind is FunctionType else kind):
         return None
     name = own_attribute(value, "__qualname__", own_attribute(value, "__name__"))
     homes = ("numpy", "scipy.special") if kind.__name__ == "ufunc" else (module_of(value),)
-    for home in homes if isinstance(name, str) else ():
+    if not isinstance(name, str):
+        return None
+    for home in homes:
         found: Any = (module := sys.modules.get(home))
         for attribute in str(name).split("."):
             found = (globals_in(found) or own_attribute(found, "__dict__", {})).get(attribute)
@@ -1055,7 +1105,7 @@ def _imported_name(value: Any) -> str | None:
 
 
 def _wrapped_by_library(value: Any) -> Any:
-    """The function inside an object such as `numpy.vectorize` or `functools.cache` makes."""
+    """Return the function inside a wrapper such as `numpy.vectorize`, or None."""
     if is_users(type(value)) or value.__class__ not in (type(value), FunctionType, MethodType):
         return None
     if module_of(type(value)) == "joblib.memory":
@@ -1070,7 +1120,7 @@ def _wrapped_by_library(value: Any) -> Any:
 
 
 def _wrapper_state(wrapper: Any) -> State:
-    """If an extension class has no pickle, its options are what its properties show."""
+    """Return the options of a decorator's object, from its pickle or else from its properties."""
     kind: type = type(wrapper)
     if module_of(kind) == "joblib.memory":  # the rest is about its store
         return State({})
@@ -1078,10 +1128,10 @@ def _wrapper_state(wrapper: Any) -> State:
         with suppress(Exception):  # raised by its own methods
             return state_of(wrapper)
     members = vars(native_base(kind)).items()
-    shown = [name for name, one in members if type(one) is GetSetDescriptorType]
+    shown = [name for name, member in members if type(member) is GetSetDescriptorType]
     held = {name: own_attribute(wrapper, name) for name in shown}
     held |= own_attribute(wrapper, "__dict__", {})
-    return State({name: one for name, one in held.items() if not name.startswith("_")})
+    return State({name: member for name, member in held.items() if not name.startswith("_")})
 
 
 def _is_plain(value: Any) -> bool:
@@ -1092,7 +1142,7 @@ def _is_plain(value: Any) -> bool:
 
 
 def own_attribute(value: Any, name: str, default: Any = None) -> Any:
-    """`getattr` without ``__getattr__``, which may load the object or call a remote service."""
+    """Get an attribute without ``__getattr__``, which may load the object or call a service."""
     kind: Any = type(value)
     try:
         return kind.__getattribute__(value, name)
@@ -1101,8 +1151,11 @@ def own_attribute(value: Any, name: str, default: Any = None) -> Any:
 
 
 def _is_disguised(value: Any) -> bool:
-    """Whether it reports the class of another object. Even `isinstance` would make a lazy proxy
-    load that. Cached functions and wrapt's wrappers do it, too, but are never lazy."""
+    """Return whether a value is a proxy that reports another object's class as its own.
+
+    Even `isinstance` would make a lazy proxy load its target. Cached functions and wrapt's wrappers
+    are exempt, since they are never lazy.
+    """
     bases = type(value).__mro__[:-1]
     if not any("__class__" in vars(base) for base in bases):
         return False
@@ -1111,23 +1164,22 @@ def _is_disguised(value: Any) -> bool:
 
 @lru_cache(MAX_CLASSES)
 def is_inert(kind: type) -> bool:
-    """Return whether objects of this class only report on a computation or schedule it."""
+    """Return whether a class only reports on or schedules work, as loggers and locks do."""
     is_limiter = kind.__name__.endswith(("Limiter", "Throttler")) and hasattr(kind, "acquire")
     if is_limiter and not is_users(kind):
         return True
-    return any(_INERT.fullmatch(f"{module_of(one)}.{one.__name__}") for one in kind.__mro__)
+    return any(_INERT.fullmatch(f"{module_of(base)}.{base.__name__}") for base in kind.__mro__)
 
 
 def _is_sentinel(kind: type) -> bool:
-    """Whether an object of this class that has no attributes has nothing but its identity."""
+    """Return whether a class is compared by identity and has no behavior, like `object`."""
     names = [name for base in kind.__mro__[:-1] for name in vars(base)]
     has_behavior = any(name == "__call__" or not name.startswith("__") for name in names)
     return is_compared_by_identity(kind) and not has_behavior
 
 
 def singleton_name(value: Any) -> str | None:
-    """The name of an object that a library has made for everybody, such as ``polars.col`` or the
-    global generator of NumPy."""
+    """Return the name of a library's module-level object, such as ``polars.col``, or None."""
     kind: type = type(value)
     if not is_compared_by_identity(kind) or is_users(kind) or module_of(kind) == "builtins":
         return None
@@ -1136,11 +1188,16 @@ def singleton_name(value: Any) -> str | None:
         return None
     if is_proxy(kind):  # such as the flags of Abseil, which the user defines
         return None
-    return next(f"{module_of(kind)}.{name}" for name, one in known.items() if one is value)
+    return next(
+        f"{module_of(kind)}.{name}" for name, candidate in known.items() if candidate is value
+    )
 
 
 def _known_parts(value: Any) -> tuple[Any, ...] | None:
-    """The state of what the pickle protocol would give only by name."""
+    """Return the components of an enum member, method, partial, logger or `StandsFor`, or None.
+
+    The pickle protocol would give these only by name.
+    """
     match value:
         case StandsFor():
             return (value._stands_for(),)
@@ -1162,11 +1219,14 @@ def _known_parts(value: Any) -> tuple[Any, ...] | None:
 
 
 def type_structure(hint: Any, within: tuple[int, ...] = ()) -> Any:
-    """Decompose a type hint such as ``Box[int | None]`` into values that have fingerprints, so that
-    instances of ``Box[int]`` and ``Box[str]`` get different keys. ``within``: the ids of the
-    enclosing definitions, to which a recursive alias refers.
+    """Decompose a type hint such as ``Box[int]`` into values that have fingerprints.
 
-    An unknown form is returned whole, to be fingerprinted or refused like any other object."""
+    This gives instances of ``Box[int]`` and ``Box[str]`` different keys.
+
+    Args:
+        hint: The hint. An unknown form is returned whole, to be hashed or refused like any object.
+        within: The ids of the enclosing definitions, to which a recursive alias refers.
+    """
     if id(hint) in within:
         return ("again", within.index(id(hint)))
     form = type(hint).__name__  # all that tells ``Tuple`` from ``Tuple[()]``
@@ -1174,7 +1234,7 @@ def type_structure(hint: Any, within: tuple[int, ...] = ()) -> Any:
         kind = "unpacked" if getattr(hint, "__unpacked__", False) else "generic"  # ``*tuple[int]``
         return (kind, form, type_structure([origin, *get_args(hint)], within))
     if type(hint) in (list, tuple):  # the parameters of a `Callable`
-        return (form, *(type_structure(one, within) for one in hint))
+        return (form, *(type_structure(part, within) for part in hint))
     if not isinstance(hint, type) and _is_typing_constant(hint):
         return ("constant", repr(hint))
     if module_of(type(hint)) in (*_TYPING, "annotationlib") and form in _DEFINITIONS:
@@ -1182,7 +1242,7 @@ def type_structure(hint: Any, within: tuple[int, ...] = ()) -> Any:
         return (form, module_of(hint), repr(hint), type_structure(held, (*within, id(hint))))
     if module_of(type(hint)) == "pydantic.fields":  # a `Field(...)` in `Annotated`; it has no `==`
         unset = sys.modules["pydantic_core"].PydanticUndefined
-        given = {name: one for name, one in attributes(hint).items() if one is not unset}
+        given = {name: part for name, part in attributes(hint).items() if part is not unset}
         return ("field", given | {"metadata": type_structure(given.get("metadata"))})
     if (module_of(type(hint)), type(hint).__name__) == _PYDANTIC_CONSTRAINTS:
         return ("constraints", attributes(hint))
@@ -1190,7 +1250,7 @@ def type_structure(hint: Any, within: tuple[int, ...] = ()) -> Any:
 
 
 def _is_typing_constant(hint: object) -> bool:
-    """Whether this is one of a kind, such as `Union` or `NoDefault`, so that its name says all."""
+    """Return whether a hint is a singleton that its name identifies, such as `Union`."""
     if module_of(type(hint)) not in _TYPING and type(hint).__name__ != "NoDefaultType":
         return False
     module, _, name = repr(hint).partition(".")

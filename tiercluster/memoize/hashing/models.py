@@ -63,27 +63,36 @@ _unloaded: dict[int, _Unloaded] = {}  # by the image's id, for as long as that l
 
 
 def is_model(kind: type) -> bool:
+    """Return whether this module has a special rule for reading the state of a class's objects."""
     return _reader(kind) is not None
 
 
 def is_module(kind: type) -> bool:
+    """Return whether a class derives from PyTorch's ``Module``."""
     return "torch" in sys.modules and derives_from(kind, _MODULE)
 
 
 def torch_mode() -> list[Any]:
-    """The settings of this thread that change what a module returns. Otherwise a result from under
-    ``no_grad`` would be a hit during training, and cut the gradient."""
+    """Return this thread's gradient and autocast settings, which affect PyTorch's results.
+
+    They are part of the key. Otherwise a result computed under ``no_grad`` would be a hit during
+    training, and cut the gradient.
+    """
     torch: Any = sys.modules.get("torch")
     if not hasattr(getattr(torch, "amp", None), "is_autocast_available"):  # absent, or before 2.4
         return []
     known = filter(torch.amp.is_autocast_available, ("cpu", "cuda", "mps", "xpu"))
     devices = filter(torch.is_autocast_enabled, known)
-    casts = [[one, str(torch.get_autocast_dtype(one))] for one in devices]
+    casts = [[device, str(torch.get_autocast_dtype(device))] for device in devices]
     return [torch.is_grad_enabled(), casts]
 
 
 def model_state(value: Any) -> State | None:
-    """None unless its class `is_model`. TypeError if its state cannot be read."""
+    """Return an object's state by the special rule for its class, or None without such a rule.
+
+    Raises:
+        TypeError: The state cannot be read.
+    """
     kind: type = type(value)
     return read(value) if (read := _reader(kind)) else None
 
@@ -112,7 +121,7 @@ def _module(module: Any) -> State:
 
 
 def _tokenizer(tokenizer: Any) -> State:
-    """Each call sets the truncation and padding of the backend, from its own arguments."""
+    """Return a tokenizer's state without truncation and padding, which each call sets anew."""
     held = _without(attributes(tokenizer), "deprecation_warnings")
     if not derives_from(type(held.get("_tokenizer")), "tokenizers:Tokenizer"):
         return State(held)
@@ -130,18 +139,21 @@ def _bare_tokenizer(tokenizer: Any) -> State:
 
 
 def _tree(tree: Any) -> State:
-    """Its integers count its queries, or follow from its arrays."""
-    return State({}, tuple(one for one in tree.__getstate__() if type(one) is not int))
+    """Return a scikit-learn tree's state without its integers: query counts and derived sizes."""
+    return State({}, tuple(part for part in tree.__getstate__() if type(part) is not int))
 
 
 def _spatial_tree(tree: Any) -> State:
-    """Its nodes come first. They hold addresses, and follow from the rest."""
+    """Return a SciPy tree's state without its nodes, which are derived and hold addresses."""
     return State(attributes(tree), tuple(tree.__getstate__()[1:]))
 
 
 def with_sorted_indices(matrix: Any) -> Any:
-    """SciPy sorts a compressed matrix in place even for ``max`` or ``astype``. This leaves the
-    given one as it is, also without a note of whether it is sorted."""
+    """Return a sparse matrix with sorted indices, copying the matrix if necessary.
+
+    SciPy sorts a compressed matrix in place even for ``max`` or ``astype``. This function changes
+    nothing in the given matrix, not even the flag that says whether it is sorted.
+    """
     if matrix.format not in ("csr", "csc") or copy(matrix).has_sorted_indices:
         return matrix
     twin = copy(matrix)
@@ -152,18 +164,18 @@ def with_sorted_indices(matrix: Any) -> Any:
 
 
 def _dtype(dtype: Any) -> State:
-    """Its other attributes are caches, which pandas fills whenever it uses the type."""
+    """Return the defining attributes of a pandas dtype. The others are caches that use fills."""
     return State({}, (repr(dtype), *(getattr(dtype, name) for name in dtype._metadata)))
 
 
 def _fragment(fragment: Any) -> State:
-    """Of a dataset. Its row groups are None until it has read its metadata."""
+    """Return the state of a Parquet fragment, with its lazily read row groups as a cache."""
     *others, row_groups = fragment.__reduce__()[1]
     return State({"_cached_row_groups": row_groups}, tuple(others))
 
 
 def _session(mapping: Any) -> State:
-    """Streamlit's proxies for the current session, whose items have no stable order."""
+    """Return the items of a Streamlit session proxy, sorted because their order is unstable."""
     read = mapping.get_all if hasattr(type(mapping), "get_all") else mapping.__getitem__
     return State({}, tuple((name, read(name)) for name in sorted(mapping)))
 
@@ -182,17 +194,19 @@ def _without_functions(data: bytes) -> bytes:
 
 
 def _lazy_frame(frame: Any) -> State:
-    """Its plan, and the files that this scans. A plan in an unknown form has no key."""
+    """Return a LazyFrame's query plan and scanned files. Raise TypeError for an unknown plan."""
     plan = _without_functions(frame.serialize())
     scans = plan.count(b"\xa7sources\x81\xa5Paths")
     sources = list(map(_source, _SOURCE.finditer(plan)))
     is_understood = plan.count(b"\xa4Scan") == scans <= len(sources)
     if not is_understood or not (scans or b"DataFrameScan" in plan):
         raise TypeError("the sources of this LazyFrame cannot be inspected; collect() it")
-    if any("://" in one for one in sources):
+    if any("://" in source for source in sources):
         raise TypeError("this LazyFrame scans a URL, which cannot be checked")
-    paths = [path for one in sources for path in (one, *sorted(glob.glob(one, recursive=True)))]
-    held = {name: one for name, one in attributes(frame).items() if name != "_ldf"}
+    paths = [
+        path for source in sources for path in (source, *sorted(glob.glob(source, recursive=True)))
+    ]
+    held = {name: value for name, value in attributes(frame).items() if name != "_ldf"}
     return State(held, (plan, digest_of(paths)), paths=tuple(map(DataPath, dict.fromkeys(paths))))
 
 
@@ -205,8 +219,11 @@ def _source(found: re.Match[bytes]) -> str:
 
 
 def _image_file(image: Any) -> State:
-    """It is not loaded here, which would change what ``draft`` and ``thumbnail`` do. Once it is, it
-    goes on counting by its file if it has just what that holds."""
+    """Return the state of an image that was opened from a file, without loading its pixels.
+
+    Loading would change what ``draft`` and ``thumbnail`` do. A loaded image keeps the same state
+    for as long as it equals the content of its file.
+    """
     if getattr(image, "is_animated", False):
         raise TypeError("the image has several frames; pass its Path, or a copy() of each frame")
     exif = {"_exif": None if image._exif is None else image._exif.tobytes()}
@@ -225,8 +242,8 @@ def _remember(image: Any, held: dict[str, Any]) -> _Unloaded:
     content = _file_content(image.fp)
     if id(image) not in _unloaded:
         weakref.finalize(image, _unloaded.pop, id(image), None)
-    copies = {id(one): copy(one) for one in held.values()}  # loading changes some in place
-    copied = {name: copies[id(one)] for name, one in held.items()}
+    copies = {id(value): copy(value) for value in held.values()}  # loading changes some in place
+    copied = {name: copies[id(value)] for name, value in held.items()}
     _unloaded[id(image)] = _Unloaded(copied, digest([content]), image.filename or content)
     return _Unloaded(held, *_unloaded[id(image)][1:])
 

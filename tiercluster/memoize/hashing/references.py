@@ -21,19 +21,24 @@ _PLACEHOLDER = re.compile(r"\$\{([^}]*)|\$(\w+)")
 
 
 class DataPath(str):
-    """A path in the state of a library's object. If it is a directory, all below it counts, even in
-    a global: it is that object's data."""
+    """A path at which a library's object keeps its data.
+
+    If it is a directory, all files below it are part of the key, even if the object is a global.
+    """
 
     __slots__ = ()
 
 
 def texts_in(items: Iterable[Any]) -> list[str]:
-    """Those that may refer to something. This is quick, as a vocabulary has many strings."""
+    """Return the strings that may name a file or an environment variable.
+
+    The test must be quick, since a vocabulary has many strings.
+    """
     return [
-        one
-        for one in items
-        if type(one) is str and ("." in one or "/" in one or os.sep in one or "$" in one)
-        if len(one) <= MAX_TEXT_CHARS
+        item
+        for item in items
+        if type(item) is str and ("." in item or "/" in item or os.sep in item or "$" in item)
+        if len(item) <= MAX_TEXT_CHARS
     ]
 
 
@@ -53,6 +58,6 @@ def path_in(text: str) -> DataPath | None:
 
 
 def variables_in(text: str) -> list[tuple[str, str | None]]:
-    """The words in its placeholders, each with the environment variable of that name."""
+    """Return each word in a text's ``$`` placeholders, with its value in the environment."""
     names = re.findall(r"\w+", " ".join(map("".join, _PLACEHOLDER.findall(text))))
     return [(name, os.environ.get(name)) for name in names]

@@ -57,14 +57,14 @@ if "__reduce__" not in vars(IPv6Address):
 
 
 class State(NamedTuple):
-    """What an object consists of.
+    """The components of an object from which its fingerprint is computed.
 
     Attributes:
-        held: Its attributes, by name.
-        rest: All else.
-        is_direct: It stays the same while the object's attributes do.
-        paths: Those that it holds in another form than as text.
-        omitted: The names in ``held`` that its pickle leaves out.
+        held: The attributes, by name.
+        rest: The other components, such as items or constructor arguments.
+        is_direct: The state cannot change unless the object's attributes do.
+        paths: The paths that the object holds in another form than as strings.
+        omitted: The names in ``held`` that the object's pickle leaves out.
     """
 
     held: dict[str, Any]
@@ -75,8 +75,11 @@ class State(NamedTuple):
 
 
 def state_of(value: Any) -> State:
-    """Everything that distinguishes an object from other instances of its class. TypeError, or any
-    error of its own methods, if some of that cannot be read."""
+    """Return everything that distinguishes an object from other instances of its class.
+
+    Raises:
+        TypeError: Some state cannot be read. The object's own methods may raise any error.
+    """
     kind: type = type(value)
     base = native_base(kind)
     if base in _CONTENTS:
@@ -94,7 +97,7 @@ def state_of(value: Any) -> State:
 
 
 def is_record(kind: type) -> bool:
-    """Return whether this class holds plain data, to which no rule but the general one applies."""
+    """Return whether a class holds plain data, so that no special hashing rule applies."""
     if any(_overrides(kind, name) for name in ("__cache_key__", "__call__", "__class__")):
         return False
     if registered_shape(kind) or kind in (dict, tuple) or native_base(kind) not in _RECORD_NATIVES:
@@ -121,8 +124,7 @@ def is_compared_by_identity(kind: Any) -> bool:
 
 
 def is_proxy(kind: type) -> bool:
-    """Whether the objects of this library's class forward to state that may live elsewhere, such
-    as the current request, session or settings."""
+    """Return whether a library's class forwards to outside state, such as the current request."""
     if is_standard(kind) or is_users(kind):
         return False
     held = {name for base in kind.__mro__[:-1] for name in _FORWARDING if name in vars(base)}
@@ -131,14 +133,16 @@ def is_proxy(kind: type) -> bool:
 
 
 def is_standard(kind: type) -> bool:
+    """Return whether a class is from the standard library."""
     return package_of(kind) in sys.stdlib_module_names
 
 
 def without_notes(held: dict[str, Any]) -> dict[str, Any]:
+    """Remove bookkeeping attributes that cannot affect a result. This may modify the dict."""
     for name in _NOTES:
         held.pop(name, None)
     if "__wrapped__" in held:  # `functools.wraps` has copied the docstring and so on
-        return {name: one for name, one in held.items() if name not in WRAPPER_ASSIGNMENTS}
+        return {name: value for name, value in held.items() if name not in WRAPPER_ASSIGNMENTS}
     return held
 
 
@@ -160,11 +164,18 @@ def _is_made_of_arguments(kind: Any) -> bool:
 
 
 def _immutable(value: Any) -> State:
-    """An object such as an expression of SymPy is made once, by ``__new__``, and is hashed by its
-    value. So its private slots follow from its arguments, or are filled in later, like its hash."""
+    """Return the state of an immutable object, such as a SymPy expression.
+
+    Such an object is built by ``__new__`` and hashed by value. Its private slots are left out: they
+    follow from its arguments, or are filled in later, like its hash.
+    """
     kind: type = type(value)
     loose = vars(value) if kind.__dictoffset__ else {}
-    held = {name: one for name, one in attributes(value).items() if name[0] != "_" or name in loose}
+    held = {
+        name: attribute
+        for name, attribute in attributes(value).items()
+        if name[0] != "_" or name in loose
+    }
     return State(held, (_arguments(kind, value),), is_direct=True)
 
 
@@ -174,6 +185,7 @@ def _arguments(kind: type, value: Any) -> Any:
 
 
 def _has_no_room(base: type) -> bool:
+    """Return whether a native class stores no data beyond that of `object`."""
     return base.__basicsize__ == object.__basicsize__ and not base.__itemsize__
 
 
@@ -190,10 +202,12 @@ def _is_pickled_its_own_way(kind: type) -> bool:
 
 
 def _reduced(value: Any) -> State:
-    """If the user's class derives from an extension class, only the library's methods are asked."""
+    """Return an object's state through the pickle protocol, ignoring the user's overrides."""
     kind: type = type(value)
     base = native_base(kind)
-    theirs: Any = next(one for one in kind.__mro__ if issubclass(one, base) and not is_users(one))
+    theirs: Any = next(
+        parent for parent in kind.__mro__ if issubclass(parent, base) and not is_users(parent)
+    )
     if not _is_pickled_its_own_way(theirs):
         name = base.__qualname__
         raise TypeError(f"{name} is an extension class whose state cannot be inspected")
@@ -222,12 +236,15 @@ def _without_private_caches(kind: type, held: dict[str, Any]) -> dict[str, Any]:
 
 
 def _is_pickle(part: Any) -> bool:
-    """A pickle inside the pickle hides what it holds, and has addresses and line numbers."""
+    """Return whether a value is a nested pickle, which is opaque and differs among processes."""
     return type(part) is bytes and part.startswith(_PICKLE_STARTS) and part.endswith(b".")
 
 
 def _reduction(kind: Any, value: Any) -> Any:
-    """What ``__reduce_ex__`` returns. That of `object` would ask the user's subclass."""
+    """Return the result of ``__reduce_ex__`` as the library's class ``kind`` defines it.
+
+    `object.__reduce_ex__` is avoided, because it would call the overrides of the user's subclass.
+    """
     if registered := copyreg.dispatch_table.get(kind):
         return registered(value)
     has_reduce = _overrides(kind, "__reduce__")
@@ -240,7 +257,11 @@ def _reduction(kind: Any, value: Any) -> Any:
 
 
 def _constant(value: Any, name: str) -> State:
-    """A name says all only of a library's constant, such as ``pandas.NA``."""
+    """Return the state of an object that is pickled by name, such as ``pandas.NA``.
+
+    Raises:
+        TypeError: The object is not a library's constant, so its name does not identify it.
+    """
     kind: type = type(value)
     homes = (module_of(kind), package_of(kind))
     is_there = any(globals_in(sys.modules.get(home)).get(name) is value for home in homes)
@@ -250,31 +271,38 @@ def _constant(value: Any, name: str) -> State:
 
 
 def _check_no_handle(value: Any) -> None:
-    """A pickle without state may only say where to find the object again, as that of shared memory
-    does. The object then holds what it has opened."""
-    for one in attributes(value).values():
-        kind: type = type(one)
+    """Raise TypeError if an object holds a file, a socket, a memory map or thread-local data.
+
+    A pickle without state may only say where to find the data again, as that of shared memory does.
+    """
+    for attribute in attributes(value).values():
+        kind: type = type(attribute)
         base = native_base(kind)
         if module_of(base) in ("mmap", "_socket", "_io") or base.__name__ == "_local":
             raise TypeError(f"a {type(value).__qualname__} keeps its state elsewhere")
 
 
 def _omitted(value: Any, kept: Mapping[str, Any]) -> dict[str, Any]:
-    """The attributes that count although the pickle leaves them out."""
+    """Return the attributes that belong in the fingerprint although the pickle leaves them out."""
     kind: type = type(value)
-    others = {name: one for name, one in attributes(value).items() if name not in kept}
+    others = {name: attribute for name, attribute in attributes(value).items() if name not in kept}
     if is_users(kind) or not others:
         return others
     known = names_in_library(kind)
     return {
-        name: one for name, one in others.items() if name not in known or _counts(kind, name, one)
+        name: attribute
+        for name, attribute in others.items()
+        if name not in known or _counts(kind, name, attribute)
     }
 
 
 def _counts(owner: type, name: str, value: Any) -> bool:
-    """For an attribute that the library knows, and has chosen to leave out. A function counts, as
-    the pickle may have only its name. A pool of connections does not: the library makes it anew.
-    A table is here because its exact rule has found an attribute too many, maybe a private one."""
+    """Return whether to hash an attribute that a library deliberately omits from its pickle.
+
+    A function is hashed, since the pickle may have only its name. A connection pool is not, since
+    the library recreates it. A table's private attributes are hashed too: a table gets here only
+    because the rule for tables has found an unexpected attribute.
+    """
     kind: type = type(value)
     if kind in _CODE:
         return True
