@@ -31,11 +31,11 @@ _COLLECTIONS = CONTAINERS | {tuple, frozenset}
 
 
 class Chosen(NamedTuple):
-    """What one call has chosen.
+    """The parts of variables that one call's arguments select, as in ``documents[number]``.
 
     Attributes:
-        reaches: The function's reach, widened if necessary, and those of the parts.
-        inputs: What these add to the function's own reach, by label.
+        reaches: The function's reach, extended if necessary, and the reach of each part.
+        inputs: The hashes that the parts add to the call's key, by label.
     """
 
     reaches: list[Reach]
@@ -43,7 +43,7 @@ class Chosen(NamedTuple):
 
 
 class Choices:
-    """Reads what calls choose, for as long as the function's ``reach`` is current."""
+    """Hashes the parts of variables that arguments select, while a function's reach is current."""
 
     def __init__(self, reach: Reach) -> None:
         self.reach = reach
@@ -56,7 +56,14 @@ class Choices:
         self._widened: Recent[Hashable, Reach] = Recent(MAX_CHOICES)
 
     def of(self, arguments: Mapping[str, Any]) -> Chosen:
-        """Return what these arguments choose. `UnknownVariable` as in `reach_of`."""
+        """Return the parts that a call's arguments select.
+
+        Args:
+            arguments: The values, by parameter name.
+
+        Raises:
+            UnknownVariable: A closure variable has no fingerprint.
+        """
         parts = [(entry.label, entry.part(arguments)) for entry in self._entries]
         code, inputs = self._code_for(parts)
         reaches = [code]
@@ -68,7 +75,7 @@ class Choices:
         return Chosen(reaches, inputs)
 
     def _code_for(self, parts: list[tuple[str, Reach | None]]) -> tuple[Reach, dict[str, bytes]]:
-        """Return the function's reach as these parts widen it, and the input that this adds."""
+        """Return the function's reach with the code in these parts, and a hash of the addition."""
         whole = set[str]()
         definitions = {}
         for label, part in parts:
@@ -93,11 +100,12 @@ class Choices:
 
 
 class _Part(NamedTuple):
-    """What some ``keys`` have chosen.
+    """The remembered result of one lookup, such as ``documents[3]``.
 
     Attributes:
-        reach: The one that holds it; None if the whole variable counts instead.
-        addresses: The ids of the chosen values; None if keeping those alive costs nothing.
+        reach: The reach of the selected values; None if the whole variable is hashed instead.
+        keys: The arguments that were looked up, by name.
+        addresses: The ids of the selected values; None if keeping those alive costs nothing.
     """
 
     reach: Reach | None
@@ -106,11 +114,13 @@ class _Part(NamedTuple):
 
 
 class _Entry:
-    """One expression such as ``documents[number]``, and the parts that it has lately stood for.
+    """One expression such as ``documents[number]``, and the parts that it has recently selected.
 
     Args:
-        label: That of its variable.
-        routes: All that begin with the ``entry``.
+        reach: The function's reach.
+        label: The label of the variable.
+        entry: The expression's lookups, up to the last key that is an argument.
+        routes: All chains of lookups in the code that begin with the entry.
     """
 
     def __init__(self, reach: Reach, label: str, entry: Route, routes: Collection[Route]) -> None:
@@ -159,7 +169,8 @@ class _Entry:
         """Add a part, and forget those that would keep deleted values alive.
 
         A program may load one large table after another, and delete each after its call. Checking
-        all parts is slow, so that happens only if the oldest or the latest is outdated."""
+        all parts is slow, so that happens only if the oldest or the latest is outdated.
+        """
         kept = self._parts.copy()  # other threads may be reading it
         known = list(kept.values())
         if not all(map(self._is_in_place, known[:1] + known[-1:])):
@@ -183,7 +194,8 @@ class _Entry:
     def _is_entangled(self, container: Any) -> bool:
         """Return whether the parts share much, as through links to their parents.
 
-        This looks at all parts, so that a key does not depend on which calls came before it."""
+        This looks at all parts, so that a key does not depend on which calls came before it.
+        """
         if self._shares_much is None:
             shared: list[Any] = []
             for _ in self._contents([container], shared):
@@ -195,7 +207,8 @@ class _Entry:
     def _contents(self, values: list[Any], repeated: list[Any]) -> Iterator[tuple[Any, int]]:
         """Yield each container and object in the values once, with the number of its cells.
 
-        Those that are met again are added to ``repeated``."""
+        Those that are met again are added to ``repeated``.
+        """
         found = [value for value in values if type(value) not in LEAVES]
         seen = set[int]()
         for value in found:  # it grows

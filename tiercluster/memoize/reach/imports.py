@@ -41,25 +41,29 @@ _MUTATORS = ("append", "insert", "extend", "update", "setdefault")
 _SOME_MODULE = ModuleType("unknown")
 
 
-def absolute_name(one: Import, known: dict[str, Any]) -> str:
-    """``known``: the globals of the importing code. ImportError if it is in no package."""
-    return resolve_name("." * one.level + one.module, known.get("__package__"))
+def absolute_name(statement: Import, known: dict[str, Any]) -> str:
+    """Return the absolute name of an imported module, given the importing code's globals.
+
+    Raises:
+        ImportError: The import is relative, and the code is in no package.
+    """
+    return resolve_name("." * statement.level + statement.module, known.get("__package__"))
 
 
-def first_unimported(name: str, one: Import) -> str | None:
-    """The first module that this import would run; None if it would run none."""
+def first_unimported(name: str, statement: Import) -> str | None:
+    """Return the first module that an import would execute, or None if all are loaded."""
     parts = name.split(".")
     needed = [".".join(parts[: at + 1]) for at in range(len(parts))]
     known = globals_in(sys.modules.get(name))
-    if one.is_from and "__path__" in known and one.path[0] not in known:
+    if statement.is_from and "__path__" in known and statement.path[0] not in known:
         with suppress(ImportError, ValueError):
-            if find_spec(submodule := f"{name}.{one.path[0]}"):
+            if find_spec(submodule := f"{name}.{statement.path[0]}"):
                 needed.append(submodule)
     return next((module for module in needed if module not in sys.modules), None)
 
 
 def source_files(name: str) -> list[str]:
-    """The file of a module whose parent has been imported, if it has one."""
+    """Return a list with the module's file, if it has one. Its parent must be imported already."""
     with suppress(ImportError, ValueError):
         if (spec := find_spec(name)) and spec.has_location and spec.origin:
             return [spec.origin]
@@ -67,8 +71,11 @@ def source_files(name: str) -> list[str]:
 
 
 class Workers:
-    """Tells whether this process has had workers since now: those of `multiprocessing`, on which
-    `concurrent.futures`, joblib and PyTorch build."""
+    """Detects whether any worker process has existed since this object was created.
+
+    It sees the workers of `multiprocessing`, on which `concurrent.futures`, joblib and PyTorch
+    build.
+    """
 
     def __init__(self) -> None:
         self._were_alive, self._made = self._state()
@@ -85,8 +92,15 @@ class Workers:
 
 
 def import_ahead(function: Any, leaves_out: Callable[..., bool]) -> list[Caveat]:
-    """Import what every call of the function imports, also through its helpers. Returns warnings.
-    ``leaves_out``: as in `Tracking`."""
+    """Import the user's modules that every call of a function imports, also through helpers.
+
+    Args:
+        function: The function whose key is about to be derived.
+        leaves_out: Tells whether any of the given names is untracked.
+
+    Returns:
+        A warning for each import that has failed.
+    """
     ahead = _Ahead(leaves_out)
     with suppress(_Prepares):
         ahead.follow(function, MAX_CALL_DEPTH, is_called=True)
@@ -94,12 +108,16 @@ def import_ahead(function: Any, leaves_out: Callable[..., bool]) -> list[Caveat]
 
 
 def may_prepare(function: FunctionType) -> bool:
-    """Whether any of its instructions may change the surroundings of an import."""
+    """Return whether a function may affect later imports, as by changing `sys.path`."""
     code = analyze(function.__code__)
     variables = closure_of(function)
-    for one in code.imports:
-        module = sys.modules.get(one.module if one.is_from else one.module.partition(".")[0])
-        variables[one.variable] = globals_in(module).get("".join(one.path), _SOME_MODULE)
+    for statement in code.imports:
+        module = sys.modules.get(
+            statement.module if statement.is_from else statement.module.partition(".")[0]
+        )
+        variables[statement.variable] = globals_in(module).get(
+            "".join(statement.path), _SOME_MODULE
+        )
     return any(
         _prepares((function.__globals__ if use.is_global else variables).get(use.name), use)
         for use in code.uses
@@ -107,8 +125,10 @@ def may_prepare(function: FunctionType) -> bool:
 
 
 class _Prepares(Exception):
-    """The code may change the surroundings here, or is not searched any further. So later imports
-    have to wait for the call."""
+    """Ends the search, because code may affect later imports or the search limit is reached.
+
+    The remaining imports have to wait for the call.
+    """
 
 
 class _Ahead:
@@ -119,8 +139,17 @@ class _Ahead:
         self._searched = 0
 
     def follow(self, value: Any, levels: int, *, is_called: bool) -> None:
-        """``is_called``: by every call. Other helpers import nothing here, but may prepare."""
-        for function in _functions_in(value) if levels else ():
+        """Search the functions behind a callable for imports.
+
+        Args:
+            value: The callable.
+            levels: How many levels of helpers may still be searched.
+            is_called: Every call gets here. Otherwise nothing is imported, and the code is only
+                checked for effects on later imports.
+        """
+        if not levels:
+            return
+        for function in _functions_in(value):
             if (function, is_called) not in self._followed and is_users(function):
                 self._followed.add((function, is_called))
                 self._go_through(function, levels - 1, is_called)
@@ -131,33 +160,35 @@ class _Ahead:
         self._searched += analyze(function.__code__).size
         known = function.__globals__
         variables = closure_of(function)
-        for one, is_always_run in analyze(function.__code__).course:
+        for step, is_always_run in analyze(function.__code__).course:
             is_certain = is_called and is_always_run
-            if isinstance(one, Import):
-                variables[one.variable] = self._imported(one, known, is_certain)
+            if isinstance(step, Import):
+                variables[step.variable] = self._imported(step, known, is_certain)
                 continue
-            value = (known if one.is_global else variables).get(one.name)
-            if _prepares(value, one):
+            value = (known if step.is_global else variables).get(step.name)
+            if _prepares(value, step):
                 raise _Prepares
-            is_certain &= one.access is not Access.COLLECT
-            self.follow(_reached(value, one.path, is_certain), levels, is_called=is_certain)
+            is_certain &= step.access is not Access.COLLECT
+            self.follow(_reached(value, step.path, is_certain), levels, is_called=is_certain)
 
-    def _imported(self, one: Import, known: dict[str, Any], is_certain: bool) -> Any:
-        """What the import assigns, as far as that is known afterwards."""
+    def _imported(self, statement: Import, known: dict[str, Any], is_certain: bool) -> Any:
+        """Run an import of the user's module if it is certain; return its value or None."""
         try:
-            name = absolute_name(one, known)
+            name = absolute_name(statement, known)
             package = name.partition(".")[0]
-            is_wanted = is_certain and not self._leaves_out(f"{name}.{one.variable}", one.variable)
+            is_wanted = is_certain and not self._leaves_out(
+                f"{name}.{statement.variable}", statement.variable
+            )
             if is_wanted and is_users_package(package):
-                __import__(name, fromlist=one.path if one.is_from else ())
+                __import__(name, fromlist=statement.path if statement.is_from else ())
         except Exception as error:  # noqa: BLE001 - the user's module may raise anything
-            failure = f"{one.module or '.'}: {error!r}"
+            failure = f"{statement.module or '.'}: {error!r}"
             self.warnings.append(
                 Caveat("will not notice changes of {}", failure, "Mend that import")
             )
             return None
-        module = sys.modules.get(name if one.is_from else package)
-        return _reached(module, one.path, is_wanted)
+        module = sys.modules.get(name if statement.is_from else package)
+        return _reached(module, statement.path, is_wanted)
 
 
 def closure_of(function: FunctionType) -> dict[str, Any]:
@@ -169,7 +200,7 @@ def closure_of(function: FunctionType) -> dict[str, Any]:
 
 
 def _prepares(value: Any, use: Use) -> bool:
-    """Whether this use changes the environment, the search path or another module."""
+    """Return whether a use changes the environment, the search path or another module."""
     last = (use.name, *use.path)[-1]
     if value is os.environ:
         return use.access is Access.WRITE or last in _MUTATORS
@@ -180,7 +211,7 @@ def _prepares(value: Any, use: Use) -> bool:
 
 
 def _reached(value: Any, path: tuple[str, ...], may_load: bool) -> Any:
-    """What these attributes lead to, or None. Only a lazy module of the user's runs any code."""
+    """Follow a chain of attributes, or return None. Only the user's lazy modules run any code."""
     for name in path:
         if may_load and issubclass(type(value), ModuleType) and is_users(value):
             with suppress(Exception):  # if it fails, the function will find out
@@ -190,7 +221,7 @@ def _reached(value: Any, path: tuple[str, ...], may_load: bool) -> Any:
 
 
 def _functions_in(value: Any) -> Iterator[FunctionType]:
-    """What a call of this value runs, from the outermost wrapper inwards."""
+    """Yield the functions that calling a value runs, from the outermost wrapper inwards."""
     for _ in range(MAX_WRAPPERS):
         kind = type(value)
         if kind is FunctionType:

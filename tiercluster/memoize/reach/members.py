@@ -26,30 +26,32 @@ _CLASS_NOTES = frozenset(
 
 
 def libraries_of(kind: type) -> set[str]:
-    """Those that a class derives from. They may keep objects of their own in it."""
-    found = {package_of(one) for one in (*kind.__mro__, type(kind)) if not is_users(one)}
+    """Return the third-party packages of a class's bases and metaclass, which may add members."""
+    found = {package_of(base) for base in (*kind.__mro__, type(kind)) if not is_users(base)}
     return found - sys.stdlib_module_names
 
 
 def frameworks_of(kind: type) -> set[str]:
-    """The libraries that have *fields* in a class, its bases or its subclasses: descriptors of
-    their own. Their objects in it are too entangled to be inspected: the columns of an ORM lead to
-    all its state, which it fills in lazily."""
+    """Return the libraries that have *fields* in a class, its bases or its subclasses.
+
+    A field is a library's descriptor, such as a column of an ORM. Fields cannot be hashed: they
+    lead to all of the library's state, which is filled in lazily.
+    """
     libraries = libraries_of(kind)
     family = (*kind.__mro__, *type.__subclasses__(kind)) if libraries else ()
-    members = ((one, *item) for one in filter(is_users, family) for item in vars(one).items())
+    members = ((owner, *item) for owner in filter(is_users, family) for item in vars(owner).items())
     fields = (
         member
-        for one, name, member in members
+        for owner, name, member in members
         if hasattr(type(member), "__get__")
         and is_bare(member)
-        and not is_derived(one, name, member)
+        and not is_derived(owner, name, member)
     )
-    return libraries & {package_of(type(one)) for one in fields}
+    return libraries & {package_of(type(field)) for field in fields}
 
 
 def is_bare(member: Any) -> bool:
-    """Whether it is an object in its own right, and not a wrapper of the user's function."""
+    """Return whether a class member is an ordinary object, and not a wrapper of a function."""
     return member_content(member) is member and not is_wrapper(member)
 
 
@@ -58,8 +60,10 @@ def is_wrapper(member: Any) -> bool:
 
 
 def is_derived(kind: type, name: str, member: Any) -> bool:
-    """Whether Python or a library has generated this member of a class from what its fields and the
-    other members already say. Such members differ among processes, or are filled in lazily."""
+    """Return whether Python or a library has generated a class member from the other members.
+
+    Such members add no information, and differ among processes or are filled in lazily.
+    """
     if name in _CLASS_NOTES or type(member) in (MemberDescriptorType, GetSetDescriptorType):
         return True
     if type(member).__name__ in ("_tuplegetter", "RequestMethod"):  # the second of scikit-learn
@@ -80,7 +84,7 @@ def is_derived(kind: type, name: str, member: Any) -> bool:
 
 
 def is_special_data(name: str, member: Any) -> bool:
-    """Whether this is like ``__signature__`` or ``_member_map_``, which libraries fill in."""
+    """Return whether a member is data that a library fills in, such as ``__signature__``."""
     if not (name.startswith("_") and name.endswith("_")) or type(member) is str:
         return False
     kinds = (FunctionType, property, classmethod, staticmethod, partialmethod, singledispatchmethod)
@@ -88,7 +92,7 @@ def is_special_data(name: str, member: Any) -> bool:
 
 
 def member_content(member: Any) -> Any:
-    """The functions inside a descriptor of the standard library; any other member as it is."""
+    """Return the functions inside a standard descriptor, or any other member unchanged."""
     kind = type(member)
     if issubclass(kind, staticmethod | classmethod):
         return kind, member_content(member.__func__)
@@ -105,12 +109,14 @@ def member_content(member: Any) -> Any:
     if kind is partialmethod:
         return kind, member.func, member.args, member.keywords
     if kind is singledispatchmethod:
-        return kind, {of: member_content(one) for of, one in member.dispatcher.registry.items()}
+        return kind, {
+            of: member_content(overload) for of, overload in member.dispatcher.registry.items()
+        }
     return member
 
 
 def annotations_of(definition: Any) -> dict[str, Any]:
-    """Empty if they cannot be evaluated, which since Python 3.14 happens only now."""
+    """Return the annotations, or an empty dict if their evaluation (lazy since 3.14) fails."""
     try:
         return inspect.get_annotations(definition)
     except (NameError, TypeError, ValueError):
@@ -118,16 +124,16 @@ def annotations_of(definition: Any) -> dict[str, Any]:
 
 
 def declared_fields(kind: type) -> list[Any]:
-    """What a class declares to `enum`, `namedtuple`, `dataclasses`, pydantic or attrs."""
+    """Return the fields that a class declares to enum, namedtuple, dataclass, pydantic or attrs."""
     held = vars(kind)
     found = list[Any]()
     if held.get("__pydantic_complete__") is False:  # its first use would resolve a quoted name
         with suppress(Exception):  # raised by the user's annotations; that use will find out
             kind.model_rebuild(raise_errors=False, _parent_namespace_depth=0)  # type: ignore[attr-defined]
-    found += [(name, type_structure(one)) for name, one in annotations_of(kind).items()]
+    found += [(name, type_structure(hint)) for name, hint in annotations_of(kind).items()]
     if issubclass(kind, Enum):
         for name, member in kind.__members__.items():
-            own = {name: one for name, one in vars(member).items() if not name.endswith("_")}
+            own = {name: value for name, value in vars(member).items() if not name.endswith("_")}
             found.append((name, member._value_, own))
     if issubclass(kind, tuple) and "_fields" in held:  # older code assigns these afterwards
         found.append(getattr(kind.__new__, "__defaults__", None))
@@ -136,12 +142,14 @@ def declared_fields(kind: type) -> list[Any]:
         for field in dataclasses.fields(kind):
             options = attributes(field).items()
             unset = type(dataclasses.MISSING)  # a worker has a copy of it
-            found.append({n: one for n, one in options if n[0] != "_" and type(one) is not unset})
+            found.append(
+                {n: value for n, value in options if n[0] != "_" and type(value) is not unset}
+            )
     found += [
-        (name, type_structure(one)) for name, one in held.get("__pydantic_fields__", {}).items()
+        (name, type_structure(hint)) for name, hint in held.get("__pydantic_fields__", {}).items()
     ]
-    found += [attributes(one) for one in held.get("__private_attributes__", {}).values()]
+    found += [attributes(value) for value in held.get("__private_attributes__", {}).values()]
     if "__pydantic_decorators__" in held:
         groups = attributes(held["__pydantic_decorators__"]).values()
-        found += [(name, one.info) for group in groups for name, one in group.items()]
+        found += [(name, decorator.info) for group in groups for name, decorator in group.items()]
     return [*found, *map(attributes, held.get("__attrs_attrs__", ()))]

@@ -51,8 +51,14 @@ class TooLarge(Exception):
 
 
 class Budget:
-    """Counts work and not time, so that all processes find the same packages too large.
-    ``home``: the package of the cached function, or of the definition in an argument."""
+    """Limits the work that one walk may spend on each of the user's packages.
+
+    It counts work and not time, so that all processes find the same packages too large.
+
+    Args:
+        large: The packages that are already known to be too large.
+        home: The package of the cached function, or of the definition in an argument.
+    """
 
     def __init__(self, large: Collection[str], home: str) -> None:
         self._spent = Counter[str]()
@@ -60,6 +66,7 @@ class Budget:
         self._home = home
 
     def spend(self, package: str, work: int, definitions: int = 0) -> None:
+        """Charge work to a package, and raise `TooLarge` if the package must be summarized."""
         self._spent[package] += work + (MAX_WORK if definitions > MAX_DEFINITIONS else 0)
         is_spent = self._spent[package] > MAX_WORK
         if package not in self._exempt and (is_spent or package != self._home):
@@ -69,7 +76,7 @@ class Budget:
 
 
 def package_with(definition: Any) -> str:
-    """The top-level package of a function, class or module of the user's; otherwise empty."""
+    """Return the top-level package of the user's function, class or module, or an empty string."""
     if not issubclass(type(definition), FunctionType | type | ModuleType):
         return ""
     if type(definition) is FunctionType:
@@ -82,7 +89,7 @@ def package_with(definition: Any) -> str:
 
 
 class Sources:
-    """The files of a package, and what the user's other code says about it.
+    """The source files of a large package, and how the user's other code uses that package.
 
     Attributes:
         digest: The hash of its Python files, the same in every checkout.
@@ -102,8 +109,10 @@ class Sources:
         self._read()
 
     def current(self) -> str:
-        """Return a token that is the same object while the attributes are unchanged.
-        The files are looked at again only after an import, a reload, a new global or a cell."""
+        """Return a token that stays the same object while this object's attributes are unchanged.
+
+        The files are checked again only after an import, a reload, a new global or a notebook cell.
+        """
         if self._progress != self._progress_now() or not self._guards.hold():
             self._read()
         return self._token
@@ -137,7 +146,7 @@ class Sources:
         self._progress = progress
 
     def _progress_now(self) -> tuple[int, int, int]:
-        """The numbers of modules, of a notebook's cells, and of the package's globals."""
+        """Count the loaded modules, the notebook's cells, and the package's globals."""
         return len(sys.modules), len(_cells()), sum(map(len, self._globals))
 
     def _read_other_code(self, modules: dict[str, ModuleType]) -> None:
@@ -160,7 +169,7 @@ class Sources:
         return module.partition(".")[0] == self._package
 
     def _hashes(self, path: str, spec: object) -> list[bytes]:
-        """The hash of a file, after the one that it had if it was edited since it was loaded."""
+        """Return a file's hash when its module was loaded, and its present hash if that differs."""
         now = _file_digest(path, _stamp(path))
         if spec is None or self._loaded.get(path, (None,))[0] is not spec:
             self._loaded[path] = spec, now
@@ -189,20 +198,20 @@ def _sources_at(package: str, locations: tuple[str, ...]) -> Sources:
 
 
 def _cells() -> list[str]:
-    """The cells that IPython has run."""
+    """Return the source of the cells that IPython has run."""
     cells: list[str] = globals_in(sys.modules.get(SCRIPT)).get("_ih", [])
     return cells
 
 
 @lru_cache(MAX_SOURCES)
 def _words_in(pattern: str, text: str) -> list[set[str]]:
-    """The words of each match."""
+    """Return the set of words in each match of a pattern."""
     return [set(re.findall(r"\w+", match)) for match in re.findall(pattern, text)]
 
 
 @lru_cache(MAX_SOURCES)
 def _text_naming(package: str, path: str, stamp: object) -> str:
-    """The text of a file, if the name of the package is in it."""
+    """Return the text of a Python file if it mentions the package, or an empty string."""
     content = _content(path) if path.endswith(".py") else b""
     return content.decode(errors="replace") if package.encode() in content else ""
 
@@ -231,7 +240,7 @@ def _size_bytes(locations: tuple[str, ...]) -> int:
 
 
 def _files(locations: Collection[str]) -> Iterator[tuple[str, str]]:
-    """The name within the package and the path of each Python file."""
+    """Yield the name within the package and the path of each Python file."""
     for root in map(os_path.normpath, locations):
         if not os_path.isdir(root):
             yield "", root

@@ -130,13 +130,21 @@ class Unknown(Enum):
 
     REFUSE = auto()  # it may be all that tells two functions of one factory apart
     WARN = auto()
-    PASS = auto()  # it is a library's own business
+    PASS = auto()  # it is a library's internal state
 
 
 class Tracking(NamedTuple):
-    """The options of a cached function that say what its reach includes. ``ignored``: parameters,
-    whose defaults do not count. ``introspected``: for the reach of an argument, those of
-    `INTROSPECTED` that the function reads."""
+    """The options of a cached function that decide what its key includes.
+
+    Attributes:
+        untracked: Patterns for the names to leave out.
+        hash_by: For some classes, a function that returns the value to hash instead.
+        ignored: The parameters whose arguments and defaults are left out.
+        outside: The ``depends_on`` option, if given.
+        introspected: For the reach of an argument, the `INTROSPECTED` names that the function
+            reads.
+        function: The name of the cached function.
+    """
 
     untracked: frozenset[str] = frozenset()
     hash_by: HashBy = {}
@@ -146,7 +154,8 @@ class Tracking(NamedTuple):
     function: str = ""
 
     def leaves_out(self, *names: str) -> bool:
-        return any(fnmatchcase(name, one) for one in self.untracked for name in names)
+        """Return whether any of the names matches a pattern in ``untracked``."""
+        return any(fnmatchcase(name, pattern) for pattern in self.untracked for name in names)
 
 
 class Tracked(StandsFor):
@@ -172,11 +181,12 @@ class UnknownVariable(TypeError):
 
 
 class _Widening(NamedTuple):
-    """What a call adds to a reach with these ``symbols``.
+    """The additions to a function's reach that the arguments of one call require.
 
     Attributes:
-        definitions: Those in the chosen parts, such as the classes of records.
-        whole: The labels of the variables that count as a whole after all.
+        symbols: The symbols of the reach without the additions.
+        definitions: The code in the values that the arguments select, such as classes of records.
+        whole: The labels of the variables that must be hashed whole after all.
     """
 
     symbols: Mapping[str, bytes]
@@ -185,9 +195,15 @@ class _Widening(NamedTuple):
 
 
 class _Origin(NamedTuple):
-    """Where a walk begins. ``is_argument``: the root was passed to a cached function. ``beside``:
-    another reach in the same key, whose work on large packages is not repeated. ``large``: the
-    packages that are known to be."""
+    """The starting point and the options of a walk.
+
+    Attributes:
+        root: The function, class or module at which the walk starts.
+        checkout: The project's directory. Paths within it are hashed as relative paths.
+        is_argument: The root was passed to a cached function.
+        beside: Another reach in the same key, whose work on large packages is not repeated.
+        large: The packages that are known to be too large to follow.
+    """
 
     root: Any
     tracking: Tracking
@@ -202,7 +218,7 @@ class _Origin(NamedTuple):
 
 
 class _Variable(NamedTuple):
-    """A variable, and what its value holds."""
+    """The fingerprint of a variable, and the code and paths found in its value."""
 
     place: _Place
     address: int
@@ -236,14 +252,19 @@ class _Reader(NamedTuple):
 
 
 class Choice(NamedTuple):
-    """A variable with all its ``routes``, of which the ``pending`` ones have arguments as keys."""
+    """A variable that the function indexes by an argument, as in ``documents[number]``.
+
+    Attributes:
+        routes: All chains of lookups that the code applies to the variable.
+        pending: The routes that have an argument as a key.
+    """
 
     reader: _Reader
     routes: frozenset[Route]
     pending: frozenset[Route]
 
     def selection(self, keys: Mapping[str, Any]) -> Selection:
-        """Follow the routes with these keys."""
+        """Return the parts of the variable that these arguments select."""
         reader = self.reader
         return Selection(reader.getter, self.routes, reader.context.tracking.hash_by, keys)
 
@@ -254,7 +275,7 @@ class Choice(NamedTuple):
 
 
 class _Texts(NamedTuple):
-    """The strings of one function. ``done``: the uses in them that the walk has followed."""
+    """The strings of one function, and the globals named in them that are already ``done``."""
 
     label: str
     function: FunctionType
@@ -264,8 +285,13 @@ class _Texts(NamedTuple):
 
 
 class _OwnChange(NamedTuple):
-    """``digest``: the fingerprint that a cached function has left a variable with. ``writers``: the
-    labels of the functions that may have made the change."""
+    """A change that a cached function has made to a variable that it also reads.
+
+    Attributes:
+        digest: The variable's hash after the change.
+        before: The variable before the change.
+        writers: The labels of the functions that may have made the change.
+    """
 
     digest: bytes
     before: _Variable
@@ -273,7 +299,7 @@ class _OwnChange(NamedTuple):
 
 
 class _CountingReading(Reading):
-    """``values``: those that it has described, by id."""
+    """A `Reading` that collects the objects that it describes in ``values``, by id."""
 
     values: dict[int, object]
 
@@ -294,14 +320,26 @@ def reach_of(
     is_argument: bool = False,
     beside: Reach | None = None,
 ) -> Reach:
-    """The reach of a cached function, or of a definition in an argument. `UnknownVariable` if a
-    variable in its closure has no fingerprint."""
+    """Find and hash all of the user's code and variables that a definition can get to by name.
+
+    Args:
+        root: A cached function, or a function, class or module in one of its arguments.
+        tracking: The cached function's options.
+        checkout: The project's directory, or an empty string.
+        is_argument: The root is in an argument.
+        beside: Another reach in the same key, whose work on large packages is not repeated.
+
+    Raises:
+        UnknownVariable: A closure variable has no fingerprint.
+    """
     large = beside.origin.large if beside else frozenset()
     choosers = frozenset[str]()
     is_called = not is_argument and beside is None  # with the very arguments that are in the key
     if is_called and type(root) is FunctionType and "__signature__" not in vars(root):
         choosers = frozenset(parameters_of(root.__code__)) - tracking.ignored
-    return _reach_from(_Origin(root, tracking, checkout, is_argument, beside, large, choosers))
+    return _reach_from(
+        _Origin(root, tracking, checkout, is_argument, beside, large=large, choosers=choosers)
+    )
 
 
 def store_caveat(label: str, name: str) -> Caveat:
@@ -318,54 +356,60 @@ def _reach_from(origin: _Origin) -> Reach:
 
 
 def fingerprint(value: Any) -> str:
-    """Hash a value to 32 hexadecimal digits, with the reach of the functions in it. Classes and
-    paths count by name. TypeError says which part of it has no fingerprint."""
+    """Hash a value to 32 hexadecimal digits, with the code and variables of its functions.
+
+    Classes and paths are hashed by name.
+
+    Raises:
+        TypeError: A part of the value cannot be hashed. The message says which.
+    """
     description = Description(Labels(), {})
     description.classes_count = False
     digest = description.digest(value)
     reaches = [
-        (label, reach_of(one, Tracking(), "", is_argument=True).digest)
-        for label, one in description.definitions.items()
-        if not isinstance(one, type | ModuleType)
+        (label, reach_of(definition, Tracking(), "", is_argument=True).digest)
+        for label, definition in description.definitions.items()
+        if not isinstance(definition, type | ModuleType)
     ]
     return digest_of([digest, sorted(reaches)]).hex()
 
 
 @dataclass(eq=False, repr=False)
 class Reach:
-    """What a walk has found. Nothing changes it afterwards.
+    """The code and variables that a function can get to. It is not modified after the walk.
 
     Attributes:
         symbols: The fingerprint of each definition and variable, by label.
         counted: The symbols, with equal copies counted once.
-        digest: The hash of those.
+        digest: The hash of ``counted``.
         classes: The label of each class, by its id.
         paths: The paths in the variables.
-        directories: Those of the modules whose ``__file__`` the code reads.
+        directories: The directories of the modules whose ``__file__`` the code reads.
         unimported: The user's modules that the code may import, and that nothing has imported yet.
-        delegated: Those of them that code other than the root imports, maybe in a worker.
-        sources: The files of those modules. They are among the ``paths``.
-        importers: The labels of the functions that may import them.
+        delegated: The unimported modules that other code than the root may import in a worker.
+        sources: The files of the unimported modules. They are among the ``paths``.
+        importers: The labels of the functions that may import those modules.
         outsides: The ``depends_on`` of the cached functions that were reached.
         warnings: What the code reads that is not in ``symbols``.
         unseen_defaults: The same for the root's defaults, by parameter. They matter only if used.
         mentioned: The attributes that the code reads, and its strings.
         words: The attributes and globals that the code reads, and the fields of its classes.
-        strings: Those in the code and the variables, which may name files.
+        strings: The strings in the code and the variables, which may name files.
         held: The ``strings`` that are in the variables.
-        secrets: As in `Description`.
-        has_tensors: As in `Description`.
-        functions: Those of the user's.
-        variables: By label.
+        secrets: The credentials in the variables that the hashes leave out, by name.
+        has_tensors: A variable holds a tensor or a module of PyTorch.
+        functions: The user's functions that were reached.
+        variables: The variables that were read, by label.
         spans: Where the guards of each variable begin and end.
         written: By a variable's name, the labels of the functions that may change it.
-        assigned: The same for those that put another object in its place.
-        changes: Those by cached functions that are still in effect.
+        assigned: By a variable's name, the labels of the functions that may rebind it.
+        changes: The changes of variables by cached functions that are still in effect.
         memo_options: For each helper under `functools.cache`, the options that it was reached with.
         askers: The globals and the words of each function that runs queries.
-        spoken: The words of all functions, by which a `Language` is known.
+        spoken: The identifiers in all functions, which show whether a `Language` is used.
         choices: The variables in which the root's arguments choose what is read, by label.
-        widened_guards: Those that the reach did not have before it was widened.
+        widened_guards: The guards that `widened` has added.
+        guards: While these hold, the reach is current.
         summarized: The labels of the variables of large packages, also in the reach beside it.
     """
 
@@ -405,14 +449,15 @@ class Reach:
     widened_guards: Guards = field(default_factory=Guards)
 
     def is_current(self) -> bool:
+        """Return whether the code and the variables are still as the walk has found them."""
         return self.guards.hold()
 
     def chosen_by(self, choice: Choice, keys: Mapping[str, Any]) -> Reach:
-        """Read what these arguments choose, without following the definitions in it."""
+        """Hash the parts of a variable that arguments select, without following their code."""
         return _reach_from(self.origin._replace(chosen=(self, choice), keys=keys))
 
     def widened(self, definitions: Sequence[tuple[Any, _Context]], whole: frozenset[str]) -> Reach:
-        """Walk again, with the additions that `_Widening` describes."""
+        """Return a new reach that also covers these definitions, and these variables in whole."""
         widening = _Widening(self.symbols, definitions, whole)
         return _reach_from(self.origin._replace(widening=widening))
 
@@ -437,50 +482,66 @@ class Reach:
         return any(map(may_prepare, self.functions))
 
     def named_by(self, text: str) -> Iterator[tuple[str, bytes]]:
-        """The label and the fingerprint of each global that a query in an argument may name."""
+        """Yield the label and the hash of each global that a query in an argument may name."""
         tracking = self.origin.tracking
         for known, words in self.askers:
             for use in uses_in([text], words):
                 name = f"{module_name(known)}.{use.name}"
                 if use.name in known and not tracking.leaves_out(name, use.name):
-                    reading = Reading(Labels(), tracking.hash_by, self.origin.checkout, False)
+                    reading = Reading(
+                        Labels(), tracking.hash_by, self.origin.checkout, is_strict=False
+                    )
                     yield f"global {name}", reading.digest(known[use.name])
 
     def adds_only_constants(self, known: Sequence[Reach], older: Collection[int]) -> bool:
-        """Whether nothing can have changed the inputs that are here and not in ``known``, since
-        their modules were imported. ``older``: the ids of the globals of all earlier modules."""
-        places = {one.place for reach in known for one in reach.variables.values()}
-        for one in self.variables.values():
-            owner, name = one.place
-            is_setting = owner in older and not one.definitions  # another thread may assign it
-            may_change = one.is_mutable or is_setting or self.assigned.get(name)
-            if name and may_change and one.place not in places:
+        """Return whether the inputs that only this reach has cannot have changed since import.
+
+        Args:
+            known: The call's reaches from before it imported further modules.
+            older: The ids of the globals of all modules that were loaded at that time.
+        """
+        places = {variable.place for reach in known for variable in reach.variables.values()}
+        for variable in self.variables.values():
+            owner, name = variable.place
+            is_setting = owner in older and not variable.definitions  # another thread may assign it
+            may_change = variable.is_mutable or is_setting or self.assigned.get(name)
+            if name and may_change and variable.place not in places:
                 return False
         paths = self.sources.union(*(reach.paths for reach in known))
-        outsides = [one for reach in known for one in reach.outsides]
-        return self.paths <= paths and all(one in outsides for one in self.outsides)
+        outsides = [outside for reach in known for outside in reach.outsides]
+        return self.paths <= paths and all(outside in outsides for outside in self.outsides)
 
     def changed_by_itself(self) -> frozenset[_Place]:
-        """The places of the variables that are as this very code has left them. A change by other
-        code is an input: ``predict`` must see what a cached ``fit`` has done to a model."""
+        """Return the places of the variables whose latest change was made by this reach's code.
+
+        A change by other code is an input: ``predict`` must see what a cached ``fit`` did to a
+        model.
+        """
         return frozenset(
-            one.before.place
-            for one in self.changes
-            if one.writers <= self.written[one.before.place[1]]
+            change.before.place
+            for change in self.changes
+            if change.writers <= self.written[change.before.place[1]]
         )
 
     def adopt_changes(self) -> list[str]:
-        """Call this if it is not current after a run. Returns the labels of the symbols that
-        something else must have changed meanwhile; the result then belongs to neither state.
+        """Record the changes that a run has made to its own variables, so that keys ignore them.
 
-        A variable that the code itself changes (a memo, a model that is loaded on first use) goes
-        on counting as it was before, until something else changes it. Otherwise each call would
-        change its own key, and a new process would never be in the state that a result is for."""
+        Call this if the reach is not current after a run. A variable that the code itself changes
+        (a memo, a model that is loaded on first use) keeps its earlier hash until something else
+        changes it. Otherwise each call would change its own key, and a new process would never be
+        in the state that a result is for.
+
+        Returns:
+            The labels of the symbols that something else must have changed during the run. The
+            result then belongs to neither state.
+        """
         now = _derive(self.origin, frozenset())
         if now.digest == self.digest:  # at most, equal copies have come or gone
             return []
         changed = [
-            label for label, one in self.symbols.items() if now.symbols.get(label, one) != one
+            label
+            for label, symbol in self.symbols.items()
+            if now.symbols.get(label, symbol) != symbol
         ]
         changed = [label for label in changed if not self._adopt_fills(label, now)]
         own = {label: writers for label in changed if (writers := self._writers(label, now))}
@@ -490,7 +551,7 @@ class Reach:
         return [label for label in changed if label not in own]
 
     def _adopt_fills(self, label: str, now: Reach) -> bool:
-        """Whether a variable differs only in the caches of a library, which then do not count."""
+        """Return whether only a library's caches differ in a variable, and if so, ignore them."""
         before = self.variables.get(label)
         after = now.variables.get(label)
         if not before or not after or before.address != after.address:
@@ -498,7 +559,10 @@ class Reach:
         return adopt_fills(before.fingerprint, after.fingerprint)
 
     def _writers(self, label: str, now: Reach) -> frozenset[str]:
-        """A method can change its object, but only an assignment puts another in its place."""
+        """Return the labels of the functions that may have caused a variable's change.
+
+        A method can mutate an object, but only an assignment can replace it.
+        """
         if (before := self.variables.get(label)) is None or label not in now.variables:
             return frozenset()
         is_replaced = before.address != now.variables[label].address
@@ -506,8 +570,13 @@ class Reach:
 
 
 def _derive(origin: _Origin, reverted: frozenset[_Place]) -> Reach:
-    """The variables at the ``reverted`` places count as they were before a cached function changed
-    them; see `Reach.adopt_changes`."""
+    """Build a reach, and start again whenever a package turns out to be too large.
+
+    Args:
+        origin: Where the walk starts.
+        reverted: The variables to hash as they were before a cached function changed them; see
+            `Reach.adopt_changes`.
+    """
     chosen = origin.chosen
     if chosen and (light := _light_reach(origin, *chosen)):
         return light
@@ -540,11 +609,12 @@ def _light_reach(origin: _Origin, outer: Reach, choice: Choice) -> Reach | None:
 
 
 def _merged_symbols(origin: _Origin, reverted: frozenset[_Place]) -> dict[str, bytes] | None:
-    """The symbols, with equal copies counted once; None if that takes too many walks.
+    """Return the symbols with equal copies counted once, or None if that takes too many walks.
 
     Whenever cloudpickle loads an instance of a script's class, in a worker or back in the driver,
     it replaces the methods by copies with their own globals and helpers. So assume that all things
-    of one name are equal, and walk again without the names for which that fails."""
+    of one name are equal, and walk again without the names for which that fails.
+    """
     distinct = set[str]()
     for _ in range(MAX_MERGING_WALKS):
         labels = MergingLabels(distinct)
@@ -557,11 +627,12 @@ def _merged_symbols(origin: _Origin, reverted: frozenset[_Place]) -> dict[str, b
 
 
 class _Walk:
-    """Goes from a root to all that it reaches, the nearest first, and fills in a `Reach`.
+    """Visits all that a root can get to, breadth first, and fills in a `Reach`.
 
     A variable is read as soon as it is met, or, if only some of it may count, once its other
     uses are known. The definitions in its value wait in a queue. The
-    method for each kind of definition returns a description, whose hash becomes its symbol."""
+    method for each kind of definition returns a description, whose hash becomes its symbol.
+    """
 
     def __init__(self, origin: _Origin, reverted: frozenset[_Place], labels: Labels) -> None:
         self._origin = origin
@@ -607,7 +678,7 @@ class _Walk:
         for package in self._origin.large:
             self._add_sources(package)
         if self._bindings:
-            self._guards.expect(guard_of(self._bindings.values()), True)
+            self._guards.expect(guard_of(self._bindings.values()), value=True)
         if widening:
             self._found.widened_guards = self._guards.between(start, self._guards.position())
         self._values.clear()  # the walk refers to itself, and would keep them alive
@@ -631,22 +702,27 @@ class _Walk:
                 self._settle()
 
     def _settle(self) -> None:
-        """Add what had to wait for the rest of the code."""
+        """Add the inputs that could only be judged after all queued code was visited."""
         self._settle_texts()
         self._settle_doubts()
         if not self._queue:
             self._settle_readers()
 
     def _rules_number(self, context: _Context) -> int:
-        """Which ``hash_by`` applies; 0 for the root's. A variable is read once under each, because
-        what identifies it for one cached function may not do so for that function's caller."""
+        """Return a number for the ``hash_by`` option in effect, which is 0 for the root's.
+
+        A variable is read once under each option, because what identifies it for one cached
+        function may not do so for that function's caller.
+        """
         if context.tracking.hash_by not in self._rules:
             self._rules.append(context.tracking.hash_by)
         return self._rules.index(context.tracking.hash_by)
 
     def _if_read(self, name: str, add: Callable[[], object], *, is_number: bool = False) -> None:
-        """Add an attribute only if the code turns out to read one of that name. A number is left
-        out only if the code increments it without reading it: it counts calls."""
+        """Defer adding an attribute until the code turns out to read one of that name.
+
+        A number is left out only if the code increments it without reading it, like a call counter.
+        """
         self._doubtful.append((name, is_number, add))
 
     def _settle_doubts(self) -> None:
@@ -682,13 +758,16 @@ class _Walk:
         # A module that is passed around, or given to `getattr`: any of its names may be used.
         self._guards.contents(known := globals_in(definition))
         names = sorted(name for name in known if not _is_dunder(name))
-        return [self._global(known, Use(name, True), context) for name in names]
+        return [self._global(known, Use(name, is_global=True), context) for name in names]
 
     # --- large packages -------------------------------------------------------------------------
 
     def _in_large_package(self, definition: Any) -> dict[str, Global]:
-        """Return the variables of a large package that stand for a definition. None does for the
-        cached function itself, or for what a factory has made: those are followed exactly."""
+        """Return the globals of a large package whose summaries cover a definition.
+
+        There are none for the cached function itself or a factory's product, which are followed
+        exactly.
+        """
         if not self._origin.large or definition is self._called:
             return {}
         if (home := home_of(definition)) and home.package in self._origin.large:
@@ -699,7 +778,7 @@ class _Walk:
     def _summarize(self, variables: Mapping[str, Global], context: _Context) -> None:
         """Add these variables of large packages, and all that their code names."""
         queue = [(self._visiting, variables)]
-        for user, used in queue:  # it grows
+        for user, used in queue:  # the loop appends to the queue
             for qualified, variable in sorted(used.items()):
                 label = self._label(variable.known, f"variable {qualified}", context)
                 # Names do not tell who writes, so any code that names a variable may change it.
@@ -707,7 +786,7 @@ class _Walk:
                 if label in self._found.summarized:
                     continue
                 if variable.package not in self._origin.large:
-                    self._global(variable.known, Use(variable.name, True), context)
+                    self._global(variable.known, Use(variable.name, is_global=True), context)
                 elif not context.tracking.leaves_out(qualified, variable.name):
                     self._found.summarized.add(label)
                     queue.append((label, self._add_summary(label, variable, context)))
@@ -731,7 +810,10 @@ class _Walk:
     def _read_summary(
         self, label: str, variable: Global, sources: Sources, context: _Context
     ) -> _Variable:
-        """Read a variable without an address: names do not tell assignments from other changes."""
+        """Read a variable of a large package through its summary.
+
+        The address is left at 0, since a summary cannot tell assignments from mutations.
+        """
         summary = summary_of(variable)
         self._bindings |= summary.bindings
         if not summary.guards.is_empty:
@@ -775,9 +857,17 @@ class _Walk:
         is_log: bool = False,
         routes: frozenset[Route] = WHOLE,
     ) -> str:
-        """Add a variable as a symbol, and queue the definitions in its value. Returns its label.
-        ``is_log``: if it is a path, this use only appends to the file.
-        ``routes``: these lead to what counts of it."""
+        """Add a variable as a symbol, queue the definitions in its value, and return its label.
+
+        Args:
+            owner: The object that holds the variable, such as a dict of globals or a closure cell.
+            name: The variable's name, or an empty string.
+            label: Describes the variable in messages. It is numbered if it is not unique.
+            getter: Returns the present value.
+            context: The options in effect.
+            is_log: If the value is a path, this use only appends to the file.
+            routes: The chains of lookups that lead to the parts to hash.
+        """
         label = self._label(owner, label, context)
         if self._routes.get(label) not in (routes, WHOLE):
             self._routes[label] = routes
@@ -798,7 +888,7 @@ class _Walk:
     def _follow(self, label: str, context: _Context, *, is_log: bool = False) -> None:
         variable = self._found.variables[label]
         self._found.paths.update(() if is_log else variable.paths)
-        self._queue += [(*one, context) for one in sorted(variable.definitions.items())]
+        self._queue += [(*labeled, context) for labeled in sorted(variable.definitions.items())]
         if label != _ROOT and id(self._origin.root) in map(id, variable.definitions.values()):
             self._choosers = frozenset()  # it may be called again, with other arguments
 
@@ -834,7 +924,7 @@ class _Walk:
         self._values |= reading.values
         if reading.is_volatile:
             self._guards.expect(
-                partial(_has_digest, partial(Rereading, *how), getter, digest), True
+                partial(_has_digest, partial(Rereading, *how), getter, digest), value=True
             )
         else:
             if selection:
@@ -883,7 +973,7 @@ class _Walk:
     def _used(
         self, owner: object, label: str, getter: Callable[[], Any], use: Use, context: _Context
     ) -> str | None:
-        """Add a variable as far as this use reads it."""
+        """Add the parts of a variable that one use reads. Return the label, or None for a write."""
         value = getter()
         if (_is_users_module(value) and use.path) or leads_to_input(value, use.path):
             self._guards.expect(getter, value)
@@ -974,13 +1064,13 @@ class _Walk:
             self._found.warnings.append(warning)
 
     def _within(self, module: ModuleType, use: Use, context: _Context) -> str | None:
-        """Add what the path of a use leads to in a module."""
+        """Add the module's global that a use such as ``config.RATE`` refers to."""
         known = globals_in(module)
         if not use.path or use.path[0] == "__dict__":
             label = f"import of {module_name(known)}"
             return self._variable(module, use.name, label, lambda: module, context)
         if use.path[0] not in known and "__getattr__" in known:
-            self._global(known, Use("__getattr__", True), context)
+            self._global(known, Use("__getattr__", is_global=True), context)
         if not is_users(module) or package_with(module) in self._origin.large:
             use = use._replace(route=())  # its code may read the rest, unseen
         return self._global(known, use.inside(), context)
@@ -988,8 +1078,10 @@ class _Walk:
     # --- variables of which only some is read (see `selections` and `choices`) ------------------
 
     def _settle_readers(self) -> None:
-        """Read each variable by the routes of all its uses so far. The code in what they select
-        may have further uses of it, and then it is read again."""
+        """Hash the parts of each partly read variable that its uses so far select.
+
+        Code in those parts may have further uses of the variable, which is then read again.
+        """
         self._package = ""
         self._found.choices.clear()
         choosers = self._choosers
@@ -1015,7 +1107,7 @@ class _Walk:
         return Choice(reader, routes, frozenset(selection.pending))
 
     def _is_in_doubt(self, reader: _Reader) -> bool:
-        """Return whether code may change a variable, or get to it by a way that has no route."""
+        """Return whether code may change a variable, or read it other than by visible lookups."""
         found = self._found
         if id(reader.getter()) in self._altered or self._reads_frames:
             return True
@@ -1028,7 +1120,7 @@ class _Walk:
     def _read_selected(
         self, place: _Place, label: str, getter: Callable[[], Any], context: _Context
     ) -> _Variable:
-        """Read all that a variable's routes select as one value, which shows what they share."""
+        """Hash the selected parts of a variable together, so that shared objects are noticed."""
         if (routes := self._routes[label]) == WHOLE:
             return self._read(place, label, getter, context)
         keys = self._origin.keys
@@ -1039,7 +1131,7 @@ class _Walk:
         return variable._replace(address=id(getter()), is_mutable=True)
 
     def read_choice(self, outer: Reach, choice: Choice) -> Reach:
-        """Read what the origin's keys choose in one variable of ``outer``."""
+        """Hash the parts that a call's arguments select in one variable of the ``outer`` reach."""
         self._found.written = outer.written
         self._found.assigned = outer.assigned
         self._variable(*choice.reader[:-1], is_log=choice.reader.is_log, routes=choice.routes)
@@ -1087,7 +1179,7 @@ class _Walk:
             portable(script, self._origin.checkout) if script else None,
             list(self._closure(label, function, code.uses, context)),
             [self._global(known, use, context) for use in code.uses if use.is_global],
-            [list(self._imported(function, one, code, context)) for one in imports],
+            [list(self._imported(function, statement, code, context)) for statement in imports],
         ]
 
     def _note_writes(self, label: str, code: Code) -> None:
@@ -1103,8 +1195,11 @@ class _Walk:
     def _library_function(
         self, label: str, function: FunctionType, code: Code, context: _Context
     ) -> Any:
-        """A function that a library has made, mostly the wrapper of a decorator. It holds the
-        user's function and options; what it changes is the library's own."""
+        """Describe a function that a library has made, usually the wrapper of a decorator.
+
+        Its closure holds the user's function and options. State that the wrapper changes is left
+        out.
+        """
         self._labels.modules.add(module_name(function.__globals__))
         is_exact = self._origin.is_argument and context.unknown is Unknown.REFUSE
         if wrapped := vars(function).get("__wrapped__"):
@@ -1124,9 +1219,11 @@ class _Walk:
     def _partly_written(
         self, label: str, function: FunctionType, written: Mapping[str, set[str]], context: _Context
     ) -> None:
-        """A decorator's object often holds its statistics beside its options."""
+        """Add the options of a decorator's object, without the statistics that it also holds."""
         for name, value in closure_of(function).items():
-            for option in options_in(value, written[name]) if name in written else ():
+            if name not in written:
+                continue
+            for option in options_in(value, written[name]):
                 getter = partial(own_attribute, value, option, MISSING)
                 self._found.written[option].add(self._visiting)
                 self._variable(value, option, f"option {name}.{option} of {label}", getter, context)
@@ -1134,7 +1231,7 @@ class _Walk:
     def _annotations(
         self, label: str, wrapper: FunctionType, inner: Any, context: _Context
     ) -> None:
-        """A library's wrapper may check or convert the arguments by their annotations."""
+        """Add a wrapped function's annotations, by which a library may check or convert values."""
         if type(inner) is FunctionType and (hints := annotations_of(inner)):
             self._guards.attribute(inner, "__annotations__")
             self._variable(wrapper, "", f"the annotations of {label}", _constant(hints), context)
@@ -1145,7 +1242,9 @@ class _Walk:
     ) -> Iterator[str | None]:
         cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
         for name, cell in cells:
-            for use in uses if name not in context.tracking.untracked else ():
+            if name in context.tracking.untracked:
+                continue
+            for use in uses:
                 if use.name == name and not use.is_global:
                     getter = partial(cell_content, cell)
                     yield self._used(cell, f"variable {name} of {label}", getter, use, context)
@@ -1172,8 +1271,10 @@ class _Walk:
             )
 
     def _attributes(self, label: str, function: Any, context: _Context) -> None:
-        """The attributes of a function count if the code reads any of that name. Others are the
-        notes of decorators, or count its calls."""
+        """Add those attributes of a function whose names the code reads anywhere.
+
+        Other attributes are the bookkeeping of decorators, or call counters.
+        """
         self._guards.contents(held := self._guards.attribute(function, "__dict__"))
         for name in sorted(held.keys() - context.tracking.untracked):
             getter = partial(held.get, name, MISSING)
@@ -1184,33 +1285,36 @@ class _Walk:
                 self._if_read(name, add)
 
     def _imported(
-        self, function: FunctionType, one: Import, code: Code, context: _Context
+        self, function: FunctionType, statement: Import, code: Code, context: _Context
     ) -> Iterator[str | None]:
-        """Follow the uses of what an import inside a function gives, without carrying it out."""
-        uses = [use.behind(one.path) for use in code.uses if use.name == one.variable]
-        uses = uses or [Use(one.variable, False, one.path)]  # other code uses it, or its effects
+        """Follow the uses of a name that a function imports, without running the import."""
+        uses = [use.behind(statement.path) for use in code.uses if use.name == statement.variable]
+        uses = uses or [
+            Use(statement.variable, is_global=False, path=statement.path)
+        ]  # other code uses it, or its effects
         try:
-            name = absolute_name(one, function.__globals__)
+            name = absolute_name(statement, function.__globals__)
             package = name.partition(".")[0]
             is_own = is_users_package(package)
         except (ImportError, ValueError):  # the function will find out
             return
-        if _is_untracked(context, f"{name}.{one.variable}", None):
+        if _is_untracked(context, f"{name}.{statement.variable}", None):
             return
         self._labels.modules.add(package)
-        if is_own and (unimported := first_unimported(name, one)):
+        if is_own and (unimported := first_unimported(name, statement)):
             self._guards.expect(partial(sys.modules.get, unimported), None)
             self._found.unimported.add(unimported)
-            if function is not self._called or all(one is not own for own, _ in code.course):
+            if function is not self._called or all(statement is not own for own, _ in code.course):
                 self._found.delegated.add(unimported)
             self._found.importers.add(self._visiting)
             self._found.sources.update(source_files(unimported))  # for workers on other machines
             self._found.paths |= self._found.sources
             return
         # The function may yet find a missing module, by adding to `sys.path`.
-        for watched in (package, name) if is_own else (package,):
+        watched_modules = (package, name) if is_own else (package,)
+        for watched in watched_modules:
             self._guards.expect(partial(sys.modules.get, watched), sys.modules.get(watched))
-        module: Any = sys.modules.get(name if one.is_from else package)
+        module: Any = sys.modules.get(name if statement.is_from else package)
         # Unless the script has imported the library, the key would change with the first call.
         if globals_in(sys.modules.get(SCRIPT)).get(package) is module:
             self._library_settings(module, context)
@@ -1237,13 +1341,16 @@ class _Walk:
         return self._variable(function, "", f"the version in {label}", lambda: held, context)
 
     def _options(self, owner: object, label: str, context: _Context) -> None:
-        """Add the code in ``hash_by`` and ``depends_on``. Of a function that is called for each
-        key, only its own instructions count: its result stands for whatever it reads."""
+        """Add the code in ``hash_by`` and ``depends_on``.
+
+        A function that is called for each key is hashed by its own instructions only, since its
+        result stands for whatever it reads.
+        """
         outside = context.tracking.outside
         called = list(context.tracking.hash_by.values())
         if outside is not None and outside not in self._found.outsides:
             self._found.outsides.append(outside)
-        held = [getattr(one, "__code__", one) for one in called], outside and outside.code
+        held = [getattr(rule, "__code__", rule) for rule in called], outside and outside.code
         if any(held):
             quiet = context.but(Unknown.PASS)
             self._variable(owner, "", f"the functions in {label}", lambda: held, quiet)
@@ -1260,7 +1367,7 @@ class _Walk:
         words = {*words, *library_words(function)}
         self._found.spoken |= words
         self._texts.append(_Texts(self._visiting, function, texts, context, set()))
-        if any(one.value and one.is_spoken(words) for one in Language):
+        if any(language.value and language.is_spoken(words) for language in Language):
             self._found.askers.append((known, words))
         for name in sorted(stored_tables(texts, words) - _locals_of(function)):
             if name not in known and not context.tracking.leaves_out(name):
@@ -1271,8 +1378,11 @@ class _Walk:
         return texts
 
     def _settle_texts(self) -> None:
-        """Add the globals that queries and formulas name. This waits for the rest of the walk, as a
-        string may be in one function and the use of its library in another."""
+        """Add the globals that queries and formulas name.
+
+        This waits for the rest of the walk, since a string may be in one function and the use of
+        its library in another.
+        """
         for label, function, texts, context, done in self._texts:
             self._visiting = label
             for use in uses_in(texts, self._found.spoken):
@@ -1284,8 +1394,11 @@ class _Walk:
                     self._global(function.__globals__, use, context)
 
     def _quoted(self, known: dict[str, Any], hints: Iterable[Any], context: _Context) -> None:
-        """Add the user's classes and aliases that quoted annotations name. A class gets no symbol
-        for its global, which a worker with a copy of the annotated class does not have."""
+        """Add the user's classes and aliases that quoted annotations name.
+
+        The global that holds a class gets no symbol, since a worker with a copy of the annotated
+        class does not have that global.
+        """
         for use in uses_in_hints(hints):
             value = static_attribute(known.get(use.name), use.path)
             if _is_untracked(context, f"{module_name(known)}.{use.name}", value):
@@ -1294,14 +1407,14 @@ class _Walk:
                 self._guards.expect(partial(known.get, use.name), known.get(use.name))
                 description = Description(self._labels, {})
                 description.any_class(value)
-                self._queue += [(*one, context) for one in description.definitions.items()]
+                self._queue += [(*labeled, context) for labeled in description.definitions.items()]
             elif get_args(value):
                 self._global(known, use, context)
 
     # --- classes --------------------------------------------------------------------------------
 
     def _class(self, label: str, kind: type, context: _Context) -> Any:
-        """All members count, as there is no telling which of them a library will call."""
+        """Describe a class with all its members, since a library may call any of them."""
         self._found.classes[id(kind)] = label
         outline = type(kind), self._guards.attribute(kind, "__bases__"), declared_fields(kind)
         self._guards.contents(vars(kind))
@@ -1350,7 +1463,7 @@ class _Walk:
             )
 
     def _if_introspected(self, label: str, definition: Any, context: _Context) -> None:
-        """Docstrings and annotations count for code that reads them, as to build a prompt."""
+        """Add a docstring and annotations if any code reads such things, as to build a prompt."""
         for name in ("__doc__", "__annotations__"):
             getter = partial(getattr, definition, name, None)
             how = definition, name, f"{name} of {label}", getter, context.but(Unknown.WARN)
@@ -1363,8 +1476,11 @@ class _Walk:
 
 
 def _differing(symbols: Sequence[tuple[str, bytes]]) -> set[str]:
-    """The names that several unequal things have. A function's defaults and attributes are parts of
-    their own, named after it, so equal functions must all have them, and equal ones."""
+    """Return the names that are shared by symbols with different hashes.
+
+    A function's defaults and attributes are separate symbols, named after the function. So
+    functions of one name also differ if any of those is unequal, or missing for some of them.
+    """
     last = dict(symbols)
     counts = Counter(name for name, _ in symbols)
     unequal = {name for name, symbol in symbols if last[name] != symbol}
@@ -1378,7 +1494,7 @@ def _differing(symbols: Sequence[tuple[str, bytes]]) -> set[str]:
 
 
 def log_parameters(function: Any) -> frozenset[str]:
-    """The function's variables that it only opens for appending."""
+    """Return the names of a function's variables that it only uses to open files for appending."""
     if not isinstance(function, FunctionType):
         return frozenset()
     uses = [use for use in analyze(function.__code__).uses if not use.is_global]
@@ -1415,8 +1531,11 @@ def _is_users_module(value: Any) -> bool:
 
 
 def _is_untracked(context: _Context, qualified: str, value: Any) -> bool:
-    """Whether a pattern matches a variable's name, with or without its module, or the full name of
-    the function or class that it holds."""
+    """Return whether a pattern in ``untracked`` matches a variable.
+
+    A pattern may match the variable's name, with or without its module, or the full name of the
+    function or class that the variable holds.
+    """
     names = [qualified, qualified.rpartition(".")[2]]
     if issubclass(type(value), FunctionType | type | Tracked):
         names.append(f"{value.__module__}.{getattr(value, '__name__', '')}")

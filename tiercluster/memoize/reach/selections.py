@@ -40,19 +40,23 @@ _Step = tuple[type, _Taker, Any]  # the class that it starts from, and its key l
 
 
 class Selection:
-    """What some routes select in one variable.
+    """The values that some routes (chains of lookups) select in one variable.
 
     Args:
-        keys: The arguments of a call, with `MISSING` for those that are no keys. The routes must
-            then have one `entry_of`. None before there is a call.
+        getter: Returns the variable's value.
+        routes: The routes to follow.
+        hash_by: The function's option. A route stops at an instance of a listed class.
+        keys: The arguments of a call, with `MISSING` for those that cannot be keys. The routes must
+            then share one `entry_of`. None before there is a call.
 
     Attributes:
-        values: What the routes have reached.
-        pending: The routes that can go on only with the ``keys``.
-        is_whole: A route has got nowhere, or ends where code can ask ``models["a"] is default``.
-        container: The value in which the first of the ``keys`` was looked up.
-        keys_used: How many of them a route has got to.
-        place: The routes, and where the keys have led. All keys of one record give the same.
+        values: The values at which the routes have ended.
+        pending: The routes that need a call's arguments to continue.
+        is_whole: The whole variable must be hashed, because a route could take no step, or ends at
+            an object whose identity code can test, as in ``models["a"] is default``.
+        container: The value in which the first argument was looked up.
+        keys_used: How many arguments a route has looked up.
+        place: Identifies the selected part. It is equal for all keys that lead to one record.
         guards: While these hold, the routes reach the same objects. They keep only those alive.
     """
 
@@ -85,7 +89,7 @@ class Selection:
         return are_leaves and sum(map(length_hint, self.values)) <= SLICE_CHARS
 
     def content(self) -> tuple[Any, ...]:
-        """Return what counts in place of the variable's value."""
+        """Return the value to hash in place of the whole variable."""
         return digest_of(self._stops), *self.values
 
     def _follow(self, getter: Callable[[], Any], route: Route) -> None:
@@ -127,7 +131,7 @@ class Selection:
             self.is_whole |= is_compared or not steps
 
     def _is_identified(self, value: Any) -> bool:
-        """Return whether ``hash_by`` says what counts of the value."""
+        """Return whether ``hash_by`` has a rule for the value."""
         return type(value) not in (dict, list, tuple) and isinstance(value, self._identified)
 
     def _taker(self, kind: type, lookup: Lookup, key: Any) -> _Taker:
@@ -149,7 +153,7 @@ def _reached(getter: Callable[[], Any], steps: Iterable[_Step]) -> Any:
 
 
 def is_plain(value: Any, selector: Selector) -> bool:
-    """Return whether the selector only takes something out of the value."""
+    """Return whether a lookup just fetches a stored item or attribute, without running code."""
     if selector.lookup is Lookup.ATTRIBUTE:
         return _is_plain_class(type(value)) and _is_stored(value, selector.key)
     if type(value) in (list, tuple):

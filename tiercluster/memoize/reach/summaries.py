@@ -64,18 +64,18 @@ Binding = tuple[dict[str, Any], str, Any]  # a module's globals, a name, and its
 
 
 class Summary:
-    """The fingerprint of a variable, and what it leads to.
+    """The fingerprint of one variable of a large package, and the variables that it refers to.
 
     Attributes:
         digest: The hash of the package's own code and data in it.
         links: The variables that this code names, by qualified name.
         imports: The modules that it may import, each with the names that it may use there.
         computes_imports: It may also import modules by computed names.
-        packages: The user's other packages among those.
-        modules: Those of the libraries that it holds or imports, among others.
+        packages: The user's other packages among the imports.
+        modules: Module names, including those of the libraries that the value holds or imports.
         others: What has to be read exactly: the user's other code, tables, models and paths.
         skipped: Caches and libraries' objects, by the name of what holds them.
-        strings: Those that may name files, which native code opens unseen.
+        strings: The strings that may name files, which native code opens unseen.
         words: The attributes and globals of the functions that may use files.
         bindings: The values of the variables that it has read, by place.
         guards: While these and the ``bindings`` hold, so does all of the above.
@@ -104,7 +104,7 @@ class Summary:
         self._sizes = list(map(len, self._modules.values()))
 
     def is_current(self) -> bool:
-        """Whether the variable is unchanged, and the modules have no new name for it to use."""
+        """Return whether the variable is unchanged, and the modules it uses have no new globals."""
         has_same_names = list(map(len, self._modules.values())) == self._sizes
         return has_same_names and guard_of(self.bindings.values())() and self.guards.hold()
 
@@ -114,7 +114,7 @@ class Summary:
         return value
 
     def _of(self, name: str, value: Any, levels: int) -> Any:
-        """Describe a value. ``name``: that of the nearest variable or attribute that holds it."""
+        """Describe a value, given the name of the nearest variable or attribute that holds it."""
         if type(value) in LEAVES:
             if type(value) is not str or not may_name_file(value):
                 return value
@@ -215,8 +215,11 @@ class Summary:
         return variable.startswith("_") and attribute != variable
 
     def _is_overload(self, key: Any, *values: Any) -> bool:
-        """Whether an entry maps a tuple of classes to the package's own function. A table for
-        multiple dispatch grows whenever the package imports more of itself."""
+        """Return whether a dict's entry maps a tuple of classes to the package's own function.
+
+        Such entries are skipped: a multiple dispatch table grows as the package imports more of
+        itself.
+        """
         if type(key) is not tuple or not key or not all(map(isclass, key)):
             return False
         is_own = all(package_with(value) == self._package for value in values)
@@ -231,7 +234,7 @@ class Summary:
         return self._members(held, levels)
 
     def _members(self, held: Mapping[str, Any], levels: int) -> Any:
-        """Describe attributes, apart from the notes of Python and of libraries."""
+        """Describe attributes, except for dunder data such as ``__doc__``."""
         return [
             (name, value if type(value) in _NUMBERS else self._of(name, value, levels))
             for name, value in sorted(held.items())
@@ -239,13 +242,13 @@ class Summary:
         ]
 
     def _of_thread(self, getter: Callable[[], Any]) -> bytes:
-        """Describe what each thread or task has its own of. Equal values must pass the guard."""
+        """Hash a thread-local or context variable, and guard it by equality instead of identity."""
 
         def summary() -> Summary:
             return Summary(Global({"value": getter()}, "value", self._package))
 
         first = summary()
-        self.guards.expect(lambda: first._is_like(summary()), True)
+        self.guards.expect(lambda: first._is_like(summary()), value=True)
         self.links |= first.links
         self.others += first.others
         return first.digest
@@ -329,7 +332,7 @@ class Summary:
     def _note_import(
         self, module: str, code: CodeType, known: dict[str, Any], names: set[str]
     ) -> None:
-        """A relative import looks like an absolute one until the code is analyzed, so note both."""
+        """Record an import as both absolute and relative, since the name alone does not tell."""
         parents = accumulate(f"{part}." for part in module_name(known).split("."))
         self.imports += [(f"{start}{module}".rstrip("."), names) for start in ("", *parents)]
         package = module.partition(".")[0]
@@ -361,7 +364,8 @@ def imported_by(summary: Summary, sources: Sources, guards: Guards) -> Iterator[
     """Yield the variables that the code gets through imports inside functions.
 
     A module that only some calls load is not looked into, or the key would depend on their order.
-    Everything that looks like a setting of the package counts in its place."""
+    Everything that looks like a setting of the package counts in its place.
+    """
     is_lazy = summary.computes_imports
     for module, names in summary.imports:
         is_lazy |= module in sources.lazy
@@ -380,14 +384,16 @@ def named_in(
     """Yield the globals with these names, also of the user's modules among them.
 
     All globals of a module count if the code names none of them, or may compute their names. For a
-    whole package, a computed name stands only for its data."""
+    whole package, a computed name stands only for its data.
+    """
     modules = {id(known)}
     queue = [(known, not names or "globals" in names)]
     for inner, is_whole in queue:  # it grows
         module = module_name(inner)
         if is_whole:
             guards.contents(inner)
-        for name in list(inner) if is_whole else inner.keys() & names:
+        selected = list(inner) if is_whole else inner.keys() & names
+        for name in selected:
             value = inner.get(name)
             is_unnamed = bool(names) and name not in names
             if name.endswith("__") or (is_unnamed and "__path__" in inner and callable(value)):
@@ -415,7 +421,7 @@ def _module_with(value: Any) -> str:
 
 
 def _compiles_itself(value: Any) -> bool:
-    """Whether this is a wrapper of NetworkX's, which rewrites itself at its first call."""
+    """Return whether a value is a NetworkX wrapper, which rewrites itself at its first call."""
     kind = type(value)
     return kind.__name__ == "_dispatchable" or (
         kind is FunctionType and "__argmap__" in vars(value)
@@ -423,7 +429,7 @@ def _compiles_itself(value: Any) -> bool:
 
 
 def _is_bookkeeping(kind: type, name: str, member: Any) -> bool:
-    """Whether a member of a class numbers its objects, or is derived for immutable ones."""
+    """Return whether a class member is an instance counter, or derived data such as a hash."""
     if name == "__hash__":  # a generated one may hold a salt of this process
         return is_derived(kind, name, member)
     is_plain = type(member) in LEAVES or type(member) in _COLLECTIONS
@@ -433,7 +439,7 @@ def _is_bookkeeping(kind: type, name: str, member: Any) -> bool:
 
 
 def _is_immutable(kind: type) -> bool:
-    """Whether ``__new__`` makes its objects whole. What they store later is no setting."""
+    """Return whether ``__new__`` fully builds the objects, so later attributes are only caches."""
     return hasattr(kind, "__getnewargs__")
 
 
@@ -443,7 +449,7 @@ def _is_users_package(name: str, *search_path: str) -> bool:
 
 
 def _modules_in(code: CodeType) -> Iterator[str]:
-    """The module in each of its import statements, without leading dots."""
+    """Yield the module named in each import statement of some code, without leading dots."""
     operations = code.co_code[::2]
     operands = code.co_code[1::2]
     at = 0

@@ -31,7 +31,7 @@ _HARMLESS_BUILTINS = ("min", "max", "len", "sum", "abs", "round", "int", "float"
 
 
 def tallies_of(value: Any, use: Use) -> set[str]:
-    """Return the attributes that a use changes, if it is of a method that only keeps books."""
+    """Return the attributes that a call changes, if it only does bookkeeping; else an empty set."""
     kind: type = type(value)
     methods = methods_called_by(use)
     if not methods or native_base(kind) is not object or not is_users(kind):
@@ -104,7 +104,7 @@ def _is_harmless(use: Use, method: FunctionType) -> bool:
 
 @lru_cache(MAX_CLASSES)
 def _only_acts(code: CodeType) -> bool:
-    """Return whether code tells its caller nothing, by a value or by an exception of its own."""
+    """Return whether code passes nothing to its caller, by a result, callback or exception."""
     for before, step in pairwise(_instructions(code)):
         is_none = before.opname == "LOAD_CONST" and before.argval is None
         if step.opname == "RETURN_VALUE" and (not is_none or step.is_jump_target):

@@ -37,8 +37,10 @@ _LITERAL = re.compile(r"\bLiteral\[[^\]]*\]")
 
 
 class Language(Enum):
-    """A kind of string in which a library looks up names in its caller's frame. The value: the
-    words of which the code must use one."""
+    """A kind of string whose names a library looks up in its caller's frame, such as SQL.
+
+    Each value lists the identifiers that show that code uses the language.
+    """
 
     FILTER = ("query", "eval")  # "age > @LIMIT"
     EXPRESSION = ("pandas.eval", "numexpr.evaluate")  # "A * 2"
@@ -46,6 +48,7 @@ class Language(Enum):
     FORMULA = None  # "y ~ scaled(x)"; Python 3.11.2 would turn () into object()
 
     def is_spoken(self, words: Collection[str]) -> bool:
+        """Return whether code with these identifiers may use this language."""
         return not self.value or any(word in words for word in self.value)
 
     def names_in(self, text: str) -> list[str]:
@@ -55,16 +58,18 @@ class Language(Enum):
             case Language.EXPRESSION:
                 return [] if text.isidentifier() or _PROSE.search(text) else _NAME.findall(text)
             case Language.QUERY:
-                tables = (one for found in _TABLES.findall(text) for one in found.split(","))
-                return [one.split()[0].strip('"') for one in tables]
+                tables = (table for found in _TABLES.findall(text) for table in found.split(","))
+                return [table.split()[0].strip('"') for table in tables]
             case Language.FORMULA:
                 return _NAME.findall(text) if "~" in text and _FORMULA.fullmatch(text) else []
 
 
 def library_words(function: FunctionType) -> set[str]:
-    """The libraries that a function uses, and their members, as in "pandas" and "pandas.eval"."""
+    """Return the libraries and members that a function uses, such as "pandas" and "pandas.eval"."""
     code = analyze(function.__code__)
-    imported = {one.variable: (one.module, *one.path) for one in code.imports}
+    imported = {
+        statement.variable: (statement.module, *statement.path) for statement in code.imports
+    }
     words = set[str]()
     for use in code.uses:
         value: Any = function.__globals__.get(use.name) if use.is_global else None
@@ -82,19 +87,23 @@ def library_words(function: FunctionType) -> set[str]:
 
 
 def uses_in(texts: Iterable[str], words: Collection[str]) -> list[Use]:
-    """The globals that these strings may name, for code that uses these ``words``."""
-    spoken = [one for one in Language if one.is_spoken(words)]
-    return _uses({name for text in texts for one in spoken for name in one.names_in(text)})
+    """Return the globals that strings may name, given the identifiers in the surrounding code."""
+    spoken = [language for language in Language if language.is_spoken(words)]
+    return _uses(
+        {name for text in texts for language in spoken for name in language.names_in(text)}
+    )
 
 
 def _uses(names: Iterable[str]) -> list[Use]:
     paths = (name.split(".") for name in sorted(names))
-    return [Use(path[0], True, tuple(path[1:])) for path in paths]
+    return [Use(path[0], is_global=True, path=tuple(path[1:])) for path in paths]
 
 
 def stored_tables(texts: Collection[str], words: Collection[str]) -> set[str]:
-    """The tables that these queries read from a connection that a library keeps for the whole
-    program, and that none of the strings defines or is equal to."""
+    """Return the tables that queries read from DuckDB's default connection.
+
+    Tables that one of the strings creates, or is the name of, are left out.
+    """
     if not any(word in words for word in _ON_DEFAULT_CONNECTION):
         return set()
     queries = (_NO_TABLE.sub("()", text) for text in filter(_QUERY.fullmatch, texts))
@@ -104,7 +113,7 @@ def stored_tables(texts: Collection[str], words: Collection[str]) -> set[str]:
 
 
 def uses_in_hints(hints: Iterable[Any]) -> list[Use]:
-    """The globals in the quoted parts of these annotations."""
+    """Return the globals that the quoted parts of some annotations name."""
     texts = (_LITERAL.sub("", text) for hint in hints for text in _quoted_in(hint))
     return _uses({name for text in texts for name in _NAME.findall(text)})
 
@@ -117,13 +126,16 @@ def _quoted_in(hint: Any) -> Iterator[str]:
     elif type(hint).__name__ != "_LiteralGenericAlias":
         arguments = get_args(hint)
         is_annotated = type(hint).__name__ == "_AnnotatedAlias"
-        for one in arguments[:1] if is_annotated else arguments:
-            yield from _quoted_in(one)
+        types = arguments[:1] if is_annotated else arguments
+        for argument in types:
+            yield from _quoted_in(argument)
 
 
 def imports_in(texts: Iterable[str]) -> Iterator[Import]:
-    """The user's definitions that strings such as "models.Net" or "jobs.daily:run" name. The files
-    decide that, so that it does not depend on what has been imported."""
+    """Yield the user's definitions that strings such as "models.Net" or "jobs.daily:run" name.
+
+    This searches source files, so that the result does not depend on what has been imported.
+    """
     is_own: dict[str, bool] = {}
     for text in sorted(filter(_DOTTED.fullmatch, texts)):
         parts = re.split("[.:]", text)
@@ -147,5 +159,5 @@ def _definition_at(parts: list[str]) -> Import | None:
         name = parts[at]
         defined = rf"(?m)^(?:(?:async )?def |class |from .* import .*\b)?{name}\b".encode()
         if re.search(defined, file.read_bytes()):
-            return Import(".".join(parts[:at]), 0, True, (name,), name)
+            return Import(".".join(parts[:at]), level=0, is_from=True, path=(name,), variable=name)
     return None

@@ -38,9 +38,11 @@ _LOADERS = frozenset(
 
 
 def leads_to_input(module: Any, path: Sequence[str]) -> bool:
-    """Whether these attributes of a library lead to the program's input, which must not count by
-    name like the rest of it: ``sys.argv``, ``flask.request``, ``streamlit.session_state``, or a
-    function that the user has patched in."""
+    """Return whether a chain of attributes of a library leads to input of the program.
+
+    Examples are ``sys.argv``, ``flask.request``, ``streamlit.session_state``, and a function that
+    the user has patched in. Unlike the rest of a library, these must be hashed by value.
+    """
     if not path or not issubclass(type(module), ModuleType):
         return False
     if module is sys:
@@ -68,7 +70,7 @@ def _settings_among(names: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def is_lookup(value: Any, use: Use) -> bool:
-    """Whether this use finds code or variables by a computed name."""
+    """Return whether a use finds code or variables by a computed name, as `eval` does."""
     if value is sys:
         return use.path[:2] in (("modules", ITEM), ("modules", "get"))
     if type(value) in (ModuleType, FunctionType):
@@ -84,18 +86,21 @@ def reads_frames(code: Code) -> bool:
 
 
 def static_attribute(value: Any, path: Sequence[str]) -> Any:
-    """What these attributes lead to, without running any code; `MISSING` if that is unknown."""
+    """Follow a chain of attributes without running any code. Return `MISSING` if that fails."""
     for name in path:
         value = inspect.getattr_static(value, name, MISSING)
     return value
 
 
 def handed_on(value: Any, use: Use) -> Iterator[str]:
-    """The attributes that count of a progress bar or a pool, which do not count as a whole: what
-    the bar iterates over, and what the workers have begun with."""
+    """Yield the attributes of a progress bar or a pool that can affect a result.
+
+    These are the bar's iterable and the workers' initializer. The rest of such objects is not
+    hashed.
+    """
     if not use.path and derives_from(type(value), "tqdm.std:tqdm"):
         yield "iterable"
-    if any(derives_from(type(value), one) for one in _POOLS):
+    if any(derives_from(type(value), pool) for pool in _POOLS):
         if static_attribute(value, (_WORKER_CONTEXT,)) is MISSING:
             yield from ("_initializer", "_initargs")
         else:
@@ -103,11 +108,13 @@ def handed_on(value: Any, use: Use) -> Iterator[str]:
 
 
 def written_parts(code: Code, closure: Mapping[str, Any]) -> dict[str, set[str]]:
-    """For each variable that a library's function changes, the attributes that it changes. `ITEM`
-    stands for an item, and "" for the variable itself.
+    """Return the attributes that a library's function changes, by the name of their variable.
 
-    Functions, cached functions and clients are not listed, and so count as a whole. Their
-    attributes would lack the code, or lead to connections, which differ in each process."""
+    `ITEM` stands for an item, and "" for the variable itself.
+
+    Functions, cached functions and clients are not listed, and so are hashed whole. Their
+    attributes would lack the code, or lead to connections, which differ in each process.
+    """
     parts = {name: {""} for name in code.rebound}
     for use in code.uses:
         part = (*use.path, use.target)[0]
@@ -118,8 +125,10 @@ def written_parts(code: Code, closure: Mapping[str, Any]) -> dict[str, set[str]]
 
 
 def options_in(value: Any, written: Collection[str]) -> list[str]:
-    """The attributes that count of an object whose ``written`` parts a library's function changes.
-    Nothing counts of a memo or a counter, which changes as a whole."""
+    """Return the attributes of a decorator's object that the library never changes.
+
+    A memo or a counter changes as a whole, and so has none.
+    """
     kind = type(value)
     is_whole = "" in written or ITEM in written or issubclass(kind, Collection)
     names = () if is_whole else attributes(value)
@@ -127,7 +136,7 @@ def options_in(value: Any, written: Collection[str]) -> list[str]:
 
 
 def only_records(value: Any, use: Use) -> bool:
-    """Whether this use cannot affect the result, like ``calls += 1`` or ``calls.append(x)``."""
+    """Return whether a use only writes to a value, like ``calls += 1`` or ``calls.append(x)``."""
     if use.access is Access.WRITE:
         return True
     if not use.path or use.path[-1] not in RECORDERS:
@@ -138,7 +147,7 @@ def only_records(value: Any, use: Use) -> bool:
 
 
 def may_change(value: Any, use: Use) -> bool:
-    """Whether this use writes to the value, or runs a method of it that might."""
+    """Return whether a use writes to a value, or runs a method that might."""
     if use.access is Access.WRITE or type(value) is defaultdict:
         return True
     kind = type(value)
@@ -155,5 +164,6 @@ def may_change(value: Any, use: Use) -> bool:
     ]
     is_nested = ITEM in use.path[:-1] and use.path[-1] != ITEM
     return is_nested or any(
-        hasattr(type(one), "__get__") and type(one) is not MemberDescriptorType for one in members
+        hasattr(type(member), "__get__") and type(member) is not MemberDescriptorType
+        for member in members
     )

@@ -70,7 +70,7 @@ _FIXED = LEAVES | {
 
 
 class Global(NamedTuple):
-    """A variable of a module. ``known``: the globals of that module."""
+    """A module's variable: the dict of the module's globals, the name, and the module's name."""
 
     known: dict[str, Any]
     name: str
@@ -105,8 +105,10 @@ def home_of(value: Any) -> Global | None:
 
 
 class Guards:
-    """Tests whether variables and containers still hold the very same objects. That takes some
-    nanoseconds for each, as the loops run in C. It keeps those objects alive."""
+    """Tests whether variables and containers still hold the very same objects.
+
+    Each test takes nanoseconds, since the loops run in C. The expected objects are kept alive.
+    """
 
     def __init__(self) -> None:
         self._getters: list[Callable[[], Any]] = []
@@ -120,7 +122,7 @@ class Guards:
         self._values.append(value)
 
     def attribute(self, owner: object, name: str) -> Any:
-        """Return an attribute, and expect it to stay."""
+        """Return an attribute, and add a guard that fails when the attribute is replaced."""
         getter = partial(getattr, owner, name, MISSING)
         self.expect(getter, value := getter())
         return value
@@ -150,6 +152,7 @@ class Guards:
         return not (self._getters or self._views)
 
     def hold(self) -> bool:
+        """Return whether all guarded variables and containers are unchanged."""
         try:
             return (
                 all(map(is_, map(call, self._getters), self._values))
@@ -161,13 +164,16 @@ class Guards:
 
 
 class Reading(Description):
-    """The description of one variable's value. ``is_strict``: refuse it if any part is unknown.
-    ``large``: the `packages` that are not followed.
+    """Hashes the value of one variable, and collects guards that detect later changes.
+
+    Args:
+        is_strict: Raise TypeError if a part cannot be hashed, instead of leaving the part out.
+        large: The `packages` that are too large to follow.
 
     Attributes:
-        unseen: Why a part of the value is not in its fingerprint; empty if all are.
+        unseen: Why a part of the value is not in its fingerprint; empty if all parts are.
         guards: While these hold, the fingerprint stays the same, unless the value ``is_volatile``.
-        is_volatile: The value can change without a trace, as an array can.
+        is_volatile: The value can change without failing a guard, as an array can.
         has_client: The value holds an API client.
     """
 
@@ -221,8 +227,11 @@ class Reading(Description):
         return digest
 
     def _check_size(self) -> None:
-        """Unlike a handle, a library's callable counts by the parts that can be seen. But one as
-        large as a registry of units takes seconds at each call, and changes with each use."""
+        """Raise `TooLarge` for a library's callable that is large and only partly hashable.
+
+        Such a callable is normally hashed by its readable parts. But one as large as a registry of
+        units takes seconds at each call, and changes with each use.
+        """
         is_large = self._graph.objects > MAX_PARTLY_SEEN
         if is_large and self.unseen and self._is_of_library and not self.has_tensors:
             raise TooLarge(self.unseen)
@@ -241,7 +250,7 @@ class Reading(Description):
         return value
 
     def _without_secrets(self, held: dict[str, Any]) -> dict[str, Any]:
-        """Keep the dicts, which need guards. `_each` masks their contents."""
+        """Mask secret attributes, but keep the original dicts to guard. `_each` masks those."""
         return {name: self._masked(value) for name, value in held.items()}
 
     def _settings(self, client: Any) -> Settings:
@@ -308,7 +317,10 @@ class Reading(Description):
         self.is_volatile = True
 
     def _keeps_caches_inline(self) -> bool:
-        """Guards are quicker for the user's own objects, and `reach` reports changes of those."""
+        """Return whether to hash caches as ordinary state, which holds outside library objects.
+
+        Guards are quicker for the user's own objects, and `reach` reports changes of those.
+        """
         return self._context.holder is not Holder.LIBRARY
 
     def _put_aside(self, name: str, role: Role, value: Any) -> None:
@@ -326,14 +338,17 @@ class Reading(Description):
             self.guards.attribute(container, "default_factory")
 
     def _code(self, value: Any, levels: int) -> list[Any] | None:
-        """A large package's function counts by its name here, whatever its decorators hold."""
+        """Describe code. A large package's function is described by name, without decorators."""
         home = home_of(value) if self._large and not issubclass(type(value), type) else None
         if home and home.package in self._large:
             return ["function", self._defined(value, f"function {home.qualified}")]
         return super()._code(value, levels)
 
     def _listed_class(self, value: Any) -> type | None:
-        """A rule for all callables is meant for arguments, and must not hide the code."""
+        """Return the matching class in ``hash_by``, but None for code, which no rule may hide.
+
+        A rule for all callables is meant for arguments.
+        """
         is_code = issubclass(type(value), FunctionType | MethodType | type | ModuleType | StandsFor)
         return None if is_code else super()._listed_class(value)
 
@@ -341,7 +356,7 @@ class Reading(Description):
         if name == "numpy.ndarray" and value.nbytes >= MIN_TRUSTED_BYTES and _is_frozen(value):
             layout = value.shape, value.dtype
             self.guards.expect(
-                lambda: _is_frozen(value) and (value.shape, value.dtype) == layout, True
+                lambda: _is_frozen(value) and (value.shape, value.dtype) == layout, value=True
             )
         elif not name.startswith("pyarrow.") or value.nbytes < MIN_TRUSTED_BYTES:
             self.is_volatile = True
@@ -372,7 +387,7 @@ class Reading(Description):
         return state
 
     def _note_unguarded(self) -> None:
-        """The options of a decorator do not change, and are not worth reading at each call."""
+        """Mark the value for rehashing at each call, except within a decorator's fixed options."""
         self.is_volatile |= self._context.holder is not Holder.WRAPPER
 
     def _sentinel(self, value: Any) -> State:
@@ -408,7 +423,7 @@ def cell_content(cell: CellType) -> Any:
 
 
 def _is_frozen(array: Any) -> bool:
-    """Whether an array is read-only, and so is the memory that it is a view of."""
+    """Return whether an array is read-only, and so is the memory that it is a view of."""
     while hasattr(array, "flags") and not array.flags.writeable and not array.dtype.hasobject:
         array = array.base
     return array is None or type(array) is bytes
@@ -420,5 +435,5 @@ def _is_inert(value: Any) -> bool:
         return True
     if kind in (io.TextIOWrapper, io.BufferedWriter):
         return not value.closed and not value.readable()
-    names = (f"{module_of(one)}.{one.__name__}" for one in kind.__mro__)
+    names = (f"{module_of(base)}.{base.__name__}" for base in kind.__mro__)
     return is_inert(kind) or any(map(_SIGNALS.fullmatch, names))
