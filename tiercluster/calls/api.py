@@ -119,10 +119,17 @@ class TraceCheck(Protocol):
     """Validates traces: the records of the inputs that a cached function read while it ran."""
 
     def accepts(self, encoded_key: bytes, data: bytes) -> Procedure[bool]:
-        """Return whether a value with this trace is a hit, before a large one is downloaded."""
+        """Return whether the inputs from which a cached result was computed are unchanged.
+
+        ``data`` is the result's trace: the stored list of those inputs. The check runs before a
+        large result is downloaded, and False turns the read into a miss.
+        """
 
     def is_lasting(self, data: bytes) -> bool:
-        """Return whether a trace that was just accepted needs no check at further hits."""
+        """Return whether a result's inputs, just found unchanged, need no check at later hits.
+
+        ``data`` is the result's trace: the stored list of what its function has read.
+        """
 
 
 class Api:
@@ -171,14 +178,14 @@ class Api:
         return self.unconfirmed.is_closed
 
     def with_serializer(self, serializer: str | Serializer) -> Api:
-        """Return a copy with another serializer, and without the near cache.
+        """Return a copy with another serializer, and without the in-process (near) cache.
 
         The near cache would decode values with the original serializer.
         """
         return self.with_codec(self.values.with_serializer(serializer), None)
 
     def with_codec(self, values: ValueCodec, near: NearCache | None) -> Api:
-        """Return a copy with another codec and near cache, but the same limit on entry size."""
+        """Return a copy with another codec and in-process cache, but the same entry size limit."""
         other = copy(self)
         other.values = values.with_limit(self.values.max_entry_bytes)
         other.near = near
@@ -209,7 +216,10 @@ class Api:
         return self.store.persists(cost_s, is_large=is_large) if chosen is None else chosen
 
     def mark(self, flags: int, metadata: Metadata, is_large: bool = False) -> int:
-        """Return ``flags`` plus the bits for the value's cost and, if it applies, PERSISTENT."""
+        """Return ``flags`` plus the bits that tell the store how much the value matters.
+
+        These bits encode how long the value took to compute, and whether it must survive a crash.
+        """
         flags |= cost_flags(metadata.cost_s)
         persists = self.persists(metadata.persist, metadata.cost_s, is_large)
         return flags | PERSISTENT if persists else flags
@@ -217,7 +227,11 @@ class Api:
     def metadata(
         self, tags: Iterable[Key], given: Metadata = NO_METADATA
     ) -> Procedure[Metadata | None]:
-        """Return ``given`` plus the current tokens of these tags. See `Tags.metadata`."""
+        """Return ``given`` plus the current token of each tag; None if none can be stored.
+
+        A token is a random value that invalidating its tag removes. An entry is valid only while
+        the tokens stored with it are current.
+        """
         return self.tags.metadata(tags, given, self.persists(given.persist, given.cost_s))
 
     def encode(
@@ -232,7 +246,7 @@ class Api:
     def quickest_form(
         self, data: bytes | Large, flags: int, metadata: Metadata, *, is_result: bool = True
     ) -> tuple[bytes | Large, int]:
-        """Turn an encoded value into a file if a file of that size is read faster.
+        """Mark an encoded value to be stored as a file, if that is faster to read at its size.
 
         The value is unchanged if a near cache or ``persist=False`` asks to keep it in memory.
         """
@@ -253,13 +267,17 @@ class Api:
     def prepare(
         self, data: bytes | Large, flags: int, metadata: Metadata
     ) -> Procedure[tuple[bytes | Large, int]]:
-        """Build an entry like `entry`, and make its tags' tokens persistent if the entry is."""
+        """Combine an encoded value with its metadata, and return the bytes and flags to store.
+
+        If the value must survive a crash, this first makes the validity tokens of its tags durable
+        too. Losing a token would invalidate the value.
+        """
         data, flags = self.entry(data, flags, metadata)
         yield from self.persist_tokens(flags, metadata)
         return data, flags
 
     def persist_tokens(self, flags: int, metadata: Metadata) -> Procedure[None]:
-        """Make the tokens of an entry's tags persistent, if the entry is persistent.
+        """Make the validity tokens of an entry's tags survive a crash, if the entry must.
 
         Call this before writing the entry. When the tokens were fetched, the entry's persistence
         may not have been known yet.
@@ -292,10 +310,10 @@ class Api:
         return (yield from self._restore(operation, sealed)) if sealed else {}
 
     def valid_entries(self, read: GetOp, until: float) -> Procedure[dict[int, Envelope]]:
-        """Return the entries of a completed read whose tags are valid, by the index of their key.
+        """Return the entries of a completed read that no tag has invalidated, by key index.
 
-        Claims (placeholders for results that are being computed) are left out. Traces are not
-        checked, and large values are not downloaded.
+        Placeholders for results that are being computed are left out. This neither checks whether a
+        cached result's inputs have changed, nor downloads large values.
         """
         datas = {at: data for at, data in enumerate(read.datas) if data is not None}
         sealed = {at: data for at, data in datas.items() if read.flags[at] == ENVELOPE}
@@ -305,7 +323,7 @@ class Api:
         return plain | (yield from self.tags.valid(sealed, until))
 
     def load(self, entry: Envelope, read: GetOp, index: int) -> Procedure[Just | None]:
-        """Download and decode one of the `valid_entries`.
+        """Download and decode an entry whose tags were found valid, the ``index``-th of ``read``.
 
         Returns:
             The wrapped value, or None if its recorded inputs have changed or its files are gone.
@@ -333,22 +351,30 @@ class Api:
         return operation.value(self.values, default)
 
     def unseal(self, operation: GetOp) -> Procedure[object]:
-        """Unwrap the values that were read; those with an invalidated tag become absent."""
+        """Strip the metadata from the values in a completed read, and download the large ones.
+
+        A value with an invalidated tag becomes a miss.
+        """
         return self._restore(operation, _take_sealed(operation))
 
     def _restore(
         self, read: GetOp, sealed: Mapping[int, bytes], tries: int = READ_TRIES
     ) -> Procedure[dict[int, Metadata]]:
-        """Put back those values from `_take_sealed` that are valid, and return their metadata."""
+        """Put the still valid values of ``sealed`` into ``read``, and return their metadata.
+
+        ``sealed`` has, by key index, the stored values with metadata that were taken out of
+        ``read`` until their tags could be checked.
+        """
         valid = yield from self.tags.valid(sealed, read.until)
         return (yield from self._put_back(read, sealed, valid, tries))
 
     def _put_back(
         self, read: GetOp, sealed: Mapping[int, bytes], valid: dict[int, Envelope], tries: int
     ) -> Procedure[dict[int, Metadata]]:
-        """Unwrap the ``valid`` envelopes into ``read``, and return their metadata by index.
+        """Store the ``valid`` entries' values in ``read``, and return their metadata by index.
 
-        Values whose trace is rejected stay absent. Large values are downloaded.
+        A cached function's result stays a miss if the inputs recorded with it have changed. Large
+        values are downloaded.
         """
         lasting = set[bytes]()  # the items of a batch mostly have the same trace
         if (check := self._trace_check) is not None:
@@ -381,7 +407,10 @@ class Api:
         return metadata
 
     def _download(self, read: GetOp, index: int, entry: Envelope) -> Procedure[bool]:
-        """Replace a manifest in ``read`` by its large value; False if a part is gone."""
+        """Download the large value that ``entry`` describes into ``read``, at ``index``.
+
+        Return False if one of the value's chunk files no longer exists.
+        """
         try:
             manifest = read_manifest(entry.data)
         except SerializationError:  # decoding raises it again, for this value only
@@ -402,10 +431,10 @@ class Api:
     def _read_again(
         self, read: GetOp, index: int, sealed: bytes, tries: int
     ) -> Procedure[dict[int, Metadata]]:
-        """Read a key again after a part of its large value was missing.
+        """Read a key again, because a chunk file of its large value was missing.
 
-        The result is a miss only if the same manifest is still there. Otherwise a key that is
-        overwritten while it is read would seem absent, though it has always had a value.
+        The result is a miss if the key still holds the same entry, ``sealed``. Otherwise the value
+        was overwritten during the download, and the new value is put into ``read``.
         """
         again = GetOp((read.keys[index],), read.meta)
         again.is_transfer = True
@@ -448,7 +477,7 @@ class Api:
         raise Unavailable(OUTRUN)
 
     def _has_parts(self, entry: Envelope, read: GetOp | PeekOp, use: Use) -> Procedure[bool]:
-        """Return False if the entry stands for a large value that lacks one of its parts."""
+        """Return False only if the entry describes a large value with a missing chunk file."""
         if entry.flags != MANIFEST:
             return True
         try:
@@ -537,7 +566,9 @@ class Api:
         return inf if peek.ttls[0] is None else float(peek.ttls[0])
 
     def _validated(self, peek: PeekOp) -> Procedure[PeekOp]:
-        """Turn the peek of one key into a miss if a tag is invalid or a part is missing.
+        """Turn a metadata-only read of one key into a miss if the value is no longer usable.
+
+        That is so if one of its tags was invalidated, or a chunk file of a large value is missing.
 
         Returns:
             The given peek, or a newer peek if the key was overwritten during the check.
@@ -594,7 +625,7 @@ class Api:
         tags: Iterable[Key],
         given: Metadata,
     ) -> Procedure[list[tuple[bytes | Large, int]] | None]:
-        """Build the entries for encoded values that share their tags.
+        """Add the same tags to several encoded values, and return the bytes and flags of each.
 
         If the tags' tokens cannot be stored, delete the keys and return None, so that no stale
         value survives the failed write.
@@ -662,7 +693,10 @@ class Api:
         *,
         is_fill: bool = False,
     ) -> Procedure[bool]:
-        """Upload a large value, store its manifest, and return whether the store has kept both.
+        """Store a large value, and return whether the store has kept all of it.
+
+        The bytes are uploaded as files first. Then a small entry that describes those files, the
+        manifest, is written under the key.
 
         Args:
             encoded_key: The key to write.
@@ -787,7 +821,10 @@ class Api:
         ttl: TTL | Default,
         expected: int = 0,
     ) -> Procedure[int]:
-        """Perform a conditional write like `store_once`, of an entry that `prepare` has built."""
+        """Add, replace or compare-and-set a value that is already serialized.
+
+        Return the new version, or 0 if the condition of ``mode`` did not hold.
+        """
         ttl_s = self.ttl_of(ttl)
         expected = integer("version", expected)
         if isinstance(data, Large):
@@ -869,7 +906,7 @@ class Api:
         return version
 
     def _dead_version(self, encoded_key: bytes) -> Procedure[int | None]:
-        """Return the version of an entry that is stored but reads as absent.
+        """Return the version of an entry that is stored, but invalidated or incomplete.
 
         The result is 0 if the key has no entry, and None if its entry is valid.
         """
@@ -892,7 +929,7 @@ class Api:
         expected: int = 0,
         attachment: Attachment | None = None,
     ) -> Procedure[int]:
-        """Perform a conditional write like `store_once`, of a large value.
+        """Add, replace or compare-and-set a large value. Return its version, or 0 if refused.
 
         Nothing is uploaded if the present entry already fails the condition. That check is skipped
         for a CAS whose upload takes hardly longer. An ADD replaces an entry that reads as absent,
@@ -1023,7 +1060,11 @@ class Api:
         )
 
     def cached(self, encoded_key: bytes, fetch: Fetch | None = None) -> Procedure[Just | None]:
-        """Look up a value that can be recomputed, treating failures as `or_recompute` does."""
+        """Look up a value that the caller can recompute, and return None on a miss.
+
+        An undecodable value also gives None. So does a cluster failure, unless ``on_error`` is
+        "raise".
+        """
         return self.or_recompute(self.lookup(encoded_key, fetch))
 
     def fill(self, key: Key, value: Any, ttl: TTL | Default, metadata: Metadata) -> Procedure[bool]:
@@ -1050,7 +1091,7 @@ class Api:
         procedure: Procedure[T | None],
         on_unreadable: Callable[[SerializationError], None] | None = None,
     ) -> Procedure[T | None]:
-        """Read a value that can be recomputed.
+        """Run a read, and turn its failure into a miss so that the caller recomputes the value.
 
         Args:
             procedure: The read.
@@ -1152,6 +1193,9 @@ class Tags:
     ) -> Procedure[Metadata | None]:
         """Read or create the tokens of these tags. Call this before computing the value.
 
+        A token is a random value that invalidating its tag removes. An entry is valid only while
+        the tokens stored with it are current.
+
         Args:
             tags: The tags of the entry that will be stored.
             given: The entry's other metadata.
@@ -1166,9 +1210,10 @@ class Tags:
     def metadata_of_ids(
         self, ids: Sequence[bytes], given: Metadata, persist: bool
     ) -> Procedure[Metadata | None]:
-        """Read or create tokens like `metadata`, for tags that are given by their ids.
+        """Return ``given`` plus the validity token of each tag id, creating missing tokens.
 
-        The tokens are in the order of ``ids``, but some may be spare tokens.
+        The tokens are in the order of ``ids``. If a tag's usual token cannot be created, its
+        fallback token is used. The result is None if that fails too.
         """
         known = yield from self._tokens(ids, meta=persist)
         for _ in range(TAG_TRIES):
@@ -1188,7 +1233,7 @@ class Tags:
         yield OnceStoreOp(Mode.ADD, self.encode_keys(ids), tokens, bytes((flags,)) * len(ids), None)
 
     def persist(self, tokens: Tokens) -> Procedure[None]:
-        """Make those of these tokens persistent that are still current."""
+        """Make these validity tokens of tags survive a crash, unless they were invalidated."""
         # A plain write could undo an invalidation:
         # 1. We read the token.
         # 2. Another client invalidates the tag, which deletes the token.
@@ -1219,7 +1264,10 @@ class Tags:
     def _tokens(
         self, ids: Collection[bytes], until: float = inf, *, meta: bool = False
     ) -> Procedure[dict[bytes, Fetched]]:
-        """Read the existing tokens by tag id, bypassing the near cache, which may lag."""
+        """Read the current validity token of each tag id that has one.
+
+        The read bypasses the in-process cache, whose copies may lag.
+        """
         if not ids:
             return {}
         get = GetOp(self.encode_keys(ids), meta)
@@ -1236,7 +1284,7 @@ class Tags:
     # --- reads ----------------------------------------------------------------------------------
 
     def valid(self, sealed: Mapping[int, bytes], until: float) -> Procedure[dict[int, Envelope]]:
-        """Parse the envelopes, and return those whose tags have not been invalidated.
+        """Parse stored values with metadata, and return those that no tag has invalidated.
 
         Args:
             sealed: The stored bytes of values with metadata, by index.
@@ -1257,7 +1305,10 @@ class Tags:
 
 
 def _take_sealed(read: GetOp) -> dict[int, bytes]:
-    """Remove the values in envelopes from a read: until their tags are checked they are absent."""
+    """Remove the values that carry metadata from a read, and return them by key index.
+
+    They count as misses until the caller has checked their tags and put them back.
+    """
     taken: dict[int, bytes] = {}
     for index, data in enumerate(read.datas):
         if data is not None and read.flags[index] == ENVELOPE:
@@ -1267,7 +1318,10 @@ def _take_sealed(read: GetOp) -> dict[int, bytes]:
 
 
 def _opened(sealed: bytes) -> Envelope:
-    """Parse an envelope. If it is malformed, keep its bytes, so that decoding raises the error."""
+    """Split stored bytes into metadata and value.
+
+    Malformed bytes are passed on unchanged, so that the error is raised when the value is decoded.
+    """
     try:
         return unseal(sealed)
     except SerializationError:

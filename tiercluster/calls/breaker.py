@@ -31,11 +31,13 @@ class State(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Breaker:
-    """Each event returns the next breaker, which is this one if the event changes nothing.
+    """The immutable state of the circuit breaker that lets calls bypass a failed cluster.
+
+    Each method handles one event and returns the next state.
 
     Attributes:
         opened_at: When the last outage began.
-        closed_at: When the one before this ended, or this one if it is CLOSED.
+        closed_at: When the most recently finished outage ended.
         probe_at: When the next probe is due.
         first_cooldown_s: The time from ``opened_at`` to the first probe.
     """
@@ -47,10 +49,10 @@ class Breaker:
     first_cooldown_s: float = COOLDOWN_S
 
     def call_failed(self, began: float, now: float) -> Breaker:
-        """Return the next breaker after the failure of a request that was sent at ``began``.
+        """Return the state after a request, sent at ``began``, has failed: usually OPEN.
 
-        A cluster may pass every probe and still fail the calls, as when its writes hang. Each round
-        would then cost a timeout, so the cooldown doubles with each.
+        A cluster may pass every health probe and still fail the calls, as when its writes hang. So
+        the wait for the first probe doubles if the breaker reopens soon after it has closed.
         """
         if self.state is not State.CLOSED or began < self.closed_at:  # that outage is known
             return self

@@ -215,7 +215,10 @@ class Writing:
             yield from self._take().abandon()
 
     def _take(self) -> Upload:
-        """Detach the upload, so that the file stays unusable if the caller's next step fails."""
+        """Return the upload, and mark the file as unusable until the caller puts it back.
+
+        A write that fails halfway therefore cannot be followed by a commit of incomplete data.
+        """
         # A child has the same value id, so nodes would keep its parts in place of the parent's.
         if self._process != process():
             raise Unavailable(INHERITED)

@@ -36,7 +36,7 @@ from .breaker import Breaker, State
 
 T = TypeVar("T")
 
-MAX_KEPT: Final = 10_000  # results; as many as the largest batch has
+MAX_KEPT: Final = 10_000  # results queued during an outage; as many as the largest batch has
 MAX_KEPT_BYTES: Final = 2**30
 # Attempts per queued result, so that no result can prolong an outage for ever.
 STORE_TRIES: Final = 3
@@ -55,9 +55,9 @@ class Kept:
     """A computed result that is held in memory until the cluster can store it.
 
     Attributes:
-        store_id: The identity of the store in which the result's key was claimed.
-        store: Stores the result if that claim is intact, and returns whether it was.
-        end: Called when the result has been stored or given up.
+        store_id: The identity of the store in which the key was reserved (claimed) for the result.
+        store: Stores the result if that reservation still holds, and returns whether it did.
+        end: Called when the result has been stored or discarded.
         tries: The number of attempts to store the result so far.
     """
 
@@ -70,7 +70,9 @@ class Kept:
 
 
 class Gate:
-    """Fails requests at once during an outage. All threads of a client share one gate.
+    """A client's circuit breaker, which fails requests at once during a cluster outage.
+
+    It also queues costly results until the cluster is back. All threads of a client share it.
 
     Args:
         timeout_s: The client's timeout. None makes a gate that is never shut, as with
@@ -89,7 +91,10 @@ class Gate:
         return self.breaker.state is not State.CLOSED
 
     def recover_soon(self) -> None:
-        """Schedule `recover` while the gate is shut or holds results. `Prober` implements this."""
+        """Have a background thread probe the cluster during an outage or while results wait.
+
+        This does nothing here. The subclass `Prober` starts the thread.
+        """
 
     # --- in the callers' threads ------------------------------------------------------------------
 
@@ -116,7 +121,7 @@ class Gate:
             raise
 
     def note(self, error: TierclusterError) -> None:
-        """Begin an outage if this error, which a call has hidden, is a stall or a lost quorum.
+        """Open the circuit breaker if this error is a stalled transfer or a lost quorum.
 
         `guarded` sees only single requests, but the transfer of a large value tries several members
         before its time is up.
@@ -125,7 +130,11 @@ class Gate:
             self.shut(error, monotonic() - self._timeout_s)
 
     def shut(self, error: TierclusterError, began: float) -> None:
-        """Begin an outage, unless one is under way, for a failed request sent at ``began``."""
+        """Open the circuit breaker, because a request that was sent at ``began`` has failed.
+
+        Cached functions then run without the cache until a background probe succeeds. Nothing
+        changes if the outage is already known.
+        """
         if isinstance(error, ClientClosed):  # its copies may share this gate
             return
         with fork_lock():
@@ -152,14 +161,14 @@ class Gate:
         return True
 
     def forget(self) -> None:
-        """Drop the kept results. In the child of a fork, they are the parent's to store."""
+        """Drop the results that wait to be stored. After a fork, only the parent stores them."""
         self.kept = deque()
         self._kept_bytes = 0
 
     # --- in the background ------------------------------------------------------------------------
 
     def recover(self, probe: Procedure[Hashable]) -> Procedure[None]:
-        """Probe the cluster once. If it serves, store the kept results and end the outage."""
+        """Probe the cluster once. If it works, store the queued results and end the outage."""
         with fork_lock():
             self.breaker = self.breaker.probe_began()
         try:

@@ -34,7 +34,7 @@ from tiercluster.values.keys import namespace_of
 
 H = TypeVar("H", bound="Hold")
 
-RENEW_S = 1.0  # between two rounds; a lock is renewed once its last confirmation is this old
+RENEW_S = 1.0  # between background passes (rounds); locks unconfirmed for so long are renewed
 ROUND_S = 2.0  # the timeout for the requests of one round
 STALLS_PER_ROUND = 10  # how often a round may have to wait for the GIL; see `Holds.tend`
 MAX_SLACK_S = 60.0  # the most that such waits add to a round, and to the rolling locks it renews
@@ -83,7 +83,10 @@ class Hold:
 
     @property
     def was_released(self) -> bool:
-        """Whether the owner has answered a release. A delayed request may still retake the lock."""
+        """Whether the node that keeps the lock has answered a request to release it.
+
+        An earlier request that was delayed may still take the lock again.
+        """
         return self._released_at > -inf
 
     def needs_upkeep(self, now: float) -> bool:
@@ -102,7 +105,8 @@ class Hold:
     def acquire(self, ttl: float) -> Procedure[int]:
         """Ask for the lock once, and return its fencing token, or 0 if it was not granted.
 
-        After any outcome but a grant, the hold is given up.
+        Unless the lock was granted, this object is finished. A background thread releases the lock
+        if the node may have granted it without our knowledge.
         """
         try:
             return (yield from self._request_lock(Mode.ADD, ttl))
@@ -155,7 +159,10 @@ class Hold:
         self._holds.note(self)
 
     def let_expire(self) -> None:
-        """Stop prolonging the lock without releasing it. This affects only a `RollingHold`."""
+        """Stop renewing a lock whose TTL is restarted periodically, but do not release it.
+
+        This does nothing here, because only the subclass `RollingHold` restarts its TTL.
+        """
 
     def _claim(self, fence: int, *, may_put_back: bool = False) -> bytes:
         """Return the value of a lock request, which identifies this holder."""
@@ -216,9 +223,10 @@ class Hold:
         return fence
 
     def _confirmed(self, at: float, ends: float) -> None:
-        """Record that the lock's owner has confirmed a request that was sent at the time ``at``.
+        """Record that the node keeping the lock has confirmed a request sent at time ``at``.
 
-        Even if the owner crashes now, its successor grants nothing for LOCK_GRACE_S.
+        The lock is then safe for LOCK_GRACE_S, or until it expires. Even if that node crashes now,
+        its successor grants no lock for that long.
         """
         self.confirmed_at = at
         self.safe_until = min(at + LOCK_GRACE_S, ends, self.ends)
@@ -252,7 +260,7 @@ class Hold:
         return self.ends
 
     def note_answer(self, fence: int | None, at: float, left_s: float) -> None:
-        """Record the owner's answer to a renewal or a release.
+        """Record a node's answer to a request that renews or releases this lock.
 
         Args:
             fence: The lock's fencing token; 0 if the lock was not ours, None if no answer came.
@@ -270,7 +278,7 @@ class Hold:
 
 
 class RollingHold(Hold):
-    """A hold for work of unknown length, such as a cached function with ``lock=True``.
+    """A lock that is renewed during work of unknown length, such as a cached function's run.
 
     Each renewal restarts the lock's TTL, for up to ``longest_s`` in all. So the lock lasts as long
     as the work, but expires one TTL after its process has died. The caller must end the hold on
@@ -305,8 +313,8 @@ class RollingHold(Hold):
         """Retake a lost lock if it is free, so that nobody duplicates the work that runs here.
 
         Args:
-            until: The deadline of the round that found the lock lost. A concurrent release is
-                repeated until then, so it also covers this request.
+            until: The deadline of the background renewal that found the lock lost. A concurrent
+                release is repeated until then, so it also undoes this request.
         """
         if self.is_wanted and self.is_lost:
             self.has_lapsed = True
@@ -323,7 +331,7 @@ class RollingHold(Hold):
 
 
 def renew(holds: Sequence[Hold], until: float) -> Procedure[list[int]]:
-    """Renew the locks that are wanted and release the others, with one message to each owner.
+    """Renew the locks that are still in use and release the others, in one message per node.
 
     Returns:
         Each lock's fencing token at its owner, or 0 if the lock is not ours.
@@ -342,7 +350,7 @@ def renew(holds: Sequence[Hold], until: float) -> Procedure[list[int]]:
 
 
 def _renew_rolling(holds: Sequence[RollingHold], until: float) -> Procedure[None]:
-    """Renew rolling locks, and regain those that were lost.
+    """Restart the TTL of locks that guard running work, and retake those that were lost.
 
     Also read the entries that their work relies on, because a full cache evicts entries that nobody
     reads.
@@ -361,7 +369,7 @@ def _renew_rolling(holds: Sequence[RollingHold], until: float) -> Procedure[None
 def _where_allowed(
     renewal: Callable[[Sequence[H], float], Procedure[object]], holds: Sequence[H], until: float
 ) -> Procedure[None]:
-    """Run a renewal, and ignore cluster errors.
+    """Call ``renewal`` to renew or release these locks, and ignore cluster errors.
 
     One forbidden namespace makes a node deny the whole request, so a denied request is repeated for
     each namespace separately.
@@ -379,7 +387,7 @@ def _where_allowed(
 
 
 class Holds:
-    """The holds of one client that need renewing or releasing in the background.
+    """The locks of one client that a background thread has to renew or release.
 
     While there are any, the client must run `tend` every RENEW_S. This class uses no mutex, so that
     signal handlers may call it. The child of a fork ignores its parent's holds.
@@ -390,10 +398,10 @@ class Holds:
         wake: Callable[[bool], object] = lambda _: None,
         report: Callable[[TierclusterError, str], object] = lambda *_: None,
     ) -> None:
-        """Start without any holds.
+        """Start without any locks.
 
         Args:
-            wake: Called when a hold needs upkeep, with True if a round should run at once.
+            wake: Wakes the background thread for a lock; with True, the thread should act at once.
             report: Gets an error and its consequence for each release beyond MAX_GIVEN_UP.
         """
         self._wake = wake
@@ -406,7 +414,7 @@ class Holds:
         return bool(self._wanted or self._given_up)
 
     def note(self, hold: Hold) -> None:
-        """Queue a hold whose state has changed for renewal or release, if it needs either."""
+        """Queue a lock whose state has changed for background renewal or release, if needed."""
         if not hold.is_wanted:
             self._wanted.pop(hold, None)
         if not hold.needs_upkeep(monotonic()):
@@ -428,13 +436,11 @@ class Holds:
             self._report(error, "this one is left to expire")
 
     def tend(self, stall_s: float = 0.0) -> Procedure[None]:
-        """Run one round: renew the locks that are due, and release those that were given up.
+        """Renew the locks that are due, and release those that their callers have abandoned.
 
-        Cluster errors are ignored, since the next round repeats whatever was not answered.
-
-        ``stall_s`` is how long this thread has just waited for the GIL. While a cached function
-        makes one long C call after another, this thread waits that long after each system call, and
-        could never send a request within ROUND_S. So rolling locks get a longer deadline.
+        The background thread calls this periodically, so cluster errors are ignored. ``stall_s`` is
+        how long that thread has just waited for the GIL. If long C calls starve it, the renewals of
+        locks that guard running work get a correspondingly later deadline.
         """
         now = monotonic()
         due = [h for h in self._prune(self._wanted, now) if now - h.confirmed_at >= RENEW_S]
@@ -448,7 +454,7 @@ class Holds:
             self.note(hold)  # if it was released meanwhile, this round may have restored the lock
 
     def last_round(self) -> Procedure[None]:
-        """Try briefly to release the locks that were given up, because the client is closing.
+        """Try briefly to send the pending releases of locks, because the client is closing.
 
         Locks that are still held stay until their TTL ends.
         """
@@ -456,7 +462,10 @@ class Holds:
             yield from _where_allowed(renew, holds, monotonic() + QUICK_RELEASE_S)
 
     def _prune(self, holds: dict[Hold, tuple[int, int]], now: float) -> list[Hold]:
-        """Remove the holds that need no upkeep or were inherited by a fork; return the rest."""
+        """Remove the locks that need no more renewing or releasing, and return the rest.
+
+        Locks that this process has inherited through a fork are removed too.
+        """
         ours = process()
         for hold, holder in holds.copy().items():
             if holder != ours or not hold.needs_upkeep(now):

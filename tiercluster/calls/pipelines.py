@@ -263,7 +263,11 @@ def _write(api: Api, calls: Sequence[Call]) -> Procedure[list[Any]]:
 
 
 def _add(api: Api, calls: Sequence[Call]) -> Procedure[list[Any]]:
-    """Send a batch of adds, and retry singly those refused by an entry that may be invalid."""
+    """Send a batch of store-if-absent calls, and return their results.
+
+    A node also refuses a key whose entry was invalidated by a tag, so refused keys that may have
+    such an entry are retried one by one.
+    """
     results = yield from _write(api, calls)
     refused = [index for index, result in enumerate(results) if result is False]
     if not refused:

@@ -134,7 +134,10 @@ def delete_pattern(api: Api, glob: Key) -> Procedure[int]:
 def delete_matching(
     api: Api, prefix: Key, pattern: re.Pattern[str], on_keys: OnKeys = ignore_keys
 ) -> Procedure[int]:
-    """Delete the keys with this prefix that match as a whole. Each message has its own timeout."""
+    """Delete the keys with this prefix that fully match ``pattern``, and return their number.
+
+    Each request has its own timeout.
+    """
     began = monotonic()
     start = api.space.starting_with(prefix)
     # The matches before this scan's position are deleted.
@@ -174,8 +177,8 @@ def delete_matching(
 def delete_group(api: Api, group: str, kept: Key = "") -> Procedure[list[str]]:
     """Delete the keys that start with ``group``, apart from ``kept``, and return them.
 
-    The prefix ends with a ``{tag}``, so only one slot is scanned. The keys are deleted by name,
-    because a node allows only a few prefix deletes at a time.
+    ``group`` ends with a Redis-style ``{tag}``, so the keys are in one hash slot and only that is
+    scanned. They are deleted by name, because a node allows only a few prefix deletes at a time.
     """
     start = api.space.starting_with(group)
 

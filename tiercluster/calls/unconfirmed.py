@@ -40,7 +40,7 @@ PAUSE_S = 0.002  # between checks whether another caller's delete has ended
 
 
 class Sweep(NamedTuple):
-    """A pending delete of a prefix or a pattern.
+    """A delete by prefix or pattern that has failed, and is to be retried.
 
     Attributes:
         covers: Whether the delete applies to an encoded key.
@@ -69,10 +69,10 @@ class _PendingInvalidation:
 
 
 class Unconfirmed:
-    """The pending invalidations of a client, shared by all its threads.
+    """The deletes that a client must retry, because it has hidden the failure of a write.
 
-    ``pending`` is empty while the cluster is healthy, and calls then skip `guarded`. Without
-    ``remembers`` it stays empty, because the callers get the errors.
+    Until the cluster confirms such a delete, this client reads the key as a miss. All threads share
+    this object. Without ``remembers`` nothing is recorded, because callers get the errors.
     """
 
     def __init__(self, near: NearCache | None = None, *, remembers: bool = False) -> None:
@@ -86,12 +86,18 @@ class Unconfirmed:
         self._remembers = remembers
 
     def retry_soon(self) -> None:
-        """Have `retry_all` run until nothing is pending. `DeleteRetrier` implements this."""
+        """Have a background thread retry the failed deletes until all are confirmed.
+
+        This does nothing here. The subclass `DeleteRetrier` starts the thread.
+        """
 
     # --- failures -------------------------------------------------------------------------------
 
     def invalidating(self, write: StoreOp | DeleteOp | TouchOp) -> Procedure[None]:
-        """Perform a write. If it fails, queue a delete of each value it should have ended."""
+        """Perform a write. If it fails, queue deletes of the old values that may have survived.
+
+        The error is raised again in any case.
+        """
         try:
             yield write
         except TierclusterError as error:
@@ -159,7 +165,7 @@ class Unconfirmed:
         invalidation.noted += 1
 
     def _hide_near(self, keys: Sequence[bytes] | None) -> None:
-        """Drop the keys (None: all) from the near cache, and start the retries.
+        """Drop the keys (None: all) from the in-process cache, and start retrying the deletes.
 
         Call this after recording the invalidation: a read that began earlier may be about to keep a
         copy.
@@ -177,7 +183,11 @@ class Unconfirmed:
         return any(sweep.covers(key) for sweep in list(self._sweeps.values()))
 
     def guarded(self, operation: Operation, timeout: float) -> Procedure[None]:
-        """Carry out an operation, within ``timeout`` seconds, as if the deletes had been done."""
+        """Carry out an operation as if all failed deletes that await a retry had succeeded.
+
+        A read of such a key gives a miss, and a write first completes the delete. All of this takes
+        at most ``timeout`` seconds.
+        """
         self.retry_soon()  # the child of a fork has no thread yet
         operation.until = min(operation.until, monotonic() + timeout)
         # What to hide is decided before the operation is sent. Otherwise:
@@ -219,7 +229,7 @@ class Unconfirmed:
     # --- retries --------------------------------------------------------------------------------
 
     def retry_all(self, store: Store, timeout: float) -> Procedure[None]:
-        """Try all pending deletes once, with ``timeout`` seconds for each message or sweep.
+        """Retry each failed delete once, allowing ``timeout`` seconds per request or pattern.
 
         The failure of one node does not prevent the deletes on other nodes.
         """
@@ -267,10 +277,11 @@ class Unconfirmed:
 
     @contextmanager
     def _claimed(self, names: Iterable[N], until: float) -> Iterator[dict[N, int]]:
-        """Reserve the invalidations that nobody is sending, and yield their ``noted`` counts.
+        """Reserve those of the named pending deletes that no other thread is sending.
 
-        A claim expires at ``until``, because its holder may not exist in the child of a fork. The
-        claim of a cancelled holder is left to expire: its delete may be in flight, and could arrive
+        Yield how often each was requested so far, by which `_confirm` detects later requests. A
+        reservation expires at ``until``, because its thread may not exist in the child of a fork.
+        After a cancellation it is left to expire: the delete may be in flight, and could arrive
         after a later write.
         """
         with fork_lock():
@@ -306,7 +317,10 @@ class Unconfirmed:
 
 
 def _group_of(key: bytes) -> tuple[bytes]:
-    """Return the name of the key's group in ``pending``: the key up to its first closing brace."""
+    """Return the name under which a failed delete of the key's ``{tag}`` prefix is recorded.
+
+    The name is the key up to its first closing brace, in a tuple so that it differs from any key.
+    """
     return (key[: key.find(b"}", 1 + key[0]) + 1] if key else b"",)
 
 

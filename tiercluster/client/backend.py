@@ -14,7 +14,10 @@ if TYPE_CHECKING:
 
 
 class Backend:
-    """The store of a client, with the settings and the connections that depend on its kind."""
+    """The part of a client that differs between a cluster and a local directory.
+
+    It holds the store, adapts the client's options to it, and connects background threads to it.
+    """
 
     store: Store
 
@@ -23,7 +26,7 @@ class Backend:
         return {"nodes": self, "credentials": None}
 
     def stands_for(self) -> object:
-        """Return what represents the store in the key of a cached function."""
+        """Return the value that identifies this store when a client is hashed into a cache key."""
         return self.store.location
 
     def adapted(self, options: Options) -> Options:
@@ -44,10 +47,18 @@ class Backend:
         return closing(self.store.connect())
 
     def follow(self, connection: Any) -> None:
-        """Register a connection of the client, from which `learn` takes the store's addresses."""
+        """Register a connection of the client as a source of the cluster's current addresses.
+
+        Background threads use those addresses for their own connections. A local cache does
+        nothing.
+        """
 
     def learn(self) -> None:
-        """Save the addresses that the client knows: it may be gone before a thread starts."""
+        """Save the node addresses that the client knows now, for its background threads.
+
+        The client may be garbage-collected before such a thread connects. A local cache does
+        nothing.
+        """
 
     def forget_outages(self) -> None:
         """Tell the client's connections that the store is reachable again."""

@@ -30,7 +30,7 @@ from tiercluster.values.keys import Space
 
 from .backend import Backend
 
-AGAIN_S = 0.2  # between two rounds of invalidations
+AGAIN_S = 0.2  # between two retries of the failed deletes
 MIN_TIMEOUT_S = 1.0  # for a thousand deletes, however short the client's timeout is
 LAST_S = 2.0  # how long retries continue after the client or the program has ended
 POLL_S = 0.01  # between checks whether background work has finished
@@ -64,7 +64,10 @@ class LockKeeper:
         self._is_closed = self._has_ended = False
 
     def stop_soon(self) -> None:
-        """Let the thread end after a last round. Does not wait, so a finalizer may call it."""
+        """Tell the thread to send its pending lock releases and end.
+
+        This does not wait, so a finalizer may call it.
+        """
         self._is_closed = True
         self._alarms.put(None)
 
@@ -98,7 +101,7 @@ class LockKeeper:
                 run(self.holds.last_round(), carry_out)
 
     def _rest(self) -> float:
-        """Wait for the next round, and return the seconds that it takes to get the GIL back."""
+        """Sleep until locks are due for renewal, then measure the wait for the GIL in seconds."""
         with suppress(Empty):
             self._alarms.get(timeout=RENEW_S)
         began = monotonic()
@@ -118,7 +121,7 @@ def _carry_out(
 
 
 class DeleteRetrier(Unconfirmed):
-    """The thread that retries a client's unconfirmed invalidations.
+    """The thread that retries deleting old values after a client has hidden a failed write.
 
     It has connections of its own, and both exist only while an invalidation is pending. So it
     works for a client that makes no more calls, and for one whose event loop stands still.
@@ -174,7 +177,7 @@ class DeleteRetrier(Unconfirmed):
         self._warn_if_lost()
 
     def settle(self) -> Procedure[None]:
-        """Wait until nothing is pending, for at most LAST_S."""
+        """Wait until the cluster has confirmed all retried deletes, for at most LAST_S."""
         until = monotonic() + LAST_S
         while self._is_due() and monotonic() < until:
             self.retry_soon()
@@ -269,7 +272,7 @@ class Prober(Gate):
 
 
 class HitReporter(Hits):
-    """The thread that adds a client's hit counts to the catalog, so that no hit waits for that.
+    """The thread that stores the hit counts of cached functions, so that no hit waits for that.
 
     The thread and its connections exist only while cached functions are being hit. During an
     outage, nobody waits for the thread.

@@ -100,11 +100,14 @@ class ClusterBackend(Backend):
     # --- for background threads -------------------------------------------------------------------
 
     def follow(self, connection: Any) -> None:
-        """Learn the members from this connection, too."""
+        """Register a connection of the client as a source of the cluster's current members."""
         self._followed = [*(ref for ref in self._followed if ref()), weakref.ref(connection)]
 
     def learn(self) -> None:
-        """Remember the newest map: the client may be gone before the thread begins."""
+        """Save the newest cluster map that the client has, for its background threads.
+
+        The client may be garbage-collected before such a thread connects.
+        """
         connections = filter(None, [followed() for followed in self._followed])
         routers = [*filter(None, [connection.router for connection in connections])]
         clusters = {router.tier_map.identity for router in routers}
@@ -175,7 +178,7 @@ class ClusterBackend(Backend):
         return fetch_events(since)
 
     def watcher(self, pool: Connection, timeout: float) -> Procedure[EventWatcher]:
-        """Return a watcher of the events from now on, for one of this store's connections."""
+        """Return a watcher that reports future changes of the cluster map through ``pool``."""
         assert isinstance(pool, Pool)
         return EventWatcher(pool, (yield from self.map_version()), timeout)
 

@@ -138,10 +138,10 @@ class _Cached(Tracked):
             self._run = Runner(runs_on, function, calls, script_of(function))
 
     def __set_name__(self, owner: type, name: str) -> None:
-        """Label a script's class that defines this method, so that workers derive the same keys.
+        """Record the name and origin of a script's class that has this cached method.
 
-        See `label_script_classes`. `__getstate__` would be too late: a class is pickled before its
-        methods.
+        Worker processes get such a class pickled by value, and need that label to derive the same
+        cache keys. `__getstate__` would be too late: a class is pickled before its methods.
         """
         path = f"{owner.__qualname__}.{name}"
         is_written_there = getattr(self, "__qualname__", "") == path and "<locals>" not in path
@@ -213,13 +213,19 @@ class _Cached(Tracked):
         return self._view((instance,), self._verb)
 
     def _all_args(self, args: tuple[Any, ...]) -> tuple[Any, ...]:
-        """Return the positional arguments of the call that `invalidate` and the like refer to."""
+        """Return ``args`` preceded by the instance, if this is a bound method.
+
+        Methods such as `invalidate` need these arguments to identify a cached call.
+        """
         if not self._bound_args:
             require_class(self, args)
         return self._bound_args + args
 
     def _view(self, bound_args: tuple[Any, ...], verb: str) -> Self:
-        """Return a copy that shares all other state, so that it follows `_become`."""
+        """Return a copy with other bound arguments, whose calls do ``verb`` (call or refresh).
+
+        The copy shares all other state, so it is updated too when the function is reloaded.
+        """
         view = object.__new__(type(self))
         view.__dict__ = self.__dict__
         view._run = self._run
@@ -248,8 +254,8 @@ class _Cached(Tracked):
     def __getstate__(self) -> tuple[Any, ...]:
         """Return the state to pickle.
 
-        It refers to ``__made_of__`` if that can be found by name. Otherwise it holds the client,
-        the function and the options themselves.
+        The client, the function and the options are pickled by reference if the function can be
+        found by its module and name, and otherwise by value.
         """
         label_script_classes()
         # Pickle stores a function by name, but the original function's name now leads to this

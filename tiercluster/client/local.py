@@ -103,7 +103,7 @@ def _arguments(store: EmbeddedStore, options: ClientOptions) -> dict[str, Any]:
 
 
 class LocalBackend(Backend):
-    """The `Backend` of a directory. Pickled clients name this class."""
+    """Adapts a client to a cache in a local directory. Pickled clients refer to this name."""
 
     store: EmbeddedStore
 

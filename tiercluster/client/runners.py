@@ -42,7 +42,10 @@ class _Interrupted(BaseException):
 
 
 class Runner:
-    """Runs the procedures that ``calls`` builds on a client, each in a new `Scope`.
+    """Drives the cache lookups and writes of one cached function on a client.
+
+    ``calls`` builds that work as procedures: generators that yield their I/O. Each runs in a new
+    `Scope`, the context in which classes of the user's script are looked up.
 
     On an `AsyncClient`, the methods that carry out steps return coroutines.
     """
@@ -62,11 +65,14 @@ class Runner:
         self._copies: dict[str, type] = {}
 
     def __call__(self, procedure: Procedure[Any]) -> Any:
-        """Run a procedure that does not call the function."""
+        """Run cache work that never calls the user's function, such as an invalidation."""
         return self._run(self._scoped(procedure))
 
     def at_once(self, function: Callable[..., T], *args: Any) -> T:
-        """Call a function that needs no store in a new `Scope`, and log its warnings."""
+        """Call a helper that needs no cache I/O, and then log the cached function's warnings.
+
+        The helper runs in a new `Scope`, so that it can find the classes of the user's script.
+        """
         token = current_scope.set(Scope.of_new_call(self._script, self._copies))
         try:
             return function(*args)
@@ -75,7 +81,10 @@ class Runner:
             self.calls.caveats.log()
 
     def begin(self, verb: str, args: Any, kwargs: dict[str, Any]) -> Procedure[Any] | None:
-        """Return the procedure of a ``call`` or a ``refresh``; None to call the plain function."""
+        """Return the generator that performs a cached ``call`` or ``refresh``, not yet started.
+
+        None means that the caller must run the function uncached, as when the stack is nearly full.
+        """
         if isinstance(self.calls, UncachedCalls):
             return None
         try:
@@ -88,11 +97,19 @@ class Runner:
         return self._scoped(self._fitted(verb, args, kwargs))
 
     def advance(self, procedure: Procedure[Any], computed: Any = None) -> Any:
-        """Resume the procedure with ``computed``. Return its next `Compute` step, or its result."""
+        """Continue a cached call until it ends, or needs the user's function to be run.
+
+        ``computed`` is what the function has returned, if it was just run. Return the call's
+        result, or a `Compute` step that asks the caller to run the function.
+        """
         return self._resume(procedure, methodcaller("send", computed))
 
     def abandon(self, procedure: Procedure[Any], error: BaseException) -> Any:
-        """Let a suspended procedure give up its claims and locks, without showing it the error."""
+        """Let a cached call release its reserved keys and its locks after its function raised.
+
+        A substitute exception is thrown into the call's generator, so that ``error`` stays
+        untouched.
+        """
         stand_in = FunctionFailed if isinstance(error, Exception) else _Interrupted
         return self._resume(procedure, methodcaller("throw", stand_in))
 

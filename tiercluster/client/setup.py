@@ -362,7 +362,11 @@ def runner_of(client: Handle[Any]) -> Callable[[Procedure[Any]], Any]:
 
 
 def resumer_of(client: Handle[Any]) -> Callable[[Procedure[Any], Resume], Any]:
-    """Return a function like that of `runner_of`, which stops at a `Compute` and returns it."""
+    """Return the function that continues a generator of cache I/O steps on this client.
+
+    It runs until the generator ends or asks for the user's function to be called (`Compute`), and
+    returns the result or that request.
+    """
     return client._resume
 
 

@@ -83,7 +83,7 @@ class SlotCursor:
 
 
 def _ask_owner(router: Router, operation: NodeOp) -> Procedure[Router]:
-    """Send a member a request about all of its slots, and return the newest map.
+    """Send a node a request about all the keys it owns, and return the newest routing table.
 
     A member refuses a request whose map has other owners than its own. So the operation has an
     answer only if the returned map has the same owners as ``router``, and the answer then covers
@@ -134,7 +134,10 @@ def _owners(router: Router) -> list[str]:
 def count_deleted(
     done: list[DeletePrefixOp], prefix: bytes, on_deleted: Callable[[int], object]
 ) -> Procedure[None]:
-    """Count what `clear_at_owners` has deleted. An error only ends the counting."""
+    """Ask the nodes how many keys a prefix delete has removed, and tell ``on_deleted``.
+
+    ``done`` has the answered deletes. The keys are already gone, so an error only ends the count.
+    """
     on_deleted(sum(operation.count.count for operation in done))
     with suppress(TierclusterError):
         for first in done:
@@ -173,7 +176,10 @@ COUNT_TRIES = 4
 
 
 def namespaces() -> Procedure[Namespaces]:
-    """List the user namespaces with entries, from the nodes' counts: no scan spans namespaces."""
+    """List the user namespaces that have entries, by asking each node for its usage figures.
+
+    A scan could not find them, because it covers only one namespace.
+    """
     held = [row for usage in (yield from _usages()) for row in usage.held]
     names = {row.namespace for row in held if row.namespace is not None}
     unnamed = sum(row.entries for row in held if row.namespace is None)

@@ -106,7 +106,7 @@ class EmbeddedConnection:
 
 
 def persistent_files(operation: Operation) -> list[Manifest]:
-    """Return the large values that must be on disk before the operation is carried out."""
+    """Return the large values in a write that must survive a crash, and so need an fsync."""
     if not isinstance(operation, StoreOp):
         return []
     values = zip(operation.datas, operation.flags, strict=True)

@@ -123,7 +123,10 @@ class Database:
             self._opened.close()
 
     def is_current(self) -> bool:
-        """Return False if the store has been removed, moved or set aside."""
+        """Return whether the open database files are still those in the cache's directory.
+
+        They are not if the cache was removed, moved, or replaced because of damage.
+        """
         try:
             status = os.stat(self._log_path)
             index_status = os.stat(self._index_path)
@@ -139,7 +142,7 @@ class Database:
     # --- the state ------------------------------------------------------------------------------
 
     def read_state(self) -> State:
-        """Read `state` anew, with its time advanced to the present."""
+        """Read the database's global counters into ``state``, and advance their clock to now."""
         [(packed,)] = self.query("SELECT max(packed) FROM state")
         state = read_state(packed)
         clocks = self._boot, monotonic(), unix_time()
@@ -181,7 +184,10 @@ class Database:
             self._mark.write(_mark_of(state.commit))
 
     def fit_log(self) -> None:
-        """Choose `log_bytes` by the sizes of the cache, of the database and of the free space."""
+        """Set the size at which SQLite checkpoints its write-ahead log.
+
+        It depends on the cache's size limit, the database's size, and the free disk space.
+        """
         left_bytes = free_bytes(self.folders.store)
         self.is_disk_tight = left_bytes < TIGHT_BYTES
         size_bytes = min(
@@ -196,7 +202,7 @@ class Database:
             self.log_bytes = size_bytes
 
     def shrink(self) -> bool:
-        """Checkpoint and truncate the log to free disk space. Return False if a reader blocks it.
+        """Checkpoint and truncate SQLite's write-ahead log; return False if a reader blocks it.
 
         This needs the directory's lock: before SQLite 3.51.3, a checkpoint beside a write could
         corrupt the database.

@@ -130,9 +130,10 @@ class User(NamedTuple):
         return cls(host, machine, boot, mount, view, disk, os.urandom(8).hex())
 
     def has_outlived(self, other: User) -> bool:
-        """Return whether the marker of a user with a different ``view`` is certainly stale.
+        """Return whether ``other``, registered from another folder or boot, can be ignored.
 
-        A marker is stale if it was copied or moved here, or if its machine has restarted.
+        Each process that opens the cache leaves a marker file. The marker is certainly stale if it
+        was copied or moved here, or if its machine has restarted.
         """
         has_restarted = self.machine == other.machine and self.boot != other.boot
         return has_restarted or self.mount == other.mount or self.disk == other.disk == "own"
@@ -172,7 +173,9 @@ class Folders:
             return work()
 
     def _contain(self) -> None:
-        """Remove or unshare the links that a restored archive or a copy has brought.
+        """Remove symbolic links from the cache's directory, and replace hard links by copies.
+
+        A restored archive or a copy may have brought them, and writes must not reach files outside.
 
         The folder ``files`` is skipped, since no link is followed there.
         """
@@ -197,10 +200,11 @@ class Folders:
     # --- users ----------------------------------------------------------------------------------
 
     def enter(self) -> Marker:
-        """Register this process as a user. Raise Unavailable if another host may use the store.
+        """Create a marker file that shows that this process has the cache open, and return it.
 
-        SQLite's log needs memory and locks that only the processes of one kernel share. Each host
-        adds its marker before it looks for others, so of two that come at once, at most one stays.
+        Raise Unavailable if another host may have it open, because SQLite's write-ahead log needs
+        the shared memory and locks of one kernel. Each host adds its marker before it looks for
+        others, so of two that come at once, at most one stays.
         """
         self._users.mkdir(exist_ok=True)
         marker = Marker(self._users / ".".join(self._me))
@@ -212,7 +216,10 @@ class Folders:
         return marker
 
     def count_users(self) -> int:
-        """Count the living users, and remove the markers of the others. Raises as `enter`."""
+        """Count the live processes that have the cache open, and remove dead ones' marker files.
+
+        Raise Unavailable if a process on another host may have it open.
+        """
         count = 0
         for path in self._users.glob(".".join("*" * len(User._fields))):
             other = User(*path.name.split(".", len(User._fields) - 1))
@@ -294,7 +301,10 @@ class Folders:
 
 
 def forget_dead_users(directory: LocalDirectory) -> None:
-    """Remove the markers of ended workers, for a program that has not opened the store itself."""
+    """Remove the files by which processes that have since ended marked the cache as in use.
+
+    This cleans up after worker processes, even if this program has not opened the cache itself.
+    """
     with suppress(OSError, Locked):
         if os.listdir(directory.name / "users"):
             Folders(directory).count_users()

@@ -63,7 +63,7 @@ class DiskFull(Overloaded):
 
 
 class Failure(Enum):
-    """The kinds of errors, by their remedy. The module's docstring lists the remedies."""
+    """The kinds of database errors, by remedy: wait, evict, replace the database, or reopen it."""
 
     BUSY = auto()
     FULL = auto()
@@ -194,7 +194,10 @@ class Engine:
         return self.locked(commit, wait_s)
 
     def report_hits(self, *, at_once: bool = False) -> None:
-        """Add this process's hits to the eviction priorities, if due and the lock is free."""
+        """Write this process's buffered hit counts to the database, where they delay eviction.
+
+        This happens only when due, or with ``at_once``, and never waits for another process.
+        """
         database = self._database
         if database and (database.hits if at_once else database.report_at <= database.now()):
             try:
@@ -207,13 +210,16 @@ class Engine:
     # --- room -----------------------------------------------------------------------------------
 
     def evict(self, room_bytes: int, wait_s: float) -> None:
-        """Evict until the entries fit into ``room_bytes``."""
+        """Evict entries, in short transactions, until the cache takes at most ``room_bytes``."""
         step = partial(eviction.step, room_bytes)
         while self.in_turns(step, wait_s):
             pass
 
     def in_turns(self, step: Callable[[Transaction], T], wait_s: float) -> T:
-        """Commit one step of a long job, unsynced. After a slow step, let others take the lock."""
+        """Commit one step of a long job, without an fsync, and return the step's result.
+
+        After a slow step, sleep briefly so that other processes can take the write lock.
+        """
         began = awake_time()
         if self.read(lambda database: database.is_disk_tight, wait_s):
             self.shrink(wait_s)
@@ -320,7 +326,10 @@ class Engine:
         return Unavailable(f"cannot use the local cache in {self._directory.name}: {why}")
 
     def _check_patience(self, wait: _Wait) -> None:
-        """Raise `Blocked` if the time is up, or an earlier call has waited as long in vain."""
+        """Raise `Blocked` if another process has held the lock for too long without a commit.
+
+        If an earlier call has already waited about as long at the same commit, raise at once.
+        """
         commit = 0
         if self._database is not None:
             with suppress(*_ERRORS):

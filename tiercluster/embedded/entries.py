@@ -187,7 +187,7 @@ class Transaction:
         return result
 
     def live(self, keys: Sequence[bytes]) -> dict[bytes, Head]:
-        """Return the heads of the live entries, and remove those that have expired."""
+        """Return the metadata of these keys' unexpired entries, and delete the expired entries."""
         found = heads(self.database, keys)
         for head in [head for head in found.values() if head.expires <= self.now]:
             self.remove(found.pop(head.key))
@@ -219,7 +219,7 @@ class Transaction:
             self.ended_files.append(manifest)
 
     def _note_removal(self, key: bytes) -> None:
-        """Require a sync of this commit if it removes a user's value or a tag's token.
+        """Require an fsync of this commit if it removes a user's value or invalidates a tag.
 
         A power cut may harmlessly bring back locks, rate limits and catalog entries.
         """
@@ -237,7 +237,11 @@ class Transaction:
         )
 
     def pin(self, head: Head, until: float) -> None:
-        """Keep an entry from being evicted, because a caller has a claim on its version."""
+        """Protect an entry from eviction until this time.
+
+        A caller is computing a new result, and can store it only if this entry's version still
+        exists.
+        """
         statement = "UPDATE ranks SET pinned_until = ? WHERE position = ?"
         self.database.query(statement, (until, head.position))
 
@@ -353,9 +357,10 @@ class Transaction:
             sql.executemany("INSERT INTO ranks VALUES (?, ?, ?, ?, ?, 0, 0)", self._ranks)
 
     def _release_attachments(self) -> None:
-        """Make the attachments of the removed entries evictable, by giving them a rank.
+        """Give the bookkeeping records of the removed entries their own eviction priority.
 
-        A result's catalog record outlasts the result for a while, so that it can explain the miss.
+        Such a record (attachment) has none while its entry exists. It outlasts a function's result
+        for a while, so that it can explain the miss.
         """
         owners = [head for head in self._removed.values() if head.has_attachment]
         if owners:

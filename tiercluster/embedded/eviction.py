@@ -29,7 +29,7 @@ MIN_SIZE_BYTES: Final = 4 * 2**20  # of a cache
 STEP_ENTRIES: Final = 1000  # the most entries that one transaction removes
 STEP_BYTES: Final = 16 * 2**20  # the most bytes of database values that one transaction removes
 MIN_EVICTED_BYTES: Final = 2**15  # rows share their pages, so a few would often free none
-STEP_SETTLED: Final = 10_000  # newcomers that one transaction ranks
+STEP_SETTLED: Final = 10_000  # the most entries that one transaction marks as no longer recent
 WRITE_FACTOR: Final = 12  # how many times its usual size a change may take in the log
 TIDY_S: Final = 60.0  # between two searches for expired entries, if little is written
 MAX_UNCHECKED_BYTES: Final = 2**20  # the most that is written between two checks of the size
@@ -81,7 +81,11 @@ def room_on_full_disk(size_bytes: int, database: Database) -> int:
 
 
 def is_worth_it(database: Database, size_bytes: int, cost_s: float, room_bytes: int) -> bool:
-    """Return whether an optional value is costly enough to justify its evictions (HUGE_SHARE)."""
+    """Return whether a value that need not be cached justifies the evictions it would cause.
+
+    It does if it fits anyway, or takes at most 1 / HUGE_SHARE of the cache. A larger value must not
+    displace entries that save far more computing time per byte.
+    """
     excess_bytes = database.used_bytes() + size_bytes - room_bytes
     if excess_bytes <= 0 or HUGE_SHARE * size_bytes <= database.state.limit_bytes:
         return True
@@ -95,7 +99,10 @@ def is_worth_it(database: Database, size_bytes: int, cost_s: float, room_bytes: 
 
 
 def step(room_bytes: int, change: Transaction) -> bool:
-    """Expire or evict one batch of entries towards ``room_bytes``. Return True if more is left."""
+    """Remove one batch of expired entries, or else of evicted ones; True if more work remains.
+
+    Live entries are evicted only while the cache takes more than ``room_bytes`` on disk.
+    """
     database = change.database
     if not _settle(change):
         return True
@@ -112,7 +119,7 @@ def step(room_bytes: int, change: Transaction) -> bool:
 
 
 def remove_some(change: Transaction, heads: Iterable[Head]) -> list[Head]:
-    """Remove as many of these entries as one step may, and return them."""
+    """Delete the first of these entries, as many as suit one short transaction; return those."""
     removed = []
     database = change.database
     affordable_bytes = free_bytes(database.folders.store) // WRITE_FACTOR
@@ -127,7 +134,10 @@ def remove_some(change: Transaction, heads: Iterable[Head]) -> list[Head]:
 
 
 def _settle(change: Transaction) -> bool:
-    """End the protection of entries that are no longer recent. Return whether all are done."""
+    """Mark a batch of entries as no longer recently written, so that they are evicted normally.
+
+    Recently written entries are evicted last. Return False if more remain to be marked.
+    """
     state = change.state
     disk_bytes = change.database.used_bytes() + free_bytes(change.database.folders.store)
     share_bytes = min(state.limit_bytes, disk_bytes) // NEWCOMERS_SHARE

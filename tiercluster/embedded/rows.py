@@ -47,7 +47,10 @@ def with_checksum(data: bytes, key: bytes = b"") -> bytes:
 
 
 def checked(stored: Any, key: Any = b"") -> bytes:
-    """Reverse `with_checksum`, or raise `Damaged`. Damage can change the type of a column, too."""
+    """Verify and strip the checksum in front of stored bytes, or raise `Damaged`.
+
+    The types are checked too, because damage can change the type of a column.
+    """
     if type(stored) is bytes and type(key) is bytes:
         data = stored[CHECKSUM_BYTES:]
         if xxh3_64_digest(key + data) == stored[:CHECKSUM_BYTES]:
@@ -83,13 +86,13 @@ class Head(NamedTuple):
 
 
 def read_head(key: Any, stored: Any) -> Head:
-    """Reverse `Head.pack`, or raise `Damaged`."""
+    """Verify the checksum of an entry's stored metadata and parse it, or raise `Damaged`."""
     return _new(Head, (*_HEAD.unpack_from(checked(stored, key)), stored[_FRONT_AT:], key))
 
 
 @dataclass(slots=True, eq=False, repr=False)
 class State:
-    """The one row that every transaction rewrites.
+    """The global counters and clocks of a local cache: one row, which each transaction rewrites.
 
     Attributes:
         id: Random, and new for each database.
@@ -97,7 +100,7 @@ class State:
         boot, uptime, unix_time: The machine's boot and clocks at the last commit.
         time: The store's own time then, in seconds. It never goes back.
         commit: The number of the last commit.
-        last_removal: The last commit that has ended a value, which must therefore not be undone.
+        last_removal: The last commit that has removed a value, which a power cut must not undo.
         version: The highest version that was given to an entry.
         position: The bytes of all entries that were ever stored.
         file_bytes: The disk space of the files of the present entries.
@@ -106,7 +109,8 @@ class State:
         tidied: The position at which the size was last checked.
         tidied_at: The time of that check.
         sweep_at: When to look again for files that have no entry.
-        clock, newest: As in `Ranking`.
+        clock, newest: The base of new eviction priorities, which rises with evictions, and the
+        priority of the value that was written last.
     """
 
     id: bytes
@@ -148,5 +152,5 @@ _fields_of = attrgetter(*State.__annotations__)
 
 
 def read_state(stored: Any) -> State:
-    """Reverse `State.pack`, or raise `Damaged`."""
+    """Verify the checksum of the cache's stored counters and parse them, or raise `Damaged`."""
     return State(*_STATE.unpack(checked(stored)))

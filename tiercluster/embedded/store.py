@@ -178,7 +178,7 @@ class EmbeddedStore(Store):
         return on_database(_usage)
 
     def verify(self) -> Procedure[None]:
-        """Read every entry in the database, which is set aside if one is damaged."""
+        """Verify every entry's checksum. A damaged database is moved away, and starts empty."""
         last: bytes | None = b""
         while last is not None:
             last = yield from on_database(partial(entries.verify, last))

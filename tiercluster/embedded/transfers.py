@@ -91,7 +91,11 @@ class FileUpload:
         yield FileWork(partial(self._end, is_stored=False))
 
     def _admit(self, size_bytes: int, database: Database) -> Folders:
-        """Return the folders to write to. Raise if the value is too large or not worth its room."""
+        """Check that the cache accepts a value of this size, and return the folders to write to.
+
+        Raise ValueTooLarge if the cache's size limit is too low. Raise `NotKept` if the disk lacks
+        space, or if an optional value would evict others that took far longer to compute.
+        """
         room_bytes = eviction.capacity(database, self._written_bytes)
         limit_bytes = database.state.limit_bytes
         if size_bytes > MAX_SHARE * limit_bytes:
@@ -110,7 +114,7 @@ class FileUpload:
 
     @property
     def _written_bytes(self) -> int:
-        """The size of the parts before the last one."""
+        """The bytes of the value that are already in files, without the latest chunk."""
         return self._manifest.numbers[-1] * self._manifest.part_bytes if self._begun else 0
 
     def _prepare(self, engine: Engine, wait_s: float) -> tuple[Engine, float, Folders]:
@@ -151,7 +155,7 @@ class FileDownload(Download):
     def whole(self, is_writable: bool) -> Procedure[Buffer]:
         """Return the whole value, mapping its file if possible.
 
-        A file of one piece is copied instead. That is as quick, and Linux allows a process only
+        A file of up to 1 MiB is copied instead. That is as quick, and Linux allows a process only
         65,530 mappings.
         """
         size_bytes = self.manifest.size_bytes

@@ -64,7 +64,7 @@ def _is_promising(compressor: ZstdCompressor, value: Buffer) -> bool:
 
 
 def write_part(folders: Folders, part: Part, buffers: Sequence[Buffer], *, is_mapped: bool) -> None:
-    """Write the file of a part, compressed if that pays and readers will not map it."""
+    """Write one chunk file of a large value, compressed if that pays and it is not to be mapped."""
     with FileIO(folders.files / part.name, "x") as file:
         plain = PartFile(part, file.fileno())
         if is_mapped or not _write_compressed(file, part, buffers):
@@ -96,7 +96,7 @@ def _name_of_piece(part: Part, number: int) -> bytes:
 
 
 class PartReader:
-    """The open file of a part. It stays readable if the value is removed."""
+    """One open chunk file of a large value. It stays readable if the value is removed."""
 
     def __init__(self, folders: Folders, part: Part) -> None:
         path = folders.files / part.name
@@ -110,7 +110,10 @@ class PartReader:
         self.plain = PartFile(part, self._file.descriptor)
 
     def read(self, start: int, piece: memoryview) -> None:
-        """Read a piece into a buffer of its size; `DamagedFile` if it is corrupt."""
+        """Read the block of up to 1 MiB at offset ``start``; `DamagedFile` if it is corrupt.
+
+        The buffer ``piece`` must have exactly the block's size.
+        """
         if not self.is_compressed:
             self.plain.read(start, piece)
             return
@@ -165,7 +168,10 @@ def remove(folders: Folders, manifest: Manifest) -> None:
 
 
 def unmarked(folders: Folders, known: set[bytes]) -> dict[Path, bytes]:
-    """Return the files, with their values' ids, that are neither known nor being written."""
+    """Return possible orphans: files whose value id is not in ``known``, and that nobody writes.
+
+    The result maps each path to its value's id.
+    """
     found = {}
     for name in os.listdir(folders.files):
         with suppress(ValueError):

@@ -283,7 +283,11 @@ def _lock(request: LockOp, some: slice, change: Transaction) -> list[int]:
 
 
 def _lock_one(change: Transaction, mode: Mode, key: bytes, claim: bytes, ttl_s: float) -> int:
-    """Take (ADD), extend (CAS), or renew or release (REPLACE) a lock. Return its fence, or 0."""
+    """Take (ADD), extend (CAS), or renew or release (REPLACE) a client's lock.
+
+    ``claim`` identifies the client. Return the lock's fencing token, or 0 if the request is
+    refused.
+    """
     holder, fence, _ = CLAIM.unpack(claim)
     expires = change.expiry(ttl_s)
     held = change.live((key,)).get(key)

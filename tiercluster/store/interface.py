@@ -38,7 +38,7 @@ class ClientClosed(Unavailable):
 
 
 class Overloaded(Unavailable):
-    """The store cannot take this call now, but serves others. It begins no outage."""
+    """The store cannot take this call now, but serves others, so no circuit breaker opens."""
 
 
 class Stalled(DeadlineExceeded):
@@ -46,11 +46,11 @@ class Stalled(DeadlineExceeded):
 
 
 class NotKept(Unavailable):
-    """The store answers, but has not kept all of a large value."""
+    """A large value was not stored although the store is reachable, as when its disks are full."""
 
 
 class PartGone(Unavailable):
-    """A part is missing: its value was overwritten, deleted, evicted or lost."""
+    """A chunk file of a large value is missing: it was overwritten, deleted, evicted or lost."""
 
 
 @dataclass(slots=True)
@@ -155,7 +155,7 @@ class Upload(Protocol):
 
 
 class Download(Protocol):
-    """A large value that is being read. Raises `PartGone` if a part is missing."""
+    """A reader of one large value. It raises `PartGone` if one of the value's files is missing."""
 
     manifest: Manifest
 
@@ -163,7 +163,7 @@ class Download(Protocol):
         """Return the value in one buffer, on which arrays can be built if ``is_writable``."""
 
     def open(self) -> Procedure[memoryview | None]:
-        """Prepare for `read`. Call this just after `Store.incomplete` has found all parts.
+        """Prepare for `read`. Call this just after checking that all of the value's files exist.
 
         Returns:
             The copy to read instead, if the client has a disk cache; otherwise None.
@@ -175,7 +175,10 @@ class Download(Protocol):
         """Send a keep-alive, so that the value stays readable even if it is overwritten."""
 
     def read(self, offset: int, into: memoryview) -> Procedure[None]:
-        """Fill the buffer with whole pieces of the value, from this position on."""
+        """Fill the buffer with the value's bytes from ``offset`` on.
+
+        The range must begin at a multiple of 1 MiB, and end at one or at the end of the value.
+        """
 
 
 class Store(Protocol):
@@ -196,7 +199,10 @@ class Store(Protocol):
     def connect_async(self) -> AsyncConnection: ...
 
     def probe(self, space: Space) -> Procedure[Hashable]:
-        """Raise unless all keys can be served. Return the `Operation.store_id` of the answers."""
+        """Check that the whole store works, and return its identity; raise if any of it fails.
+
+        The identity changes when the store is replaced by a new one.
+        """
 
     def ping(self, space: Space) -> Procedure[object]:
         """Raise unless some part of the store answers."""
@@ -208,7 +214,7 @@ class Store(Protocol):
         return []
 
     def is_degraded(self, read: GetOp) -> bool:
-        """Return whether a substitute node or tier answered this single-key ``meta`` read."""
+        """Return whether a fallback node or tier answered this read of one key with metadata."""
         return False
 
     def persists(self, cost_s: float, *, is_large: bool) -> bool:
@@ -236,7 +242,11 @@ class Store(Protocol):
     def in_groups(
         self, keys: list[bytes], work: Callable[[list[bytes]], Procedure[None]]
     ) -> Procedure[None]:
-        """Run ``work`` for each group of keys that fails independently, ignoring store errors."""
+        """Run ``work`` separately for the keys of each node, ignoring errors of the store.
+
+        One failed node then does not keep the other keys from being handled. A store that is not
+        distributed has a single group.
+        """
         with suppress(TierclusterError):
             yield from work(keys)
 
@@ -262,7 +272,7 @@ class Store(Protocol):
     def incomplete(
         self, read: Operation, manifests: dict[bytes, Manifest], use: Use
     ) -> Procedure[set[bytes]]:
-        """Return the keys whose large values lack a part, without reading any value.
+        """Return the keys whose large values lack a chunk file (part), without reading any value.
 
         If there are several values, a store may check only their first parts.
         """

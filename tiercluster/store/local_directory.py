@@ -158,7 +158,7 @@ class LocalDirectory:
             raise
 
     def _contain_copies(self) -> None:
-        """Remove or unshare the links and special files in the disk cache's folder.
+        """Remove symbolic links and special files from the disk cache, and copy hard-linked files.
 
         The search is repeated under a lock. Otherwise one client could replace a file after another
         client has replaced and locked it.

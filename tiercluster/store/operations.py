@@ -40,7 +40,7 @@ class Place(IntEnum):
 
 
 class Use(IntEnum):
-    """The side effect of checking that a large value's parts exist."""
+    """Whether a check for a large value's files also keeps them for a moment, and counts a hit."""
 
     NONE = 0
     KEEP = 1  # they are being read: keep them for a moment, even if they are overwritten
@@ -73,7 +73,7 @@ class UnixTime(float):
 
 
 class Patience(IntEnum):
-    """Whether a call waits until its deadline for members that are away, as they may restart."""
+    """Whether a call waits until its deadline for unreachable nodes, which may be restarting."""
 
     NONE = 0
     ONCE = 1  # not if an earlier call has waited in vain
@@ -109,13 +109,13 @@ class Operation:
     bad_request: ClassVar[type[TierclusterError]] = ProtocolError  # raised for a BAD_REQUEST
     patience = Patience.NONE
     node: str | None = None  # the member to ask; None: the owner of each key
-    ring_version = float("inf")  # set if ``node`` is asked as an owner, in a map of this ring
+    ring_version = float("inf")  # if ``node`` is asked as an owner: the version of key placement
     path: Path = NEAR  # by which the last answer came
     answered_by: str = ""  # the node whose answer is being read
     router: Router | None = None  # in use when the last answer came
 
     def note_answer_of(self, other: Operation) -> None:
-        """Copy the origin of the answer from another operation, which has done this one's work."""
+        """Copy which store and node have answered from an operation that included this one."""
         self.store_id = other.store_id
         self.answered_by = other.answered_by
         self.router = other.router
@@ -174,7 +174,7 @@ class GetOp(Operation):
 
     @cached_property
     def left_out(self) -> set[bytes]:
-        """The keys that a short read has not read."""
+        """The keys that were skipped because their values did not fit the reply (``is_short``)."""
         return set()
 
     def fill(
@@ -187,7 +187,10 @@ class GetOp(Operation):
         place: int,
         node: str,
     ) -> None:
-        """Set the result for one key of a read with ``meta``, from all bits of its flags."""
+        """Record one key's value together with its version, TTL and location.
+
+        ``flags`` is the whole stored byte, which is split into encoding, persistence and cost.
+        """
         self.datas[index] = data
         self.flags[index] = flags & ENCODING
         self._metas[index] = version, ttl, place, bool(flags & PERSISTENT), node, flags & COST
@@ -232,7 +235,7 @@ class GetOp(Operation):
 
 
 class Attachment(NamedTuple):
-    """An entry that is stored together with another: see `Store`."""
+    """A second entry, such as a bookkeeping record, that is written only if its main entry is."""
 
     key: bytes
     value: bytes
@@ -268,7 +271,10 @@ class StoreOp(Operation):
         ttl: float | None,
         expected: int = 0,
     ) -> None:
-        """Take one value and one byte of flags per key, and for a CAS the ``expected`` version."""
+        """Set up a write with one value and one byte of flags for each key.
+
+        For a compare-and-set, ``expected`` is the version that the entry must still have.
+        """
         self.mode = mode
         self.keys = keys
         self.datas = datas
@@ -292,7 +298,7 @@ class OnceStoreOp(StoreOp):
 
 
 class LockOp(Operation):
-    """Takes, extends or renews locks, each with its packed CLAIM and its TTL.
+    """Takes, extends, renews or releases locks, each with its holder's identity and its TTL.
 
     It does not count as a write: each request identifies the holder, so it may be sent to one owner
     after the other.

@@ -51,13 +51,16 @@ class DamagedFile(OSError):
 
 
 def file_bytes(part: Part) -> int:
-    """Return the size of the part's file, including its checksums and its trailer."""
+    """Return the size on disk of a large value's chunk file, with its checksums and trailer."""
     checksums_bytes = CHECKSUM_BYTES * len(pieces(0, part.size_bytes))
     return part.size_bytes + checksums_bytes + len(part.pack()) + LENGTH_BYTES
 
 
 class PartFile:
-    """The open file of a part. Each ``start`` is the position of a piece in the part."""
+    """One open chunk file (part) of a large value, with a checksum for each 1 MiB (piece).
+
+    Each ``start`` argument is the offset in the file at which a piece begins.
+    """
 
     def __init__(self, part: Part, descriptor: int) -> None:
         self._part = part
@@ -77,7 +80,10 @@ class PartFile:
         write_all(self.descriptor, trailer, size_bytes - len(trailer))
 
     def write(self, start: int, buffers: Iterable[Buffer]) -> None:
-        """Write the whole pieces that these buffers make up."""
+        """Write the buffers at offset ``start``, with a checksum for each block of 1 MiB.
+
+        The buffers must add up to whole blocks. Only the file's last block may be shorter.
+        """
         unwritten = divided(buffers, self._pieces.step)
         while some := list(islice(unwritten, WRITTEN_PIECES)):
             starts = pieces(start, self._part.size_bytes)
@@ -97,7 +103,10 @@ class PartFile:
         return checksum.digest()
 
     def read(self, start: int, piece: memoryview) -> None:
-        """Read a piece into a buffer of its size; `DamagedFile` if it is corrupt."""
+        """Read the block of up to 1 MiB at offset ``start``; `DamagedFile` if it is corrupt.
+
+        The buffer ``piece`` must have exactly the block's size.
+        """
         if system.preadv(self.descriptor, (piece,), start) < len(piece):
             raise DamagedFile(f"{self._part.name} was truncated")
         checksum = system.pread(self.descriptor, CHECKSUM_BYTES, self._checksum_at(start))

@@ -28,8 +28,8 @@ from tiercluster.values.limits import MAX_KEY_BYTES
 from tiercluster.values.serialization import ENVELOPE, inner_size, is_manifest, unseal
 
 PIECE_BYTES = 2**20  # the unit in which a part is checksummed, read and written
-PART_PIECES = 32  # the most in one part, except in a local cache
-RELAYED_PIECES = 8  # the most in one message
+PART_PIECES = 32  # the most 1 MiB pieces in one chunk file, except in a local cache
+RELAYED_PIECES = 8  # the most 1 MiB pieces in one request or reply
 # The limits that the formats put on one value.
 MAX_BYTES = 2**60
 MAX_PARTS = 2**32
@@ -65,13 +65,16 @@ class Part(NamedTuple):
         return _PART.pack(*self[:-1]) + self.key
 
     def has_range(self, start: int, end: int) -> bool:
-        """Whether these positions in the part enclose whole pieces. The last one may be short."""
+        """Return whether this byte range is within the file, and aligned to blocks of 1 MiB.
+
+        The range may also end at the end of the file.
+        """
         is_aligned = not start % PIECE_BYTES and (end == self.size_bytes or not end % PIECE_BYTES)
         return is_aligned and 0 <= start <= end <= self.size_bytes
 
 
 class Manifest(NamedTuple):
-    """What a large value's key holds in place of the value: enough to find all parts.
+    """The small record under a large value's key, by which its chunk files (parts) are found.
 
     Attributes:
         flags: The encoding of the value.
@@ -85,7 +88,7 @@ class Manifest(NamedTuple):
 
     @property
     def numbers(self) -> range:
-        """The numbers of the value's parts."""
+        """The indices of the value's chunk files, from 0."""
         return range(-(-self.size_bytes // self.part_bytes))
 
     def part(self, encoded_key: bytes, number: int) -> Part:
@@ -108,7 +111,10 @@ def read_manifest(data: bytes) -> Manifest:
 
 
 def manifest_in(data: bytes, flags: int) -> Manifest | None:
-    """Return the manifest in a large value's entry or head, or None for any other entry."""
+    """Return the description of a large value's files from its entry; None for other entries.
+
+    ``data`` may also be just the entry's leading metadata (`head_of`).
+    """
     try:
         return read_manifest(unseal(data).data) if is_manifest(data, flags) else None
     except SerializationError:
@@ -116,7 +122,10 @@ def manifest_in(data: bytes, flags: int) -> Manifest | None:
 
 
 def value_size(head: bytes, entry_bytes: int) -> int:
-    """Return the size of a value from what a `PeekOp` tells of its entry; 0 if that is unknown."""
+    """Return a value's size from its entry's leading metadata and total size; 0 if unknown.
+
+    For a large value, this is the size of the data in its files.
+    """
     if not head:
         return entry_bytes
     manifest = manifest_in(head, ENVELOPE)
@@ -146,7 +155,7 @@ def value_id(encoded_key: bytes, random: bytes) -> bytes:
 
 
 def lease_key(id: bytes, encoded_key: bytes) -> bytes:
-    """Return the encoded key of the lease that protects the value ``id`` during its upload."""
+    """Return the key of the expiring entry that keeps an unfinished upload's files from cleanup."""
     return PREFIX + (scope_prefix(namespace_of(encoded_key)) + id.hex()).encode()
 
 

@@ -45,7 +45,8 @@ class Rank(NamedTuple):
     """A position in the eviction order. The lowest rank is evicted first.
 
     Attributes:
-        stamp: The write position of a recently written value (`Ranking.stamp`); otherwise 0.
+        stamp: For a recently written value, its position among all bytes ever written, so that it
+            is evicted after older values; otherwise 0.
     """
 
     stamp: float
@@ -63,9 +64,9 @@ class Amount(NamedTuple):
 
 
 def band_of(cost: float, hits: int) -> int:
-    """Return a value's band: its worth on a logarithmic scale that all nodes share.
+    """Return how much computing time per byte a value saves, as a step on a logarithmic scale.
 
-    The band is 0 for a value without a cost that was never read.
+    All nodes share this scale. The step (band) is 0 for an unread value without a computing time.
 
     Args:
         cost: The computing time, in seconds per byte.
@@ -75,22 +76,27 @@ def band_of(cost: float, hits: int) -> int:
 
 
 def is_valuable(band: int) -> bool:
-    """Return whether a value in this band of worth is costly, or was read at least three times."""
+    """Return whether a value was slow to compute for its size, or was read at least three times.
+
+    ``band`` combines both facts on a logarithmic scale; see `band_of`.
+    """
     return band >= MUCH_LESS
 
 
 def highest_lesser(band: int) -> int:
-    """Return the highest band of worth that may be evicted for a replica of a value in ``band``.
+    """Return the highest band whose values may be evicted for a replica of a value in ``band``.
 
-    A replica may evict values that are worth much less. The replica of a valuable value may also
-    evict any value that is not valuable. So it finds no room only on a disk that is full of
-    similarly valuable values.
+    A band measures the computing time that a value saves per byte, on a logarithmic scale. A
+    replica may evict values that save about a quarter as much, or less. If it is slow to compute or
+    often read, it may also evict any value that is neither.
     """
     return max(band - MUCH_LESS, MUCH_LESS - 1) if is_valuable(band) else band - MUCH_LESS
 
 
 def gain_of(cost: float, hits: int, draw: float) -> float:
-    """Return how far a value's eviction priority is above the clock right after a use.
+    """Return the amount that a write or read adds to the base of a value's eviction priority.
+
+    The base is GreedyDual's clock, which rises with each eviction. Higher priorities stay longer.
 
     Args:
         cost: The computing time, in seconds per byte.
@@ -103,26 +109,29 @@ def gain_of(cost: float, hits: int, draw: float) -> float:
 
 
 def counted_bytes(value_bytes: int, limit_bytes: int) -> int:
-    """Return the size with which a value counts against the space for recent writes.
+    """Return a value's size, capped to fit the share of the disk that protects recent writes.
 
-    A value that would fill that space counts as smaller. Otherwise the next write, such as that of
-    its own manifest, could evict it.
+    The most recently written fifth of the disk is evicted last. Without the cap, a value of that
+    size would lose this protection at the very next write.
     """
     return min(value_bytes, limit_bytes // NEWCOMERS_SHARE * 7 // 8)
 
 
 def kept_tokens(limit_bytes: int) -> int:
-    """Return after how many new tag tokens an unused token may be evicted from such a disk."""
+    """Return how many new tags may be created before an unused tag's entry is evicted first.
+
+    ``limit_bytes`` is the size of the disk. Evicting that entry (token) invalidates the tag.
+    """
     return limit_bytes // TOKENS_SHARE // TOKEN_ROW_BYTES
 
 
 class Tally:
-    """The stored bytes in each band of worth (see `band_of`).
+    """Counts stored bytes by band: a logarithmic measure of the computing time saved per byte.
 
     Attributes:
-        total: The sum over all bands. It is kept current, because each write to the log needs it.
-        valuable: The same sum over the valuable bands.
-        precious: The number of precious values (see PRECIOUS_S) in each band.
+        total: The sum over all bands. It is kept current, because disk writes need it often.
+        valuable: The same sum for the values that are slow to compute or often read.
+        precious: How many of those values in each band took at least PRECIOUS_S to compute.
     """
 
     def __init__(self) -> None:
@@ -137,7 +146,7 @@ class Tally:
             self.valuable += size_bytes
 
     def up_to(self, band: int) -> int:
-        """Return the bytes in this band and all lower bands."""
+        """Return the bytes of all values whose level of importance (`band_of`) is at most this."""
         return sum([size for other_band, size in self._by_band.items() if other_band <= band])
 
 
@@ -148,9 +157,9 @@ class Ranking:
         clock: The aging term of GreedyDual, in seconds per byte. It never falls.
         written: The bytes of all rows and parts that this disk was ever given.
         newest: The priority of the last row or part that has asked for room.
-        rows: The bytes of the ledger's rows before compression.
-        parts: The bytes of the parts.
-        lowest_row: The rank of the row that the ledger would evict next, as of its last commit.
+        rows: The bytes of the small persistent values before compression.
+        parts: The bytes of the chunk files of large values.
+        lowest_row: The rank of the small value that would be evicted next, as of the last commit.
     """
 
     def __init__(self) -> None:
@@ -162,7 +171,10 @@ class Ranking:
         self.lowest_row = LAST
 
     def age(self, priority: float) -> None:
-        """Raise the clock to the priority of an evicted value."""
+        """Raise the base of new eviction priorities to that of a value that was just evicted.
+
+        Values that are no longer read thereby fall behind, as in the GreedyDual algorithm.
+        """
         self.clock = max(self.clock, priority)
 
     def stamp(self, size_bytes: int, value_bytes: int, limit_bytes: int) -> int:
@@ -177,5 +189,9 @@ class Ranking:
         return max(self.written - counted_bytes(value_bytes, limit_bytes), 0) + 1
 
     def oldest_newcomer(self, limit_bytes: int, more_bytes: int = 0) -> int:
-        """Return the lowest stamp that still counts as recent after ``more_bytes`` are written."""
+        """Return the write position from which values count as recent, and are evicted last.
+
+        Positions count all bytes ever written. The result assumes that ``more_bytes`` are written
+        first, on a disk of ``limit_bytes``.
+        """
         return self.written + more_bytes - limit_bytes // NEWCOMERS_SHARE

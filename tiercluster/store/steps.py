@@ -47,10 +47,10 @@ class FileWork(Compute):
 
 
 class ChannelWork(FileWork):
-    """A transfer over direct connections to nodes (channels), which gets its own thread.
+    """A step that moves a large value over dedicated TCP connections, in a thread of its own.
 
-    In a queue, its admission tickets would expire. The nodes limit the number of such threads,
-    because each gives out only `MAX_TRANSFERS` tickets.
+    In the queue of a thread pool, the nodes' short-lived permissions to connect would expire. The
+    nodes limit the number of such threads, because each allows only `MAX_TRANSFERS` transfers.
     """
 
 
@@ -68,7 +68,7 @@ Resume = Callable[[Any], Any]  # sends or throws something into a procedure, and
 def intercepted(
     procedure: Procedure[T], kind: type[S], replace: Callable[[S], Procedure[Any]]
 ) -> Procedure[T]:
-    """Run a procedure, with another procedure in the place of each step of this kind."""
+    """Run a generator of I/O steps, running ``replace(step)`` instead of each step of ``kind``."""
     try:
         step = next(procedure)
         while True:
@@ -142,9 +142,11 @@ def run(
     resume: Resume = next,
     stops_at: type | None = None,
 ) -> T:
-    """Run a procedure in this thread, up to its end or to a step of exactly the type ``stops_at``.
+    """Drive a generator of I/O steps in this thread, and return its result.
 
-    Such a step is returned, for the caller to carry out and to ``resume`` with its answer.
+    ``carry_out`` performs each step, whose answer or error is sent back into the generator. A step
+    of exactly the type ``stops_at`` is returned instead, for the caller to perform and to
+    ``resume`` with its answer.
     """
     try:
         step = resume(procedure)
@@ -172,7 +174,7 @@ async def run_async(
     resume: Resume = next,
     stops_at: type | None = None,
 ) -> T:
-    """Run a procedure in this task, like `run`.
+    """Drive a generator of I/O steps like `run`, but await ``carry_out`` for each step.
 
     After a cancellation this raises CancelledError, however the procedure's cleanup ends.
     """

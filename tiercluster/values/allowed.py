@@ -206,7 +206,7 @@ _WORDS: frozenset[type] = _SALTED | {bool, float, type(None)}  # at most 200-odd
 
 
 class _Role(Enum):
-    """What hashing or comparing an item of a key does."""
+    """Classifies a type within a dict key by which other objects its hash and ``==`` examine."""
 
     SCALAR = auto()  # examines no other object
     BROADCASTING = auto()  # a scalar of numpy or pandas: turns the other side into an array
@@ -308,7 +308,7 @@ _COMPARED: dict[_Role, Callable[[Any], Iterable[Any]]] = {
 def _levels(
     items: Sequence[Any], inner: Mapping[_Role, Callable[[Any], Iterable[Any]]]
 ) -> Iterator[tuple[Sequence[Any], dict[type, _Role]]]:
-    """Yield nested items breadth-first, one level at a time, with the roles of their types."""
+    """Yield nested items breadth-first, each level with how its types are hashed and compared."""
     while items:
         roles = {kind: _role(kind) for kind in set(map(type, items))}
         yield items, roles

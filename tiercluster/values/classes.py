@@ -76,7 +76,7 @@ def set_label(kind: type, script: str | None) -> None:
 
 
 def note_copy(kind: type) -> tuple[str, str | None] | None:
-    """Add the class to the current `Scope` if another process has pickled it by value.
+    """Let the running cached call find this class by name, if it arrived pickled by value.
 
     Returns:
         The name and script that `set_label` has recorded; None if the class is not such a copy.

@@ -49,7 +49,9 @@ def remembered(
     compute: Callable[[], bytes],
     size_bytes: int = MIN_REMEMBERED_BYTES,
 ) -> bytes:
-    """Return what ``compute`` returns, without calling it if the memory was seen before.
+    """Return the hash from ``compute``, reusing an earlier result if the bytes are the same.
+
+    The bytes are recognized by a checksum that is much quicker than the hash.
 
     Args:
         memory: Returns all that the hash depends on, in whatever form is cheapest to read. It must

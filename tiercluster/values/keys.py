@@ -83,17 +83,20 @@ def is_internal(encoded_key: bytes) -> bool:
 
 
 def is_token(encoded_key: bytes) -> bool:
-    """Whether an encoded key is that of a tag."""
+    """Return whether an encoded key names the internal entry that keeps a tag's values valid."""
     return encoded_key.startswith(TAGS_MARK, 1)
 
 
 def spare_id(tag_id: bytes) -> bytes:
-    """Return the id of a tag's fallback token, used while its usual token is unreachable."""
+    """Return the id of a tag's fallback token, used while its usual token is unreachable.
+
+    A token is the internal entry whose removal invalidates the values that were stored with it.
+    """
     return tag_id[: -len(SPARE_MARK)] + SPARE_MARK
 
 
 def has_spare(encoded_key: bytes) -> bool:
-    """Return whether an encoded key is that of a tag's usual token."""
+    """Return whether an encoded key names a tag's primary validity token, not its fallback."""
     return is_token(encoded_key) and not encoded_key.endswith(SPARE_MARK)
 
 
@@ -105,7 +108,10 @@ def namespace_of(encoded_key: bytes) -> bytes:
 
 
 def scope_prefix(namespace: bytes) -> str:
-    """Return the prefix of a user namespace's keys within the shared CATALOG and UPLOADS."""
+    """Return the key prefix for a user's namespace within internal namespaces that all share.
+
+    Those hold the bookkeeping of cached functions (CATALOG) and unfinished uploads (UPLOADS).
+    """
     return f"{namespace.hex()}:"
 
 
@@ -179,7 +185,7 @@ class Space:
         return Space(LOCKS_MARK + self.name)
 
     def tags(self) -> Space:
-        """Return the internal namespace that holds this namespace's tag tokens."""
+        """Return the internal namespace with the entries that keep this namespace's tags valid."""
         return Space(TAGS_MARK + self.name)
 
     def rates(self) -> Space:

@@ -52,7 +52,9 @@ def join(sections: Iterable[Sequence[Buffer]]) -> list[Buffer]:
 
 
 def split(data: Buffer) -> Iterator[memoryview]:
-    """Yield the sections as views, copying those that are read-only or misaligned in ``data``.
+    """Yield a writable view of each length-prefixed section of a serialized value.
+
+    A section is copied only if it is read-only or misaligned in ``data``.
 
     Raises:
         ValueError: The caller takes more sections than there are.
@@ -64,7 +66,10 @@ def split(data: Buffer) -> Iterator[memoryview]:
 
 
 def spans(data: Sliceable) -> Iterator[tuple[int, int]]:
-    """Yield each section's start and end offset; ValueError if more are taken than exist."""
+    """Yield the start and end offset of each length-prefixed section of a serialized value.
+
+    Asking for more sections than there are raises ValueError.
+    """
     end = 0
     while (start := _start_after(end)) <= len(data):
         end = start + _LENGTH.unpack(data[end : end + _LENGTH.size])[0]

@@ -126,7 +126,7 @@ COSTS_S: Final = (0.0, *(least_s * math.sqrt(5) for least_s in _LEAST_COSTS_S))
 
 
 def cost_flags(cost_s: float) -> int:
-    """Return the COST bits for a value that took this many seconds to compute."""
+    """Encode a value's computing time, on a logarithmic scale, as bits for its flags byte."""
     return bisect_right(_LEAST_COSTS_S, cost_s) << COST_SHIFT
 
 
@@ -441,9 +441,10 @@ class ValueCodec:
         return data
 
     def with_trace(self, data: Buffer, flags: int, trace: bytes) -> Any:
-        """Return the data to pass to `decode` once a cached result's trace has been validated.
+        """Return ``data`` unchanged. This is a hook for codecs that verify signatures.
 
-        The trace lists what the function has read. This codec ignores it; a signing codec needs it.
+        ``trace`` lists the inputs that a cached function read to compute the value. A signature
+        also covers that list, so a signing codec bundles it with the data for `decode`.
         """
         return data
 
@@ -534,13 +535,14 @@ Tokens = tuple[tuple[bytes, bytes], ...]  # the id of each tag, and the token it
 
 
 class Metadata(NamedTuple):
-    """The metadata of a value. Tokens, cost and trace are stored; the rest guides the write.
+    """The tags, computing time and inputs stored with a value, and options for writing it.
 
     Attributes:
-        tokens: The id of each of the value's tags, with the token that the tag had.
+        tokens: The id of each of the value's tags, with the random token that the tag had. The
+            value is valid while these tokens are current.
         cost_s: How long the value took to compute; 0 if unknown.
-        keeps_cost: Readers need ``cost_s``, so it justifies an envelope. Otherwise the cost only
-            guides eviction.
+        keeps_cost: Readers need the exact ``cost_s``, so it is stored even without other metadata.
+            Otherwise the cost only guides eviction.
         is_optional: The writer can do without caching the value, so a full disk may refuse it.
         persist: The ``persist`` argument of the call or the cached function.
         has_persistent_tokens: All of ``tokens`` are known to be persistent.
@@ -620,8 +622,8 @@ def tag_ids(tags: Iterable[Key]) -> tuple[bytes, ...]:
 def seal(data: bytes | Large, flags: int, metadata: Metadata) -> tuple[bytes | Large, int]:
     """Attach metadata to an encoded value, and return the entry's data and flags.
 
-    The value gets an envelope only if the metadata needs one, and becomes `Large` if it then no
-    longer fits an entry.
+    A header (envelope) is added only if there are tags, recorded inputs or a computing time to
+    keep. The value becomes `Large`, to be stored in files, if it then no longer fits an entry.
     """
     if isinstance(data, Large):
         return data._replace(metadata=metadata), flags
@@ -644,7 +646,10 @@ def _head(flags: int, metadata: Metadata, size_bytes: int) -> bytes:
 
 
 def in_one_entry(value: Large) -> bytes | None:
-    """Pack a `Large` value into a single envelope; None if that exceeds MAX_VALUE_BYTES."""
+    """Join a value that was meant for files, and its metadata, into the bytes of one entry.
+
+    Return None if that would exceed MAX_VALUE_BYTES.
+    """
     if value.size_bytes > MAX_VALUE_BYTES:
         return None
     head = _head(value.flags, value.metadata, value.size_bytes)
@@ -670,15 +675,16 @@ def checked_persist(persist: object) -> bool | None:
 
 
 def is_manifest(data: bytes, flags: int) -> bool:
-    """Whether this entry stands for a large value."""
+    """Return whether this entry only describes a large value whose bytes are in separate files."""
     return flags & ENCODING == ENVELOPE and data[:1] == bytes((MANIFEST,))
 
 
 def head_of(data: bytes, flags: int) -> bytes:
     """Return an entry's head: the leading bytes that suffice to check whether it is valid.
 
-    The head is an envelope's metadata without the trace, plus the manifest of a large value. It is
-    empty for an entry without an envelope. Given a head, this returns it unchanged.
+    The head is the entry's tags and computing time and, for a large value, the description of its
+    files. It omits a cached result's recorded inputs, and is empty for an entry without metadata.
+    Given a head, this returns it unchanged.
     """
     if flags & ENCODING != ENVELOPE:
         return b""
@@ -693,7 +699,10 @@ def head_of(data: bytes, flags: int) -> bytes:
 
 
 def inner_size(head: bytes, entry_bytes: int) -> int:
-    """Return the size of an entry without its envelope, given its valid head."""
+    """Return the size of the value inside an entry, without the metadata around it.
+
+    ``head`` is the entry's leading metadata from `head_of`, and must be well formed.
+    """
     if head and head[1] & _TRACED:
         return int.from_bytes(head[-_SIZE.size :])
     return max(entry_bytes - len(head), 0)
@@ -705,7 +714,7 @@ def claim_placeholder(token: int) -> bytes:
 
 
 def is_claim(data: bytes, flags: int) -> bool:
-    """Whether this entry is a `claim_placeholder`."""
+    """Return whether this entry is only a placeholder for a result that is being computed."""
     return flags & ENCODING == ENVELOPE and data.startswith(_CLAIM_HEAD)
 
 

@@ -188,7 +188,10 @@ def _of_columns(name: Any, padding: Any, *columns: Any) -> list[Any]:
 
 
 def _columns(kind: type) -> Columns:
-    """Return the columnar encoding for a class; by default, one row of components per object."""
+    """Return the functions that store a long list of this class's objects column by column.
+
+    By default, each object is taken apart into a tuple, and the list of those tuples is stored.
+    """
     if kind in COLUMNS:
         return COLUMNS[kind]
     shape = _shape(kind)
@@ -228,7 +231,10 @@ def _are_strings(items: Collection[Any]) -> bool:
 
 
 def read_named(item: Any) -> Any:
-    """Decode the content of tag 27. Raises for anything that we do not write."""
+    """Rebuild an object from a type name and its components, as stored under CBOR tag 27.
+
+    Anything that our own encoder would not write raises an exception.
+    """
     if type(item) is not list or not item or type(item[0]) is not str:
         raise ValueError("a named value without a name")
     if item[0] == _COLUMNS:
@@ -242,7 +248,10 @@ def read_named(item: Any) -> Any:
 
 
 def read_named_with(sections: Iterator[memoryview], item: Any) -> Any:
-    """Decode like `read_named`, but replace each section placeholder by the next section."""
+    """Rebuild an object stored under CBOR tag 27, in a value with arrays outside its CBOR.
+
+    A placeholder for such an array is replaced by the next buffer from ``sections``.
+    """
     is_section = type(item) is list and len(item) == 1 and type(item[0]) is str
     return next(sections) if is_section and item[0] == _SECTION else read_named(item)
 
@@ -367,7 +376,10 @@ def _as_text(max_chars: int, text_of: Callable[[Any], str] = exact_text) -> Shap
 def _as_arguments(
     components: Callable[[Any], Sequence[Any]], *signatures: tuple[type, ...]
 ) -> Shape:
-    """Return a shape that stores constructor arguments, whose types must match a signature."""
+    """Return a codec that stores an object as the arguments of its constructor.
+
+    When writing and when reading, their exact types must match one of ``signatures``.
+    """
 
     def checked(arguments: Sequence[Any]) -> Sequence[Any]:
         if (found := tuple(map(type, arguments))) not in signatures:
@@ -521,7 +533,10 @@ def checked_shape(
     decode: Callable[..., Any],
     key: Callable[[Any], Sequence[Any]] | None = None,
 ) -> Shape:
-    """Build a shape whose writer and reader both check the parts' types; see `register_type`."""
+    """Build a codec for one class from functions that take an object apart and rebuild it.
+
+    Both directions check the components against the types in ``parts``; see `register_type`.
+    """
     allowed = [get_args(part) if isinstance(part, UnionType) else (part,) for part in parts]
     if not all(isinstance(part, type) for part in chain.from_iterable(allowed)):
         raise TypeError(f"parts must be plain classes such as list, or str | None, not {parts!r}")
@@ -557,12 +572,15 @@ def library_name(kind: type) -> str | None:
 
 
 def library_shape(kind: type) -> Shape:
-    """Return the shape of a class that has a `library_name`."""
+    """Return the functions that store and rebuild a supported class of a library such as numpy."""
     return _shapes_in(_library_of(kind))[kind]
 
 
 def for_pickle(item: Any) -> Any:
-    """Call the `Shape.pickled` hook for an object; return NotImplemented if there is no hook."""
+    """Return our own pickle reduction for a library's object, or NotImplemented for the usual.
+
+    Raise `WouldBeLost` if pickling is known to lose some of the object's state.
+    """
     kind: type = type(item)
     hook = _pickling_of(kind)
     return NotImplemented if hook is None else hook(item)
@@ -625,7 +643,7 @@ def _shapes_in(library: str) -> Mapping[type, Shape]:
 
 @lru_cache(MAX_CLASSES)
 def _shape(kind: type) -> Shape:
-    """Return the shape for a class, raising TypeError if its objects cannot be stored."""
+    """Return the functions that store and rebuild a class's objects; TypeError if unsupported."""
     if kind in _SHAPES:
         return _SHAPES[kind]
     if registered := registered_shape(kind):
@@ -726,7 +744,7 @@ def _of_named_tuple(kind: Any, names: Any, *components: Any) -> Any:
 
 
 def _with_fields(kind: type, names: list[str]) -> Shape:
-    """Return the shape of a dataclass or a pydantic model with these field names.
+    """Return the functions that store and rebuild a dataclass or model with these fields.
 
     The components are the name and value of each attribute. Unless the attributes are exactly the
     fields, the field names follow, so that a reader can tell whether the class has changed.

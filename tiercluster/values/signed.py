@@ -101,11 +101,12 @@ class Pickled(NamedTuple):
 
 
 class Binding(NamedTuple):
-    """What a pickle is signed for. Under any other key or trace, it is not loaded.
+    """The context that a pickle's signature covers, so that it cannot be reused elsewhere.
 
     Attributes:
         encoded_key: The key of its entry, with the namespace.
-        trace: The trace in its envelope, which says what must still be true to load it.
+        trace: The stored list of the inputs that the cached function has read, which must be
+            unchanged for the pickle to be loaded.
     """
 
     encoded_key: bytes
@@ -202,7 +203,7 @@ def _small_section(data: Sliceable, span: tuple[int, int], size_bytes: int) -> b
 def _feed(
     updates: Sequence[Callable[[Buffer], object]], data: Sliceable, spans: Iterable[tuple[int, int]]
 ) -> None:
-    """Give all of ``updates`` the length of each span, and then its bytes."""
+    """Pass each span of ``data``, preceded by its length, to every MAC function in ``updates``."""
     for start, end in spans:
         steps = (data[at : min(at + STEP_BYTES, end)] for at in range(start, end, STEP_BYTES))
         for step in chain([(end - start).to_bytes(8, "big")], steps):

@@ -118,7 +118,7 @@ class Entry:
 
     Attributes:
         value: The value's bytes, or the number of the ZIP member that holds them.
-        keeps_cost: As in `Metadata`.
+        keeps_cost: The exact computing time must be stored with the value, as readers need it.
         tags: The ids of the tags. Their tokens would mean nothing in another cache.
         trace: The inputs that a cached function read while it computed the value.
         record: The packed `Record` of a cached function's result; empty for another value.
@@ -136,7 +136,10 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class Note:
-    """An entry of the catalog that belongs to no single result: see `catalog.note_names`."""
+    """An exported entry with bookkeeping about a cached function, not about a single result.
+
+    `catalog.note_names` selects these entries.
+    """
 
     name: str
     value: Annotated[bytes, Size(MAX_ENTRY_BYTES)]
@@ -145,14 +148,14 @@ class Note:
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """The entries and notes of one namespace that are stored in one ZIP member."""
+    """The values and bookkeeping entries (notes) of one namespace in one member of the ZIP file."""
 
     namespace: Annotated[bytes, Size(MAX_USER_NAMESPACE_BYTES)]
     entries: Annotated[tuple[Entry, ...], Size(MAX_ENTRIES)]
     notes: Annotated[tuple[Note, ...], Size(MAX_ENTRIES)]
 
     def check(self) -> None:
-        """Raise ValueError for invalid contents that the codec's type checks cannot detect."""
+        """Raise ValueError for contents that are well typed but invalid, such as a repeated key."""
         _require(not self.namespace.startswith(b"\0"), "an internal namespace")
         _require(len({entry.key for entry in self.entries}) == len(self.entries), "a repeated key")
         for entry in self.entries:
@@ -270,7 +273,7 @@ def _check_has_no_entries(path: str | os.PathLike[str], file: _LimitedFile) -> N
 
 
 class Writer:
-    """Collects entries and notes into batches."""
+    """Writes exported values and bookkeeping entries into a ZIP archive, grouped in batches."""
 
     def __init__(self, members: zipfile.ZipFile) -> None:
         self._members = members

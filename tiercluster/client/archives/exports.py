@@ -316,9 +316,10 @@ class _Export:
             self._signed_pickles += 1
 
     def _download(self, read: _Read, encoded_key: bytes, manifest: Manifest) -> bytes | int:
-        """Download a value that is stored as files, and return it in the form of `Entry.value`.
+        """Download a value that the cache stores as files, for the archive.
 
-        The value may be small enough to be inline: a local cache has files for small values, too.
+        Return its bytes if it is small enough to be inline. Otherwise write it as a member of the
+        ZIP file, and return that member's number.
         """
         store = self._api.store
         download = store.download(read, encoded_key, manifest)

@@ -236,9 +236,11 @@ class Import:
         )
 
     def _choose_variants(self, api: Api, arrivals: Sequence[_Arrival], source: Space) -> None:
-        """Assign each function result to a free key among its call's alternative keys (variants).
+        """Choose the key under which to import each result of a cached function.
 
-        The result counts as present if a variant has the same inputs, or if none is free.
+        One call has several alternative keys (variants), for results that were computed from
+        different inputs, such as files. The result gets the first free key. It is skipped as
+        already present if a stored variant has the same inputs, or if no key is free.
         """
         results = [new for new in arrivals if catalog.DEFAULT_KEY.fullmatch(new.entry.key)]
         stored = self._run(variants.survey(api, [result.encoded_key for result in results]))
@@ -324,7 +326,10 @@ class Import:
     # --- writes -----------------------------------------------------------------------------------
 
     def _metadata(self, retention: Retention) -> Metadata:
-        """Keep the cost and the persistence. With ``persist=True``, all values are persistent."""
+        """Return metadata that preserves an archived value's computing time and durability.
+
+        If the importing client has ``persist=True``, every value is made to survive a crash.
+        """
         persist = retention.is_persistent or bool(self._api.options.persist)
         return Metadata(cost_s=retention.cost_s, is_optional=True, persist=persist)
 
@@ -337,7 +342,7 @@ class Import:
             yield add
 
     def _add_tokens(self, api: Api, arrivals: Sequence[_Arrival]) -> Procedure[None]:
-        """Set each entry's metadata, with this cache's current tokens for its tags.
+        """Set each imported entry's metadata, with this cache's validity tokens for its tags.
 
         The source's tokens are never restored: that would also revive the entries of this cache
         that were invalidated by a token's removal.
@@ -406,7 +411,7 @@ class Import:
             self._done_bytes += len(value)
 
     def _add_together(self, mode: Mode, small: _Encoded) -> Procedure[None]:
-        """Store small values in one conditional write, which keeps others' newer values."""
+        """Import small values in one write, which overwrites nothing that was stored meanwhile."""
         arrivals = [arrival for arrival, _ in small]
         keys = [arrival.encoded_key for arrival in arrivals]
         flags = bytes(arrival.flags for arrival in arrivals)
@@ -448,9 +453,10 @@ def _undecided(arrivals: Sequence[_Arrival]) -> list[_Arrival]:
 
 
 def _find_present(api: Api, arrivals: Sequence[_Arrival]) -> Procedure[None]:
-    """Mark the entries whose keys already have a valid value, before any value is sent.
+    """Mark the archived entries whose keys already have a valid value, so they are skipped.
 
-    This is the rule of `Api.add_entry`, applied in bulk.
+    A value with an invalidated tag or a missing file does not count. Its version is recorded, so
+    that the import can replace it by a compare-and-set.
     """
     if not arrivals:
         return
@@ -477,10 +483,10 @@ def _record_of(api: Api, arrival: _Arrival) -> Attachment | None:
 
 
 def _in_writes(small: _Encoded) -> list[tuple[Mode, _Encoded]]:
-    """Group small values into writes.
+    """Group small imported values into batches that can each be sent as one write.
 
-    A write has one mode. Either none of its values has a record, or all do, with about
-    MAX_ATTACHED_BYTES in total at most.
+    A batch either adds absent keys or replaces invalidated entries. Either none of its values has a
+    bookkeeping record attached, or all do, with about MAX_ATTACHED_BYTES in total at most.
     """
     writes: dict[tuple[Mode, int | None], _Encoded] = {}
     attached_bytes = 0

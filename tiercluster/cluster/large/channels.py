@@ -40,7 +40,7 @@ _NO_LINGER = struct.pack("ii", 1, 0)
 
 
 class NotOpened(OSError):
-    """The direct port cannot be reached, or whatever listens there has not accepted the ticket."""
+    """A node's TCP port for bulk transfers is unreachable, or has rejected our one-time ticket."""
 
 
 class Timeouts(NamedTuple):
@@ -63,7 +63,10 @@ class Timeouts(NamedTuple):
 
 
 class Channel:
-    """One end of a channel. ``moved_bytes`` counts what it has sent and received."""
+    """One end of a TCP connection that carries a chunk of a large value to or from a node.
+
+    ``moved_bytes`` counts what this end has sent and received.
+    """
 
     def __init__(self, connection: socket.socket) -> None:
         self._socket = connection
@@ -144,7 +147,7 @@ class Channel:
             raise ConnectionAbortedError("the other side has sent something unexpected")
 
     def accept(self, tls: SSLContext | None, secret: bytes, idle_s: float) -> None:
-        """Perform the disk process's side of the handshake.
+        """Perform the server's side of the handshake: start any TLS, and verify the caller.
 
         Args:
             tls: The server's TLS context; None for plain TCP.
@@ -165,7 +168,7 @@ class Channel:
         self._notice_at = monotonic() + RECEIVING_S
 
     def present(self, ticket: ChannelTicket, timeouts: Timeouts) -> None:
-        """Perform the caller's side of the handshake, which presents the ticket."""
+        """Perform the client's side of the handshake, authenticating with a one-time ticket."""
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.send(MAGIC + ticket.number)
         if ticket.fingerprint:
@@ -182,7 +185,10 @@ class Channel:
         self.moved_bytes = 0
 
     def interrupt(self) -> None:
-        """Make both ends fail. Another thread may call this, until `close`."""
+        """Shut the socket down, so that the transfer fails at both ends.
+
+        Another thread may call this, until `close`.
+        """
         with suppress(OSError):
             # `SSLSocket.shutdown` would first turn the encryption off for the thread that sends.
             socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
@@ -202,7 +208,7 @@ class Channel:
 
 @contextmanager
 def connect(address: str, ticket: ChannelTicket, timeouts: Timeouts) -> Iterator[Channel]:
-    """Open a channel to the member with this client address, and close it on exit.
+    """Open a TCP connection for one bulk transfer with the node at ``address``; close on exit.
 
     Raises:
         NotOpened: The member is unreachable, or has not accepted the ticket.

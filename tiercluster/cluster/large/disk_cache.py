@@ -376,7 +376,7 @@ def _make_room(folder: Path, key: str, needed_bytes: int, limit_bytes: int) -> N
 
 
 def _is_dead(folder: Path, name: str, key: str) -> bool:
-    """Whether the file is a download whose writer has died, or an earlier value of this key."""
+    """Return whether a cached file is an abandoned download, or an older value of this key."""
     return not _is_being_written(folder / name) if name.endswith(PARTIAL) else name.startswith(key)
 
 

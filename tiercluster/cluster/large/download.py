@@ -33,7 +33,7 @@ _TRIED = PartState.READY, PartState.FAILED  # after any other answer the next me
 
 @dataclass(slots=True)
 class _Range:
-    """The bytes of one part that are still to be downloaded.
+    """The bytes of one chunk file (part) of a large value that are still to be downloaded.
 
     Attributes:
         start: The offset in the part of the next byte to read.
@@ -48,7 +48,7 @@ class _Range:
 
     @property
     def piece(self) -> memoryview:
-        """Where the next piece goes."""
+        """The slice of the destination buffer that receives the next 1 MiB, or the rest."""
         return self.into[: bytes_of(1)]
 
     def advance(self, size_bytes: int) -> None:
@@ -63,10 +63,10 @@ class _Range:
 
 
 class Download:
-    """The download of one large value, whose manifest is stored under ``encoded_key``.
+    """Downloads one large value from the nodes that have its chunk files (parts).
 
-    ``router`` is the routing table with which the manifest was read. The methods raise `PartGone`
-    if a part is missing.
+    ``manifest`` describes the files, and was read from ``encoded_key`` with the routing table
+    ``router``. The methods raise `PartGone` if a file is missing.
     """
 
     def __init__(
@@ -78,16 +78,19 @@ class Download:
         self._kept_at: float | None = None
 
     def open(self) -> Procedure[memoryview | None]:
-        """Record that the caller has just verified that all parts exist, as `check` would."""
+        """Note that the caller has just checked the value's files, and return None.
+
+        This does no I/O. It only postpones the next keep-alive to the nodes.
+        """
         self._kept_at = monotonic()
         yield from ()
         return None
 
     def check(self) -> Procedure[None]:
-        """Verify that all parts exist, and ask their nodes to keep them for a moment.
+        """Verify that all chunk files of the value exist, and have them kept for a moment.
 
-        The nodes then keep the parts even if the value is overwritten. The first call counts as a
-        hit of the value.
+        The nodes then keep the files even if the value is overwritten. The first call counts as a
+        hit of the value. A missing file raises `PartGone`.
         """
         use = Use.HIT if self._kept_at is None else Use.KEEP
         try:
@@ -113,7 +116,10 @@ class Download:
         return (yield from filled(self.manifest.size_bytes, fill, is_writable=is_writable))
 
     def read(self, offset: int, into: memoryview) -> Procedure[None]:
-        """Fill the buffer with whole pieces of the value, from this position on."""
+        """Fill the buffer with the value's bytes from ``offset`` on.
+
+        The range must begin at a multiple of 1 MiB, and end at one or at the end of the value.
+        """
         transfer = self._transfer
         ranges = list[_Range]()
         end = offset + len(into)

@@ -19,27 +19,30 @@ def slot_of_part(part: Part) -> int:
 
 
 def takes_parts(member: Member) -> bool:
-    """Return whether the member accepts parts: it is not leaving, and its disk is in service."""
+    """Return whether a node accepts chunks of large values: it stays, and its disk is usable."""
     is_staying = (member.serves or member.is_backfilling) and not member.stopping
     return is_staying and member.tier(Tier.COLD).is_usable
 
 
 def counts_as_copy(member: Member) -> bool:
-    """Whether what is on the member's disk counts as a copy: the disk works, and stays."""
+    """Return whether data on this node's disk counts towards the required number of copies.
+
+    That requires a working disk, and a node that is not leaving.
+    """
     return takes_parts(member) and has_working_disk(member)
 
 
 def others_needed(me: Member | None, tier_map: TierMap) -> int:
     """Return how many other members must have a copy of a value that ``me`` holds.
 
-    If the disk of ``me`` does not count as a copy, one other member is enough. That member is then
+    If ``me`` is leaving or its disk has failed, one other member is enough. That member is then
     responsible for further copies, so that the value is counted only once.
     """
     return tier_map.copies - 1 if me is not None and counts_as_copy(me) else 1
 
 
 class Placement:
-    """The placement of parts under one map."""
+    """Says which nodes should store each chunk file (part) of a large value, by one tier map."""
 
     def __init__(self, tier_map: TierMap) -> None:
         self.map = tier_map
@@ -62,11 +65,11 @@ class Placement:
         return [node for node in ranked if node in self.up]
 
     def takers(self, part: Part) -> list[str]:
-        """Return the members that accept new parts, in the order of `members`."""
+        """Return the nodes that could store this chunk of a large value, the preferred first."""
         return [node for node in self.members(part) if node in self._open]
 
     def search_order(self, part: Part) -> list[str]:
-        """Return the members to ask, in order, before the part may be declared lost."""
+        """Return the nodes to ask, in order, before this chunk of a large value counts as lost."""
         # Under one map, a member drops its copy only for members ahead of it. So the search ends
         # by going backwards. With only the way forwards:
         # 1. We ask the holder, which has not got the part yet.

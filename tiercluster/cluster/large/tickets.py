@@ -19,7 +19,7 @@ _HEAD = Struct(f">H{NUMBER_BYTES}s{SECRET_BYTES}s")
 
 
 class ChannelTicket(NamedTuple):
-    """The permission to open one channel.
+    """A node's one-time permission to open a TCP connection for one bulk transfer.
 
     Attributes:
         port: The member's direct port.
@@ -45,11 +45,10 @@ def read_ticket(data: bytes) -> ChannelTicket:
 
 
 class Detours:
-    """The members whose direct port could not be reached, for example because of a firewall.
+    """The nodes whose TCP port for bulk transfers was unreachable, as behind a firewall.
 
-    Transfers with such a member take a detour over ZeroMQ and through its shard, for a time that
-    doubles with each failure. Threads may share this object: a lost update only costs one more
-    attempt to connect.
+    Transfers with such a node use ordinary ZeroMQ requests instead, for a time that doubles with
+    each failure. Threads may share this object: a lost update only costs one more attempt.
     """
 
     def __init__(self) -> None:
@@ -59,7 +58,7 @@ class Detours:
         return now < self._by_node.get(node, (now, 0.0))[0]
 
     def note(self, node: str, now: float, *, was_opened: bool) -> None:
-        """Record the result of a try to open a channel."""
+        """Record whether a node's port for bulk transfers was reached; if not, avoid it a while."""
         if was_opened:
             self._by_node.pop(node, None)
         elif not self.is_needed(node, now):

@@ -102,7 +102,7 @@ class UploadQueue:
 
     @property
     def has_stalled(self) -> bool:
-        """Whether `note_stall` was called within the last STALLED_S."""
+        """Whether an upload has found the cluster's disks too slow within the last STALLED_S."""
         return monotonic() < self._stalled_until
 
     def note_stall(self) -> None:
@@ -136,8 +136,8 @@ class Access:
 
     Attributes:
         timeout: The seconds without progress after which a transfer fails.
-        is_proxied: The client uses a proxy. It then opens no channels, because they would only
-            share the proxy's connection.
+        is_proxied: The client uses a proxy. It then opens no extra TCP connections for transfers,
+            because they would only share the proxy's connection.
         queues: Whether to wait longer than ``timeout`` for a member that is busy.
     """
 
@@ -150,7 +150,10 @@ class Access:
 
 
 class PartOp(NodeOp):
-    """A request about parts to one member. The reply's body replaces the request's ``body``."""
+    """A request to one node to find, read or write chunk files (parts) of large values.
+
+    The reply's body replaces the request's ``body``.
+    """
 
     calls = 0
 
@@ -175,7 +178,10 @@ class PartOp(NodeOp):
 
 @dataclass(slots=True)
 class Job:
-    """The work for one channel, and its outcome. ``error``: None if it has succeeded."""
+    """The transfer of one chunk of a large value over its own TCP connection, and its outcome.
+
+    After `run`, ``error`` is None if the transfer has succeeded.
+    """
 
     node: str
     address: str
@@ -233,7 +239,10 @@ class Transfer:
         self._error = error
 
     def next_round(self) -> Procedure[None]:
-        """Pause if the last round has made no progress; raise its error if the time is up."""
+        """Back off before another attempt, unless the previous attempt has made progress.
+
+        Raise the most recent error instead if the pause would outlast the transfer's timeout.
+        """
         if self._pause_s:
             if monotonic() + self._pause_s >= self._until:
                 raise _as_stalled(self._error)
@@ -260,8 +269,8 @@ class Transfer:
     def _ask(self, ask: PartOp) -> Procedure[bool]:
         """Send a request to one member, and return whether the member has answered.
 
-        A member that has failed before gets only the transfer's remaining time. Otherwise each part
-        of a round would wait for that member in turn.
+        A member that has failed before gets only the transfer's remaining time. Otherwise each
+        chunk of the value would wait for that member in turn.
         """
         assert ask.node is not None
         until = monotonic() + self._patience_s(ask.node)
@@ -294,7 +303,7 @@ class Transfer:
 
     @property
     def knows_all_members(self) -> bool:
-        """Whether our map lists every member that could have or accept a part.
+        """Whether our cluster map lists every node that could have or accept the value's files.
 
         This is false if a newer map exists. It is also false while the cluster is stopped, because
         its members will come back with their disks.
@@ -328,13 +337,14 @@ class Transfer:
 
     @property
     def relayed_bytes(self) -> int:
-        """How many bytes of a part to write in one message."""
+        """How many bytes to upload per request when no dedicated TCP connection can be used."""
         return bytes_of(self._relayed_pieces)
 
     def _note_relayed(self, path: Path, size_bytes: int, seconds: float) -> None:
-        """Adapt the size of relayed writes to the measured throughput.
+        """Adapt the number of bytes per upload request to the measured throughput.
 
-        Nearby members get one piece per message, so that no request occupies their shard for long.
+        This applies to uploads without a dedicated TCP connection. Nearby nodes get 1 MiB per
+        request, so that no request occupies their serving thread for long.
         """
         fitting = int(size_bytes * RELAY_S / max(seconds, MIN_PAUSE_S)) // bytes_of(1)
         self._relayed_pieces = min(max(fitting, 1), RELAYED_PIECES) if path.slack_s else 1
@@ -342,7 +352,10 @@ class Transfer:
     def move(
         self, node: str, fields: MovePart, body: bytes = b""
     ) -> Procedure[tuple[PartMoved, bytes]]:
-        """Send a `MovePart`, and return the reply's fields and body. Silence counts as FAILED."""
+        """Ask a node to read or write a range of a chunk file; return its answer and body.
+
+        If the node does not answer, the returned state is FAILED.
+        """
         ask = PartOp(node, fields, body)
         began = monotonic()
         if not (yield from self._ask(ask)):
@@ -360,7 +373,7 @@ class Transfer:
     # --- channels ---------------------------------------------------------------------------------
 
     def job(self, node: str, ticket: bytes, work: Callable[[Channel], None]) -> Job | None:
-        """Create the job that runs ``work`` on a channel to the member.
+        """Create the job that runs ``work`` on a dedicated TCP connection (channel) to a node.
 
         Returns:
             None if the member offers no channel. The next round then relays the bytes instead.
@@ -398,7 +411,7 @@ class Transfer:
     # --- searching --------------------------------------------------------------------------------
 
     def is_whole(self, encoded_key: bytes, manifest: Manifest, use: Use) -> Procedure[bool]:
-        """Whether some member has each part of the value. No disk is read for this."""
+        """Return whether every chunk file of a large value is on some node, reading no disk."""
         for first in manifest.numbers[::MAX_FOUND_PARTS]:
             numbers = manifest.numbers[first : first + MAX_FOUND_PARTS]
             self.note_progress()
@@ -408,7 +421,7 @@ class Transfer:
         return True
 
     def find(self, parts: list[Part], use: Use) -> Procedure[bool]:
-        """Return whether each of the parts can be served by some member.
+        """Return whether each of these chunk files (parts) can be served by some member.
 
         The result is False only if all members have denied having a part under the same map. While
         a member is silent, this times out like any request.
@@ -416,7 +429,10 @@ class Transfer:
         return not (yield from self.missing(parts, use))
 
     def missing(self, parts: list[Part], use: Use) -> Procedure[set[Part]]:
-        """Return parts that no member has, as soon as any is certain; empty if all were found."""
+        """Search the cluster for these chunk files, and return those that are certainly lost.
+
+        The search ends as soon as any is known to be lost. An empty set means that all were found.
+        """
         hits = set[str]()  # the members that have counted this read
         while True:
             yield from self.next_round()
@@ -432,7 +448,7 @@ class Transfer:
     def _search(
         self, parts: list[Part], use: Use, hits: set[str]
     ) -> Procedure[tuple[list[Part], set[Part]]]:
-        """Ask the members for each part, in its search order.
+        """Ask the members for each chunk file (part), the likeliest first, until it is found.
 
         Returns:
             The parts that were not found, and the parts about which some member gave no definite
@@ -461,7 +477,10 @@ class Transfer:
         return self.best_first(self.placement.members(part)) + order if self._failures else order
 
     def states(self, node: str, parts: list[Part], use: Use) -> Procedure[bytes | None]:
-        """Fetch the `PartState` of up to MAX_FOUND_PARTS parts; None if the member is silent."""
+        """Ask a node whether it has these chunk files, at most MAX_FOUND_PARTS of them.
+
+        Return one `PartState` byte for each file, or None if the node does not answer.
+        """
         ask = PartOp(node, FindParts(tuple(map(Part.pack, parts)), use))
         if not (yield from self._ask(ask)):
             return None

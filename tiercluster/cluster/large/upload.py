@@ -132,7 +132,7 @@ class _Content:
 
 @dataclass(slots=True)
 class _Outgoing:
-    """A part that is being sent.
+    """The progress of uploading one chunk file (part) of a large value to its nodes.
 
     Attributes:
         written: The bytes confirmed by each member that has reserved room for the part.
@@ -190,7 +190,11 @@ class Upload:
         self._is_far = False
 
     def expect(self, size_bytes: int) -> Procedure[None]:
-        """Take the lease, and check that the cluster's disks could hold this many bytes."""
+        """Begin the upload if necessary, and check that the disks could hold this many bytes.
+
+        An upload begins by storing its lease: an expiring entry that keeps nodes from deleting the
+        files of the unfinished value.
+        """
         return self._or_abandon(self._expect(size_bytes))
 
     def send(self, buffers: Sequence[Buffer], *, is_all: bool = False) -> Procedure[None]:
@@ -219,7 +223,10 @@ class Upload:
         return version
 
     def abandon(self) -> Procedure[None]:
-        """Give up the lease, so that the parts stay only if they have a manifest."""
+        """Delete the lease entry that protects the uploaded files from being cleaned up.
+
+        The nodes then keep the files only if the value was committed under its key.
+        """
         if self._disks is not None:
             with suppress(TierclusterError):  # the lease will expire anyway
                 yield DeleteOp((self._lease,))
@@ -285,7 +292,7 @@ class Upload:
         yield from self._spread(parts, MAX_CHANNELS)
 
     def _spread(self, parts: list[_Outgoing], max_copies: int) -> Procedure[None]:
-        """Send each part to the members that lack it, or with ``max_copies`` 1 to one of them."""
+        """Upload each chunk to the nodes that still need it; with ``max_copies`` 1, to just one."""
 
         def is_due(outgoing: _Outgoing) -> bool:
             is_enough = max_copies == 1 and bool(outgoing.copies)
@@ -301,7 +308,7 @@ class Upload:
             yield from self._round(going, max_copies)
 
     def _await_copies(self, parts: list[_Outgoing], sent_s: float) -> Procedure[None]:
-        """Wait while the holders copy the parts among themselves, and record the new copies.
+        """Wait while the nodes replicate the uploaded chunks, and record the new copies.
 
         The wait lasts at most ``sent_s``, the time that sending the copies ourselves would take.
         """
@@ -324,7 +331,7 @@ class Upload:
             yield from self._renew_if_due()
 
     def _choose_part_bytes(self, size_bytes: int, is_all: bool) -> int:
-        """Return a size for which the parts of the value are about equal."""
+        """Return a chunk size in bytes that splits the value into files of about equal size."""
         assert self._disks is not None
         count = len(pieces(0, size_bytes))
         most = self._disks.part_pieces
@@ -372,9 +379,10 @@ class Upload:
         return self._renew_if_due()
 
     def _step(self, node: str, outgoing: _Outgoing) -> Procedure[Job | None]:
-        """Advance the upload of a part to one member by one request.
+        """Send one node the next request in the upload of a chunk file (part).
 
-        When relaying, the first request only reserves room, and each later one carries bytes.
+        The request asks for a dedicated TCP connection (channel) if one can be used. Otherwise the
+        first request only reserves room, and each later one carries bytes.
 
         Returns:
             The job that sends the part over a channel, if the member has granted one.
@@ -454,7 +462,7 @@ class _Disks:
 
     @property
     def part_pieces(self) -> int:
-        """The most pieces in a part, a power of two."""
+        """The size limit of one chunk file in MiB: a power of two, lower if a disk is small."""
         smallest = min(filter(None, self._sizes), default=0) // bytes_of(MIN_DISK_PARTS)
         return min(1 << smallest.bit_length() - 1, PART_PIECES) if smallest else PART_PIECES
 

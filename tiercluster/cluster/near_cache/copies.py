@@ -43,7 +43,7 @@ class Read(NamedTuple):
 
     Attributes:
         expires: In monotonic seconds; never later than the entry's own expiry.
-        ticket: The result of `Copies.begin_read`, taken before the request was sent.
+        ticket: The number of this client's own writes before the request was sent.
     """
 
     node: str
@@ -58,7 +58,9 @@ class Read(NamedTuple):
 
 
 class NodeLease:
-    """The permission to serve the copies from one node, under one subscription.
+    """A node's time-limited permission to serve its values from the in-process cache.
+
+    It belongs to one subscription to the node's invalidations, and tracks the recent ones.
 
     Attributes:
         seq: The sequence number of the last message received from the node.
@@ -166,11 +168,17 @@ class Copies:
         return value
 
     def begin_read(self) -> int:
-        """Return a ticket by which `keep` detects our own writes during the coming read."""
+        """Return the count of this client's writes so far, to be taken before sending a read.
+
+        `keep` uses the count to reject an answer that a later write of ours may have outdated.
+        """
         return self._clock
 
     def keep(self, read: Read) -> bool:
-        """Keep a copy of the answer if that is safe; return whether it was kept."""
+        """Cache a value from a node, unless it may be outdated, has metadata or is too large.
+
+        Return whether the value was cached.
+        """
         # An answer may be outdated when it arrives, and no invalidation would follow it:
         # 1. The node answers our read with version 1, on the connection of the call.
         # 2. Version 2 is written. The invalidation comes first, on the connection of the feed,
@@ -244,7 +252,10 @@ class Copies:
             self._forgotten = self._wrote.popitem(last=False)[1]
 
     def wrote_all(self) -> None:
-        """Like `wrote`, for a write whose keys are unknown."""
+        """Drop all cached values after a write whose keys are unknown, such as a prefix delete.
+
+        Answers to reads that were sent before now will not be cached either.
+        """
         self._clock += 1
         self._forgotten = self._clock
         self._wrote.clear()

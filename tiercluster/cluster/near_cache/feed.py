@@ -58,7 +58,7 @@ _log = logging.getLogger("tiercluster")
 
 
 class _Subscription:
-    """The state of our lease requests to one node.
+    """The state of our periodic requests to one node for permission to cache its values.
 
     Attributes:
         has_granted: Whether the node has granted a lease on the current connection.

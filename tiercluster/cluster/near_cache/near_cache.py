@@ -117,7 +117,10 @@ class NearCache:
         return self._own.copies
 
     def disconnect(self) -> None:
-        """Drop the copies and let the thread end. The next read starts another."""
+        """Empty the cache, and let the thread that receives invalidations end.
+
+        The next read starts a new thread.
+        """
         self._restart()
 
     def close(self) -> None:
@@ -192,7 +195,10 @@ class NearCache:
             self._locked(lambda own: own.drop_outdated(operation))
 
     def keep_opened(self, read: GetOp, indices: set[int]) -> None:
-        """Keep these values of a read after all, now that they are out of their envelopes."""
+        """Cache the values at these indices of a read, which the caller has now validated.
+
+        They were skipped when the read ended, because they were still wrapped in their metadata.
+        """
         if isinstance(read, WatchOp):
             read.kept = [kept for kept in read.kept if kept.at in indices]
             self.end(read)

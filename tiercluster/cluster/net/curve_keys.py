@@ -188,7 +188,10 @@ def is_in_rotation(file: Path) -> bool:
 
 
 def write_for_rotation(file: Path, public: bytes, current: bytes) -> None:
-    """Write a public file for ``next/`` or ``old/`` that is valid beside the key ``current``."""
+    """Write the file of the next or the previous public key in a key rotation.
+
+    The file names the key ``current``, and is accepted only while that is the current key.
+    """
     replace_file(file, _rotation_text(public, current))
 
 

@@ -128,7 +128,10 @@ class Dialer:
             self._socket = None
 
     def _search(self) -> None:
-        """Try every currently known `Way` except the one in use."""
+        """Open a socket for each untried combination of the peer's IP addresses and keys.
+
+        Candidate sockets for combinations that no longer exist are closed.
+        """
         endpoints = [found for address in self._addresses for found in NAMES.endpoints(address)]
         ways = [Way(key, endpoint) for endpoint in endpoints for key in self._keys]
         for way in [way for way in self._candidates if way not in ways]:

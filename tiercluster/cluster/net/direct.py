@@ -45,7 +45,7 @@ ConnectDirect = Callable[[str, int], _socket.socket]
 
 
 class Offer(NamedTuple):
-    """A member's offer of a direct connection.
+    """The port and credentials at which a node accepts TCP connections that bypass ZeroMQ.
 
     Attributes:
         process: The id of the process that must answer at ``port``.
@@ -58,7 +58,10 @@ class Offer(NamedTuple):
 
 
 def offer_in(welcome: Welcome, body: bytes, *, has_keys: bool) -> Offer | None:
-    """Extract the offer from a member's `Welcome`. A client with keys ignores plain TCP offers."""
+    """Return the TCP port that a node's greeting offers for bypassing ZeroMQ, or None.
+
+    A client with encryption keys accepts only an offer with TLS.
+    """
     process = process_of(welcome.incarnation)
     if has_keys:
         ticket = Ticket.decode(body)
@@ -207,7 +210,10 @@ class Direct:
             self._silent_since = now
 
     def proceed(self, now: float, slack_s: float = 0.0) -> None:
-        """Send more queued bytes, and check for a silent member. ``slack_s``: see `RoundTrip`."""
+        """Send more queued bytes, and probe or give up a connection that has stayed silent.
+
+        ``slack_s`` lengthens the tolerated silence for a distant node.
+        """
         if self._unsent and self._flush():
             self._is_expecting = True
             self._is_in_doubt = False

@@ -341,7 +341,10 @@ class Link:
         self._update_path()
 
     def note_write(self, size_bytes: int, seconds: float) -> None:
-        """Update ``quick_bytes`` from the size and the duration of an answered large write."""
+        """Update the estimate of how many bytes this link can send within QUICK_S.
+
+        The arguments are the size and the duration of a large write that was just answered.
+        """
         if seconds < QUICK_S:
             self.quick_bytes = max(self.quick_bytes, size_bytes * QUICK_S / max(seconds, 0.001))
         else:
@@ -420,7 +423,9 @@ class Link:
     # --- the direct connection --------------------------------------------------------------------
 
     def open_direct(self, connect: ConnectDirect, client: bytes, now: float) -> bool:
-        """Start a direct connection if one is offered and due, and return whether it started.
+        """Start a faster TCP connection beside ZeroMQ's, and return whether it was started.
+
+        The node must have offered one, and the last attempt must be DIRECT_AGAIN_S ago.
 
         None is opened behind a proxy, whose latency dwarfs the time that would be saved.
         """

@@ -183,7 +183,7 @@ class Connections:
                 self.shut(fd)
 
     def displace(self, old: int, new: int) -> None:
-        """Close a connection, and give its place to one that is `without_room`."""
+        """Close the connection ``old``, so that ``new``, which was over the limit, is served."""
         self._places.hand_over(old, new)
         self.without_room = self._places.without_room()
         self.hung_up += 1

@@ -143,7 +143,7 @@ class Pulse:
 
     @property
     def quiet_at(self) -> float:
-        """Until when a long message may still be under way."""
+        """The monotonic time until which a large message in transit may explain a silence."""
         return self.loaded_at + LOADED_SILENT_S + self._round_trip.slack_s
 
     def is_loaded(self, now: float) -> bool:

@@ -98,7 +98,11 @@ def decode_request(frames: Sequence[bytes]) -> Request:
 
 
 def _history(retry: Any) -> tuple[bool, int, int, Slow | None]:
-    """Parse the array forms of a header's ``retry`` into retry, prior, began_ms and slow."""
+    """Parse the header field in which a request describes its earlier attempts.
+
+    Return whether it is a retry, the id of an earlier request for the same write, when the first
+    attempt began, and the extra fields for a slow link.
+    """
     if type(retry) is tuple and all(type(item) is int and not item >> 63 for item in retry):
         match retry:
             case prior, began_ms if prior:

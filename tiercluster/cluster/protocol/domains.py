@@ -23,14 +23,17 @@ TIGHT = 0.35  # a slot has little choice if it is barred from more than this sha
 
 
 class _Crowded(NamedTuple):
-    """The zones, and the hosts in other zones, that a slot's next choice must avoid."""
+    """The zones and hosts to avoid when choosing the next node for a hash slot's copies.
+
+    ``hosts`` lists only those outside ``zones``.
+    """
 
     zones: frozenset[int]
     hosts: frozenset[int]
 
 
 class Domains:
-    """The zones and hosts of the nodes of one ring."""
+    """Spreads the copies of each hash slot over the zones and hosts of the cluster's nodes."""
 
     def __init__(self, places: Places) -> None:
         self._index = {place[0]: index for index, place in enumerate(places)}
@@ -86,7 +89,11 @@ class Domains:
             left[crowded] -= 1
 
     def _best(self, order: list[int], rank: int, crowded: _Crowded, room: list[int]) -> int:
-        """Return the position of the first eligible node from ``rank`` on; 0 if there is none."""
+        """Return the first index in ``order``, from ``rank`` on, whose node may take the slot.
+
+        The node must have ``room`` left, and be outside the ``crowded`` zones and hosts. The result
+        is 0 if there is no such node.
+        """
         zones, hosts = crowded
         for at in range(rank, len(order)):
             node = order[at]
@@ -95,7 +102,10 @@ class Domains:
         return 0
 
     def _share_out(self, slots: int, nodes: list[int], crowded: _Crowded, room: list[int]) -> None:
-        """Divide room for ``slots`` slots among the nodes outside ``crowded``, by weight."""
+        """Set quotas in ``room``, so that the nodes can take ``slots`` more hash slots in all.
+
+        The quotas follow the nodes' weights. Nodes in ``crowded`` zones and hosts are left out.
+        """
         zones, hosts = crowded
         nodes = [n for n in nodes if self._zones[n] not in zones and self._hosts[n] not in hosts]
         total = fsum(self._weights[node] for node in nodes)
@@ -103,7 +113,10 @@ class Domains:
             room[node] = ceil(slots * self._weights[node] / total)
 
     def _crowded(self, taken: tuple[int, ...]) -> _Crowded:
-        """Return the domains to avoid next, given the hosts that a slot has chosen so far."""
+        """Return the zones and hosts to avoid for a hash slot's next copy.
+
+        ``taken`` lists the hosts of the nodes that were already chosen for the slot.
+        """
         zone_of = self._zone_of
         zones = _ahead([zone_of[host] for host in taken], self._zone_sizes, len(self._zone_sizes))
         elsewhere = [host for host in taken if zone_of[host] not in zones]
@@ -115,7 +128,7 @@ class Domains:
         return fsum(zones + [self._host_weights[host] for host in crowded.hosts])
 
     def needed(self, first: Sequence[str], copies: int) -> int:
-        """Return how many leading nodes of a preference list must hold a slot.
+        """Return how many of a hash slot's preferred nodes, ``first``, must store its keys.
 
         The holders must span ``copies`` zones and ``copies`` hosts, or as many as occur among the
         nodes in ``first``.
@@ -132,7 +145,10 @@ class Domains:
 
 
 def _ahead(turns: list[int], sizes: Mapping[int, int], domains: int) -> frozenset[int]:
-    """Return the domains that are out of nodes, or were chosen more often than one that is not.
+    """Return the zones or hosts (domains) to skip, so that copies are spread evenly.
+
+    A domain is skipped if all its nodes are used, or if it was chosen more often than a domain that
+    still has unused nodes.
 
     Args:
         turns: The domain of each node chosen so far.

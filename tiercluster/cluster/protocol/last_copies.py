@@ -42,14 +42,17 @@ _Count = Callable[[Member, str], int]
 
 
 def refuse_loss(command: Command, tier_map: TierMap, status_of: StatusOf) -> None:
-    """Raise `Refused` if the command would lose a costly value, and is not forced."""
+    """Raise `Refused` if an unforced drain or node removal would lose an important value.
+
+    That is the only copy of a value that took long to compute, or is often read.
+    """
     is_checked = isinstance(command, Drain | RemoveNode) and not command.force
     if is_checked and (loss := loss_by(command, tier_map, status_of)):
         raise Refused(f"{loss}; --force overrides this")
 
 
 def loss_by(command: Command, tier_map: TierMap, status_of: StatusOf) -> str:
-    """Describe the costly values that a drain or a removal would lose.
+    """Describe the slow-to-compute or often-read values that a drain or removal would lose.
 
     ``status_of`` is called for as few members as possible.
 
@@ -82,7 +85,10 @@ def loss_by(command: Command, tier_map: TierMap, status_of: StatusOf) -> str:
 
 
 def kept_by_stopped(members: Sequence[Member]) -> str:
-    """Say which of the members have stopped with last copies, and what to do; empty if none."""
+    """Return a warning about stopped nodes that have the only copies of important values.
+
+    It names the nodes and tells the operator what to do. It is empty if there are none.
+    """
     keeping = [member for member in members if member.keeps_last_copies]
     if not keeping:
         return ""
@@ -98,7 +104,10 @@ def costly_values(count: int) -> str:
 
 
 def _last_copies(leaving: Sequence[Member], count: _Count) -> str:
-    """Begin a warning that names the leaving members with last copies; empty if there are none."""
+    """Return the start of a warning that leaving nodes have the only copies of some values.
+
+    The result is empty if no leaving node reports such values.
+    """
     found = {m.id: number for m in leaving if (number := count(m, "last_copies"))}
     if not found:
         return ""

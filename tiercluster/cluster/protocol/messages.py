@@ -41,7 +41,7 @@ MAX_REQUEST_KEYS = 1000
 MAX_READ_BYTES = 16 * 2**20  # of values in the answer to a GET; the others are LEFT_OUT
 MAX_INSPECTED_BYTES = 1024  # enough for a manifest with all its tags
 MAX_FOUND_PARTS = 256  # in one FindParts or DropValues
-MAX_OFFERED_ROWS = 256  # in one message about the rows of ledgers
+MAX_OFFERED_ROWS = 256  # persistent entries in one message between nodes
 MAX_SCAN_PAGE = 1000
 MAX_TRANSACTION_COMMANDS = 1000
 MAX_TRANSACTION_BYTES = 16 * 2**20  # of its commands; of the values that it writes; of its answers
@@ -71,25 +71,28 @@ class OtherProtocol(WireError):
 
 
 class OpKind(IntEnum):
-    """The kind of a change to a key, in a Replicate."""
+    """The kind of change to a key that its owner sends to a replica."""
 
     PUT = 0
     DROP = 1
     TOUCH = 2
     ANSWER = 3  # changes nothing: the value is the answer to the transaction that it ends
     COPY = 4  # a PUT of an entry that the owner has had before; a full disk may decline it
-    RESENT = 5  # a PUT from an uncommitted suffix, which the replica may have already
+    RESENT = 5  # a PUT that not every node has confirmed; the replica may have it already
 
 
 _LAST_OP_KIND = max(OpKind)
 
 
 class Pressure:
-    """What a node cannot take now. A replica reports these bits with each confirmation."""
+    """Bit flags by which an overloaded node says which work must wait or be refused.
+
+    A replica reports them each time it acknowledges replicated writes.
+    """
 
     NO_ROOM = 1  # no backfill: its disk is out, and its memory is full
     BUSY = 2  # a backfill must wait for its disk
-    BEHIND = 4  # so must the answers to writes
+    BEHIND = 4  # the answers to writes must wait for its disk
     FULL = 8  # writes must be refused
     MARKS = 16  # prefix deletes must be refused
 
@@ -120,7 +123,7 @@ _CAS = int(Mode.CAS)  # avoids a slow enum lookup, like OK
 
 
 class PartState(IntEnum):
-    """What a node says about a part of a large value."""
+    """A node's answer about a chunk file (part) of a large value: present, absent, refused, etc."""
 
     ABSENT = 0
     ARRIVING = 1  # it is being written
@@ -133,19 +136,19 @@ class PartState(IntEnum):
     FAILED = 7  # an error of the disk
     NO_DISK = 8  # this node takes no parts now
     NO_ROOM = 9
-    NOT_WORTH_IT = 10  # see `Evicts`
+    NOT_WORTH_IT = 10  # it would evict values that took much longer to compute
     OVER_QUOTA = 11  # no room in this node's share of the namespace's limit
 
 
 class Via(IntEnum):
-    """How a part's bytes are transported; see `cluster/large/transfer.py`."""
+    """Whether a large value's bytes use their own TCP connection, or ordinary requests (RELAY)."""
 
     CHANNEL = 0
     RELAY = 1
 
 
 class RowState(IntEnum):
-    """A holder's answer when it is offered a row (a persistent entry) that it may lack."""
+    """A node's answer when another node offers it a copy of a persistent entry (row)."""
 
     HELD = 0
     WANTED = 1  # the holder has asked the owner for the row
@@ -155,7 +158,7 @@ class RowState(IntEnum):
 
 
 class Evicts(IntEnum):
-    """Whether live values are evicted to make room for a part, or for the copy of an entry."""
+    """Which stored values a full disk may evict for an incoming chunk file or replicated entry."""
 
     NEVER = 0
     CHEAP = 1  # only values that are worth much less, and are neither costly nor much read
@@ -255,12 +258,15 @@ def message(cls: type[_T]) -> type[_T]:
 
 @message
 class LedgerLag:
-    """The replicated changes that a node has applied, but may not have on disk (its ledger).
+    """Describes replicated changes that a node has applied, but may not have made durable yet.
+
+    The ledger is the node's on-disk database of persistent entries.
 
     Attributes:
-        seq: The last message with such a change.
-        due: The commit that makes this message durable, and all before it.
-        is_awaited: Answers must wait for ``due``, as this ledger stands in for the owner's.
+        seq: The number of the last replication message with such a change.
+        due: The number of the ledger commit that makes this message durable, and all before it.
+        is_awaited: Writes are acknowledged only after ``due``, because this node's disk substitutes
+            for that of the keys' owner.
     """
 
     seq: Unsigned
@@ -270,7 +276,10 @@ class LedgerLag:
 
 @message
 class Departure:
-    """A node that has left the holders of a slot.
+    """The record that a node has stopped storing a hash slot, kept so that it can catch up later.
+
+    The node's ledger is its on-disk database of persistent entries. The log is the list of the
+    slot's keys that have changed since.
 
     Attributes:
         left_in: The version of the first map in which the node is not a holder.
@@ -287,7 +296,11 @@ class Departure:
 
 @message
 class SlotHistory:
-    """An owner's log of the changed keys in a slot; `SlotLog` explains the fields."""
+    """The wire form of the list of keys that have changed in a hash slot since nodes left it.
+
+    A returning node learns from it which of its stored entries are still current. `SlotLog`
+    explains the fields.
+    """
 
     slot: Unsigned
     since: Unsigned
@@ -418,7 +431,7 @@ class Peeked(Result):
     Attributes:
         versions: 0 for an absent key.
         ttls: The remaining seconds; None for an entry that never expires.
-        heads: Each entry's envelope metadata (`head_of`); empty unless heads were requested.
+        heads: Each entry's leading metadata, such as its tags (`head_of`); empty unless requested.
         sizes: Each entry's size, or 0 if the node has read only its head; empty like ``heads``.
     """
 
@@ -459,7 +472,7 @@ class Page(Result):
 
 @message
 class ReplicaPage(Result):
-    """One page of a replica's keys, in answer to `ReplicaKeys`.
+    """One page of the keys that a replica has in some hash slots; answers `ReplicaKeys`.
 
     Attributes:
         lacking: The requested slots in which the replica lacks entries.
@@ -494,7 +507,7 @@ class Offer(Result):
 
 @message
 class Count(Result):
-    """The answer to one step of a `DeletePrefix` or `Reclaim`, with the next step's cursor."""
+    """The answer to one step of deleting a prefix or freeing disk space, with the next cursor."""
 
     count: int
     cursor: int
@@ -502,7 +515,10 @@ class Count(Result):
 
 @message
 class PartStates(Result):
-    """A `PartState` for each part. ``takes_parts``: the node would accept new ones."""
+    """A node's answer to which chunk files of large values it has: a `PartState` byte for each.
+
+    ``takes_parts`` says whether the node would accept new files.
+    """
 
     states: bytes
     takes_parts: bool = False
@@ -510,14 +526,19 @@ class PartStates(Result):
 
 @message
 class RowStates(Result):
-    """A `RowState` for each key of an `OfferRows`, or for each slot of a `HadCustody`."""
+    """A node's answer to whether it has certain persistent entries, as `RowState` bytes.
+
+    There is one byte for each key of an `OfferRows`, or for each hash slot of a `HadCustody`.
+    """
 
     states: bytes
 
 
 @message
 class PartMoved(Result):
-    """The answer to a `MovePart`. The pieces of a relayed read are in the body.
+    """The answer to a request to read or write a chunk file (part) of a large value.
+
+    The bytes of a read are in the body, unless they use a dedicated TCP connection (channel).
 
     Attributes:
         state: A `PartState`.
@@ -525,7 +546,7 @@ class PartMoved(Result):
         ticket: A packed `ChannelTicket`; empty if the node offers no channel.
         evicted: The number of live values just evicted to make room for the part; 0 if the request
             has also brought a piece.
-        rest_ms: As in `Confirmed`.
+        rest_ms: How long the sender should pause before its next background copies.
     """
 
     state: Unsigned
@@ -571,7 +592,7 @@ class MapUpdate(Result):
 
 @message
 class Decided(Result):
-    """The outcome of a Propose: an OutcomeCode, the reason, the version."""
+    """The outcome of a proposed change to the tier map: an `OutcomeCode`, why, and the version."""
 
     code: str
     reason: str
@@ -594,11 +615,12 @@ class EventList(Result):
 
 @message
 class Pong(Result):
-    """The answer to a heartbeat (`Ping`), which may grant a serving lease.
+    """The answer to a heartbeat, which may permit its sender to serve keys for a short time.
 
     Attributes:
         lease_ms: How long the ping's sender may serve, from when it sent the ping; 0 for no lease.
-        awaits: As in `Ping`.
+        awaits: The answering node grants no leases, or cannot yet confirm that earlier owners of
+            keys have stopped serving.
         founded: As in `TierMap`.
     """
 
@@ -634,8 +656,8 @@ class Confirmed(Result):
     pressure: Unsigned = 0
     is_of_query: bool = False
     rest_ms: Unsigned = 0
-    lag: LedgerLag | None = None  # of the replica
-    durable: Unsigned = 0  # the last commit of its ledger
+    lag: LedgerLag | None = None  # the changes that the replica may not have on disk yet
+    durable: Unsigned = 0  # the last commit of its database of persistent entries
 
 
 @message
@@ -765,7 +787,7 @@ class Touch(Fields):
 
     Attributes:
         ttls: If given, a TTL for each key, which replaces ``ttl``.
-        is_at: As in `Store`.
+        is_at: The TTLs are absolute Unix times, by the wall clock of the keys' owner.
     """
 
     keys: Keys
@@ -806,8 +828,9 @@ class Peek(Fields):
     """A request for the metadata of some keys, without their values.
 
     Attributes:
-        is_at: Return the TTLs as Unix times, as in `Store`.
-        with_heads: Also return each entry's envelope metadata (`head_of`).
+        is_at: Return the expiry times as Unix times instead of remaining seconds.
+        with_heads: Also return each entry's tags and, for a large value, the description of its
+            files.
     """
 
     keys: Keys
@@ -849,11 +872,11 @@ class Retire(Fields):
 
 @message
 class FindParts(Fields):
-    """Asks a node which of these parts of large values it has.
+    """Asks a node which of these chunk files (parts) of large values it has.
 
     Attributes:
         parts: The parts, each encoded by `Part.pack`.
-        use: A `Use`.
+        use: A `Use`: whether to keep the files for a moment, and to count a hit.
         hits: Sent only by another holder: how often it has seen each part's value read, so that all
             holders rank the value alike for eviction.
     """
@@ -891,7 +914,7 @@ class MovePart(Fields):
 
 @message
 class DropValues(Fields):
-    """Tells a node that the sender has evicted its parts of the large values with these ids.
+    """Tells a node that the sender has evicted its chunk files (parts) of these large values.
 
     Attributes:
         is_final: The receiver must drop its parts, too. Otherwise it decides by the next two
@@ -964,7 +987,10 @@ class WatchGet(Fields):
 
 @message
 class NearLease(Fields):
-    """A request to renew a near cache's lease. ``subscription`` 0 starts a new subscription."""
+    """Asks a node for renewed permission to serve its values from an in-process cache.
+
+    ``subscription`` numbers the client's subscription to invalidations; 0 starts a new one.
+    """
 
     subscription: Unsigned
 
@@ -1068,14 +1094,15 @@ class Ping(Fields):
         sent_ms: The time on the sender's clock, which the `Pong` echoes.
         map_version: The version of the map that the sender's shard has applied.
         fully_synced: The sender has all entries that this map assigns to it.
-        awaits: The sender grants no leases, or cannot yet confirm the lease handoff for this map.
+        awaits: The sender grants no leases, or cannot yet confirm that earlier owners of keys have
+            stopped serving.
         hands_over: The sender was asked to stop, and waits until the others are fully synced.
-        lacking: How many of the sender's slots are incomplete.
+        lacking: In how many of its hash slots the sender may lack entries.
         asks: The sender wants a ping in return.
         sole_parts: How many of the sender's parts of large values may be on no member that stays.
-        commit: The last commit of the sender's ledger.
-        has_suspended: The sender has persistent entries that it can restore only with the change
-            logs.
+        commit: The last commit of the sender's database of persistent entries.
+        has_suspended: The sender has persistent entries that it may use again only after learning
+            which keys have changed in its absence.
         progress: A counter that rises while the sender's copying makes progress.
         keeps_last_copies: The sender is stopping with last copies for which others have no room.
     """
@@ -1142,14 +1169,14 @@ class ClusterInfo(Fields, Result):
 
 @message
 class LocksQuery(Fields):
-    """Ask a member for its Locks, which must include this slot."""
+    """Asks a node for its records of client locks, which must cover at least this hash slot."""
 
     slot: Unsigned
 
 
 @message
 class Locks(Fields, Result):
-    """A node's records of the locks in ``slots``; see `node/peers/locks.py`.
+    """A node's records of the client locks in some hash slots, for the slots' next owners.
 
     This answers a `LocksQuery`. A node that has lost slots, or stops, also sends it to all members.
 
@@ -1224,8 +1251,8 @@ class Replicate(Fields):
     kept: Int64s = ()
     kept_ttls: Ttls = ()
     kept_spans: Int64s = ()
-    lag: LedgerLag | None = None  # of the owner
-    durable: Unsigned = 0  # the last commit of its ledger
+    lag: LedgerLag | None = None  # the changes that the owner may not have on disk yet
+    durable: Unsigned = 0  # the last commit of its database of persistent entries
     logs: SlotHistories = ()  # they are applied before the ops
 
     def check(self, body_bytes: int) -> None:
@@ -1249,10 +1276,10 @@ class Replicate(Fields):
 
 @message
 class StartBackfill(Fields):
-    """Asks the receiver to send all entries of these slots in its replication stream to ``node``.
+    """Asks the receiver to copy all entries of these hash slots to ``node`` (a backfill).
 
     Attributes:
-        ticket: Comes back with each slot that is complete.
+        ticket: Identifies this request, and is sent back with each slot that is completely copied.
         has_more: Asks for the reverse: the receiver should start a backfill of its own, because
             ``node`` can again read entries that earlier backfills have skipped.
     """
@@ -1267,9 +1294,9 @@ class StartBackfill(Fields):
 
 @message
 class HasFetched(Fields):
-    """Asks a holder to acknowledge that it needs no more entries of these slots from the sender.
+    """Asks a node to confirm that it has copied all it needs of these hash slots from the sender.
 
-    The sender is a guest: a member that has returned after these slots had moved away.
+    The sender has returned with persistent values of slots that have moved to other nodes.
     """
 
     slots: Int32s
@@ -1277,11 +1304,11 @@ class HasFetched(Fields):
 
 @message
 class HadCustody(Fields):
-    """Asks whether the receiver has had custody of these slots through this map version.
+    """Asks whether a node can account for these hash slots' persistent values up to ``version``.
 
-    A node has custody of a slot while it has all the slot's persistent values, or knows which it
-    has lost. For each slot the answer is HELD, LACKING, or WANTED while its rows may yet be
-    restored.
+    ``version`` is that of a tier map. A node can account for a slot (has custody of it) while it
+    has all the slot's persistent values, or knows which it has lost. For each slot the answer is
+    HELD (yes), LACKING (no), or WANTED while the values may yet be restored.
     """
 
     slots: Int32s
@@ -1298,8 +1325,8 @@ class NoteReads(Fields):
     """Tells a replica that clients have read these keys at their owner ``node``.
 
     Attributes:
-        worths: Each key's eviction priority in the owner's ledger (`node/store/tables/worths.py`).
-            For a key without a ledger row, it holds only the hits.
+        worths: Each key's eviction priority at the owner (`node/store/tables/worths.py`). For a key
+            that is not persistent, it holds only the number of hits.
     """
 
     node: str
@@ -1312,9 +1339,10 @@ class NoteReads(Fields):
 
 @message
 class RowsEvicted(Fields):
-    """Tells a holder that the sender has evicted its own copies of these keys.
+    """Tells another node with these persistent keys that the sender has evicted its copies.
 
-    The other fields are as in `DropValues`.
+    ``limit_bytes`` is the size limit of the sender's disk, and ``is_short`` says that this disk is
+    short of space. The receiver decides by them whether to drop its own copies.
     """
 
     keys: OfferedKeys
@@ -1324,7 +1352,7 @@ class RowsEvicted(Fields):
 
 @message
 class OfferRows(Fields):
-    """Offers persistent entries from the sender's ledger to another holder that may lack them.
+    """Offers copies of persistent entries to another node that should have them, but may not.
 
     Attributes:
         worths: Each key's eviction priority.
@@ -1377,7 +1405,7 @@ class ReplicaKeys(Fields):
         slot: The slot in which the page begins.
         word: The position in that slot at which the page begins.
         most: The most keys in the page; 0 for the default.
-        to_delete: As in `Scan`.
+        to_delete: The keys are listed in order to delete them, as in `Scan`.
     """
 
     prefix: bytes
@@ -1401,7 +1429,7 @@ class ReplicaVersions(Fields):
 
 
 class Role(IntEnum):
-    """The key that a request requires. Each role includes the permissions of earlier ones."""
+    """The kind of credential that a request requires. Each role includes the earlier ones."""
 
     CLIENT = auto()
     ADMIN = auto()

@@ -22,8 +22,9 @@ class RoundTrip:
     """An estimate of the round-trip time to one member, in seconds; 0 while unknown.
 
     Attributes:
-        smoothed_s: The RFC's SRTT.
-        slack_s: What a wait needs beyond its length on a LAN. It is 0 up to about 15 ms.
+        smoothed_s: The moving average of the round trips: SRTT in RFC 6298.
+        slack_s: The time to add to timeouts that were chosen for a LAN. It is 0 for round trips of
+            up to about 15 ms.
     """
 
     __slots__ = ("_is_measured", "_variation_s", "slack_s", "smoothed_s")
@@ -54,7 +55,7 @@ class RoundTrip:
 
     @property
     def _timeout_s(self) -> float:
-        """The RFC's RTO, without its lower bound."""
+        """The average round trip plus a margin for its variation: RFC 6298's RTO, with no floor."""
         return self.smoothed_s + max(GRANULARITY_S, K * self._variation_s)
 
     def _update(self, smoothed_s: float, variation_s: float) -> None:

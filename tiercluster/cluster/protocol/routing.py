@@ -107,7 +107,7 @@ class Ring:
         return _owners(self.nodes, frozenset(serving))
 
     def best(self, among: Iterable[str], count: int, unplaced: Iterable[str] = ()) -> Choices:
-        """Return the first ``count`` nodes of each slot's preference list that are in ``among``.
+        """Return, for each hash slot, its ``count`` most preferred nodes that are in ``among``.
 
         If these nodes share a failure domain, the result is extended by up to EXTRA_HOLDERS nodes,
         provided that this reaches another domain. ``unplaced`` nodes, whose disks are out of
@@ -126,7 +126,7 @@ def ring_of(tier_map: TierMap) -> Ring:
 
 @lru_cache(CACHED_RINGS)
 def _choices(nodes: Places) -> Choices:
-    """Compute every slot's preference list.
+    """Compute, for every hash slot, the order in which the nodes are preferred to store it.
 
     The nodes are ranked by score. The first ranks are then adjusted to bound each node's load and
     to alternate failure domains.
@@ -150,7 +150,7 @@ def _choices(nodes: Places) -> Choices:
 
 @lru_cache(CACHED_RINGS)
 def _domains(nodes: Places) -> Domains | None:
-    """Return the ring's failure domains; None if they make no difference to placement."""
+    """Return the nodes' zones and hosts; None if they make no difference to key placement."""
     return Domains(nodes) if any(host for _, _, _, host in nodes) else None
 
 
@@ -167,7 +167,10 @@ def _columns(nodes: Places) -> Iterable[Sequence[float]]:
 
 @lru_cache(MAX_MEMBERS)
 def _drawn(node: str, slots: int) -> Sequence[float]:
-    """Return the node's hash for each slot. With 52 bits, `Ring`'s u is exact and never 0 or 1."""
+    """Return the node's pseudo-random number for each hash slot, for rendezvous hashing.
+
+    Each has 52 bits, so that it converts exactly to a float strictly between 0 and 1.
+    """
     prefix = f"{node}/".encode()  # node ids contain no slash, so each (node, slot) is unique
     return array(
         "d", [xxh3_64_intdigest(prefix + s.to_bytes(2, "big")) >> 12 for s in range(slots)]
@@ -177,17 +180,17 @@ def _drawn(node: str, slots: int) -> Sequence[float]:
 def _least_choice_first(
     ranked: list[list[int]], rank: int, weights: list[float]
 ) -> list[list[int]]:
-    """Move the slots whose earlier choices have much of the weight to the front.
+    """Sort the hash slots' node lists so that those with the fewest options choose first.
 
-    The slots of a large node have to go to the small ones, and use up their room. So the other
-    slots go to the large node, as in `Domains`.
+    A slot has few options if its first ``rank`` nodes have much of the cluster's weight. Its next
+    copy must go to a small node, so it needs that node's quota before other slots use it.
     """
     tight = TIGHT * fsum(weights)
     return sorted(ranked, key=lambda order: -max(tight, fsum([weights[n] for n in order[:rank]])))
 
 
 def _choose(ranked: list[list[int]], rank: int, room: list[int]) -> None:
-    """Bound the load at one rank, by moving each slot's best node with room up to ``rank``.
+    """Fill position ``rank`` of each hash slot's node list with its best node below quota.
 
     ``room`` counts the slots that each node may still take. If no node has room, which needs very
     unequal weights, the slot's list is unchanged.
@@ -201,7 +204,10 @@ def _choose(ranked: list[list[int]], rank: int, room: list[int]) -> None:
 
 @lru_cache(CACHED)
 def _best(nodes: Places, among: frozenset[str], count: int) -> Choices:
-    """`Ring.best`, cached across equal rings."""
+    """Return each hash slot's ``count`` most preferred nodes in ``among``; memoized.
+
+    A slot gets up to EXTRA_HOLDERS more nodes if that reaches another zone or host.
+    """
     domains = _domains(nodes) if count > 1 else None
     most = count + EXTRA_HOLDERS if domains else count
     found = [tuple(islice(filter(among.__contains__, best), most)) for best in _choices(nodes)]
@@ -217,9 +223,10 @@ def _best(nodes: Places, among: frozenset[str], count: int) -> Choices:
 def _with_stand_ins(
     nodes: Places, among: frozenset[str], count: int, unplaced: frozenset[str]
 ) -> Choices:
-    """Extend the lists of `_best` that include a node whose disk is out of service (unplaced).
+    """Return each hash slot's nodes, adding substitutes for those whose disk is out of service.
 
-    Such a list continues until it has enough placed nodes, or to its end if there are too few.
+    Those ``unplaced`` nodes stay listed. A list with one continues in order of preference until it
+    has ``count`` other nodes, or to its end if there are too few.
     """
     # No node in between is left out, because it may become the owner: see `Domains.needed`.
 
@@ -256,7 +263,7 @@ def backfilling_nodes(tier_map: TierMap) -> frozenset[str]:
 
 
 def is_newcomer(tier_map: TierMap, member: Member) -> bool:
-    """Whether a member is backfilling and not in the ring yet, so that it awaits a rebalance."""
+    """Return whether a node is new: still copying entries, and not yet in the hash ring."""
     return member.is_backfilling and all(node != member.id for node, *_ in tier_map.ring)
 
 
@@ -292,7 +299,7 @@ def holders(tier_map: TierMap) -> Choices:
 
 
 def holders_and_guests(tier_map: TierMap) -> Choices:
-    """Return the nodes that get each slot's writes: its `holders`, and then its guests.
+    """Return the nodes that get each hash slot's writes: its owner, its replicas, and guests.
 
     A guest is a returned member that has persistent values of a slot that has moved away.
     """
@@ -319,7 +326,7 @@ def _holders(
     catching_up: OutOfSync,
     copies: int,
 ) -> Choices:
-    """Compute `holders` while slots are moving or replicas lag.
+    """Compute each hash slot's owner and replicas while slots are moving or replicas lag.
 
     The arguments are the fields of the map that matter, so that maps which agree in them share a
     cached table.
@@ -361,10 +368,10 @@ def _holders(
 
 @lru_cache(CACHED_RINGS)
 def _in_line(ring: Ring, among: frozenset[str], passing: frozenset[str]) -> Choices:
-    """Return each slot's possible next owners.
+    """Return, for each hash slot, the nodes that could become its owner next.
 
     These are the nodes of ``among`` in order of preference, up to and including the first that is
-    not ``passing`` (backfilling, leaving or unplaced).
+    not in ``passing``: the nodes that are still copying entries, are leaving, or have no disk.
     """
     # Each needs the entries in advance, because no source may remain later. With one copy:
     # 1. A and B backfill, both ahead of the owner C. Only A, the first, gets the slot's entries.
@@ -384,9 +391,10 @@ def _in_line(ring: Ring, among: frozenset[str], passing: frozenset[str]) -> Choi
 def _with_temporary_replicas(
     reached: Iterable[str], behind: set[str], copies: int
 ) -> Iterator[str]:
-    """Yield holders from ``reached``, in order, until ``copies`` of them have missed no writes.
+    """Yield nodes of ``reached`` to store a hash slot, until ``copies`` of them are up to date.
 
-    ``behind`` names the nodes that are out of sync, catching up or unplaced.
+    The nodes in ``behind`` have missed writes or have no disk. They do not count, and are yielded
+    only if they are among the first CATCHING_UP.
     """
     # Each node that is behind takes copies, not only the first:
     # 1. B and C are catching up with the owner A, and D is the temporary replica.
@@ -455,7 +463,7 @@ class Router:
 
     @property
     def members(self) -> tuple[Member, ...]:
-        """The members that a client may contact: those that are not LEFT.
+        """The nodes that a client may contact: all that no operator has removed (LEFT).
 
         If all are LEFT, all are returned, because an operator must reach one in order to restore
         it.
@@ -526,7 +534,7 @@ def _placement(member: Member) -> dict[Tier, TierRef | None]:
 
 
 def _skipped(tier_map: TierMap, preference: tuple[str, ...], member: Member) -> dict[str, str]:
-    """Explain each node ahead of the owner ``member``, and each unused tier of the owner."""
+    """Return why each node preferred to ``member``, and each unused tier of it, is passed over."""
     nodes = preference[: preference.index(member.id)]
     skipped = {node: _why_not_owner(tier_map, node) for node in nodes}
     open_tiers = _open_tiers(member)

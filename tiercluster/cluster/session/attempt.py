@@ -178,7 +178,10 @@ class Attempt:
     # --- what was sent before the attempt began ---------------------------------------------------
 
     def resume(self, subset: KeyIndices, member: Member | None, sent: Sent, now: float) -> Subcall:
-        """Adopt a request that the fast path has sent to ``member``, and await its reply."""
+        """Take over a request that was sent before this retry state machine was created.
+
+        Return the `Subcall` that now waits for the reply of ``member``.
+        """
         subcall = Subcall(subset)
         subcall.set_horizon(self.deadline)
         self.subcalls.append(subcall)
@@ -205,7 +208,10 @@ class Attempt:
     # --- what to send -----------------------------------------------------------------------------
 
     def step(self, now: float, router: Router | None, reach: Reach) -> list[Subcall]:
-        """Return the subcalls to send now. Those with ``rid`` 0 need a new request id."""
+        """Advance the call, and return the groups of keys whose requests must be sent now.
+
+        A group with ``rid`` 0 needs a new request id. The others repeat their earlier request.
+        """
         if self.is_done:
             return []
         if now >= self.deadline:
@@ -226,7 +232,7 @@ class Attempt:
         return [subcall for subcall in allowed if self._is_due(subcall, now, router, reach)]
 
     def deadline_for(self, subcall: Subcall, kept_s: float) -> float:
-        """Return the deadline for the subcall's next new request.
+        """Return the deadline to put into the next new request for this group of keys.
 
         If no earlier request may have been applied, this also fixes how long the nodes must
         recognize retries: until ``kept_s`` after the call's deadline.
@@ -288,12 +294,12 @@ class Attempt:
             self._fail_as_unknown("two nodes went down during the request")
 
     def _replan(self, subcall: Subcall, why: str, not_before: float) -> None:
-        """Plan this subcall again, as a new request."""
+        """Abandon the request for this group of keys, and route them anew from ``not_before``."""
         subcall.reset(why, not_before)
         self._unplanned = True
 
     def _plan(self, router: Router) -> None:
-        """Split the waiting subcalls by owner, each small enough for one message."""
+        """Split the unsent keys by their owning node, into groups that each fit one message."""
         self._unplanned = False
         operation = self.operation
         if operation.node is not None:
@@ -305,7 +311,10 @@ class Attempt:
                 self.subcalls += map(subcall.narrowed, split(operation, tuple(indices)))
 
     def _within_window(self, router: Router) -> list[Subcall]:
-        """Return the subcalls in flight, and waiting ones up to MAX_ASKED in all for each node."""
+        """Return the groups of keys that may be in flight, at most MAX_ASKED for each node.
+
+        Those already sent come first, and unsent groups fill the remaining places.
+        """
         allowed = [subcall for subcall in self.subcalls if subcall.node is not None]
         asked = Counter[str | None](subcall.node for subcall in allowed)
         for subcall in self.subcalls:
@@ -372,7 +381,10 @@ class Attempt:
     # --- what came back ---------------------------------------------------------------------------
 
     def note_reply(self, subcall: Subcall, reply: Reply, now: float) -> None:
-        """Handle a subcall's reply. For STALE_MAP the shell has already applied the new map."""
+        """Handle the reply for one group of keys: store its results, plan a retry, or fail.
+
+        If the reply brings a newer tier map (STALE_MAP), the caller has already applied that.
+        """
         if subcall not in self.subcalls:
             return
         status = reply.status
@@ -526,9 +538,9 @@ class Pace(NamedTuple):
     """The observed progress and latency of a call's links, by which its deadline is extended.
 
     Attributes:
-        progress_at: When a long message or a slow handshake last went on.
-        quiet_at: Until when an answer may be behind a long message.
-        slack_s: See `RoundTrip`.
+        progress_at: When a large message or a slow handshake last made progress.
+        quiet_at: Until when an answer may be queued behind a large message.
+        slack_s: The time to add to timeouts because of a long round trip.
     """
 
     progress_at: float = -math.inf
@@ -540,9 +552,9 @@ class Sent(NamedTuple):
     """The record of a request that was sent.
 
     Attributes:
-        link_epoch: The epoch of the connection that carried the request.
+        link_epoch: A number that identifies the connection that carried the request.
         stamp: The request's deadline, in ms on the node's clock.
-        kept_ms: See `Slow`.
+        kept_ms: How long after that deadline the node must still recognize a retry.
         large_bytes: The size of a large body, even if the node had that body already; else 0.
     """
 
@@ -555,7 +567,10 @@ class Sent(NamedTuple):
 
 
 class Subcall:
-    """A subset of the keys, and the state of its request. Only its own methods change it."""
+    """The keys of a call that go to one node in one request, and their retry state.
+
+    Only its own methods change it.
+    """
 
     __slots__ = (
         "_cold",

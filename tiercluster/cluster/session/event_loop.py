@@ -66,7 +66,7 @@ class _Call:
 
 
 class LoopSession:
-    """A session within one running event loop."""
+    """The connections to the cluster and the pending calls of one asyncio event loop."""
 
     def __init__(self, seeds: Iterable[str], keys: CurveKeys | None, router: Router | None) -> None:
         self.loop = asyncio.get_running_loop()
@@ -155,7 +155,7 @@ class LoopSession:
     # --- the pump -------------------------------------------------------------------------------
 
     def _pump_all_soon(self) -> None:
-        """Schedule a pump that also checks the ZeroMQ sockets, not only direct connections."""
+        """Schedule a pass of sending and receiving on all sockets, including ZeroMQ's."""
         self._is_all_due = True
         self._pump_soon()
 
@@ -180,7 +180,10 @@ class LoopSession:
         self._set_timer()
 
     def _set_timer(self) -> None:
-        """Schedule the next pump. An earlier timer is kept: resetting it per call costs more."""
+        """Set a timer for when the waiting calls next need a retry or a timeout check.
+
+        A timer that fires earlier is kept, because resetting it for each call would cost more.
+        """
         if not self._waiting:
             return
         at = self.loop.time() + max(self.session.wake_at() - monotonic(), 0.001)
@@ -195,7 +198,7 @@ class LoopSession:
         self._pump_all_soon()
 
     def _begin_all(self, now: float) -> None:
-        """Begin the calls of this turn; reads of single keys are merged."""
+        """Start the calls queued in this iteration of the event loop, merging single-key reads."""
         fresh, self._fresh = self._fresh, []
         router = self.session.feed.router
         calls = [call for call in fresh if not call.done.done()]
@@ -239,7 +242,7 @@ class LoopSession:
     def _finish_reads(
         self, calls: list[_Call], operation: MergedRead, error: TierclusterError | None
     ) -> None:
-        """Retry unanswered reads individually, if time allows."""
+        """Complete the calls of a merged read; retry unanswered ones singly, if time allows."""
         now = monotonic()
         for call, is_answered in zip(calls, operation.answered, strict=True):
             call.operation.waived_s = operation.waived_s
@@ -256,7 +259,7 @@ class LoopSession:
 
 
 class SharedLoopSession:
-    """Makes the calls of a loop that has no session of its own."""
+    """Passes calls to a shared background thread, for an event loop without its own connections."""
 
     def __init__(self, shared: SharedSession) -> None:
         self._shared = shared
@@ -312,7 +315,10 @@ class Loops:
 
     @property
     def router(self) -> Router | None:
-        """The newest map of any loop, with which new sessions begin: the seeds may be gone."""
+        """The newest routing table that any event loop has.
+
+        New connections start from it, because the addresses that the user gave may be gone.
+        """
         known = [session.feed.router for session in self.sessions()]
         routers = filter(None, known)
         return max(routers, key=lambda router: router.version, default=self._overflow.router)
@@ -369,7 +375,7 @@ class Loops:
 
     @property
     def retired(self) -> Counts:
-        """The counts of all closed sessions."""
+        """The summed call statistics of all sessions that have been closed."""
         return self._retired + self._overflow.retired
 
     def leave_loop(self) -> None:
@@ -416,7 +422,7 @@ def _running_loop() -> asyncio.AbstractEventLoop | None:
 
 
 class PendingCall(Protocol):
-    """A waiting call, as far as `groups` needs to know it."""
+    """Any waiting call that has an ``operation``, by which reads are grouped for merging."""
 
     operation: Operation
 

@@ -82,7 +82,7 @@ _decoded = lru_cache(1)(decode_map)  # every member's welcome brings the same ma
 
 
 class DifferentClusters(Unavailable):
-    """The seeds are not all of one cluster."""
+    """The node addresses that the user has given belong to more than one cluster."""
 
 
 class Members:
@@ -224,7 +224,7 @@ class Members:
                 self._greet(link, now)
 
     def pop_own(self, rid: int, now: float, waited_since: float = -math.inf) -> bool:
-        """Settle a pending greeting or subscription, and return whether ``rid`` was one.
+        """Mark our own HELLO or map request ``rid`` as answered; False if it is no such request.
 
         The reply also measures the round trip, unless the request was sent before ``waited_since``,
         or a long message has been under way since.
@@ -281,8 +281,8 @@ class Members:
     def _may_switch(self, link: Link, tier_map: TierMap) -> bool:
         """Return whether to adopt an unrelated map, which requires that all our nodes are gone.
 
-        A different cluster must also answer at a seed. Any other address comes from our old map,
-        and may have been reassigned.
+        A different cluster must also answer at an address that the user has given. Any other
+        address comes from our old map, and may have been reassigned.
         """
         ours = self.feed.cluster
         if any(other.cluster == ours for other in self if other.address not in self._strangers):
@@ -297,7 +297,10 @@ class Members:
             link.reconnect_later(link.greeted_at)
 
     def limit_seed_wait(self, now: float, deadline: float) -> None:
-        """Limit the wait for silent seeds to half the time of a call that needs the first map."""
+        """Let a call spend at most half its time waiting for all initial addresses to answer.
+
+        After that, the first tier map is chosen from the answers that have come.
+        """
         earlier = self._needed_by if self._needed_by > now else math.inf
         self._needed_by = min(earlier, (now + deadline) / 2)
 
@@ -306,7 +309,7 @@ class Members:
         self._offers[link] = tier_map
 
     def _choose_cluster(self, now: float) -> None:
-        """Adopt the first map once every seed has answered or failed, or the wait is over.
+        """Adopt a first tier map once all initial addresses (seeds) have answered or timed out.
 
         If the seeds belong to different clusters, no map is adopted: clients that chose differently
         would miss each other's writes.
@@ -338,7 +341,7 @@ class Members:
 
     @property
     def due(self) -> float:
-        """When `keep_subscription` has to be called, even if nothing arrives."""
+        """When the map subscription must be renewed, or the wait for the first map ends."""
         return min(self.renew_at, self._choose_by)
 
     def note_behind(self, link: Link, now: float) -> None:
@@ -368,7 +371,10 @@ class Members:
         return request.rid if link.send(encode_request(request)) else 0
 
     def _send_own(self, link: Link, kind: Kind, fields: Fields) -> int:
-        """Like `send`, for a request whose reply is for `apply_map`."""
+        """Send a HELLO or a map request, and remember that its reply belongs to no user's call.
+
+        Return the request's id, or 0 if it was not sent.
+        """
         if rid := self.send(link, kind, fields):
             self._own[rid] = link
         return rid
@@ -393,7 +399,7 @@ class Members:
             self._send_own(link, Kind.SUBSCRIBE, Subscribe(self.feed.version))
 
     def note_quorum(self, link: Link, reply: Reply, now: float) -> None:
-        """Record whether a member's map update reports a lost quorum, and if so ask the others."""
+        """Record whether a node reports a lost quorum, and if so ask another node for the map."""
         if not isinstance(reply.fields, MapUpdate):
             return
         self._without_quorum = link if reply.fields.has_lost_quorum else None
@@ -473,7 +479,9 @@ class Members:
                     self._close(link)
 
     def _aliases(self, advertised: set[str]) -> dict[str, Link]:
-        """Return, by member id, the links that reach members at seed addresses not in the map.
+        """Return the links that reach members at user-given addresses which the map lacks.
+
+        Such an address may be a tunnel. The result is keyed by member id.
 
         If several such links reach one member, the link already in use wins.
         """
@@ -483,9 +491,9 @@ class Members:
         return {link.node: link for link in ours}
 
     def _reroute_if_alias(self, link: Link) -> None:
-        """Have `route` run again, unless the link has its member's address from the map.
+        """Have links assigned to nodes anew, unless this link uses its node's address in the map.
 
-        At any other address, only the welcome on each new connection shows which member answers.
+        At any other address, such as a tunnel, a different node may answer after each reconnect.
         """
         router = self.feed.router
         member = router.tier_map.member(link.node) if router else None
@@ -545,7 +553,10 @@ class Members:
         return [m for m in members if m.state is NodeState.UP]
 
     def reach(self, node: str) -> int | None:
-        """Return the epoch of the ready link to a node, or None. A missing link is opened."""
+        """Return a number identifying the current connection to a node; None if it is not ready.
+
+        If there is no link to the node yet, this starts connecting.
+        """
         link = self.by_node.get(node) or self._connect(node)
         return link.epoch if link is not None and link.is_ready else None
 
@@ -887,7 +898,10 @@ class Outages:
         self.current.pop(who, None)
 
     def should_fail_fast(self, who: str, call: int, began: float, now: float) -> bool:
-        """Whether a call that needs ``who`` should fail now; ``call``: a number unique to it."""
+        """Return whether a call should fail at once, because ``who`` is known to be unreachable.
+
+        Now and then one call, identified by the number ``call``, may wait briefly as a probe.
+        """
         outage = self.current.get(who)
         timeout_s = 0.0 if who == ANYBODY else NODE_TIMEOUT_S
         if outage is None or began < outage.began + timeout_s:

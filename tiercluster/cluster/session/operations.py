@@ -332,7 +332,7 @@ class MapOp(ClusterOp):
 
 
 class Kept(NamedTuple):
-    """A node's metadata for a key that it watches for us."""
+    """The version and TTL of a value that may be cached in-process, as its node reports changes."""
 
     at: int  # index of the key
     node: str
@@ -439,7 +439,7 @@ def check(good: bool, what: str) -> None:
 
 
 def cut(body: bytes, sizes: Sequence[int]) -> list[bytes | None]:
-    """Split a body into its values, with None where a size is MISS or LEFT_OUT.
+    """Split a reply's body into its values, with None for each key that is absent or unread.
 
     Raises:
         ProtocolError: The sizes do not add up to the body.

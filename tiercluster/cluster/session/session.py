@@ -214,7 +214,7 @@ class Pool:
 
     @property
     def retired(self) -> Counts:
-        """The counts of all closed sessions."""
+        """The summed call statistics of all sessions that have been closed."""
         return self._retired
 
     def _close_idle(self, own: _ProcessSessions) -> None:
@@ -311,7 +311,7 @@ class Session:
         return attempt.error
 
     def wait(self, until: float = math.inf, *others: int) -> None:
-        """Wait until a link or one of the descriptors ``others`` is readable, or a pump is due."""
+        """Wait until a socket or a descriptor in ``others`` is readable, or a timer is due."""
         seconds = min(self.wake_at(), until) - monotonic()
         wait_for(self.members, min(seconds, EVENTS_LOST_S), *others)
 
@@ -331,11 +331,11 @@ class Session:
     def try_fast_path(
         self, operation: Operation, now: float, deadline: float, clock: Callable[[], float]
     ) -> Attempt | None:
-        """Send each owner its subset, then read the replies in turn; None if the call is done.
+        """Send each node the request for its keys and read the replies, without retry logic.
 
-        Nothing is polled, planned or repeated here, so it costs a quarter of an `Attempt`. Anything
-        unusual (no connection, a newer map, a reply that is not OK or does not come at once) ends
-        the path. The attempt that is returned then is continued with `pump`.
+        Return None if that completes the call, at a quarter of the usual cost. After anything
+        unusual (no connection, a newer map, a reply that is late or not OK), return an `Attempt`:
+        the retry state machine, which the caller continues with `pump`.
         """
         if now >= self._chores_at and not self._attempts:
             self.pump(now)
@@ -384,7 +384,10 @@ class Session:
     def _await_reply(
         self, request: _InFlight, operation: Operation, clock: Callable[[], float]
     ) -> _Detour | None:
-        """Read one reply on the fast path. Return None on success, or why the path must end."""
+        """Wait briefly for one reply, and store its results in the operation.
+
+        Return None on success, and otherwise the reason why the call needs the full retry logic.
+        """
         frames = request.way.frames()
         link = request.link
         if frames is None:  # timed out
@@ -417,7 +420,10 @@ class Session:
         detour: _Detour,
         now: float,
     ) -> None:
-        """Hand the unanswered requests to the attempt. ``detour`` happened to the first of them."""
+        """Hand a call's unanswered requests to the retry state machine ``attempt``.
+
+        ``detour`` says what went wrong while waiting for the first of them.
+        """
         for request in waiting:
             link = request.link
             sent = Sent(link.node, request.rid, request.link_epoch, request.stamp)
@@ -546,7 +552,7 @@ class Session:
         members.watch_directs(now)
 
     def pump_or_fail(self, now: float, *, only_directly: bool = False) -> None:
-        """`pump` for a session of many callers: an error fails their calls, and is not raised."""
+        """Receive and send without blocking. On a socket error, fail all waiting calls."""
         try:
             self.pump(now, only_directly=only_directly)
         except Unavailable as error:  # an address that no socket can connect to
@@ -555,7 +561,7 @@ class Session:
             self._fail_all(Unavailable(f"the connection failed: {error}"))
 
     def wake_at(self) -> float:
-        """When to pump again if nothing arrives."""
+        """Return when retries, timeouts or renewals are next due, even if no message arrives."""
         return min(self._step_at, self.members.due)
 
     def _awaits_map(self) -> bool:
@@ -648,7 +654,10 @@ class Session:
             self._bad_answer(link, str(error))
 
     def _complete_map_calls(self, link: Link, rid: int) -> None:
-        """Complete each `MapOp` that began before the answered map request ``rid`` was sent."""
+        """Complete the calls that wait for a fresh tier map, as request ``rid`` is answered.
+
+        Only calls that began before that request was sent are completed.
+        """
         if self.feed.router is None:
             return
         for attempt in self._attempts.values():
@@ -763,7 +772,7 @@ class Session:
         return True
 
     def _enter_window(self, node: str, size_bytes: int) -> bool:
-        """Reserve room for a large write within WINDOW_BYTES, and return whether there was any.
+        """Count a large write against the limit on bytes in flight to a node; False if reached.
 
         Refused writes whose bodies the node has kept count, too. Their retries must not be delayed
         behind further bodies.
@@ -780,7 +789,7 @@ class Session:
         return has_room
 
     def _enter_small_window(self, link: Link, operation: Operation, subcall: Subcall) -> bool:
-        """Whether the link's `Window` has room for this request."""
+        """Reserve room for a small write in a slow link's congestion window; False if full."""
         if not (size_bytes := _small_bytes(operation, subcall.subset)):
             return True
         if self._small_windows is None:
@@ -835,7 +844,10 @@ def _large_bytes(operation: Operation, subset: KeyIndices) -> int:
 
 
 def _small_bytes(operation: Operation, subset: KeyIndices) -> int:
-    """Return the size of a write's values if the link's `Window` applies to it, or else 0."""
+    """Return the size of a write's values if congestion control applies to it, or else 0.
+
+    That is so from TINY_BYTES up to, but not including, LARGE_BYTES.
+    """
     size_bytes = sum(map(operation.size, subset)) if operation.is_write else 0
     return size_bytes if TINY_BYTES <= size_bytes < LARGE_BYTES else 0
 
@@ -873,10 +885,10 @@ def _give_up(attempt: Attempt, error: TierclusterError) -> None:
 def _subsets_by_link(
     operation: Operation, router: Router, links: Mapping[str, Link]
 ) -> Sequence[tuple[Link, KeyIndices]]:
-    """Pair the link to each owner with the indices of that owner's keys, for the fast path.
+    """Return the connection to each node that owns some of the keys, with those keys' indices.
 
-    The result is empty if the fast path cannot be used: a connection is missing or slow, or the
-    keys do not fit in one message.
+    The result is empty if the call needs the full retry logic from the start: a connection is
+    missing or slow, or the keys do not fit in one message.
     """
     keys = operation.keys
     size_bytes = operation.total_size()
@@ -905,7 +917,7 @@ def _subsets_by_link(
 
 @dataclass(slots=True)
 class _InFlight:
-    """An unanswered request of the fast path, whose reply will come on ``way``. See `Sent`."""
+    """A request that was sent without retry logic, and whose reply will arrive on ``way``."""
 
     way: Direct | Link
     link: Link
@@ -916,7 +928,9 @@ class _InFlight:
 
 
 class _Detour(NamedTuple):
-    """Why a call leaves the fast path. If no field is set, the reply did not come in time.
+    """Why a call's simple first try has failed, so that it needs the full retry logic.
+
+    If no field is set, the reply did not come in time.
 
     Attributes:
         reply: An unexpected reply.
@@ -939,7 +953,7 @@ def counts_of(sessions: list[Session], retired: Counts) -> Counts:
 
 
 class SharedSession:
-    """One session for all calls that find none of their own, pumped by a thread.
+    """A background thread with one set of connections, for calls that find the pool exhausted.
 
     Connections are bounded this way, and yet no call waits for another: a queue for the pool's
     sessions would make calls to healthy nodes wait behind those to a node that hangs. It belongs to

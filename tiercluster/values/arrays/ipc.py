@@ -44,7 +44,9 @@ _JSON_ESCAPE = re.compile(r"\\u([0-9a-fA-F]{4})")
 
 
 def padding_needed(stream: Iterable[Buffer]) -> int:
-    """Validate an Arrow stream, and return the padding that keeps it within MAX_CELLS_PER_BYTE.
+    """Validate an Arrow stream, and return how much padding its number of cells requires.
+
+    Readers refuse more than MAX_CELLS_PER_BYTE, so that a few bytes cannot claim a huge table.
 
     Returns:
         The number of bytes to append after the end of the stream.

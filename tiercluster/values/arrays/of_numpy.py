@@ -50,7 +50,10 @@ _TYPE = re.compile(
 
 
 class Npy(Section):
-    """A non-object array as a .npy section. Fortran order is kept; any other becomes C order."""
+    """Stores an array without Python objects in .npy format, outside the value's CBOR.
+
+    Fortran order is kept, and any other layout becomes C order.
+    """
 
     def __init__(self, array: Any) -> None:
         self._array = array
@@ -76,7 +79,10 @@ def elements(array: Any) -> memoryview:
 
 
 def read_npy(section: Any, aligned: Any = ()) -> Any:
-    """Decode a .npy section into an array without copying. ``aligned``: `_alignment_components`."""
+    """Decode .npy bytes into an array that shares their memory.
+
+    ``aligned`` has the ``align`` flag of each struct in the dtype, which .npy does not store.
+    """
     length = _HEADER_LENGTH.get(bytes(exactly(memoryview, section)[: len(_ASCII)]))
     if length is None:
         raise ValueError("an array is not in the .npy format")
@@ -125,7 +131,10 @@ def _order(is_fortran: bool) -> str:
 
 
 def array_key(array: Any) -> list[Any]:
-    """Return the `Shape.key` of an array. It holds only primitive values if the dtype is plain."""
+    """Return what identifies an array in a cache key: its dtype, order, shape and contents.
+
+    The contents are given as a hash, unless the array holds Python objects.
+    """
     dtype = array.dtype
     if dtype.hasobject:
         content = [array[name] for name in dtype.names] if dtype.names else array.tolist()
@@ -136,7 +145,11 @@ def array_key(array: Any) -> list[Any]:
 
 
 def memory(array: Any) -> Iterator[Buffer]:
-    """Yield the layout and the bytes of an array without objects, for `remembered`."""
+    """Yield a description of an array's memory layout, and then its raw bytes.
+
+    A quick checksum of these tells whether the same contents were hashed before. The array must
+    hold no Python objects.
+    """
     yield f"array {_dtype_name(array.dtype)} {array.shape} {array.strides}".encode()
     if not array.flags.c_contiguous:
         array = array.transpose(numpy.argsort(numpy.abs(array.strides), kind="stable")[::-1])
@@ -169,7 +182,7 @@ def _dtype_name(dtype: Any) -> str:
 
 
 def _notes(dtype: Any) -> Iterator[Any]:
-    """Yield the metadata of each field."""
+    """Yield the ``metadata`` of each field of a structured dtype, including nested fields."""
     for name in dtype.names or ():
         field = dtype[name].base
         yield field.metadata or None
@@ -241,7 +254,7 @@ def _rebuilt(dtype: Any, aligned: Iterator[Any]) -> Any:
 
 
 def _alignment_components(dtype: Any) -> list[Any]:
-    """Return the ``align=True`` flags of the dtype's structs as a component; [] if none is set.
+    """Return a list with one tuple of the ``align`` flags of the dtype's structs; [] if all off.
 
     The flags must be stored separately, because .npy keeps only the offsets of fields.
     """

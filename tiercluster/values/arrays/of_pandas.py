@@ -134,7 +134,7 @@ def _column_digests(block: Any) -> Iterator[bytes]:
 
 
 def _runs(frame: Any) -> Iterator[Any]:
-    """Yield the frame's columns, joining neighbours of the same plain dtype into one section."""
+    """Yield the frame's columns for storing, with neighbours of one numpy dtype as one array."""
     dtypes = frame.dtypes.tolist()
     has_rows = len(frame) > 0
     # `dtype.str` is slow, so compute it once for each distinct dtype.
@@ -150,7 +150,7 @@ def _runs(frame: Any) -> Iterator[Any]:
 
 
 def _column_at(frame: Any, at: int) -> Any:
-    """Return the `_values` of a column without making a series, which takes ten times as long."""
+    """Return a column's underlying array without making a Series, which is ten times slower."""
     array = frame._get_column_array(at)
     return _column(numpy.asarray(array).view() if isinstance(array.dtype, numpy.dtype) else array)
 
@@ -177,7 +177,7 @@ def _of_frame(kind: Any, notes: Any, rows: Any, labels: Any, *runs: Any) -> Any:
 
 
 def _block(run: Any) -> Any:
-    """Decode an item of `_runs` into one column, or a 2-D array of several columns."""
+    """Decode one stored piece of a frame: a single column, or a 2-D array of adjacent columns."""
     if type(run) is not memoryview:
         return _column(run)
     block = read_npy(run)
@@ -290,7 +290,8 @@ class _Zeros(Section):
 def _axis_component(index: Any) -> Any:
     """Return the stored form of an axis: a RangeIndex as (range, name), any other as it is.
 
-    The range needs no `_Zeros` here, because the data that it labels bounds its length.
+    Unlike a RangeIndex that is stored alone, the range needs no padding to limit a reader's memory
+    use: the data that it labels bounds its length.
     """
     return (_range(index), *_names(index)) if type(index) is pandas.RangeIndex else index
 
@@ -640,7 +641,9 @@ def _of_intervals(kind: Any, left: Any, right: Any, closed: Any) -> Any:
 
 
 def _refusing_notes(shape: Shape) -> Shape:
-    """Wrap the shape of an array or a scalar, so that it refuses objects with public attributes.
+    """Wrap the codec of a pandas array or scalar to refuse objects with user-added attributes.
+
+    Such attributes would be lost in storage. Only public names count.
 
     pandas itself sets only private attributes, which vary with its version and the object's
     history.

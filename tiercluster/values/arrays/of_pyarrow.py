@@ -39,7 +39,7 @@ _OFFSETS: dict[str, Literal["i", "q"]] = {
 
 
 class Stream(Section):
-    """An Arrow table as a section in the IPC stream format."""
+    """Stores an Arrow table in the IPC stream format, outside the value's CBOR."""
 
     def __init__(self, table: Any) -> None:
         self._table = table
@@ -307,7 +307,10 @@ def column_digest(column: Any) -> bytes:
 
 
 def memory(column: Any) -> list[Buffer]:
-    """Return the layout and the buffers of a column, for `remembered`. TypeError as `_written`."""
+    """Return a column's buffers, whose quick checksum tells whether it was hashed before.
+
+    Raise TypeError for a dictionary column that Arrow's IPC format cannot express.
+    """
     return [b"arrow", *_written(_as_table(column))]
 
 
@@ -368,7 +371,10 @@ def _window(chunk: Any, item_bytes: int, count: int) -> memoryview:
 
 
 def _column_components(column: Any) -> list[Any]:
-    """Return a column's stream, and any name from its table, which `to_pandas` would use."""
+    """Return what to store for an Arrow column: its data, and its name in its table, if any.
+
+    The name is kept because `to_pandas` uses it.
+    """
     return [Stream(_as_table(column)), *([] if column._name is None else [column._name])]
 
 

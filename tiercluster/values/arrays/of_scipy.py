@@ -34,7 +34,10 @@ def _is_own(array: Any, name: str) -> bool:
 
 
 def _state(array: Any) -> list[Any]:
-    """Return a sparse array's components. Only COO stores its canonical flag; others compute it."""
+    """Return a sparse array's shape, data, index arrays, canonical flag and ``maxprint``.
+
+    The flag is False except for the COO format, because the other formats compute it on demand.
+    """
     is_coo = array.format == "coo"
     indexes = array.coords if is_coo else [getattr(array, name) for name in _INDEXES[array.format]]
     is_canonical = is_coo and bool(array.has_canonical_format)

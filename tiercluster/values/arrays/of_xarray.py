@@ -113,7 +113,10 @@ def _index(dim: Any, labels: Any, dtypes: Any) -> Any:
 
 
 def _contents(variables: Any, indexes: Any) -> list[Any]:
-    """Return the variables and the distinct indexes. Indexed variables keep only `_notes`."""
+    """Return the variables and the distinct indexes of an xarray object, for storing.
+
+    A coordinate with an index keeps only its attrs and encoding, as its labels are in the index.
+    """
     held = {
         name: _notes(variable) if name in indexes else variable
         for name, variable in variables.items()
