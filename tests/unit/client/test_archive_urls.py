@@ -116,3 +116,9 @@ def test_no_secret_of_a_url_is_shown(cache: Client, tmp_path: Path, rest: str) -
         with failing, pytest.raises(ArchiveError) as raised:
             import_archive(cache, url)
         assert "hush" not in "".join(traceback.format_exception(raised.value))
+
+
+def test_a_url_with_a_trailing_slash_is_refused(cache: Client, url: str) -> None:
+    with pytest.raises(ArchiveError, match="is a folder"):
+        export_archive(cache, f"{url}/")
+    assert not folder_of(url)

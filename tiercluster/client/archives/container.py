@@ -183,6 +183,8 @@ def created(
 @contextmanager
 def _created_at_url(url: str, progress: Progress) -> Iterator[Writer]:
     remote = RemoteFile(url)
+    if url.endswith("/"):  # fsspec would drop the slash, and write a file of the folder's name
+        raise remote.folder_error()
     old_start = remote.read_start(_START_BYTES)
     _check_start(remote.name, old_start)
     with _scratch_file() as file:

@@ -46,6 +46,10 @@ class RemoteFile:
             # An instance that the program has used before could have outdated listings.
             self._fs, self._path = fsspec.url_to_fs(url, skip_instance_cache=True)
 
+    def folder_error(self) -> ArchiveError:
+        """Return the error for a URL that names a folder."""
+        return ArchiveError(f"{self.name} is a folder: name a file, such as results.zip")
+
     def read_start(self, size_bytes: int) -> bytes:
         """Return the first bytes of the file; none if the file does not exist."""
         with self._translating_errors("write"), suppress(FileNotFoundError):
@@ -98,7 +102,7 @@ class RemoteFile:
         """Return the size of the remote file, or 0 if the server does not tell it."""
         info = self._fs.info(self._path)
         if info["type"] == "directory":
-            raise ArchiveError(f"{self.name} is a folder: name a file, such as results.zip")
+            raise self.folder_error()
         return int(info["size"] or 0)
 
     @contextmanager
