@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
+from random import Random
 from types import SimpleNamespace
 from typing import Any
 
@@ -182,3 +183,31 @@ def test_pruning_goes_by_the_last_use_and_spares_the_code_that_was_used_last(
     main = use("main")
     assert [prune_after(1.1), prune_after(2), prune_after(3)] == [1, 1, 0]
     assert main.explain([1])
+
+
+@pytest.mark.slow
+def test_an_import_reports_a_result_for_which_no_variant_is_free(
+    project: Project, cache: Client, branches: Branches, tmp_path: Path
+) -> None:
+    f = project.load(APP.format("cached")).f
+    branches.computed(f, "a")
+    export_archive(cache, tmp_path / "a.zip")
+    branches.computed(f, "bcde")
+    report = import_archive(cache, tmp_path / "a.zip")
+    assert (report.present, report.no_room) == (0, 1)
+    assert "import again" in report.reasons[0]
+
+
+def fit_large() -> tuple[Model, bytes]:
+    return Model(), Random(0).randbytes(2**22)
+
+
+@pytest.mark.slow
+def test_an_import_adds_its_result_beside_a_large_pickle_of_another_secret(tmp_path: Path) -> None:
+    for secret in "ab":
+        with local(tmp_path / secret, hmac_key=secret * 32) as cache:
+            cache.cached(fit_large)()
+            export_archive(cache, tmp_path / f"{secret}.zip")
+    with local(tmp_path / "b", hmac_key="a" * 32) as cache:
+        assert [import_archive(cache, tmp_path / "a.zip").imported for _ in "12"] == [1, 0]
+        assert cache.cached(fit_large).explain()

@@ -32,18 +32,18 @@ from tiercluster.memoize.catalog.records import Record, unpacked
 from tiercluster.memoize.inputs import traces
 from tiercluster.memoize.inputs.traces import SIGNATURE_BYTES
 from tiercluster.memoize.keys.trust import signed_trace
-from tiercluster.store.interface import NotKept
+from tiercluster.store.interface import NotKept, PartGone
 from tiercluster.store.operations import UNSTORED, Attachment, Mode, OnceStoreOp
-from tiercluster.store.parts import PIECE_BYTES
+from tiercluster.store.parts import PIECE_BYTES, read_manifest
 from tiercluster.store.steps import Procedure
 from tiercluster.values import signed
 from tiercluster.values.keys import Space, decode_text, encode_namespace
 from tiercluster.values.serialization import (
     ENVELOPE,
+    MANIFEST,
     RAW,
     SIGNED,
     Encoding,
-    Envelope,
     Large,
     Metadata,
     as_entry,
@@ -68,6 +68,10 @@ OTHER_SECRET: Final = (
 NO_SECRET: Final = (
     f"results are signed pickles: set {signed.VARIABLE} to the secret of their readers"
 )
+NO_VARIANT: Final = (
+    f"calls already have {variants.MAX_VARIANTS} results for other inputs, and an import replaces "
+    "none: invalidate those calls or clear their function, and import again"
+)
 EVICTED: Final = "values were evicted again: the cache is too small, or the quota of the namespace"
 
 
@@ -80,7 +84,8 @@ class Imported:
         present: Those whose keys already had a value, which was kept.
         expired: Those whose TTL has run out since the export.
         untrusted: Pickles that were left out.
-        no_room: Those that a full cache or a quota has refused, or evicted again.
+        no_room: Those that a full cache or a quota has refused, or evicted again, and results
+            whose calls have no free variant.
         denied: Those in namespaces that the client's credential may not write.
         reasons: Why values are in the last three counts, and what to do.
         namespaces: The namespaces that were imported into.
@@ -240,36 +245,28 @@ class Import:
 
         One call has several alternative keys (variants), for results that were computed from
         different inputs, such as files. The result gets the first free key. It is skipped as
-        already present if a stored variant has the same inputs, or if no key is free.
+        already present if a stored variant has the same inputs, and refused if no key is free.
         """
         results = [new for new in arrivals if catalog.DEFAULT_KEY.fullmatch(new.entry.key)]
         stored = self._run(variants.survey(api, [result.encoded_key for result in results]))
         taken = {
-            key: None if self._is_foreign(key, old.entry) else old.trace.inputs
+            key: None if self._run(_is_foreign(api, key, old)) else old.trace.inputs
             for key, old in stored.items()
         }
         for result in results:
             inputs = (traces.unpacked(result.entry.trace) or traces.Trace()).inputs
             keys = variants.keys_of(result.encoded_key)
             free = [key for key in keys if key not in taken]
-            if not free or inputs in map(taken.get, keys):
+            if inputs in map(taken.get, keys):
                 result.fate = Fate.PRESENT
+                continue
+            if not free:
+                self._refuse(result, Fate.NO_ROOM, NO_VARIANT)
                 continue
             result.encoded_key = free[0]
             self._admit(result, source)  # now, so that a refused result leaves no gap
             if result.fate is None:
                 taken[result.encoded_key] = inputs
-
-    def _is_foreign(self, encoded_key: bytes, entry: Envelope) -> bool:
-        """Return whether an entry is a small pickle that this client's secret has not signed."""
-        secret = self._api.options.secret
-        if entry.flags != SIGNED or secret is None:
-            return False
-        try:
-            signed.verified(entry.data, secret, signed.Binding(encoded_key, entry.metadata.trace))
-        except SerializationError:
-            return True
-        return False
 
     def _refuse(self, arrival: _Arrival, fate: Fate, reason: str) -> None:
         arrival.fate = fate
@@ -442,6 +439,26 @@ class Import:
                     self._counts[Fate.EXPIRED if entry.retention.is_expired else Fate.NO_ROOM] += 1
                 if not (is_there or entry.retention.is_expired):
                     self._reasons[EVICTED] = None
+
+
+def _is_foreign(api: Api, encoded_key: bytes, stored: variants.Stored) -> Procedure[bool]:
+    """Return whether a result is a pickle that this client's secret has not signed.
+
+    A large pickle is downloaded for this, because its signature covers all of it.
+    """
+    metadata, data, flags = stored.entry
+    if (secret := api.options.secret) is None:
+        return False
+    binding = signed.Binding(encoded_key, metadata.trace)
+    try:
+        if flags == SIGNED:
+            signed.verified(data, secret, binding)
+        elif flags == MANIFEST and (manifest := read_manifest(data)).flags == SIGNED:
+            download = api.store.download(stored.read, encoded_key, manifest)
+            signed.verified((yield from download.whole(is_writable=True)), secret, binding)
+    except (SerializationError, PartGone, MemoryError):
+        return True
+    return False
 
 
 def _with_fate(arrivals: Sequence[_Arrival], fate: Fate | None) -> list[_Arrival]:
