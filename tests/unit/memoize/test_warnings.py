@@ -117,3 +117,33 @@ def test_searches_are_limited_and_their_failure_costs_no_result(
     for item in range(2 * most):
         f([item])
     assert (len(searches), len(f.results())) == (most + 1, 2 * most)
+
+
+@pytest.mark.usefixtures("costly")
+@pytest.mark.parametrize("decorator", ["cached", "batched"])
+def test_a_requested_recomputation_is_silent(
+    project: Project, caplog: Log, monkeypatch: Patch, decorator: str
+) -> None:
+    for version in (1, 2):
+        f = project.load(APP.format(f"{decorator}(version={version})")).f
+        f([1])
+    monkeypatch.setenv("REGION", "other")
+    f.refresh([1])
+    assert caplog.messages == []
+
+
+def test_neither_an_old_invalidation_nor_new_items_hide_a_costly_miss(
+    project: Project, caplog: Log, monkeypatch: Patch
+) -> None:
+    f = project.load(APP.format("batched")).f
+    for region in "ab":
+        monkeypatch.setenv("REGION", region)
+        f([1])
+    f.refresh([1])
+    monkeypatch.setattr(costly_misses, "PRECIOUS_S", 0.0)
+    for item in range(costly_misses.MAX_SEARCHES):
+        f([100 + item])
+    monkeypatch.setenv("REGION", "c")
+    f(range(5))
+    (line,) = caplog.messages
+    assert "environment variable REGION" in line

@@ -435,7 +435,7 @@ class BatchedCalls(CachedCalls):
         """Compute and store the items of these ``calls``."""
         if mode == switches.ON and self._keys.scheme.has_outdated:
             calls = [choice.call for choice in (yield from self._variants.choose(calls))]
-        compute = partial(self._compute, batch, shared.including(calls), calls, total)
+        compute = partial(self._compute, batch, shared.including(calls), calls, total, mode)
         outcomes = yield from Load(self._decorated.results, calls, Turn(), self._ttl_s).run(compute)
         if mode == switches.REFRESH:
             yield from self._delete_unreplaced(calls, outcomes)
@@ -447,6 +447,7 @@ class BatchedCalls(CachedCalls):
         whole: Call,
         calls: list[Call],
         total: int,
+        mode: str,
         prepared: Sequence[Metadata | None],
     ) -> Procedure[list[Computed | Outcome]]:
         """Call the function, and split its result among the ``calls``."""
@@ -469,7 +470,7 @@ class BatchedCalls(CachedCalls):
         traces: list[bytes] = yield from api.best_effort(tracing, [], subject=name)
         is_unchanged &= bool(traces)
         yield from run.note_imports(self._catalog, calls, self._ttl_s)
-        if any(prepared):
+        if any(prepared) and mode == switches.ON:
             yield from self._decorated.misses.note_run(calls, cost_s, total)
         # An embedding takes milliseconds; what is costly to lose is the call as a whole.
         persist = api.persists(self._caching.persist, cost_s * total) or self._caching.persist

@@ -511,13 +511,15 @@ class CachedCalls:
             hold.give_up()
             raise
 
-    def _loader(self, call: Call, claim: Claim | None = None) -> CallLoader:
+    def _loader(
+        self, call: Call, claim: Claim | None = None, mode: str = switches.ON
+    ) -> CallLoader:
         ttl_s = self._caching.fresh.lifetime_s(self._ttl_s, chance.random())
-        return CallLoader(self._decorated, call, ttl_s, claim)
+        return CallLoader(self._decorated, call, ttl_s, claim, mode)
 
     def _recompute(self, call: Call) -> Procedure[Any]:
         call = (yield from self._if_checkable(self._with_imports(call))) or call
-        outcome = yield from self._loader(call).load(Turn())
+        outcome = yield from self._loader(call, mode=switches.REFRESH).load(Turn())
         yield from self._delete_unreplaced([call], [outcome])
         return outcome.value
 
@@ -659,16 +661,18 @@ class CallLoader:
         call: The call that has missed.
         ttl_s: The TTL of the result.
         claim: The claim that the missed read has made on the key, if any.
+        mode: `switches.REFRESH` if the user has asked for a new result, or else `switches.ON`.
     """
 
     def __init__(
-        self, decorated: Decorated, call: Call, ttl_s: float | None, claim: Claim | None
+        self, decorated: Decorated, call: Call, ttl_s: float | None, claim: Claim | None, mode: str
     ) -> None:
         self.api = decorated.api
         self.call = call
         self._decorated = decorated
         self._ttl_s = ttl_s
         self._claim = claim
+        self._mode = mode
 
     @property
     def encoded_key(self) -> bytes:
@@ -749,7 +753,8 @@ class CallLoader:
             (trace,) = yield from run.traces(after, value)
         except TierclusterError as error:
             return decorated.results.failed(value, error)
-        yield from decorated.misses.note_run([call], cost_s)
+        if self._mode == switches.ON:
+            yield from decorated.misses.note_run([call], cost_s)
         return Computed(value, after, metadata._replace(cost_s=cost_s, busy_s=busy_s, trace=trace))
 
     def _after(self, run: Run | UnwatchedRun) -> Procedure[Call]:

@@ -13,12 +13,14 @@ from typing import Final
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.caveats import Caveat, Caveats
 from tiercluster.memoize.keys.default_keys import Call, listed
+from tiercluster.memoize.keys.function_keys import VERSION_LABEL
 from tiercluster.store.steps import Procedure, with_one_timeout
 
 from .explanations import Explainer
 from .variants import PRECIOUS_S
 
-# The reason is sought after the first N costly runs of a code version, then after every Nth.
+# The reason is sought after the first N costly runs of a code version, then after every Nth,
+# and always for a call that is known to have had a result.
 MAX_SEARCHES: Final = 16
 
 _WHAT = "was computed again after a change of {}"
@@ -46,15 +48,17 @@ class CostlyMisses:
             return
         self._runs = self._runs + 1 if calls[0].version == self._version else 1
         self._version = calls[0].version
-        if self._runs <= MAX_SEARCHES or self._runs % MAX_SEARCHES == 0:
+        known = [call for call in calls if call.has_unusable]
+        if known or self._runs <= MAX_SEARCHES or self._runs % MAX_SEARCHES == 0:
             # In an outage this shuts the gate, so that the write does not wait as well.
             with suppress(TierclusterError):
-                yield from with_one_timeout(self._search(calls, PRECIOUS_S / total))
+                yield from with_one_timeout(self._search(known or calls, PRECIOUS_S / total))
 
     def _search(self, calls: Sequence[Call], least_cost_s: float) -> Procedure[None]:
         """Find the changed input, and warn. Try three items of a batch, since some may be new."""
         for call in dict.fromkeys((calls[0], calls[len(calls) // 2], calls[-1])):
-            if changed := (yield from self._explainer.changes(call, least_cost_s)):
+            changed = yield from self._explainer.changes(call, least_cost_s)
+            if changed and VERSION_LABEL not in changed:  # a new version asks for new results
                 self._has_told = True
                 if self._caveats.is_new(_WHAT):
                     self._caveats.warn(

@@ -226,9 +226,11 @@ class Explainer:
         only expired, or was evicted or invalidated.
         """
         records, is_invalidated = yield from self.catalog.group(call.key, MAX_COMPARED)
-        if is_invalidated or all(record.cost_s < least_cost_s for record in records):
+        if all(record.cost_s < least_cost_s for record in records):
             return []
         entries = yield from self._entries(call)
+        if is_invalidated and not entries:  # any stored variant is newer than the invalidation
+            return []
         had_result = any(record.key == encode_key(call.key) for record in records)
         if had_result and self._api.space.encode_key(call.key) not in entries:
             return []

@@ -142,6 +142,7 @@ class Variants:
                 errors.append(error.with_traceback(None))
         if errors:
             self._warn(errors[0])
+        call.has_unusable = bool(taken)
         oldest_first = {variant: taken[variant] for variant in reversed(newest_first)}
         vacancy = _vacancy(oldest_first, self._scheme.surroundings.place())
         return Choice(self._scheme.in_variant(call, vacancy))

@@ -151,6 +151,7 @@ class Call:
         absent: The paths in the key that do not exist.
         trees: The ``paths`` that are or may become directories, if the key leaves out their files.
         variant: The key's last digit, which selects one of several results (`calls/variants.py`).
+        has_unusable: Whether the call has missed although it has stored variants.
         check_s: The processor time spent on deriving the key and checking the trace.
         files_s: The part of ``check_s`` that was spent on files.
         checked_at: The monotonic time at which the key was ready, or the files were checked.
@@ -160,6 +161,7 @@ class Call:
     group = version = ""
     has_tensors = False
     variant = 0
+    has_unusable = False
     check_s = 0.0
     files_s = 0.0
     checked_at = 0.0

@@ -47,6 +47,8 @@ _AS_PRINTED = re.compile(r"None|True|False|nan|-?(inf|[0-9]+(\.[0-9]+)?(e[-+][0-
 _NUMPY_SCALAR = re.compile(r"u?int\d+|u?longlong|float(16|32|64)|bool_?|str_")
 _PUNCTUATION = re.compile(r"[^\w%]|_")
 
+VERSION_LABEL = "option version"  # stands for ``version=`` in explanations
+
 
 class FunctionKeys:
     """Derives the keys and tags for the calls of one function.
@@ -103,7 +105,7 @@ class FunctionKeys:
         self.name = f"{module_of(named)}.{named.__qualname__}"
         script, checkout = home or Home()
         self.prefix = _prefix(self.name, function, script)
-        options = {"option version": digest_of(version), "option serializer": digest_of(serializer)}
+        options = {VERSION_LABEL: digest_of(version), "option serializer": digest_of(serializer)}
         # A result from before these were added would never expire, or be out of the tags' reach.
         options["option ttl"] = digest_of(has_ttl)
         options["option tags"] = digest_of(sorted(map(str, unshielded(checked_tags, tags))))
