@@ -183,10 +183,22 @@ def delete_group(api: Api, group: str, kept: Key = "") -> Procedure[list[str]]:
     start = api.space.starting_with(group)
 
     def delete(spared: bytes = b"") -> Procedure[list[str]]:
+        # A claim can move once within its group, so a second pass follows any finding:
+        # 1. Our scan lists the claim of a running function.
+        # 2. That function has written an input. It claims the new key, and finds the old intact.
+        # 3. We delete only the old key, and the result stays under the new one.
+        listed = set[bytes]()
+        deleted = yield from delete_once(spared, listed)
+        if listed:
+            deleted += yield from delete_once(spared, listed)
+        return deleted
+
+    def delete_once(spared: bytes, listed: set[bytes]) -> Procedure[list[str]]:
         deleted = list[str]()
         scan = KeyScan(api, group, None, None)
         while not scan.is_done:
             if found := {*(yield from scan.encoded_keys(to_delete=True))} - {spared}:
+                listed |= found
                 yield (operation := DeleteOp(tuple(found)))
                 deleted += map(api.space.text, compress(operation.keys, operation.found))
         return deleted

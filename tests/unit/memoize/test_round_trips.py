@@ -12,6 +12,7 @@ from tests.harness import memory_node
 from tests.harness.memory_cluster import MemoryCluster, failed, joined
 from tests.harness.memory_node import Going, Memory
 from tests.harness.memory_parts import keep_disks_busy
+from tiercluster.calls import scans
 from tiercluster.calls.thresholds import as_file_if_quicker
 from tiercluster.cluster.large import transfer, upload
 from tiercluster.cluster.protocol.messages import (
@@ -173,3 +174,19 @@ def test_the_long_records_of_a_batch_take_several_requests(memory: Memory) -> No
     record = Attachment(RECORD, bytes(claims.MAX_ATTACHED_BYTES // 2), None)
     entry = claims.Entry(claims.Claim(memory.api, "{k}"), b"", RAW, record)
     assert [*map(len, claims.in_requests([entry] * 3))] == [2, 1]
+
+
+def test_a_claim_that_moves_during_an_invalidation_is_deleted(memory: Memory) -> None:
+    claim = claims.Claim(memory.api, "{k}old")
+    memory.run(claims.take(memory.api, [claim]))
+    invalidation = scans.delete_group(memory.api, "{k}")
+
+    def move_before_the_delete() -> Any:
+        for step in invalidation:
+            if kind_of(step) is Kind.DELETE and claim.key == "{k}old":
+                assert (yield from claim.move_to("{k}new", is_exclusive=False))
+            yield step
+
+    memory.run(move_before_the_delete())
+    assert claim.key == "{k}new"
+    assert claim.encoded_key not in memory.entries
