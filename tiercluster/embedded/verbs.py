@@ -31,6 +31,7 @@ from tiercluster.store.operations import (
     TouchOp,
 )
 from tiercluster.store.steps import Procedure
+from tiercluster.values.keys import variant_keys
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import (
     ENCODING,
@@ -157,7 +158,7 @@ def _get_some(read: GetOp, start: int, database: Database) -> int:
 
 
 def _claim(key: bytes, token: int, change: Transaction) -> int:
-    if change.live((key,)):
+    if change.live(variant_keys(key)):
         return 0
     return change.add(key, claim_placeholder(token), ENVELOPE, change.expiry(CLAIM_S))
 

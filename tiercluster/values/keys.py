@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from tiercluster.errors import InvalidKey
 
-from .limits import MAX_KEY_BYTES, MAX_NAMESPACE_BYTES
+from .limits import MAX_KEY_BYTES, MAX_NAMESPACE_BYTES, MAX_VARIANTS
 
 Key = str | bytes
 
@@ -32,6 +32,16 @@ DATABASE_MARK = b"redis-db"
 DATABASES = tuple(namespaced_key(DATABASE_MARK + b"%d" % n if n else b"", b"") for n in range(16))
 # The prefix of the sources from SCRIPT LOAD, which are stored by digest.
 SCRIPTS = namespaced_key(b"redis-scripts", b"")
+
+_VARIANT_DIGITS = [b"%d" % variant for variant in range(MAX_VARIANTS)]
+_AFTER_GROUP = slice(-51, -49)  # in a key that ends with {ARGUMENTS}:VERSION:INPUTS
+
+
+def variant_keys(key: bytes) -> list[bytes]:
+    """Return the keys of all variants of a cached function's default key; any other key alone."""
+    if key[_AFTER_GROUP] != b"}:" or key[-1:] not in _VARIANT_DIGITS:
+        return [key]
+    return [*map(key[:-1].__add__, _VARIANT_DIGITS)]
 
 
 def encode_key(key: Key) -> bytes:

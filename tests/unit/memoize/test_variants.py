@@ -19,6 +19,7 @@ from tiercluster.memoize.calls.batches import BatchedCalls, batch_caching
 from tiercluster.memoize.catalog import catalog, pruning
 from tiercluster.memoize.keys.trust import Trust
 from tiercluster.store.operations import Operation
+from tiercluster.values.limits import MAX_VARIANTS
 
 Patch = pytest.MonkeyPatch
 APP = """
@@ -84,7 +85,7 @@ def test_a_place_whose_input_keeps_changing_replaces_its_own_results(
     branches.computed(f, "a")
     monkeypatch.chdir(tmp_path)
     assert branches.computed(f, "bcdefga") == "bcdefg"
-    assert len(f.results()) == variants.MAX_VARIANTS
+    assert len(f.results()) == MAX_VARIANTS
 
 
 @pytest.mark.slow
@@ -211,3 +212,33 @@ def test_an_import_adds_its_result_beside_a_large_pickle_of_another_secret(tmp_p
     with local(tmp_path / "b", hmac_key="a" * 32) as cache:
         assert [import_archive(cache, tmp_path / "a.zip").imported for _ in "12"] == [1, 0]
         assert cache.cached(fit_large).explain()
+
+
+@pytest.mark.parametrize("decorator", DECORATORS)
+def test_a_variant_is_found_after_the_first_has_gone(
+    project: Project, cache: Client, branches: Branches, decorator: str
+) -> None:
+    branches.computed(project.load(APP.format(decorator)).f, "ab")
+    assert cache.delete_many([key for key in cache.scan() if key.endswith("0")])
+    assert branches.computed(project.load(APP.format(decorator)).f, "b") == ""
+
+
+WRITER = """
+import os
+from caches import cache
+@cache.cached
+def f(path):
+    path.write_text("done")
+    return os.environ["BRANCH"]
+"""
+
+
+def test_a_function_that_writes_a_file_of_its_key_keeps_other_variants(
+    project: Project, monkeypatch: Patch, tmp_path: Path
+) -> None:
+    for name in "ab":
+        monkeypatch.setenv("BRANCH", name)
+        (tmp_path / "out.txt").unlink(missing_ok=True)
+        f = project.load(WRITER).f
+        f(tmp_path / "out.txt")
+    assert len(f.results()) == 2

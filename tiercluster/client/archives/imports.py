@@ -37,7 +37,8 @@ from tiercluster.store.operations import UNSTORED, Attachment, Mode, OnceStoreOp
 from tiercluster.store.parts import PIECE_BYTES, read_manifest
 from tiercluster.store.steps import Procedure
 from tiercluster.values import signed
-from tiercluster.values.keys import Space, decode_text, encode_namespace
+from tiercluster.values.keys import Space, decode_text, encode_namespace, variant_keys
+from tiercluster.values.limits import MAX_VARIANTS
 from tiercluster.values.serialization import (
     ENVELOPE,
     MANIFEST,
@@ -69,7 +70,7 @@ NO_SECRET: Final = (
     f"results are signed pickles: set {signed.VARIABLE} to the secret of their readers"
 )
 NO_VARIANT: Final = (
-    f"calls already have {variants.MAX_VARIANTS} results for other inputs, and an import replaces "
+    f"calls already have {MAX_VARIANTS} results for other inputs, and an import replaces "
     "none: invalidate those calls or clear their function, and import again"
 )
 EVICTED: Final = "values were evicted again: the cache is too small, or the quota of the namespace"
@@ -255,7 +256,7 @@ class Import:
         }
         for result in results:
             inputs = (traces.unpacked(result.entry.trace) or traces.Trace()).inputs
-            keys = variants.keys_of(result.encoded_key)
+            keys = variant_keys(result.encoded_key)
             free = [key for key in keys if key not in taken]
             if inputs in map(taken.get, keys):
                 result.fate = Fate.PRESENT

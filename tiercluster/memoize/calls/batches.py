@@ -356,6 +356,8 @@ class BatchedCalls(CachedCalls):
             at = at + count
             read = api.get_many([call.key for call in some], found)
             yield from api.or_recompute(read, self._variants.note_unreadable)
+            if len(found) - before < len(some):
+                yield from self._variants.probe(some)
             if self._keys.scheme.has_outdated:
                 missed = [call for call in some if call.key not in found]
                 choices = yield from self._variants.choose(missed)
@@ -436,7 +438,8 @@ class BatchedCalls(CachedCalls):
         if mode == switches.ON and self._keys.scheme.has_outdated:
             calls = [choice.call for choice in (yield from self._variants.choose(calls))]
         compute = partial(self._compute, batch, shared.including(calls), calls, total, mode)
-        outcomes = yield from Load(self._decorated.results, calls, Turn(), self._ttl_s).run(compute)
+        load = Load(self._decorated.results, calls, Turn(), self._ttl_s, mode=mode)
+        outcomes = yield from load.run(compute)
         if mode == switches.REFRESH:
             yield from self._delete_unreplaced(calls, outcomes)
         return [outcome.value for outcome in outcomes]

@@ -416,10 +416,12 @@ class CachedCalls:
             if fuller is not None and fuller.key != call.key:
                 note_files(fuller.keyed_paths)
                 return (yield from self._cached(fuller, began))
-        if self._keys.scheme.has_outdated:
-            ((chosen, found),) = yield from self._variants.choose([call])
-            if chosen is not call:
-                yield from claims.withdraw([claim])
+        if not claim.is_own:  # a read gets its claim only if the call has no variant at all
+            is_refused = not claim.has_failed
+            if self._lock or call.awaited_modules:  # the read has not asked for a claim
+                is_refused = False
+                yield from self._variants.probe([call])
+            ((chosen, found),) = yield from self._variants.choose([call], always=is_refused)
             if found and self._caching.fresh.renews and chosen.variant > call.variant:
                 return (yield from self._cached(chosen, began))  # which also reads its age
             if found:
@@ -682,11 +684,11 @@ class CallLoader:
 
     def read(self) -> Procedure[Just | None]:
         variants = self._decorated.results.variants
-        if not self._decorated.keys.scheme.has_outdated:
+        if not self._decorated.keys.scheme.has_variants:
             lookup = self.api.lookup(self.api.space.encode_key(self.call.key))
             if found := (yield from self.api.or_recompute(lookup, variants.note_unreadable)):
                 return found
-        (choice,) = yield from variants.choose([self.call])
+        (choice,) = yield from variants.choose([self.call], always=True)
         self.call = choice.call
         return choice.found
 
@@ -699,7 +701,7 @@ class CallLoader:
             return [(yield from self._compute(turn, prepared[0]))]
 
         claimed = [self._claim] if self._claim else []
-        load = Load(self._decorated.results, [self.call], turn, self._ttl_s, claimed)
+        load = Load(self._decorated.results, [self.call], turn, self._ttl_s, claimed, self._mode)
         (outcome,) = yield from load.run(compute)
         return outcome
 

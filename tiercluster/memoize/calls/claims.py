@@ -87,12 +87,14 @@ class Claim:
         version: The version of the claimed entry.
         store_id: The identity of the store that has given that version.
         is_far: Whether that store has answered over a slow link.
+        has_failed: Whether the read of `fetch` has failed.
     """
 
     state = State.NONE
     version = 0
     store_id: Hashable = None
     is_far = False
+    has_failed = False
 
     def __init__(self, api: Api, key: Key) -> None:
         self._api = api
@@ -110,12 +112,13 @@ class Claim:
         return self.state in _TAKEN
 
     def fetch(self, read: GetOp) -> Procedure[dict[int, Metadata]]:
-        """Read the key as `Api.fetch` does, and have the store claim the key if it is absent."""
+        """Read the key as `Api.fetch` does, and have the store claim it if no variant exists."""
         read.claim = self.token
         self.state = State.ASKED
         try:
             return (yield from self._api.fetch(read))
         except (GeneratorExit, TierclusterError):  # a further request would fail, too
+            self.has_failed = True
             raise
         except BaseException:
             # Only briefly: the caller may have given up because the cluster does not answer.

@@ -149,6 +149,10 @@ class Explainer:
         """Return the variant that the call would hit; None if it would miss."""
         for encoded_key, entry in (yield from self._entries(call)).items():
             if (yield from self._would_hit(call, encoded_key, entry)):
+                # The call itself must find this variant, too.
+                self._keys.scheme.has_outdated |= encoded_key != self._api.space.encode_key(
+                    call.key
+                )
                 trace = unpacked(entry.metadata.trace) or Trace()
                 changed = self._keys.advisories.changed(trace.advisories, call)
                 return Hit(self._api.space.text(encoded_key), changed)

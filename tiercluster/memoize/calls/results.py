@@ -18,6 +18,7 @@ from tiercluster.calls.api import NOT_CACHED, Api
 from tiercluster.calls.gate import FAILURES, Kept
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
+from tiercluster.memoize import switches
 from tiercluster.memoize.catalog.records import Record
 from tiercluster.memoize.inputs.traces import holds_path
 from tiercluster.memoize.keys.default_keys import Call, ChangedArgument
@@ -110,6 +111,7 @@ class Load:
         turn: The caller's state of the single-flight lock.
         ttl_s: The TTL of the results.
         claimed: The claims of the calls, if their reads have made any.
+        mode: See `switches.mode`. A refresh must replace the first variant, and takes no other.
     """
 
     def __init__(
@@ -119,12 +121,14 @@ class Load:
         turn: Turn,
         ttl_s: float | None,
         claimed: Sequence[Claim] = (),
+        mode: str = switches.ON,
     ) -> None:
         self._results = results
         self._api = results.api
         self._calls = calls
         self._turn = turn
         self._ttl_s = ttl_s
+        self._is_miss = mode == switches.ON
         self._claims = claimed or [Claim(results.api, call.key) for call in calls]
         self._checkout = results.keys.scheme.surroundings.spellings()
 
@@ -195,7 +199,7 @@ class Load:
         Returns:
             The call with the variant chosen under the new key; None if the claim has failed.
         """
-        (choice,) = yield from self._results.variants.choose([after])
+        (choice,) = yield from self._results.variants.choose([after], always=self._is_miss)
         is_moved = yield from claim.move_to(choice.call.key, is_exclusive=self._turn.is_exclusive)
         return choice.call if is_moved else None
 

@@ -13,27 +13,24 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from tiercluster.calls.api import Api
-from tiercluster.errors import SerializationError
+from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize.catalog.catalog import ShortGetOp, peek_results
 from tiercluster.memoize.inputs.traces import Trace, unpacked
 from tiercluster.memoize.keys.default_keys import Call
 from tiercluster.memoize.keys.function_keys import FunctionKeys
-from tiercluster.store.operations import GetOp
+from tiercluster.store.operations import GetOp, PeekOp
 from tiercluster.store.steps import Just, Procedure
-from tiercluster.values.keys import Key
+from tiercluster.values.keys import Key, variant_keys
+from tiercluster.values.limits import MAX_VARIANTS
 from tiercluster.values.serialization import MANIFEST, Envelope
 
-MAX_VARIANTS: Final = 4  # results that are kept for one call
 PRECIOUS_S: Final = 1.0  # users notice when a result that took so long is computed again
 MAX_SEARCHED: Final = 256  # calls whose variants are asked for at once
-
-
-def keys_of(encoded_key: bytes) -> list[bytes]:
-    """Return the keys of all variants, given the default key of any."""
-    return [b"%b%d" % (encoded_key[:-1], variant) for variant in range(MAX_VARIANTS)]
+MAX_PROBED: Final = 16  # items of a batch by which `Variants.probe` judges all
 
 
 class Stored(NamedTuple):
@@ -62,7 +59,7 @@ class Stored(NamedTuple):
 def survey(api: Api, encoded_keys: Sequence[bytes]) -> Procedure[dict[bytes, Stored]]:
     """Return the stored variants of these keys. No trace is checked, and no large value is read."""
     found: dict[bytes, Stored] = {}
-    left = [*dict.fromkeys(variant for key in encoded_keys for variant in keys_of(key))]
+    left = [*dict.fromkeys(variant for key in encoded_keys for variant in variant_keys(key))]
     while left:
         yield (read := ShortGetOp(left, meta=True))
         for at, entry in (yield from api.valid_entries(read, read.until)).items():
@@ -95,6 +92,7 @@ class Variants:
         self._api = api
         self._scheme = keys.scheme
         self._name = keys.name
+        self._has_probed = False
 
     def note_unreadable(self, error: SerializationError) -> None:
         """Have misses search all variants from now on. A custom key has none, so warn at once."""
@@ -108,13 +106,24 @@ class Variants:
         count = MAX_VARIANTS if self._scheme.has_variants else 1
         return [self._scheme.in_variant(call, variant).key for variant in range(1, count)]
 
-    def choose(self, calls: Sequence[Call]) -> Procedure[list[Choice]]:
+    def probe(self, missed: Sequence[Call]) -> Procedure[None]:
+        """Check once for variants that have outlived the first, after a read without a claim."""
+        if self._has_probed or self._scheme.has_outdated or not self._scheme.has_variants:
+            return
+        self._has_probed = True
+        sample = missed[:: len(missed) // MAX_PROBED + 1]
+        firsts = self._api.space.encode_keys([call.key for call in sample])
+        with suppress(TierclusterError):
+            yield (peek := PeekOp([key for first in firsts for key in variant_keys(first)[1:]]))
+            self._scheme.has_outdated |= any(peek.versions)
+
+    def choose(self, calls: Sequence[Call], *, always: bool = False) -> Procedure[list[Choice]]:
         """Find a variant with a usable result for each call, or else one to store a result in.
 
-        Nothing is read until the function has met an unusable result.
+        Unless ``always``, nothing is read until the function has met an unusable result.
         """
         choices = [*map(Choice, calls)]
-        if self._scheme.has_variants and self._scheme.has_outdated:
+        if self._scheme.has_variants and (always or self._scheme.has_outdated):
             for start in range(0, len(calls), MAX_SEARCHED):
                 portion = slice(start, start + MAX_SEARCHED)
                 searched = yield from self._api.or_recompute(self._search(calls[portion]))
@@ -126,7 +135,7 @@ class Variants:
         stored = yield from survey(self._api, encoded_keys)
         choices = []
         for call, encoded_key in zip(calls, encoded_keys, strict=True):
-            keys = enumerate(keys_of(encoded_key))
+            keys = enumerate(variant_keys(encoded_key))
             taken = {variant: stored[key] for variant, key in keys if key in stored}
             choices.append((yield from self._choose_among(call, taken)))
         return choices

@@ -57,7 +57,7 @@ from tiercluster.node.store.changes import (
 from tiercluster.node.store.tables.key_hashes import TAG_BITS, WORD_BITS
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, NEVER, REMOTE
 from tiercluster.store.key_slots import slots_with
-from tiercluster.values.keys import UPLOADS, has_spare, namespaced_key
+from tiercluster.values.keys import UPLOADS, has_spare, namespaced_key, variant_keys
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import (
     ENCODING,
@@ -275,9 +275,12 @@ class Verbs:
 
         Returns:
             The placeholder's version. NOT_STORED if no tier takes it, or if it would replace an
-            entry that is merely unreadable for now.
+            entry that is merely unreadable for now, or if the caller should read another variant.
         """
-        if self._store.place_of(key, slot, now) != GONE or self.is_disk_behind((slot,)):
+        for variant in variant_keys(key):
+            if self._store.place_of(variant, slot, now) != GONE:
+                return NOT_STORED
+        if self.is_disk_behind((slot,)):
             return NOT_STORED
         record = Record(
             key, self._store.directory.next_version(), ENVELOPE, claim_placeholder(token)
