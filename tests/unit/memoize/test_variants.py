@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from random import Random
+from threading import Semaphore
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from tests.harness.memory_node import Memory
+from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.projects import Project
 from tiercluster import Client, export_archive, import_archive, local
 from tiercluster.client.setup import api_of, runner_of
@@ -242,3 +245,52 @@ def test_a_function_that_writes_a_file_of_its_key_keeps_other_variants(
         f = project.load(WRITER).f
         f(tmp_path / "out.txt")
     assert len(f.results()) == 2
+
+
+PAUSING = """
+import os
+from caches import cache
+pause = int
+@cache.{}(untracked=["pause"])
+def f(items):
+    pause()
+    print(os.environ["BRANCH"], end="")
+    return [os.environ["BRANCH"] for _ in items]
+"""
+
+
+@pytest.mark.parametrize("decorator", ["cached", "batched"])
+@pytest.mark.parametrize("order", ["ab", "ba"])
+@pytest.mark.parametrize("event", ["none", "failure", "invalidate", "refresh", "clear"])
+def test_overlapping_runs_keep_their_results_unless_invalidated(
+    project: Project, branches: Branches, monkeypatch: Patch, decorator: str, order: str, event: str
+) -> None:
+    def pause() -> None:
+        gate = gates[name]
+        begun.release()
+        assert gate.acquire(timeout=WAIT_TIMEOUT_S)
+        if (event, name) == ("failure", "a"):
+            raise ZeroDivisionError
+
+    app = project.load(PAUSING.format(decorator))
+    app.pause = pause
+    begun = Semaphore(0)
+    gates = {name: Semaphore(0) for name in "ab"}
+    monkeypatch.setenv("BRANCH", "c")
+    with ThreadPoolExecutor(2) as pool:
+        runs = {}
+        for name in "ab":
+            runs[name] = pool.submit(app.f, [1, 2])
+            assert begun.acquire(timeout=WAIT_TIMEOUT_S)
+        app.pause = int
+        if event == "clear":
+            app.f.clear()
+        elif event in ("invalidate", "refresh"):
+            getattr(app.f, event)([1, 2])
+        for name in order:
+            monkeypatch.setenv("BRANCH", name)
+            gates[name].release()
+            assert isinstance(runs[name].exception(), ZeroDivisionError | None)
+    branches.computed(app.f, "")
+    later = project.load(PAUSING.format(decorator)).f
+    assert branches.computed(later, "ba") == {"none": "", "failure": "a"}.get(event, "ba")

@@ -44,7 +44,7 @@ from tiercluster.store.operations import (
     PeekOp,
 )
 from tiercluster.store.steps import Procedure, with_deadline, with_one_timeout
-from tiercluster.values.keys import Key
+from tiercluster.values.keys import Key, variant_keys
 from tiercluster.values.limits import CLAIM_S, MAX_VALUE_BYTES
 from tiercluster.values.serialization import (
     ENVELOPE,
@@ -88,6 +88,7 @@ class Claim:
         store_id: The identity of the store that has given that version.
         is_far: Whether that store has answered over a slow link.
         has_failed: Whether the read of `fetch` has failed.
+        is_contended: Whether the shared entry is the placeholder of another caller.
     """
 
     state = State.NONE
@@ -95,6 +96,7 @@ class Claim:
     store_id: Hashable = None
     is_far = False
     has_failed = False
+    is_contended = False
 
     def __init__(self, api: Api, key: Key) -> None:
         self._api = api
@@ -191,6 +193,39 @@ def _take(api: Api, claims: Sequence[Claim], is_exclusive: bool) -> Procedure[No
             yield from claim_entries(api, claims)
 
 
+def take_spares(api: Api, spares: Sequence[Claim]) -> Procedure[None]:
+    """Move each new claim to a free variant of its key, and take it there unless that fails."""
+    for portion in in_portions(spares):
+        with suppress(TierclusterError):
+            yield from with_one_timeout(_take_spares(api, portion))
+
+
+def _take_spares(api: Api, spares: Sequence[Claim]) -> Procedure[None]:
+    for _ in range(CLAIM_TRIES):
+        yield (peek := PeekOp([key for own in _keys_of(spares) for key in variant_keys(own)]))
+        versions = dict(zip(peek.keys, peek.versions, strict=True))
+        for spare in spares:
+            if free := [key for key in variant_keys(spare.encoded_key) if not versions[key]]:
+                spare.encoded_key = free[0]
+                spare.key = api.space.text(free[0])
+                spare.state = State.ASKED
+        if asked := _having(State.ASKED, spares):
+            yield from _put(Mode.ADD, asked)
+        if not (spares := _having(State.ASKED, spares)):
+            return
+        _set_state(State.NONE, spares)
+
+
+def intact(claims: Sequence[Claim]) -> Procedure[set[Claim]]:
+    """Return the claims whose entries are still unchanged."""
+    found = set[Claim]()
+    for portion in in_portions(claims):
+        yield (peek := PeekOp(_keys_of(portion)))
+        pairs = zip(portion, peek.versions, strict=True)
+        found.update(claim for claim, version in pairs if claim.version == version)
+    return found
+
+
 def _write_of_placeholders(mode: Mode, claims: Sequence[Claim], ttl_s: float) -> OnceStoreOp:
     placeholders = [claim_placeholder(claim.token) for claim in claims]
     write = OnceStoreOp(mode, _keys_of(claims), placeholders, _FLAGS * len(claims), ttl_s)
@@ -234,6 +269,7 @@ def _share_entries(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
             evicted.append(claim)
         elif peek.versions[at]:
             claim.version = peek.versions[at]
+            claim.is_contended = is_claim(peek.heads[at], peek.flags[at])
             claim.state = State.SHARED
     if evicted:
         yield from _claim_dead_entries(api, evicted)

@@ -10,6 +10,7 @@ begins after the first two, a costly result is kept, and stored under its claim 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -20,7 +21,7 @@ from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize import switches
 from tiercluster.memoize.catalog.records import Record
-from tiercluster.memoize.inputs.traces import holds_path
+from tiercluster.memoize.inputs.traces import Trace, holds_path, unpacked
 from tiercluster.memoize.keys.default_keys import Call, ChangedArgument
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.keys.trust import Trust
@@ -129,7 +130,8 @@ class Load:
         self._turn = turn
         self._ttl_s = ttl_s
         self._is_miss = mode == switches.ON
-        self._claims = claimed or [Claim(results.api, call.key) for call in calls]
+        self._claims = [*claimed] or [Claim(results.api, call.key) for call in calls]
+        self._spares: dict[int, Claim] = {}  # by position; see `_compute_contended`
         self._checkout = results.keys.scheme.surroundings.spellings()
 
     def run(self, compute: Computation) -> Procedure[list[Outcome]]:
@@ -152,7 +154,10 @@ class Load:
         # This comes first, because the function may change its arguments.
         hashed = self._results.hashed
         previews = ["" if hashed is None else preview(call, hashed) for call in self._calls]
-        results = yield from compute((yield from self._prepare()))
+        computation = compute((yield from self._prepare()))
+        if spares := [*self._spares.values()]:
+            computation = claims.withdrawn_on_error(spares, self._compute_contended(computation))
+        results = yield from computation
         outcomes: dict[int, Outcome] = {}
         ready: list[_Encoded] = []
         for at, result in enumerate(results):
@@ -185,11 +190,61 @@ class Load:
         for at in taken:
             if turn.is_exclusive or self._claims[at].is_own:
                 turn.relies_on.append(self._claims[at].encoded_key)
+            elif self._claims[at].is_contended and self._is_miss and self._calls[at].group:
+                self._spares[at] = Claim(self._api, self._calls[at].key)
         for portion in claims.in_portions(taken):
             read = turn.read_tokens(self._api, [tags[at] for at in portion], self._results.given)
             if found := (yield from read):
                 prepared.update(zip(portion, found, strict=True))
         return list(map(prepared.get, range(len(tags))))
+
+    def _compute_contended(
+        self, computation: Procedure[Sequence[Computed | Outcome]]
+    ) -> Procedure[Sequence[Computed | Outcome]]:
+        """Compute with a *spare* claim, on a free variant, beside each shared placeholder.
+
+        The placeholder's owner may read other files, or fail and withdraw it. A spare is taken
+        before the function begins, so an invalidation deletes it like any other claim.
+        """
+        yield from claims.take_spares(self._api, [*self._spares.values()])
+        results = [*(yield from computation)]
+        computed = {
+            at: result
+            for at, spare in self._spares.items()
+            if spare.is_own and isinstance(result := results[at], Computed)
+        }
+        for at, is_duplicate in (yield from self._leaving_shared(computed)).items():
+            result = computed[at]
+            if is_duplicate:
+                results[at] = Outcome(result.value, Fate.SUPERSEDED)
+            else:
+                spare = self._claims[at] = self._spares.pop(at)
+                call = self._results.keys.scheme.in_variant(result.call, int(spare.key[-1:]))
+                results[at] = result._replace(call=call)
+        yield from claims.withdraw([*self._spares.values()])
+        return results
+
+    def _leaving_shared(self, computed: dict[int, Computed]) -> Procedure[dict[int, bool]]:
+        """Select the results that cannot replace their shared placeholders.
+
+        A result with traced inputs may be useless to the owner, who has no other claim.
+
+        Returns:
+            For the position of each, whether another caller has stored a usable result meanwhile.
+        """
+        leaving = dict.fromkeys(computed, False)
+        universal = {
+            self._claims[at]: at
+            for at, result in computed.items()
+            if not (unpacked(result.metadata.trace) or Trace()).inputs
+        }
+        with suppress(TierclusterError):
+            for claim in (yield from claims.intact([*universal])):
+                del leaving[universal[claim]]
+            calls = [computed[at].call for at in leaving]
+            choices = yield from self._results.variants.choose(calls, always=True)
+            leaving = {at: bool(choice.found) for at, choice in zip(leaving, choices, strict=True)}
+        return leaving
 
     def _move(self, claim: Claim, after: Call) -> Procedure[Call | None]:
         """Move a claim to the call's new key, after the function wrote files that the key covers.
