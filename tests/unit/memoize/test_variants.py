@@ -294,3 +294,28 @@ def test_overlapping_runs_keep_their_results_unless_invalidated(
     branches.computed(app.f, "")
     later = project.load(PAUSING.format(decorator)).f
     assert branches.computed(later, "ba") == {"none": "", "failure": "a"}.get(event, "ba")
+
+
+def test_a_refresh_deletes_an_older_run_that_has_moved_to_another_key(
+    project: Project, monkeypatch: Patch, tmp_path: Path
+) -> None:
+    def wait() -> None:
+        begun.release()
+        assert gate.acquire(timeout=WAIT_TIMEOUT_S)
+
+    def let_finish() -> None:
+        gate.release()
+        older.result()
+
+    monkeypatch.setenv("BRANCH", "a")
+    source = WRITER.replace("cached", "cached(untracked=['pause'])")
+    app = project.load(source.replace("    path.", "    pause()\n    path."))
+    begun = Semaphore(0)
+    gate = Semaphore(0)
+    app.pause = wait
+    with ThreadPoolExecutor(1) as pool:
+        older = pool.submit(app.f, tmp_path / "out.txt")
+        assert begun.acquire(timeout=WAIT_TIMEOUT_S)
+        app.pause = let_finish
+        app.f.refresh(tmp_path / "out.txt")
+    assert not app.f.results()

@@ -523,6 +523,10 @@ class CachedCalls:
         call = (yield from self._if_checkable(self._with_imports(call))) or call
         outcome = yield from self._loader(call, mode=switches.REFRESH).load(Turn())
         yield from self._delete_unreplaced([call], [outcome])
+        may_move = call.group and (call.looks_outside or call.awaited_modules)
+        if may_move and outcome.fate is not Fate.STORED:
+            # An older run that shared our claim may have moved it, and stored under another key.
+            yield from self._delete_group(call.group)
         return outcome.value
 
     def _delete_unreplaced(
