@@ -62,7 +62,10 @@ def _is_directory(ctx: click.Context, before: list[str], word: str, after: list[
 
 
 def _takes_no_argument(words: list[str]) -> bool:
-    """Return whether --local or --all rules out the command's optional argument."""
+    """Return whether the command is `status` or `clear --all`, which take no NAME with --local.
+
+    A word after --local can then only be the cache's directory.
+    """
     return words[0] == "status" or (words[0] == "clear" and "--all" in words)
 
 

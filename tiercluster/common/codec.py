@@ -297,6 +297,8 @@ def _one_of_each(forms: Sequence[Form]) -> Form:
 def packed(code: str, most: int) -> Form:
     """Return a form that encodes integers as one byte string, at a fifth of an array's cost.
 
+    A `Form` is a pair of functions that convert a type to and from values that CBOR can encode.
+
     Args:
         code: The `struct` format of one integer, which is written little-endian.
         most: The maximum number of integers.
@@ -320,7 +322,10 @@ def packed(code: str, most: int) -> Form:
 
 
 def nested(item: Any, max_bytes: int, max_items: int) -> Form:
-    """Return a form that embeds a list as a byte string of CBOR, for frames of limited depth.
+    """Return a `Form` that encodes a list separately, and embeds the CBOR as a byte string.
+
+    A `Form` is a pair of functions that convert a type to and from values that CBOR can encode. The
+    embedded list does not count towards the nesting limit of the enclosing message.
 
     ``item`` is the annotation of the elements. The limits are those of `loads`.
     """
@@ -357,6 +362,8 @@ def annotations_of(cls: type[Any]) -> dict[str, Any]:
 
 def record(cls: type[Any], *, omits_defaults: bool = False) -> Form:
     """Return the form that encodes a dataclass or TypedDict as the array of its fields.
+
+    A `Form` is a pair of functions that convert a type to and from values that CBOR can encode.
 
     Args:
         cls: The class.
@@ -395,7 +402,10 @@ def _row(
     values_of: Convert,
     defaults: tuple[Any, ...] = (),
 ) -> Form:
-    """Return the form of a fixed array. Trailing items that have ``defaults`` are optional."""
+    """Return the converters between an object and an array with one item for each field.
+
+    The trailing fields that have ``defaults`` may be missing from the array.
+    """
     required = len(forms) - len(defaults)
     lengths = frozenset(range(required, len(forms) + 1))
     unpackers = tuple(form.unpack for form in forms)
@@ -427,6 +437,8 @@ def _row(
 def by_name(cls: type[Any]) -> Form:
     """Return the form that encodes a dataclass as a map from field names to values.
 
+    A `Form` is a pair of functions that convert a type to and from values that CBOR can encode.
+
     When decoding, a missing field gets its default, and an unknown name is skipped.
     """
     forms = {name: form_of(annotation) for name, annotation in annotations_of(cls).items()}
@@ -457,7 +469,11 @@ def dumps(plain: object) -> bytes:
 
 
 def loads(data: bytes, max_bytes: int, max_items: int = MAX_ITEMS) -> Any:
-    """Decode one item, with arrays as lists. ValueError if it is too large or fails `scan`."""
+    """Validate and decode untrusted CBOR. Arrays become lists.
+
+    Raise ValueError if the data is malformed, exceeds a limit, or has a forbidden type such as a
+    map or a tag.
+    """
     if len(data) > max_bytes:
         raise ValueError(f"frame of {len(data)} bytes; the limit is {max_bytes}")
     scan(data, max_items)
@@ -521,7 +537,7 @@ _NO_TAGS: dict[int, Callable[..., Any]] = dict.fromkeys((*_KNOWN_TAGS, 43000, 55
 
 
 def parse(data: bytes, max_depth: int = MAX_DEPTH, has_maps: bool = False) -> Any:
-    """Decode one CBOR item without the cost of a `scan`. The caller must limit its size.
+    """Decode one CBOR item without first counting its elements. The caller must limit its size.
 
     Arrays become tuples. With ``has_maps``, maps are allowed and arrays become lists.
 

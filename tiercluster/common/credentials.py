@@ -88,7 +88,7 @@ def hmac_key_in(credentials: str | None) -> bytes:
 
 
 def _checked_content(text: str) -> bytes:
-    """Decode a line's base64 and verify its CRC. Return the payload, or nothing if damaged."""
+    """Decode a credentials token from base64, and return its payload; empty if it is damaged."""
     if not text.startswith(PREFIX) or len(text) > MAX_LINE_CHARS:
         return b""
     try:

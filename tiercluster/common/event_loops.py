@@ -35,7 +35,11 @@ async def in_thread(threads: Executor, function: Callable[[], T]) -> T | None:
 
 
 async def take_turn() -> None:
-    """Wait until the event loop has run `FREE_TURNS` iterations since the previous caller."""
+    """Wait until the event loop has run `FREE_TURNS` iterations since the previous caller.
+
+    Tasks call this before work that blocks the loop, so that other tasks get to run between two
+    pieces of such work.
+    """
     queue = _queues.setdefault(ref(asyncio.get_running_loop()), asyncio.Lock())
     await queue.acquire()
     _release_after(FREE_TURNS, queue)

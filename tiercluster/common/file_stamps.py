@@ -23,7 +23,7 @@ def stamp_of(status: os.stat_result) -> Stamp:
 
 
 def is_settled(status: os.stat_result) -> bool:
-    """Return whether the file is old enough that any further write will change its stamp.
+    """Return whether the file is old enough that any further write will change its timestamps.
 
     A file that was written just now can change again within the same clock tick, like Git's "racily
     clean" entries.
@@ -34,6 +34,9 @@ def is_settled(status: os.stat_result) -> bool:
 
 def touch(descriptor: int) -> Stamp | None:
     """Set the file's access and modification times to now.
+
+    A stamp consists of a file's device, inode, size and timestamps. Callers compare stamps to
+    detect later writes.
 
     Returns:
         The new stamp if the file system keeps nanoseconds, since no later write will get the same

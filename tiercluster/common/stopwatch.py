@@ -24,7 +24,10 @@ class Stopwatch:
         self._cpu_s = cpu_time()
 
     def busy_s(self, elapsed_s: float) -> float | None:
-        """Return ``elapsed_s`` less delays from machine load; None if the thread mostly waited."""
+        """Estimate how many of the ``elapsed_s`` seconds the work would take on an idle machine.
+
+        Return None if the thread mostly waited, for example for the network, instead of computing.
+        """
         cpu_s = cpu_time() - self._cpu_s
         waits = wait_count() - self._waits
         if not waits and cpu_s >= 0:

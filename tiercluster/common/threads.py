@@ -1,4 +1,4 @@
-"""Threads in a process that may fork: its identity, its lock, and a thread on demand."""
+"""Fork-safe threading tools: a process identity, a global lock and an on-demand worker thread."""
 
 from __future__ import annotations
 

@@ -305,11 +305,13 @@ class TierclusterBackend(Backend):
                 await self.set_remove(key, *ended)
 
     async def set_remove(self, key: str, *values: str) -> None:
-        """Remove members from a set. A tag's set keeps the keys that still have a value.
+        """Remove members from a set, but keep a key in a tag's set while that key has a value.
 
-        cashews calls this after it has deleted them. Meanwhile another task may have stored one
-        again, with the tag. If it has done so before we look, we find its value. If it does so
-        later, its `set_add` changes the member's number or comes after our change.
+        cashews lists the keys of each tag in a set, and calls this after deleting some of those
+        keys. Meanwhile another task may have stored such a key again, with the tag. If that
+        happened before our check, we find the value. Otherwise the task's `set_add` either changes
+        the random number stored with the member, which cancels the removal, or adds the member
+        again afterwards.
         """
 
         async def remove() -> None:
@@ -320,7 +322,11 @@ class TierclusterBackend(Backend):
         await self._try(remove(), None)
 
     async def set_pop(self, key: str, count: int = 100) -> Iterable[str]:
-        """Remove members and return them. For a tag a failure is never suppressed."""
+        """Remove up to ``count`` members from a set, and return them.
+
+        If the set lists the keys of a cashews tag, their values are deleted too. A failure is then
+        raised even with ``suppress``, because an invalidation would be lost.
+        """
         if not key.startswith(_TAG):
             return await self._try(self._update(key, lambda draft: _pop(draft, count)), [])
         # cashews deletes the values afterwards. If that fails, or its task is cancelled, they would

@@ -226,7 +226,7 @@ for _name in (
 
 
 class CachedFile(AbstractBufferedFile):
-    """One version of a file, for reading."""
+    """A read-only file that reads one fixed version of a remote file through the block cache."""
 
     def __init__(
         self, fs: TierclusterFileSystem, path: str, version: Version, **options: Any

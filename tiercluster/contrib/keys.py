@@ -50,9 +50,10 @@ class KeyGlob:
         return self._matches(key) is not None
 
     def delete(self, api: Api, start: str = "") -> Procedure[int]:
-        """Delete the keys that consist of ``start`` and a match, and return their number.
+        """Delete the keys that begin with ``start`` and whose remainder matches the pattern.
 
-        Copies in the near caches of clients are invalidated too.
+        Return the number of deleted keys. The copies that clients keep in their own memory are
+        invalidated too.
         """
         if self.is_prefix:
             return api.or_miss(delete_prefix(api, start + self.prefix), 0)

@@ -204,7 +204,7 @@ def _get_moving(api: Api, key: str, expiry: int) -> Procedure[tuple[float, int]]
 
 
 def _within(hits: Hits | None, ttl_s: float | None, expiry: int, now: float) -> Hits:
-    """Return the hits of the last ``expiry`` seconds, with times corrected for clock skew.
+    """Return a rate limit's hits in the last ``expiry`` seconds, corrected for clock skew.
 
     The newest hit has set the entry's TTL. So the remaining ``ttl_s`` gives that hit's true age,
     and thereby the difference between our clock and its writer's.

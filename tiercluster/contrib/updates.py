@@ -20,9 +20,11 @@ T = TypeVar("T")
 
 
 class Updates:
-    """Groups concurrent changes of each key into rounds, with one compare-and-set per round.
+    """Combines concurrent changes of the same key into batches, with one write per batch.
 
-    A key's latest round is remembered for as long as it runs, or a task waits for it.
+    Changes that arrive while a batch is being written form the next batch, which is applied by
+    compare-and-set. A key's latest batch is remembered for as long as it runs, or a task waits for
+    it.
     """
 
     def __init__(self) -> None:

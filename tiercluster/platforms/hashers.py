@@ -17,7 +17,7 @@ if sys.platform == "win32":
             self._table_path = table_path
 
         def ask(self, questions: list[Question]) -> list[Answer]:
-            """Return the answer for each file.
+            """Hash each file, and return its device, inode and hash, or an errno if that fails.
 
             Raises:
                 OSError: A file is locked. Whoever has locked it can still read and change it.

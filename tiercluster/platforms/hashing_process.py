@@ -104,9 +104,10 @@ def opened_table(path: str) -> int | None:
 
 
 def look_up(table: int, stamp: tuple[int, ...]) -> bytes:
-    """Return the hash that the table has for this stamp; empty if there is none.
+    """Return a file's content hash from the shared table on disk; empty if it is not there.
 
-    This needs no lock, because a place that is half written fails its own check.
+    The table is keyed by stamp. A stamp consists of a file's device, inode, size and timestamps. No
+    lock is needed, because a half-written entry fails its checksum.
     """
     try:
         held = system.pread(table, PLACE_BYTES, _place_of(stamp))
@@ -125,7 +126,12 @@ def _entry(stamp: tuple[int, ...], digest: bytes) -> bytes:
 
 
 def answer(path: bytes, stamp: tuple[int, ...], table: int | None, link: socket | None) -> Answer:
-    """Hash a file, or find its hash in the table. Give up if the link becomes readable."""
+    """Return a file's device, inode and content hash, or an errno if it cannot be read.
+
+    The hash comes from the shared ``table`` of known hashes, if possible. Hashing stops with
+    EOFError if ``link``, the socket to the requesting program, becomes readable: the program has
+    then ended or was interrupted.
+    """
     flags = os.O_RDONLY | system.O_NONBLOCK | system.O_NOCTTY
     try:
         with open(system.open(path, flags), "rb", 0) as file:
@@ -147,7 +153,7 @@ def _stamp(file: int) -> tuple[int, ...]:
 
 
 def _remembered(file: int, stamp: tuple[int, ...], table: int, link: socket | None) -> bytes:
-    """Return a file's hash from the table, computing and storing it if it is missing.
+    """Return a file's hash from the shared table on disk, computing and storing it if missing.
 
     The table's slot is locked meanwhile, so that workers that start together read the file once.
     """

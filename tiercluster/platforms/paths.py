@@ -1,4 +1,4 @@
-"""One spelling of paths on all systems, so that they derive the same keys and traces.
+"""Spells paths alike on all systems, so that cache keys and recorded file names match.
 
 `os_path` is `os.path`, except that its results have forward slashes on Windows, too. `slashed`
 gives that spelling to a path that comes from anywhere else.
@@ -42,7 +42,10 @@ else:
 
 
 def spellings_of(path: str) -> tuple[str, ...]:
-    """Return the ways in which a program may spell an absolute path that is `slashed`."""
+    """Return the ways in which a program may write an absolute path that has forward slashes.
+
+    On Windows, these have either kind of slash, and the drive letter in either case.
+    """
     if sys.platform != "win32":
         return (path,)
     drives = path, path[:1].lower() + path[1:]
@@ -50,7 +53,7 @@ def spellings_of(path: str) -> tuple[str, ...]:
 
 
 def is_remote(path: str) -> bool:
-    """Return whether a lookup would log in to a host, as that of ``//host/a`` does on Windows."""
+    """Return whether accessing a path may connect to another host, like ``//host/a`` on Windows."""
     return sys.platform == "win32" and slashed(path).startswith(("//", "/??/"))
 
 

@@ -21,10 +21,10 @@ _BOOT = "import sys; sys.path += sys.argv[2:]; import hashing_process as p; p.ma
 
 
 class Hasher:
-    """The link to one `hashing_process`, which ends when this is closed.
+    """A connection to a helper process that hashes files, and that exits when this is closed.
 
-    It uses `posix` and `_socket`, which gevent and eventlet do not replace. Their versions work in
-    only one thread, and would let another greenlet run while this one has a turn.
+    The class uses `posix` and `_socket`, which gevent and eventlet do not patch. The patched
+    versions work in only one thread, and would let another greenlet run in the middle of a request.
     """
 
     def __init__(self, find_python: Callable[[], str], table_path: str) -> None:

@@ -22,13 +22,16 @@ _SO_NOSIGPIPE = 0x1022  # of macOS; Python has no name for it
 
 
 def prevent_sigpipe(connection: _socket.socket) -> None:
-    """Make a send with NO_SIGNAL to a closed peer an error, even if SIGPIPE is not ignored."""
+    """Make sends to a closed peer raise an error instead of SIGPIPE on macOS.
+
+    Other systems need only the flag NO_SIGNAL in each send.
+    """
     if sys.platform == "darwin":
         connection.setsockopt(_socket.SOL_SOCKET, _SO_NOSIGPIPE, 1)
 
 
 def tcp_socket(family: int) -> _socket.socket:
-    """Return a socket whose `send` obeys AT_ONCE and NO_SIGNAL, even in blocking mode."""
+    """Return a TCP socket whose `send` honors MSG_DONTWAIT and MSG_NOSIGNAL, also on macOS."""
     kind = _socket.socket if sys.platform in ("linux", "win32") else _SwitchingSocket
     connection = kind(family, _socket.SOCK_STREAM)
     prevent_sigpipe(connection)
@@ -53,7 +56,7 @@ def start_connecting(connection: _socket.socket, address: tuple[str, int], wait_
 
 
 class _SwitchingSocket(_socket.socket):
-    """A socket that leaves blocking mode for each send with AT_ONCE."""
+    """A socket that emulates MSG_DONTWAIT for macOS, by becoming non-blocking during the send."""
 
     __slots__ = ()
 

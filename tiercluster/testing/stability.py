@@ -81,7 +81,7 @@ def pending_at(admin: Admin, running: Mapping[str, str], faults: Faults) -> list
 
 
 def pending(view: View, nodes: int, faults: Faults) -> list[str]:
-    """Describe what must still happen before a cluster with these faults is stable.
+    """List what a test must still wait for until the cluster has reacted to the injected faults.
 
     Without faults, this is what `status --wait` waits for.
     """

@@ -136,7 +136,8 @@ def _clear_function(client: Client, function: Function, on_keys: scans.OnKeys) -
 def _clear_namespace(client: Client, namespace: bytes, on_keys: scans.OnKeys) -> int:
     """Delete a namespace's keys, its records of cached functions, and its tag tokens.
 
-    Tag tokens never expire, so they would otherwise remain.
+    A tag token is the entry that holds a tag's current random value, which changes when the tag is
+    invalidated. Tokens never expire, so they would otherwise remain.
     """
     run = runner_of(client)
     api = catalog.api_for(api_of(client), namespace)

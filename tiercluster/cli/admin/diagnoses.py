@@ -36,7 +36,7 @@ class Diagnosis:
 
 
 def report(diagnoses: Iterable[Diagnosis], *, as_json: bool) -> Code:
-    """Print the lines, the worst first, and return the command's exit code."""
+    """Print the results of `doctor`'s checks, the worst first, and return the exit code."""
     found = sorted(diagnoses, key=lambda line: LEVELS.index(line.level))
     if as_json:
         print_json([asdict(line) for line in found])

@@ -157,7 +157,7 @@ def _state_of_machine(machine: Machine, answers: bool) -> str:
 
 
 def is_exception(state: str, sums: Sums) -> bool:
-    """Return whether a tier needs a row of its own, because it is not UP but its machine is."""
+    """Return whether `status` lists a tier separately: its machine is UP, but the tier is not."""
     return state != TierState.UP and sums.state == TierState.UP
 
 

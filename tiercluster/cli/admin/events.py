@@ -126,7 +126,10 @@ def events(ctx: click.Context, follow: bool, since: int, as_json: bool) -> None:
 
 
 def following(admin: AdminLike, found: list[Event], since: int) -> Iterator[Event]:
-    """Yield these events, then each new one, forever. Report on stderr if no member answers."""
+    """Yield the tier map events in ``found``, and then each new event as it happens, forever.
+
+    While no member of the cluster answers, this says so on stderr and keeps trying.
+    """
     seen = watched = since
     while True:
         for event in found:

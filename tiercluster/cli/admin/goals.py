@@ -42,7 +42,11 @@ class TierCondition(Enum):
 
 
 class Step(IntEnum):
-    """What the command does next. If it acts on several tiers, the highest step applies."""
+    """What an admin command does after it has checked whether its change has taken effect.
+
+    If the command acts on several tiers that call for different steps, the step with the highest
+    value applies.
+    """
 
     DONE = 0
     PROBE = 1  # done once a probe succeeds: a disk that nobody uses may be dead
@@ -120,7 +124,10 @@ class Progress(NamedTuple):
 
 
 def judge(goal: Goal, view: View) -> Progress:
-    """Compare the cluster's current state with a goal, and decide on the next step."""
+    """Check whether a drain, restore or removal has taken effect, and decide what to do next.
+
+    The command then finishes, probes the tiers, keeps waiting or fails.
+    """
     members = [member for member in view.map.members if member.id in goal.nodes]
     # The member that answers may lag, and show the wanted state for the wrong reason:
     #   1. A tier is UP in version 7, and DOWN in version 8.

@@ -276,7 +276,10 @@ def _carry_out(
     wait_s: float | None,
     as_json: bool,
 ) -> None:
-    """Propose, check the result for up to ``wait_s`` if given, and print the states."""
+    """Submit a drain or a restore, wait until it takes effect, and print the tiers' states.
+
+    The wait lasts at most ``wait_s`` seconds, or `CONFIRM_S` if that is None.
+    """
     with open_admin(invocation) as admin:
         tier_map = admin.hello()
         target = whole_node(tier_map, asked) if isinstance(asked, str) else asked

@@ -344,7 +344,7 @@ class Preview:
 
 
 def preview(view: View, member: Member, drain: Drain) -> Preview:
-    """Preview the drain of one tier of this member."""
+    """Predict whether the cluster would accept a tier's drain, and where its entries would go."""
     ref = TierRef(drain.node, drain.tiers[0])
     outcome = outcome_of(apply(MapState(view.map), drain), drain.id)
     refused = outcome.reason if outcome and outcome.code is OutcomeCode.REFUSED else ""

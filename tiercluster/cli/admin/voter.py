@@ -160,7 +160,7 @@ def recover(
 
 
 def _recovery(admin: AdminLike, tier_map: TierMap, node: str, forget: bool) -> RecoverVoters:
-    """Build the command that makes a node the only voter.
+    """Build the command that makes a node the only Raft voter, after the quorum was lost.
 
     Raises:
         Stop: The node does not answer, or another member has a quorum or a newer tier map.

@@ -86,7 +86,7 @@ class LoadClient:
         raise NotImplementedError
 
     def run(self, connection: AbstractContextManager[ClientLike]) -> None:
-        """Take steps until the workload ends or ``stopping`` is set."""
+        """Open the connection, and send requests until the workload ends or ``stopping`` is set."""
         with connection as self.client:
             due = monotonic()
             for _ in self.steps():

@@ -122,7 +122,11 @@ class Lifeline:
         os.close(self._writer)
 
     def remove(self, is_over: Callable[[], bool]) -> None:
-        """Delete the pipe once its reader has exited, or ``is_over()``. Call `cut` first."""
+        """Wait until the node that reads the pipe has exited, and then delete the pipe.
+
+        The wait also ends when ``is_over()`` is true. Call `cut` first, which closes the pipe and
+        so tells the node to stop.
+        """
         while self.is_held and not is_over():
             time.sleep(AGAIN_S)
         shutil.rmtree(self.path.parent, ignore_errors=True)

@@ -112,7 +112,7 @@ class Setting:
 
 @dataclass(frozen=True, slots=True)
 class Given:
-    """A value as given, and its origin: a file name, a variable or a flag."""
+    """A setting's unparsed value, and the file, environment variable or flag that supplied it."""
 
     value: Any
     origin: str
@@ -457,7 +457,11 @@ def combine(given: Mapping[str, Given]) -> Effective:
 
 
 def with_disk_size(effective: Effective) -> Effective:
-    """Choose the size of the cold tier and the weight, unless given. This looks at the disks."""
+    """Fill in the cold tier's size and the node's weight, unless the user has set them.
+
+    The size is that of the last start, or else follows from the free disk space. The weight, which
+    determines the node's share of the keys, follows from the size.
+    """
     settings = effective.settings
     origins = dict(effective.origins)
     if origins["cold.size"] == DEFAULT_ORIGIN:
@@ -523,7 +527,10 @@ def _conflicts(settings: NodeSettings) -> Iterable[str]:
 
 
 def _is_beside(direct: str, settings: NodeSettings) -> bool:
-    """Return whether the direct port is on the host at which clients reach the main port."""
+    """Return whether the address for direct client connections has the same host as --listen.
+
+    A wildcard host, such as 0.0.0.0, matches any host.
+    """
     host = addresses.split(direct)[0]
     listening = addresses.split(settings.listen)[0]
     return host == listening or addresses.is_wildcard(host) or addresses.is_wildcard(listening)

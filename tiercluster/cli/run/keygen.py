@@ -68,7 +68,7 @@ _DONE = {
 
 
 class OutOfOrder(Exception):
-    """The step is out of order; the message says what to do."""
+    """A step of a key rotation was requested at the wrong time. The message says what to do."""
 
 
 @click.command()
@@ -426,7 +426,10 @@ def _start_rotation(out: Path, wanted: Iterable[Path]) -> list[Path]:
 
 
 def _switch_keys(out: Path) -> list[Path]:
-    """Put the next keys in place and return the stems of the changed keys."""
+    """Activate the key pairs that `--rotate start` has created, and keep the old public keys.
+
+    Return the paths, without suffix, of the keys that were replaced.
+    """
     _refuse_unfinished(out)
     if _public(out / NEXT / SERVER).exists():  # the applications must not switch to it alone
         read_public(_public(out / SERVER))
@@ -450,7 +453,7 @@ def _switch_keys(out: Path) -> list[Path]:
 
 
 def _finish_rotation(out: Path) -> list[Path]:
-    """Remove the old keys and return their stems."""
+    """Delete the keys that a rotation has replaced, and return their paths without suffix."""
     gone = []
     for folder in key_folders(out):
         gone += [folder / file.stem for file in key_files(out, folder / OLD)]

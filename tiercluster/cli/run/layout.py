@@ -81,7 +81,11 @@ class Layout:
 
 
 def count_of(settings: NodeSettings) -> int:
-    """Return the wanted number of shards. ``auto`` gives each disk equally many."""
+    """Return the number of shard processes that the settings ask for.
+
+    ``auto`` means one shard per core, rounded down so that each disk has equally many shards, and
+    at least one.
+    """
     disks = max(1, len(settings.cold_dirs))
     if settings.shards == AUTO:
         return max(1, min(usable_cores(), MAX_SHARDS) // disks) * disks
@@ -215,7 +219,10 @@ def _share(settings: NodeSettings, name: str, shares: int) -> TierSettings:
 
 
 def _left_over(node: NodeSettings, shares: int) -> NodeSettings:
-    """Return the settings for a shard to retire, whose minimal weight moves its keys away."""
+    """Return the settings for a shard that must leave because --shards was lowered.
+
+    The shard gets the minimal weight in the hash ring, so that its keys move to other members.
+    """
     hot, warm, cold = (
         replace(tier, capacity_bytes=max(MiB, tier.capacity_bytes // shares))
         for tier in (node.hot, node.warm, node.cold)

@@ -82,7 +82,9 @@ def read_layout(settings: NodeSettings) -> Layout | None:
 
 
 def open_machine(settings: NodeSettings) -> Layout | None:
-    """Lock the machine's record of shards, and return the layout to supervise.
+    """Lock the directory that records this machine's shards, and return the shards to run.
+
+    Each shard is a node process that serves a part of the machine's keys.
 
     Returns:
         None if a single process will do: there is no --shards, and no shard is left to retire.

@@ -52,7 +52,7 @@ class MapSeen:
 
 @dataclass(frozen=True, slots=True)
 class AskingFailed:
-    """The map could not be read, or a command was not decided."""
+    """The supervisor could not fetch the tier map, or could not get a change of it committed."""
 
     why: str
 
@@ -64,7 +64,7 @@ class CheckDue:
 
 @dataclass(frozen=True, slots=True)
 class Deleted:
-    """The directories of a node are gone."""
+    """The supervisor has finished deleting the directories of the shard with this number."""
 
     number: int
 
@@ -74,7 +74,11 @@ class Deleted:
 
 @dataclass(frozen=True, slots=True)
 class Spawn:
-    """Start a shard's process. Its cold tier may hold ``lent_bytes`` until `EndLoan`."""
+    """Start a shard's process with these settings.
+
+    While keys move between shards, its cold tier may grow to ``lent_bytes``, the size configured
+    for the whole machine. `EndLoan` ends that allowance.
+    """
 
     settings: NodeSettings
     lent_bytes: int
@@ -238,7 +242,7 @@ class Supervision:
 
     @property
     def due(self) -> float:
-        """When the next node is to start."""
+        """The monotonic time at which to start the next shard process; infinite if none is due."""
         waiting = (p.due for p in self._processes.values() if p.state is _State.WAITING)
         return min(waiting, default=math.inf)
 
@@ -309,7 +313,9 @@ class Supervision:
     def _adopt_weight(self, process: _Process, weight: float) -> None:
         """Accept the weight that a shard reports, and scale the unstarted shards to match.
 
-        A shard may keep its share of the machine's earlier weight instead of the configured weight.
+        The weight determines a shard's share of the keys. A restarted shard may keep the weight
+        from an earlier run instead of the configured weight, and new shards must stay in proportion
+        to it.
         """
         if weight == process.settings.weight:
             return
@@ -450,7 +456,10 @@ class Supervision:
         return actions + self._save(replace(self._record, seeds=seeds))
 
     def _admit(self, wanted: list[tuple[_Process, Member | None]], now: float) -> list[Action]:
-        """Let the new nodes start. One that an earlier change has removed is restored first."""
+        """Schedule the start of newly added shards, once the existing shards have become ready.
+
+        A shard that was removed from the cluster earlier is first restored in the tier map.
+        """
         # A new node waits for the others. Where this machine is the whole cluster, it would
         # otherwise be the only member that serves, and the disks of the others would be outdated.
         old = [p for p in self._processes.values() if p.due < math.inf]
@@ -464,7 +473,11 @@ class Supervision:
         return actions
 
     def _retire(self, process: _Process, member: Member | None, may_go: bool) -> list[Action]:
-        """Take the next step for a left-over shard: stop it, remove it, or delete its files."""
+        """Return the next actions for a shard that must leave because --shards was lowered.
+
+        The shard is stopped, then removed from the tier map, and then its files are deleted. The
+        first two steps wait for ``may_go``, which means that its keys have moved to other members.
+        """
         if member is None or (member.votes and member.state is not NodeState.LEFT):
             return []
         if member.state is NodeState.LEFT:

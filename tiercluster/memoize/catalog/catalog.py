@@ -146,6 +146,9 @@ def shortened(digests: Mapping[str, bytes]) -> Digests:
 class Catalog:
     """Reads and writes the catalog entries of the function whose keys begin with ``prefix``.
 
+    The catalog holds metadata about cached functions and their results, for listings and
+    explanations.
+
     A failed write is not reported: it only leaves a gap in the listings.
 
     Attributes:
@@ -161,14 +164,16 @@ class Catalog:
         self._uncached = "", 0.0  # the same for `note_uncached`
 
     def attachment(self, record: Record) -> Attachment:
-        """Return the entry of a record, to be stored by the same request as its result."""
+        """Serialize a result's metadata record, to be stored by the same request as the result."""
         ttl_s = _extended(record.ttl_s, record.kept_s)
         return Attachment(_record_key(self.start, record.key), packed(record), ttl_s)
 
     def add_version(
         self, record: Record, symbols: Mapping[str, bytes], flags: int
     ) -> Procedure[None]:
-        """Store the `Symbols` of a result's version, unless that was tried within REWRITE_S.
+        """Store the hash of each function and global in a code version, to explain later misses.
+
+        This does nothing if it was tried for the same version within `REWRITE_S`.
 
         Args:
             record: The record of the result.
@@ -189,7 +194,7 @@ class Catalog:
             yield write
 
     def forget_version(self) -> None:
-        """Let the next `add_version` write, since the `Symbols` may have been deleted."""
+        """Make the next `add_version` store the code's hashes again, as they may be deleted."""
         self._added = "", 0.0
 
     def add_imports(
@@ -217,15 +222,22 @@ class Catalog:
         yield from _note(_uncached_key(self.start), packed(entry))
 
     def note_stake(self, stake_s: float) -> Procedure[None]:
-        """Tell later processes how much time to waste on checks before they run uncached."""
+        """Store how many seconds later processes may lose on caching before they bypass the cache.
+
+        This is for a function whose inputs take longer to check than the function takes to run.
+        """
         return _note(_stake_key(self.start), b"%d" % (stake_s * 1e6))
 
     def pin(self) -> Procedure[None]:
-        """Tell later processes not to run uncached."""
+        """Store a flag that keeps later processes caching this function, even if that is slow."""
         return _note(_pin_key(self.start), b"1")
 
     def stake_and_pin(self) -> Procedure[tuple[float, bool]]:
-        """Return the seconds stored by `note_stake`, and whether `pin` was called."""
+        """Read what earlier processes have stored about whether caching this function pays off.
+
+        Return the seconds that a process may lose on caching before it bypasses the cache, and
+        whether bypassing is forbidden.
+        """
         stake = _stake_key(self.start)
         pin = _pin_key(self.start)
         counts = yield from read_entries([stake, pin], parse_count)
@@ -242,7 +254,10 @@ class Catalog:
         return _SPACE.encode_key(f"{self.start}i{call}")
 
     def invalidate(self, keys: Sequence[Key]) -> Procedure[None]:
-        """Replace the records of these results by tombstones, which also erases their previews."""
+        """Replace the metadata records of these results by markers that say "invalidated".
+
+        This also erases the previews of the calls' arguments, which the records contain.
+        """
         return self._mark([_record_key(self.start, key) for key in keys])
 
     def _mark(self, encoded_keys: Sequence[bytes]) -> Procedure[None]:
@@ -251,7 +266,11 @@ class Catalog:
                 yield StoreOp(Mode.SET, encoded_keys, [_MARK] * count, RAW_FLAGS * count, KEPT_S)
 
     def clear(self, on_keys: OnKeys = ignore_keys) -> Procedure[None]:
-        """Delete all records, and leave tombstones for as many as are found within one timeout."""
+        """Delete the metadata records of all the function's results.
+
+        Up to `MAX_MARKED` records are replaced by markers, if they can be listed within the
+        client's timeout, so that a later miss can be explained as an invalidation.
+        """
         found: list[bytes] = []
         with suppress(TierclusterError):
             scan = scans.all_keys(self._own, f"{self.start}r", MAX_MARKED)
@@ -286,7 +305,9 @@ class Catalog:
         return (yield from read_entries([own], _record))[own]
 
     def group(self, key: Key, most: int) -> Procedure[tuple[list[Record], bool]]:
-        """Read up to ``most`` other records for the same arguments as a key, and the key's own.
+        """Read the metadata of a key's result, and of up to ``most`` with the same arguments.
+
+        Those other results were computed with different code, globals or files.
 
         Returns:
             The records, and whether the key was invalidated. It was if it has a tombstone, or if
@@ -405,7 +426,11 @@ def note_uses(versions: Iterable[tuple[str, str]], *, persist: bool) -> Procedur
 
 
 def note_names(encoded_keys: Iterable[bytes]) -> list[str]:
-    """Select the keys of `Symbols`, `Imports` and last-use times, and strip their namespace."""
+    """Return the names of the metadata entries that an export includes besides result records.
+
+    These hold the hashes of code versions, the imports of calls and the times of last use. A name
+    is the entry's key without its namespace.
+    """
     names = (_SPACE.text(key).partition(":")[2] for key in encoded_keys if b"{" not in key)
     return [*filter(NOTE_NAME.fullmatch, names)]
 
@@ -428,7 +453,10 @@ def note_key(namespace: bytes, name: str) -> bytes:
 
 
 def attachment_of(record: Record, left_s: float | None) -> Attachment:
-    """Return the entry of an imported record, whose result expires in ``left_s``."""
+    """Serialize the metadata of a result from an archive, to be stored along with the result.
+
+    The result expires in ``left_s`` seconds, and the metadata somewhat later.
+    """
     key = _record_key(_start(record.namespace, f"{record.function}:"), record.key)
     return Attachment(key, packed(record), _extended(left_s, record.kept_s))
 
@@ -454,9 +482,9 @@ def _start(namespace: bytes, prefix: str) -> str:
 
 
 def _record_key(start: str, key: Key) -> bytes:
-    """Return the key of a result's record, which is in the same slot as the result.
+    """Return the key of a result's metadata record, in the same hash slot as the result.
 
-    The record of a default key has the same ``{tag}``.
+    So the same node stores both. For a default key, this reuses the hash tag in braces.
     """
     encoded = encode_key(key)
     if found := DEFAULT_KEY.fullmatch(encoded):
@@ -543,7 +571,7 @@ def _token(encoded_key: bytes, data: bytes | None) -> bytes | None:
 
 
 class ShortGetOp(GetOp):
-    """A read that leaves out the values that do not fit one answer."""
+    """A read of several keys that skips the values that do not fit into a single reply."""
 
     is_short = True
 
@@ -589,7 +617,10 @@ def stored(api: Api, records: Sequence[Record]) -> Procedure[list[Record]]:
 
 
 def invalidated(api: Api, heads: Iterable[bytes]) -> Procedure[set[bytes]]:
-    """Return those heads of entries that are damaged, or have a tag that was invalidated."""
+    """Return those heads of entries that are damaged, or have a tag that was invalidated.
+
+    A head is the metadata at the start of a stored value, which includes the value's tags.
+    """
     by_tokens = defaultdict[Tokens, list[bytes]](list)
     invalid = set()
     for head in set(heads) - {b""}:
@@ -608,6 +639,9 @@ def invalidated(api: Api, heads: Iterable[bytes]) -> Procedure[set[bytes]]:
 
 def peek_results(api: Api, encoded_keys: Sequence[bytes]) -> Procedure[tuple[PeekOp, list[bool]]]:
     """Check which keys hold a complete result, without reading the values.
+
+    A claim is the placeholder under a key whose result is still being computed. Parts are the chunk
+    files of a large value.
 
     Returns:
         The finished operation, and a flag for each key. The flag is False for a missing entry, a

@@ -47,6 +47,9 @@ class Hits:
     def report(self, timeout_s: float) -> Procedure[None]:
         """Add the pending hits to the catalog.
 
+        The catalog holds metadata about cached functions and their results, for listings and
+        explanations.
+
         If that fails they are dropped, since a second try could count them twice.
         """
         with fork_lock():

@@ -88,7 +88,10 @@ class Function:
 
     @property
     def leader(self) -> bytes | None:
-        """The version of the newest record that was read; None if a call ran uncached since."""
+        """The code version of the newest result whose metadata has been read so far.
+
+        None if there is no such result, or if a call has run without the cache since it was stored.
+        """
         newest = max(self._newest.values(), key=lambda record: record.stored_at, default=None)
         if newest is None or (self._uncached and self._uncached.noted_at >= newest.stored_at):
             return None
@@ -96,11 +99,16 @@ class Function:
 
     @property
     def rivals(self) -> set[bytes]:
-        """The other code versions, whose unread records may be newer than the `leader`'s."""
+        """The function's code versions, except the version that so far seems to be the newest.
+
+        Not all metadata has been read, so any of these may still turn out to have a newer result.
+        """
         return self._seen_versions - {self.leader}
 
     def identify(self, keys: Sequence[bytes]) -> Procedure[dict[bytes, list[bytes]]]:
         """Read just enough entries to learn the function's name, and a record of each new version.
+
+        A record is the metadata of one cached result, and a version identifies the function's code.
 
         Returns:
             The keys of the records, by version.
@@ -120,7 +128,11 @@ class Function:
         return by_version
 
     def count(self, keys: Sequence[bytes]) -> Procedure[None]:
-        """Add the number and size of the stored results that these catalog keys describe."""
+        """Add the number and size of the stored results that these catalog keys describe.
+
+        The catalog holds metadata about cached functions and their results, for listings and
+        explanations.
+        """
         for version, record_keys in (yield from self.identify(keys)).items():
             for batch in in_batches(record_keys):
                 if version in self._default_versions:
@@ -133,7 +145,7 @@ class Function:
                     self._bytes_by_version[record.version] += record.size_bytes
 
     def find_newest(self, keys: Sequence[bytes], versions: Collection[bytes]) -> Procedure[None]:
-        """Find the newest valid record of each of these versions."""
+        """Find and remember the metadata of the newest result of each of these code versions."""
         for version, record_keys in self._by_version(keys).items():
             if version not in versions:
                 continue
@@ -158,7 +170,10 @@ class Function:
         )
 
     def _by_version(self, keys: Sequence[bytes]) -> dict[bytes, list[bytes]]:
-        """Group the records among these sorted keys. Those of custom keys have no version."""
+        """Group the keys of results' metadata records by the code version that they contain.
+
+        ``keys`` must be sorted. The records of results with custom keys get the empty version.
+        """
         default_bytes = len(self._start) + len(b"r") + ENDING_BYTES
         groups = defaultdict[bytes, list[bytes]](list)
         for key in _starting_with(self._start + b"r{", keys):
@@ -171,7 +186,10 @@ class Function:
             self.api = api_for(self.api, entry.namespace)
 
     def _read(self, keys: Sequence[bytes]) -> Procedure[list[Record]]:
-        """Return the valid records under these keys, and learn from them."""
+        """Read and return the valid metadata records of results under these keys.
+
+        This also notes the function's name, and the newest record of each code version.
+        """
         records = yield from read_records(keys)
         for record in records:
             self._take_name(record)
@@ -182,7 +200,11 @@ class Function:
         return records
 
     def _count_by_keys(self, version: str, keys: Sequence[bytes]) -> Procedure[list[bytes]]:
-        """Count stored results without reading records. Return the record keys of unknown sizes."""
+        """Add stored results to the totals, given only the keys of their metadata records.
+
+        Return the record keys of the results whose size the store does not know. The caller must
+        read those records, and count those results itself.
+        """
         prefix = self.api.space.starting_with(f"{self.name}:")
         result_keys = [prefix + key[-ENDING_BYTES:] for key in keys]
         peek, are_there = yield from catalog.peek_results(self.api, result_keys)
@@ -222,6 +244,9 @@ class Listing:
 
     def functions(self, visit: Visit = Function.identify) -> Procedure[list[Function]]:
         """Pass each function's catalog keys to ``visit``, in portions, and return the functions.
+
+        The catalog holds metadata about cached functions and their results, for listings and
+        explanations.
 
         A function whose name no valid entry has revealed is left out.
         """

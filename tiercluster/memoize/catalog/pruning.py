@@ -30,7 +30,10 @@ _VERSION = re.compile(rb"(?:\{[0-9a-f]{32}\}:(\w{16}):[0-9a-f]{32}|:[tv](\w{16})
 
 
 class Pruning:
-    """One pruning of the function whose default keys begin with ``prefix``."""
+    """Deletes one cached function's results from code versions that are no longer used.
+
+    The function's default keys begin with ``prefix``.
+    """
 
     def __init__(self, api: Api, prefix: str, on_keys: OnKeys = ignore_keys) -> None:
         self._api = api
@@ -60,7 +63,11 @@ class Pruning:
         return count
 
     def _last_uses(self, since: float) -> Procedure[dict[str, float]]:
-        """Return the Unix time of each version's last use, or of any use after ``since``."""
+        """Return the Unix time at which each code version last stored a result or had a hit.
+
+        For a version that was used after ``since``, the search stops early, so its time may not be
+        the latest.
+        """
         uses = defaultdict[str, float](float)
         scan = scans.KeyScan(self._own, self._start, None, None)
         while not scan.is_done:

@@ -34,15 +34,16 @@ Digests = tuple[tuple[Label, Annotated[bytes, Size(4)]], ...]
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """The catalog's description of one result.
+    """Metadata about one cached result, for listings and for explanations of misses.
 
     Attributes:
         version: The version of the function's code; empty for a custom key.
         arguments: A preview of the arguments.
         stored_at: The Unix time of the write.
         cost_s: The time that the result took to compute.
-        tokens: The tokens of the result's tags, in an envelope without a value.
-        inputs: The shortened `Call.inputs`.
+        tokens: The encoded random values that the result's tags had at the write. Invalidating a
+            tag changes its value.
+        inputs: The truncated hashes of the call's arguments and external inputs, by name.
         busy_s: The time that the run would take on an idle machine; None if it mostly waited.
     """
 
@@ -75,7 +76,10 @@ _STORED_AT = [field.name for field in fields(Record)].index("stored_at")
 
 
 def claimed_time(data: bytes | None) -> float:
-    """Return the ``stored_at`` of a packed record without checking the rest; 0 if it has none."""
+    """Return the Unix time of writing from a result's serialized metadata; 0 if it has none.
+
+    The other fields are not validated, which saves time.
+    """
     try:
         stored_at = _plain(data)[_STORED_AT]
     except (ValueError, TypeError, IndexError):
@@ -90,7 +94,11 @@ def _plain(data: bytes | None) -> Any:
 
 
 def unpacked(kind: type[T], data: bytes | None) -> T | None:
-    """Parse a catalog entry as a ``kind``; None if it is missing or invalid."""
+    """Parse a catalog entry as a ``kind``; None if it is missing or invalid.
+
+    The catalog holds metadata about cached functions and their results, for listings and
+    explanations.
+    """
     try:
         entry: T = _form_of(kind).unpack(_plain(data))
     except ValueError:  # a mark, from another release, or forged

@@ -48,7 +48,7 @@ _LONGEST_SELECTOR = 4  # instructions, for ``.get(key, default)``
 
 
 class Access(Enum):
-    """What code does with the value at the end of a `Use`."""
+    """What code does with a variable, or with the attribute or item that it takes from it."""
 
     READ = auto()
     WRITE = auto()  # ``x.a = 1``, ``x[k] += 1``, ``x += 1``: the old value goes nowhere else
@@ -57,7 +57,7 @@ class Access(Enum):
 
 
 class Lookup(Enum):
-    """How code takes something out of a value, and how that is written."""
+    """A way to access part of a value. Each member's value is a template for its syntax."""
 
     ATTRIBUTE = ".{}"
     SUBSCRIPT = "[{}]"
@@ -101,7 +101,10 @@ class Use(NamedTuple):
     context_methods: tuple[str, ...] = ()  # those that ``with`` calls on the variable itself
 
     def knowing(self, variables: Collection[str]) -> Use:
-        """Return this use with its route cut at the first variable key not in ``variables``."""
+        """Return a copy whose chain of lookups ends before the first key with an unknown value.
+
+        In ``config.rates[year]``, the key is known only if ``year`` is among ``variables``.
+        """
         if not self.route:
             return self
         known = takewhile(lambda step: not step.is_variable or step.key in variables, self.route)
@@ -114,7 +117,7 @@ class Use(NamedTuple):
         return self._replace(name=self.path[0], path=self.path[1:], route=route)
 
     def behind(self, attributes: tuple[str, ...]) -> Use:
-        """Return this use with these attributes before its path."""
+        """Return a copy with these attributes after the variable: ``x.y`` becomes ``x.a.y``."""
         route = *(Selector(Lookup.ATTRIBUTE, name) for name in attributes), *self.route
         return self._replace(path=attributes + self.path, route=route)
 
@@ -480,7 +483,7 @@ def _context_methods(steps: Sequence[_Step]) -> tuple[str, ...]:
 
 
 def _route(steps: Sequence[_Step], at: int) -> Iterator[Selector]:
-    """Yield the selectors that are applied, from ``at`` on, to the value on top of the stack."""
+    """Yield the chain of lookups, as in ``.rates[year]``, that begins at instruction ``at``."""
     while True:
         match [step[:2] for step in steps[at : at + _LONGEST_SELECTOR]]:
             case [("LOAD_ATTR", "get"), key, ("PRECALL" | "CALL", 1), *_]:

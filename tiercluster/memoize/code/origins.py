@@ -58,7 +58,10 @@ def is_in_library(path: str) -> bool:
 
 
 def is_in_adopted_package(path: str) -> bool:
-    """Return whether a file is in an installed package that `adopt_package` has made the user's."""
+    """Return whether a file is in an installed package that is treated as the user's own code.
+
+    That applies to a package that decorates its own functions for caching (`adopt_package`).
+    """
     return slashed(path).rpartition("-packages/")[2].partition("/")[0] in _adopted
 
 
@@ -231,9 +234,10 @@ def file_of(script: Mapping[str, Any]) -> str | None:
 
 
 def class_identity(kind: type, may_be_replaced: bool) -> list[str | None]:
-    """Identify a class by its module and name, and a script's class also by the script's `Home`.
+    """Return a class's module and name, and for a script's class also the script's location.
 
-    For a copy in a worker process, both come from its label (`label_script_classes`).
+    A pickled copy of the class in a worker process carries these in an attribute, which
+    `label_script_classes` has set.
     """
     if native_base(kind) is kind:
         return [kind.__module__, kind.__qualname__]
@@ -259,7 +263,10 @@ def _name_of(kind: type, may_be_replaced: bool) -> str:
 
 
 def _script_name(script: Mapping[str, Any]) -> str | None:
-    """Return the `Home.name` of the script with these globals, or else of the running script."""
+    """Return a script's project name and path within the project; None if it has no file.
+
+    ``script`` holds the script's globals. If it is empty, the running script is meant.
+    """
     file = file_of(script or vars(sys.modules[SCRIPT]))
     return file and home_at(os_path.abspath(file)).name
 
@@ -282,7 +289,9 @@ def label_script_classes(within: Any = None, outer: str = "") -> None:
 
 
 def label_script_class(kind: type) -> None:
-    """Give one class the label that `label_script_classes` describes.
+    """Store a class's name and its script's name in an attribute of the class.
+
+    Pickled copies keep the attribute, so worker processes derive the same cache keys as the script.
 
     The script must define the class, now or in a moment, under the class's own name.
     """

@@ -42,7 +42,7 @@ class Home(NamedTuple):
 
 @lru_cache(MAX_HOMES)
 def home_at(path: str) -> Home:
-    """Return the `Home` for the absolute path of a script, or of a notebook's directory."""
+    """Find the project that contains the script or notebook directory at this absolute path."""
     above = [folder for folder in (Path(path), *Path(path).parents) if folder.name]
     folders = [folder for folder in above if is_project(folder, path)]
     # A pyproject.toml without a name mostly configures a tool for a part of a repository.

@@ -51,7 +51,7 @@ def value_digest(value: str | None) -> bytes:
 
 
 def selects_service(name: str) -> bool:
-    """Return whether a library's setting of this name says which service or model answers."""
+    """Return whether an environment variable's name suggests an API endpoint, region or model."""
     return bool(_SERVICE().fullmatch(name))
 
 

@@ -92,7 +92,7 @@ def tree(directory: str, left_out: Collection[str]) -> bytes:
 
 
 def stamps_below(directory: str) -> dict[str, object]:
-    """Return the size and times of each file that `tree` would hash, by path."""
+    """Return the inode, size and timestamps of each data file below a directory, by path."""
     _, regular = _walk(directory, with_directories=True)
     return {path: stamp_of(status) for path, status in regular.items()}
 
@@ -240,7 +240,7 @@ class Listing(NamedTuple):
                     yield slashed(entry.path)
 
     def has_file(self, path: str) -> bool:
-        """Return whether `files` would yield this one, for a pattern without ``**``."""
+        """Return whether a path is an existing file that matches this glob, which has no ``**``."""
         names = os_path.relpath(path, self.directory).split("/")
         patterns = self.pattern.split("/")
         fits = len(names) == len(patterns) and all(map(_fits, names, patterns))

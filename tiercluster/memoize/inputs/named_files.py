@@ -141,7 +141,7 @@ def _is_record(kind: type) -> bool:
 
 
 class Extent(Enum):
-    """Which of the files that a string stands for the function reads, if it reads any."""
+    """Whether a function would read one, all or only some of the files that a string matches."""
 
     ONE = auto()  # a whole name, in whichever of the places
     ALL = auto()  # a pattern that the reader expands
@@ -149,7 +149,7 @@ class Extent(Enum):
 
 
 class Guess(NamedTuple):
-    """The files that one string stands for.
+    """The files that one string in a cached call may name, and that native code may have read.
 
     Attributes:
         listings: The directory listings to check at a hit, so that new files are noticed.
@@ -244,7 +244,11 @@ class Names:
         return self.may_read and any(map(_FAILED_READ().fullmatch, self.words))
 
     def covers(self, path: str) -> bool:
-        """Return whether a string names this absolute path, its start, or a directory above it."""
+        """Return whether the call's strings mention this file's name, or a directory above it.
+
+        The strings are those in the cached call's code, variables and arguments. The fixed
+        directory at the start of an f-string or glob counts too.
+        """
         is_below = self.directory_above(path) or f"{path}/".startswith(self._starts_of_patterns)
         return self.spells_out(path) or bool(is_below)
 
@@ -263,11 +267,17 @@ class Names:
         return max(filter(f"{path}/".startswith, self._starts), default="")
 
     def spells_out(self, path: str) -> bool:
-        """Whether a string ends with the name of this file."""
+        """Return whether the last path component of any string is this file's name.
+
+        The strings are those in the cached call's code, variables and arguments.
+        """
         return os_path.basename(path) in self._last_segments
 
     def spells_stem(self, path: str) -> bool:
-        """Whether a string is the name of this file without its suffix."""
+        """Whether a string is the name of this file without its suffix.
+
+        The strings are those in the cached call's code, variables and arguments.
+        """
         return os_path.basename(path).partition(".")[0] in self.texts
 
     def is_in_code(self, path: str) -> bool:
@@ -283,7 +293,10 @@ class Names:
         return {os_path.basename(text.rstrip("/")) for text in (*self._held, *self.given)}
 
     def has_stem_of(self, path: str) -> bool:
-        """Return whether a string names this file, except perhaps for its suffix."""
+        """Return whether a string names this file, except perhaps for its suffix.
+
+        The strings are those in the cached call's code, variables and arguments.
+        """
         return PurePath(path).stem in self._stems
 
     @cached_property
@@ -304,16 +317,19 @@ class Names:
         return "*".join(map(glob.escape, fixed)) + glob.escape(suffix)
 
     def in_lists(self) -> list[str]:
-        """Return the file names in the arguments that are lists, whose items are used alike."""
+        """Return the strings in the call's list arguments that look like file names."""
         lists = [value for value in self._arguments.values() if type(value) is list]
         return list(filter(has_usual_name, strings_in(lists)))
 
     def is_argument(self, path: str) -> bool:
-        """Return whether this name is a whole argument, and not only an item of one."""
+        """Return whether a path is itself an argument of the call, and not merely inside a list."""
         return path in (_expanded(_text_of(value)) for value in self._arguments.values())
 
     def spells_segment(self, name: str) -> bool:
-        """Return whether this name is one of the components of a path in a string."""
+        """Return whether this name is one of the components of a path in a string.
+
+        The strings are those in the cached call's code, variables and arguments.
+        """
         return any(name in text.split("/") for text in self.texts)
 
     @cached_property
@@ -353,7 +369,11 @@ class Names:
 
     @cached_property
     def _outer_places(self) -> list[str]:
-        """The home and the directories above the paths, if the code may build a path from them."""
+        """Further directories in which the call's relative file names may be found.
+
+        These are the home directory if the code refers to it, and the ancestors of the call's paths
+        if the code uses ``parent``, ``parents`` or ``dirname`` and may open files.
+        """
         found = [os_path.expanduser("~")] if self.uses_home else []
         if self._may_open and not _OF_PARENT.isdisjoint(self.words):
             starts = self._paths[:MAX_GUESSED]
@@ -364,7 +384,10 @@ class Names:
         return list(dict.fromkeys(found))
 
     def _further_out(self, name: str, places: Iterable[str]) -> list[str]:
-        """Return a name joined to each of the `_outer_places`, unless a nearer place has it."""
+        """Return candidate paths for a name in the home or parent directories that the code uses.
+
+        The list is empty if the name exists in one of the directories ``places``.
+        """
         if any(os_path.exists(os_path.join(place, name)) for place in places):
             return []
         return [os_path.join(place, name) for place in self._outer_places]
@@ -374,7 +397,7 @@ class Names:
 
     @cached_property
     def directories(self) -> list[str]:
-        """The `places`, without those that hold the program, the home or the temporary files.
+        """The directories that the call names, except general ones like the home, project or /tmp.
 
         Nearly all paths begin with one of those, so naming them says nothing.
         """
@@ -392,6 +415,9 @@ class Names:
 
     def guesses(self, commands: Iterable[str], expanded: Iterable[Listing]) -> Iterator[Guess]:
         """Yield a guess for each string of the call that may name files.
+
+        A guess lists the files that a string in the call may name, and that native code may have
+        read without Python noticing.
 
         Args:
             commands: The arguments of the programs that the run has started.
@@ -553,10 +579,10 @@ class Names:
         }
 
     def fixed_starts(self, project: str) -> tuple[str, ...]:
-        """Return the absolute paths that are literally in the key, and so the same for everybody.
+        """Return the absolute path prefixes that the cache key contains literally.
 
-        `Path` objects inside the ``project`` are excluded, since the key holds them in relative
-        form.
+        Everybody who gets the same key means the same files by these paths. `Path` objects inside
+        the ``project`` are excluded, since the key holds them in relative form.
         """
         movable = {path for path in self._paths if project and f"{path}/".startswith(project)}
         texts = {*self.texts, *self._paths} - movable
@@ -594,7 +620,10 @@ def uses_files(words: Iterable[str]) -> bool:
 
 
 def _of_long_list(value: Any) -> Guess:
-    """Guess the files in a list that is too long for `strings_in`, if its first item is a file."""
+    """Return the existing files that a very long list names, if its first item is a file.
+
+    The usual search of arguments for file names stops after `MAX_SEARCHED` items.
+    """
     is_long = type(value) in (list, tuple) and len(value) >= MAX_SEARCHED
     if not (is_long and os_path.isfile(_text_of(value[0]))):
         return Guess(Extent.SOME, [])

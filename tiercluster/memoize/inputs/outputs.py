@@ -30,7 +30,7 @@ def named_outputs(
     is_written: Callable[[str], bool],
     below: Callable[[Iterable[str]], Iterable[str]] = _entries_below,
 ) -> list[str]:
-    """Return the written paths among those that a result names.
+    """Return the paths that a cached function has written, and that its return value mentions.
 
     Args:
         names: Strings of the result. A directory stands for all that is in it, and a pattern for
@@ -49,7 +49,7 @@ def _fixed_part(name: str) -> str:
 
 
 def _is_specific(path: str) -> bool:
-    """Return whether a path exists, and is no directory such as ``/`` that holds the project."""
+    """Return whether a path exists, and is neither the working directory nor an ancestor of it."""
     if not os_path.exists(path):
         return False
     start = os_path.join(os_path.realpath(path), "")

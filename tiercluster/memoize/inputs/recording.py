@@ -45,14 +45,15 @@ _ENVIRONMENT = frozenset(("environ", "getenv"))
 
 
 class File(NamedTuple):
-    """A file that is an input.
+    """A file that a cached result depends on, and how to check it for changes.
 
     Attributes:
         name: The path as the run has spelled it.
         also: Further states in which the result is valid, besides the present one.
-        guess: The number of the `Extent.SOME` guess that has found the file; otherwise 0.
+        guess: If the file merely matches an f-string or lies in a directory that the call names, a
+            number shared by all files that were found with it; otherwise 0.
         kind: Which aspect of the file is checked.
-        pattern: As in `Input`.
+        pattern: For a directory, the patterns of the files to ignore, one on each line.
     """
 
     name: str
@@ -63,7 +64,10 @@ class File(NamedTuple):
 
 
 class Recording:
-    """The inputs of one run that has ended. Files are known by their real paths."""
+    """Works out which files and variables a finished call of a cached function depends on.
+
+    Files are identified by their real paths, with symbolic links resolved.
+    """
 
     def __init__(
         self,
@@ -119,7 +123,7 @@ class Recording:
             raise SerializationError(f"its files cannot be checked ({error})") from error
 
     def is_incomplete(self) -> bool:
-        """Whether there were too many files, seen or named."""
+        """Return whether the call has read or named too many files to track them all."""
         unsearched = map(self._real, self._names.unsearched)
         return self._watch.is_incomplete or any(map(self._counts, unsearched))
 
@@ -137,7 +141,10 @@ class Recording:
         return {thing: state for thing, state in self._all_states() if self._is_seen(thing)}
 
     def guessed(self) -> dict[str, bytes]:
-        """Return the state of each input that the call names, but was not seen to read."""
+        """Return the hash of each file or variable that the call names but was not seen to read.
+
+        Native code or another process may have read these without Python noticing.
+        """
         return {thing: state for thing, state in self._all_states() if not self._is_seen(thing)}
 
     def secrets(self) -> dict[str, str]:
@@ -163,8 +170,8 @@ class Recording:
         """Return the real paths of the files that each item of a batch depends on.
 
         If every item names some files, an item does not depend on the files that only other items
-        name, nor on the rest of a guess that has found those. Without this, an edit of one file
-        would recompute the whole batch.
+        name, nor on further files that match the same f-string or directory. Without this, an edit
+        of one file would recompute the whole batch.
         """
         by_name = defaultdict[str, set[str]](set)
         if not items:
@@ -227,7 +234,10 @@ class Recording:
     # --- directories that are passed as a `Path` ------------------------------------------------
 
     def _changes_in_trees(self) -> Iterator[tuple[str, str]]:
-        """Yield the real path and name of each changed file, unless it is like a known output."""
+        """Yield the real path and name of each file that has changed in a directory argument.
+
+        Files that are untracked, or match a pattern of the function's known outputs, are skipped.
+        """
         for directory, tree in self._trees.items():
             start = self._absolute(directory)
             differences = files.stamps_below(start).items() ^ tree.stamps.items()
@@ -237,9 +247,10 @@ class Recording:
                     yield self._real(path), os_path.join(directory, name)
 
     def _add_trees(self) -> None:
-        """Add each directory, without the files that other calls of the function would write there.
+        """Add each directory that was passed as a `Path` to the inputs, as a whole.
 
-        A directory that the run has written to is left out if the run has no unseen readers.
+        Files that other calls of the function would write there are excluded. A directory that this
+        call has written to is skipped, unless native code or a subprocess may have read it.
         """
         has_unseen_readers = self._names.may_read or bool(self._watch.commands)
         for directory, tree in list(self._trees.items()):
@@ -290,7 +301,10 @@ class Recording:
             self._add_side_files(self._files[path])
 
     def _add_absent(self) -> None:
-        """Add the files and directories that the run has not found, and has not made since."""
+        """Record as inputs the paths that the call has looked for in vain, and has not created.
+
+        The cached result becomes invalid when such a path appears.
+        """
         lookups = dict(self._watch.absent)
         for read in list(self._watch.read.values()):
             if read.status is None:
@@ -305,19 +319,22 @@ class Recording:
             self._add_if_absent(self._real(self._absolute(name)), name)
 
     def _may_be_setting(self, path: str, name: str) -> bool:
-        """Return whether a library has looked for a file of the project, such as ``.env``.
+        """Return whether a missing file that a library looked for may be a project's config file.
 
-        A library also looks for its own files, and tries whether a private text is a path.
+        An example is ``.env``. Other failed lookups must not be recorded: libraries also look for
+        their own files, and test whether a string, which may be confidential, is a path.
         """
         is_file_name = self._names.is_in_code(name) or has_usual_name(os_path.basename(name))
         is_above = f"{self._watch.directory}/".startswith(f"{os_path.dirname(path)}/")
         return is_file_name and (is_above or self._is_near(path))
 
     def _maybe_missed(self) -> list[str]:
-        """Return the named absent files that native code or another process may have looked for.
+        """Return the missing files that the call names, and that it may have looked for unseen.
 
-        An argument may be private, so a test for some file is not enough to store it. And if the
-        arguments name a file that was found, the others are usually the outputs of later steps.
+        Python does not see lookups by native code or other processes. A name from an argument may
+        be confidential, so it is not stored merely because the code tests whether some file exists.
+        And if the arguments name a file that does exist, the missing files are usually outputs of
+        later steps.
         """
         names = self._names
         if not self._named_absent:
@@ -337,7 +354,10 @@ class Recording:
             self._files.setdefault(path, File(name))
 
     def _add_present(self) -> None:
-        """Add what the run has only tested for, such as a marker, unless a listing shows it."""
+        """Record as inputs the existing paths whose existence the call has tested.
+
+        An example is a marker file. Paths that a recorded directory listing covers are skipped.
+        """
         if not self._watch.present:
             return
         listed = {self._absolute(name) for name in self._listed_names()}
@@ -392,7 +412,8 @@ class Recording:
     def _is_given_to_library(self, listing: Listing, directory: str) -> bool:
         """Return whether a directory that a library has listed is an input that the call names.
 
-        It is not if the run writes there: the library may be looking for the next free number.
+        A directory that the call writes to is not an input: the library may have listed it only to
+        number the next output file.
         """
         own = (*self._watch.written, *self._watch.made)
         is_named = self._names.covers(self._absolute(listing.directory))
@@ -437,15 +458,21 @@ class Recording:
                 self._named += paths.values()
 
     def _has_opened_one_of(self, listing: Listing, exact: Set[str]) -> bool:
-        """Return whether a file that Python has opened explains a pattern, without listing it."""
+        """Return whether Python has opened a file that matches a file name pattern in the code.
+
+        The pattern is then taken to mean that file, so the directory need not be listed. Files in
+        ``exact``, which other strings name in full, do not count.
+        """
         reads = list(self._watch.read.items())
         opened = {path for path, read in reads if listing.has_file(self._absolute(read.name))}
         return self._is_explained(Extent.SOME, opened, exact)
 
     def _add_beside_output(self, paths: Mapping[str, str]) -> None:
-        """Add the files that the call names by their stems, from a pattern that matches an output.
+        """Add as inputs those ``paths`` whose name without suffix is a string in the call.
 
-        One f-string may serve both ``load("sales")`` and ``save("totals")``.
+        The paths match an f-string that also matches a file that the call has written. They may
+        still be inputs, because one f-string may serve both ``load("sales")`` and
+        ``save("totals")``.
         """
         named = {path: name for path, name in paths.items() if self._names.spells_stem(name)}
         self._add_guess(Guess(Extent.ONE, list(named.values())), named)
@@ -470,11 +497,12 @@ class Recording:
         ]
 
     def _guesses_in(self, directory: str, *, has_found: bool) -> Iterator[Guess]:
-        """Guess what native code has read in a directory that is named as a whole.
+        """Yield the files that native code may have read in a directory that the call names.
 
-        A library that has opened files there, such as a model's settings, uses Python for all but
-        the weights. An argument whose use is not seen at all stands for every file, like a `Path`,
-        unless the call ``has_found`` another file that explains its reader.
+        If Python has opened files there, such as a model's settings, only model weights are assumed
+        to be read natively. Otherwise all formats that a loaded library reads natively count. If
+        there are none, a directory argument that was not seen in use stands for all its files,
+        unless ``has_found`` says that the call names another existing file to read.
         """
         names = self._names
         start = f"{self._real(directory)}/"
@@ -497,12 +525,15 @@ class Recording:
     def _is_explained(self, extent: Extent, paths: Set[str], exact: Set[str]) -> bool:
         """Return whether a guess is needless, because its string refers to a file already known.
 
+        A guess lists the files that a string in the call may name, and that native code may have
+        read without Python noticing.
+
         A file is known if Python has opened it, the key covers it, or the run has written it.
 
         Args:
-            extent: The extent of the guess.
+            extent: Whether the function would read one, some or all of the guessed files.
             paths: The real paths of the guessed files.
-            exact: The files that strings name in full, which explain no pattern.
+            exact: The files that other strings name in full. These do not make a pattern needless.
         """
         if extent is Extent.ALL:
             return False
@@ -513,7 +544,11 @@ class Recording:
         )
 
     def _add_guess(self, guess: Guess, paths: Mapping[str, str]) -> None:
-        """Add a guess's listings and files as inputs, given the files' names by real path."""
+        """Add a guess's listings and files as inputs, given the files' names by real path.
+
+        A guess lists the files that a string in the call may name, and that native code may have
+        read without Python noticing.
+        """
         for listing in guess.listings:
             if self._counts(self._real(listing.directory)):
                 self._listings.setdefault(listing, listing.names())
@@ -528,7 +563,11 @@ class Recording:
                 self._add_side_files(self._files.setdefault(path, found._replace(name=name)))
 
     def _counts(self, path: str) -> bool:
-        """Return whether a path may be an input: not in the key, new, untracked or the kernel's."""
+        """Return whether a path is eligible to be recorded as an input of the cached result.
+
+        It is not if the cache key already covers it, it is in a directory that the call has
+        created, the ``untracked`` option excludes it, or it is a kernel file as in /proc.
+        """
         is_own = path in self._keyed or (self._is_made(path) and os_path.exists(path))
         return not (is_own or files.is_of_kernel(f"{path}/") or self._watch.leaves_out(path))
 
@@ -545,7 +584,8 @@ class Recording:
     def _is_log(self, path: str) -> bool:
         """Return whether a file seems to be a log, because this process has it open for writing.
 
-        Only the first call opens a log, but all calls name it.
+        Only the first call is seen to open a log file. Later calls still mention its name, and
+        would otherwise take the file for an input.
         """
         status = None if is_table(path) else files.status_of(path)
         return status is not None and (status.st_dev, status.st_ino) in self._open_for_writing
@@ -557,7 +597,9 @@ class Recording:
     # --- what it has written --------------------------------------------------------------------
 
     def _add_outputs(self, result: Any) -> None:
-        """Add the files that the run has written and that it names, since a hit writes none.
+        """Make the cached result depend on the output files that the call has written and names.
+
+        A cache hit writes no files, so the function must run again if its output is gone.
 
         A file that an argument, a variable or the result names must be unchanged. One that only
         the code names must merely exist: all calls may write to it, as to a checkpoint.
@@ -616,10 +658,11 @@ class Recording:
     # --- links ----------------------------------------------------------------------------------
 
     def _resolved_links(self) -> list[str]:
-        """Return the links that the run has resolved, such as ``data`` or ``latest``.
+        """Return the symbolic links that the call has resolved, such as ``data`` or ``latest``.
 
-        It then knows its files by the link's target, which may be another one at a hit. A library
-        resolves many links of its own, so only those are returned that the call names and uses.
+        The call's files are then recorded under the link's target, so a later hit must check that
+        the link still points there. Libraries resolve many links of their own, which are returned
+        only if the call names and uses them.
         """
         found = {link for name in list(self._watch.links) for link in self._links_in(name)}
         if self._files or self._listings:
@@ -632,7 +675,7 @@ class Recording:
         return sorted(found)
 
     def _links_in(self, name: str) -> Iterator[str]:
-        """Yield the links on the way to a path, except those on the way to the program."""
+        """Yield the symbolic links among a path and its parents, except those above the project."""
         for step in _upwards(os_path.normpath(name)):
             path = self._absolute(step)
             if self._real(path) == path or not is_specific(path):

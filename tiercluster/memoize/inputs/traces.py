@@ -1,4 +1,4 @@
-"""The trace of a result: what its run was seen to read, and its caveats.
+"""The trace of a cached result: the inputs that were read to compute it, and its warnings.
 
 A trace is stored in the result's envelope, so a read gets both in one round trip. The result is a
 hit only if every input is as the run found it, as in ccache's direct mode. Otherwise the function
@@ -88,7 +88,7 @@ class Root(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Input:
-    """One thing that a result depends on.
+    """A file, environment variable or other external thing that a cached result depends on.
 
     Attributes:
         kind: What is checked.
@@ -113,12 +113,12 @@ class Input:
 
     @property
     def option(self) -> str:
-        """How ``untracked`` names this library or variable."""
+        """The string that selects this library or variable in the ``untracked`` option."""
         return f"{'package' if self.kind is Kind.LIBRARY else 'env'}:{os.fsdecode(self.name)}"
 
     @property
     def change(self) -> str:
-        """The label, for a library with its old and its new version."""
+        """The input's name for a message that it has changed, with both versions for a library."""
         if not self.version:
             return self.label
         return f"{self.label} (from {self.version} to {self.present_version() or 'none'})"
@@ -151,13 +151,13 @@ def _can_import(package: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Trace:
-    """What is stored with a result about its run.
+    """The external inputs and the warnings of a function call, stored with its cached result.
 
     Attributes:
         inputs: A change of any of these makes the result a miss.
-        caveats: The warnings that a hit repeats.
-        place: The `Surroundings.place` of the run, if it has inputs.
-        advisories: The inputs whose change is only reported.
+        caveats: The warnings that the call has caused, which each cache hit repeats.
+        place: A hash of the host, checkout and working directory of the call, if it has inputs.
+        advisories: The libraries and secrets whose change causes a warning, but no miss.
     """
 
     inputs: tuple[Input, ...] = ()
@@ -166,13 +166,20 @@ class Trace:
     advisories: Annotated[tuple[Input, ...], Size(MAX_ADVISORIES)] = ()
 
     def __post_init__(self) -> None:
-        """Refuse other kinds of advisories, since those are checked whoever has written them."""
+        """Raise ValueError unless ``advisories`` holds only libraries and secrets.
+
+        Readers check these inputs without verifying a signature. Any other kind would let an
+        untrusted writer make readers look at their files.
+        """
         for advisory in self.advisories:
             if advisory.kind not in (Kind.LIBRARY, Kind.SECRET):
                 raise ValueError(f"a {advisory.kind} is no advisory")
 
     def packed(self) -> bytes:
         """Serialize and compress the trace. An empty trace gives empty bytes.
+
+        A trace is stored with a cached result, and lists the files and environment variables that
+        were read to compute it.
 
         Raises:
             SerializationError: The trace is too large to store.
@@ -190,7 +197,11 @@ class Trace:
 
 
 def unpacked(data: bytes) -> Trace | None:
-    """Parse a packed trace; None if it is malformed or from another release."""
+    """Parse a packed trace; None if it is malformed or from another release.
+
+    A trace is stored with a cached result, and lists the files and environment variables that were
+    read to compute it.
+    """
     return _kept(data) if len(data) <= MAX_KEPT_BYTES else _parsed(data)
 
 
@@ -212,12 +223,12 @@ def _extended(data: bytes, inputs: tuple[Input, ...], place: bytes) -> bytes:
 
 
 class Surroundings(NamedTuple):
-    """Locates and checks the inputs of a function's traces in this process.
+    """Checks whether the inputs recorded with cached results are unchanged in this process.
 
     Attributes:
         project: The directory of the function's checkout with a final slash, or empty.
         untracked: The patterns in the function's ``untracked`` option.
-        settings: Returns the function's `environment.named_settings`.
+        settings: Returns the environment variables that the function's code names.
         secret: Returns the present state of a secret, or None if that is unknown.
     """
 
@@ -232,7 +243,7 @@ class Surroundings(NamedTuple):
         return digest_of([host_name(), *directories])[:STATE_BYTES]
 
     def spellings(self) -> frozenset[str]:
-        """Return the starts of the paths that would be different for a colleague.
+        """Return the path prefixes that are specific to this user or checkout of the project.
 
         Those are the paths in the home, in the checkout, and in the directories beside or above
         the checkout. A directory just below the root, such as /mnt, is taken to be common to all,
@@ -241,19 +252,27 @@ class Surroundings(NamedTuple):
         return _own_starts(self.project, self.start_of(Root.HOME))
 
     def tied(self, data: bytes) -> bytes:
-        """Add the location of the checkout to a packed trace, for a result that holds a path there.
+        """Add the checkout's location to a result's serialized inputs, so other checkouts miss.
 
-        Keys and inputs have such paths in a relative form, but a colleague who got that result
-        would go on to use the files of this checkout.
+        This is for a result that contains a path in the checkout. Cache keys have such paths in
+        relative form, so a colleague would otherwise get the result, and go on to use the files of
+        this checkout.
         """
         return self.extended(data, (self.as_it_is(Input(Kind.CHECKOUT, Root.NONE, b"")),))
 
     def extended(self, data: bytes, inputs: tuple[Input, ...]) -> bytes:
-        """Add inputs to a packed trace, which may be empty."""
+        """Add inputs to a serialized trace, which may be empty, and serialize it again.
+
+        A trace is stored with a cached result, and lists the files and environment variables that
+        were read to compute it.
+        """
         return _extended(data, inputs, self.place())
 
     def untracked_by(self, thing: str) -> str:
-        """Return the ``untracked`` pattern that matches an absolute path or an `Input.option`."""
+        """Return the pattern in the ``untracked`` option that excludes an input; else empty.
+
+        ``thing`` is an absolute path, ``env:NAME`` or ``package:NAME``.
+        """
         return min(
             (pattern for pattern in self.untracked if self._matches(thing, pattern)), default=""
         )
@@ -273,10 +292,10 @@ class Surroundings(NamedTuple):
         )
 
     def changed(self, inputs: Sequence[Input], *, if_unknown: bool = True) -> list[Input]:
-        """Return the inputs that are not as the run has found them.
+        """Return the inputs that have changed since a cached result was computed.
 
         Args:
-            inputs: The inputs of a trace.
+            inputs: The files, variables and other inputs that were recorded with the result.
             if_unknown: Whether an input that cannot be checked counts as changed.
         """
         return [
@@ -287,7 +306,7 @@ class Surroundings(NamedTuple):
         ]
 
     def as_it_is(self, wanted: Input) -> Input:
-        """Return an input with its present state."""
+        """Return a copy of an input, such as a file, with the hash of its current state."""
         (state,) = self.states([wanted])
         return replace(wanted, states=() if state is None else (state,))
 
@@ -340,7 +359,10 @@ class Surroundings(NamedTuple):
         return digest_of(portable(os_path.realpath(link), project))
 
     def _is_left_out(self, recorded: Input) -> bool:
-        """Return whether ``untracked``, which may have grown since the run, names an input."""
+        """Return whether the function's ``untracked`` option now excludes a recorded input.
+
+        The user may have extended the option since the result was stored.
+        """
         if not self.untracked:
             return False
         if recorded.kind in ON_DISK:
@@ -416,7 +438,10 @@ def _own_starts(project: str, home: str) -> frozenset[str]:
 
 
 def holds_path(starts: frozenset[str], value: Any, buffers: Sequence[Buffer]) -> bool:
-    """Return whether a result's strings or its encoded form hold a path with such a start."""
+    """Return whether a result contains a path that begins with one of the prefixes ``starts``.
+
+    This searches the strings in ``value``, and samples of its serialized form in ``buffers``.
+    """
     kind: type = type(value)
     if not starts or (kind is class_named("numpy:ndarray") and value.dtype.kind == "f"):
         return False  # searching an array of floats would take as long as writing it

@@ -65,12 +65,13 @@ class Reader(IntEnum):
 
 
 class Read(NamedTuple):
-    """A file that was opened for reading.
+    """A file that a cached function has opened for reading.
 
     Attributes:
-        name: Its path. A relative one starts from where the run began.
-        status: As it was then; None if there was no file.
-        is_database: SQLite has opened it, which also uses side files, and writes unseen.
+        name: The file's path. A relative path starts from the call's first working directory.
+        status: The file's status when it was opened; None if the file did not exist.
+        is_database: Whether SQLite has opened the file. SQLite also uses a write-ahead log, and
+            Python does not see its writes.
     """
 
     name: str
@@ -87,7 +88,7 @@ class Listed(NamedTuple):
 
 
 class Tree(NamedTuple):
-    """A directory that was passed as a `Path`.
+    """A snapshot of a directory that was passed to a cached function as a `Path`.
 
     Attributes:
         stamps: The size and times of each file in it when it was passed, by path.
@@ -126,8 +127,8 @@ class Watch:
         made: The directories that the run has created.
         listings: The directory listings and globs, with what they have found.
         variables: The value of each environment variable when it was first read.
-        settled: For each variable, the `Reader` that this and all enclosing runs have recorded.
-            Further reads up to that rank are skipped, for speed.
+        settled: For each variable, whether this and all enclosing runs have recorded a read by a
+            library or by the user's code. Further reads that add nothing are skipped, for speed.
         replaced: The value of each variable before the run first set it.
         copied: None unless the run has iterated over the environment, as a copy does. Then the
             variables whose values that iteration has not fetched yet.
@@ -237,7 +238,10 @@ class Watch:
             self.made.add(os_path.realpath(name))
 
     def note_listing(self, listing: Listing, reader: Reader) -> None:
-        """Record a directory's contents now, since the run has not seen files that arrive later."""
+        """Record the names in a directory at the moment when the cached function lists it.
+
+        Listing the directory after the run could include files that the function has never seen.
+        """
         from_start = listing._replace(directory=self._from_start(listing.directory))
         if from_start not in self.listings and self._has_room(len(self.listings)):
             self.listings[from_start] = Listed(listing.names(), reader)
@@ -284,7 +288,7 @@ def _watches() -> list[Watch]:
 
 
 def _innermost() -> Watch | None:
-    """Return the first of `_watches`, usually without making that list."""
+    """Return the input recorder of the innermost cached function that is running, if any."""
     if (found := _in_context.get()) and found[0].is_running:
         return found[0]
     return next(iter(_watches()), None) if found or _of_threads else None
@@ -296,6 +300,8 @@ def is_watched() -> bool:
 
 def watches_of_file(name: str) -> Iterator[Watch]:
     """Return the active watches that should record this file, innermost first.
+
+    A `Watch` records the files and variables that one running cached function uses.
 
     If a function ignores the file, so do its callers.
     """
@@ -315,7 +321,10 @@ def _watches_of(thing: str, watches: Sequence[Watch]) -> Iterator[Watch]:
 
 
 def note_files(names: Sequence[str]) -> None:
-    """Tell the enclosing runs about the files of an inner cached call, as a hit opens none."""
+    """Record files as inputs of all the cached functions that are running around this call.
+
+    If a nested cached call is a hit, it opens no files, but its callers still depend on them.
+    """
     if not _watches():
         return
     for name in names:
@@ -324,13 +333,13 @@ def note_files(names: Sequence[str]) -> None:
 
 
 def note_advisories(advisories: Sequence[Any]) -> None:
-    """Tell the enclosing runs about the libraries and secrets of an inner cached call."""
+    """Record a nested cached call's libraries and secrets for the cached functions around it."""
     for watch in _watches():
         watch.advisories.update(dict.fromkeys(advisories))
 
 
 def note_copy() -> None:
-    """Tell the enclosing runs that an inner call has iterated over the whole environment."""
+    """Record for all running cached functions that a nested call has iterated over `os.environ`."""
     for watch in _watches():
         watch.copied = watch.copied or set()
 
@@ -347,7 +356,7 @@ def _watched_by(watches: tuple[Watch, ...]) -> Iterator[None]:
 
 @contextmanager
 def _deferring_bugs() -> Iterator[None]:
-    """Keep a bug in a hook away from the user's function, until its run has ended."""
+    """Catch internal errors of our hooks, to raise them only after the user's function ends."""
     try:
         yield
     except Exception as error:
@@ -365,9 +374,11 @@ def _run_job(
 
 
 def _reader_at(frame: FrameType | None, above: int = 0) -> Reader | None:
-    """Return whose code this frame works for, if that reader ranks ``above`` the given one.
+    """Walk up the stack to find whether the user's code or a library has caused an access.
 
-    Returns None if it works for an import or for the cache, and not for the function.
+    Return None if the import system or tiercluster itself has caused the access. Also return None
+    if the `Reader` found is not greater than ``above``, where `Reader.USER` is greater than
+    `Reader.LIBRARY`.
     """
     reader = None
     while frame is not None and (code := frame.f_code) is not _run_job.__code__:
@@ -387,7 +398,10 @@ def _reader_at(frame: FrameType | None, above: int = 0) -> Reader | None:
 
 
 def _reader_of(name: str, frame: FrameType | None) -> Reader | None:
-    """Return `_reader_at` for a file, or None if a library is reading an installed file."""
+    """Return whether the user's code or a library is opening a file; None to ignore the access.
+
+    Ignored are accesses by imports, by tiercluster, and by a library to an installed file.
+    """
     return _reader_at(frame, Reader.LIBRARY if is_in_library(name) else 0)
 
 
@@ -408,7 +422,7 @@ def _is_standard(file: str) -> bool:
 
 
 def _is_within(frame: FrameType | None, functions: Sequence[str]) -> bool:
-    """Whether the frame works for one of these functions of the standard library."""
+    """Return whether a frame is in a call of one of these functions of the standard library."""
     while frame is not None and _is_standard(slashed(frame.f_code.co_filename)):
         if frame.f_code.co_name in functions:
             return True
@@ -539,7 +553,7 @@ _HANDLERS: dict[str, Callable[..., None]] = {
 
 
 def _audit_hook() -> Callable[[str, tuple[Any, ...]], None]:
-    """Build the audit hook that reports events to the active watches.
+    """Build the audit hook that records the files and other inputs of running cached functions.
 
     When Python ends, it sets our globals to None while other objects' ``__del__`` still run. So the
     hook and the wrappers of ``os.environ`` use no global before they have ruled that out.
@@ -584,7 +598,10 @@ class _MethodDef(ctypes.Structure):
 
 
 class _WatchedLookup:
-    """`os.stat` or its like, on which all tests for a file in `os.path` and `pathlib` build.
+    """A wrapper of `os.stat`, `os.lstat` or `os.access` that records tests for files.
+
+    `os.path` and `pathlib` build on those functions, so the wrapper sees when a cached function
+    depends on whether a file exists.
 
     Like the built-in function, it does not become a method in a class, and is pickled by name. It
     equals that function, and so is found in `os.supports_fd` and the like.
@@ -637,7 +654,7 @@ class _WatchedLookup:
 
 
 def _is_called_by_user(frame: FrameType | None, functions: Collection[str]) -> bool:
-    """Return whether a frame works for one of these standard functions, called by the user."""
+    """Return whether a frame is in a user's call of one of these standard library functions."""
     called = ""
     while frame is not None and _role_of(frame.f_code.co_filename) == "standard":
         called = frame.f_code.co_name
@@ -657,7 +674,7 @@ def _on_absent(frame: FrameType, name: str, descriptor: int | None) -> None:
 
 
 def _opened_as(descriptor: int) -> str:
-    """Return the path of an open directory; empty unless a watched run has opened it."""
+    """Return the path of a directory descriptor; empty unless a running cached call opened it."""
     status = os.fstat(descriptor)
     for watch in _watches():
         for path, read in list(watch.read.items()):
@@ -667,9 +684,10 @@ def _opened_as(descriptor: int) -> str:
 
 
 def settings_read_by(functions: Iterable[FunctionType], words: Iterable[str]) -> set[str]:
-    """Return the variables by which some code has chosen a service, in any run of this process.
+    """Return the environment variables, such as API endpoints, that libraries read for this code.
 
-    A client that is made on first use reads its variables in one run, and serves all later runs.
+    This covers all cached calls in the process so far. An API client that is created on first use
+    reads its variables during one call, but the results of later calls depend on them too.
 
     Args:
         functions: The user's functions.
@@ -680,7 +698,11 @@ def settings_read_by(functions: Iterable[FunctionType], words: Iterable[str]) ->
 
 
 def _remember_setting(frame: FrameType | None, name: str) -> None:
-    """Note a variable for the user's nearest function, and for the library that this has called."""
+    """Remember that a library has read an environment variable that selects a service.
+
+    The name is stored for the nearest user function on the stack, and for the library that this
+    function has called. `settings_read_by` looks it up.
+    """
     library = ""
     while frame is not None and not is_users_frame(frame):
         if _role_of(frame.f_code.co_filename) == "reader":
@@ -694,7 +716,10 @@ def _remember_setting(frame: FrameType | None, name: str) -> None:
 
 @cache
 def _watch_cookies(jar_class: Any) -> None:
-    """Report the cookies that arrive during a run. The class is None while it is being imported."""
+    """Patch `CookieJar` to record the cookies that arrive while a cached function runs.
+
+    ``jar_class`` is None while its module is still being imported, and then nothing is patched.
+    """
     if jar_class is None:
         return
     make = jar_class.make_cookies
@@ -714,7 +739,11 @@ def _watching_variable(get: Callable[[Any, str], str]) -> Callable[[Any, str], s
     is_finalizing = sys.is_finalizing
 
     def note_lookup(caller: FrameType, environ: Any, name: str, reader: Reader) -> int:
-        """Return the lowest reader that any of the runs has noted for the variable."""
+        """Record a read of an environment variable for all running cached functions.
+
+        Return the smallest `Reader` value that those have recorded for the variable, or 0 if any
+        has recorded none. Later reads matter only if they have a greater value.
+        """
         value = None
         with suppress(KeyError):
             value = get(environ, name)
@@ -760,6 +789,8 @@ def _watching_copy(iterate: Callable[[Any], Iterator[Any]]) -> Callable[[Any], I
 
 def _watching_thread(start: Callable[[Any], None]) -> Callable[[Any], None]:
     """Wrap `Thread.start` so that a new thread inherits the active watches.
+
+    A `Watch` records the files and variables that one running cached function uses.
 
     A pool's thread does not, since it may go on to work for other runs. Each of its jobs carries
     its own watches.

@@ -205,7 +205,10 @@ def seed_parameters(function: Any) -> frozenset[str]:
 
 
 def _shifts(wrapper: Any) -> bool:
-    """Whether a decorator's function or object is seen to move the positional arguments."""
+    """Return whether a decorator's wrapper passes ``*args`` on at other positions.
+
+    An example is a wrapper that calls ``f(session, *args)``.
+    """
     is_object = type(wrapper) not in (FunctionType, MethodType)
     function = type(wrapper).__call__ if is_object else getattr(wrapper, "__func__", wrapper)
     if type(function) is not FunctionType or isinstance(wrapper, StandsFor):

@@ -121,7 +121,7 @@ class NoKey(SerializationError):
 
 
 class ChangedArgument(SerializationError):
-    """The function has changed an argument. A `Caveat` has said so already."""
+    """The cached function has mutated an argument. The user has already been warned."""
 
 
 # Arguments that one `Description` has gone through, in that order, with what it has found.
@@ -140,7 +140,7 @@ class Call:
         arguments: The arguments that the key covers.
         reaches: The reachable code and variables: first the function's, then the parts of variables
             that arguments select, then those of classes and functions in the arguments.
-        reaches_after: The new `own_reaches`, if the run has changed them.
+        reaches_after: The function's reachable code and variables after the run, if those changed.
         inputs: The fingerprints of the arguments and of external inputs, by label.
         hashed: The mutable arguments with their fingerprints, to be compared after the run. In a
             batch, each item has a list of its own.
@@ -150,9 +150,10 @@ class Call:
         files: The hash of each file in the key, by path.
         absent: The paths in the key that do not exist.
         trees: The ``paths`` that are or may become directories, if the key leaves out their files.
-        variant: The key's last digit, which selects one of several results (`calls/variants.py`).
+        variant: The key's last digit. It lets a call keep several results, computed from different
+            files or environment variables (`calls/variants.py`).
         has_unusable: Whether the call has missed although it has stored variants.
-        check_s: The processor time spent on deriving the key and checking the trace.
+        check_s: The processor time spent on deriving the key and checking the recorded inputs.
         files_s: The part of ``check_s`` that was spent on files.
         checked_at: The monotonic time at which the key was ready, or the files were checked.
         run_times: If the function has run, the ``cost_s`` and ``busy_s`` for its record.
@@ -184,7 +185,7 @@ class Call:
 
     @property
     def own_reaches(self) -> list[Reach]:
-        """The reaches without those of the code in the arguments."""
+        """The code and variables that the function refers to, without code passed in arguments."""
         return [reach for reach in self.reaches if not reach.origin.is_argument]
 
     @property
@@ -224,7 +225,10 @@ class Call:
 
     @property
     def awaited_modules(self) -> set[str]:
-        """The user's unloaded modules that the call may import; empty if unsafe to import early."""
+        """The user's modules that the call may import, and that are not loaded yet.
+
+        The set is empty if importing them before the function runs would be unsafe.
+        """
         names = {name for reach in self.reaches for name in reach.unimported}
         return set() if names and any(reach.prepares_imports for reach in self.reaches) else names
 
@@ -274,14 +278,15 @@ def listed(names: Sequence[str]) -> str:
 
 
 class DefaultKeys:
-    """Derives the default keys of one function.
+    """Derives one function's cache keys from its arguments, code, variables and files.
 
     Attributes:
         function: The user's function.
         options: The fingerprints of the decorator's options that are part of the version.
-        surroundings: Resolves the inputs of traces in this checkout of the project.
+        surroundings: Checks whether the inputs recorded with a result are unchanged here.
         has_variants: Always True: a call may have several results (`calls/variants.py`).
-        has_outdated: A read has met an unusable result, so misses now search all variants.
+        has_outdated: Whether a read has found a result whose inputs had changed. Misses then also
+            try the other results that are stored for the same call.
         calls: The calls in progress, among which `Trust` finds the one that a read is for.
     """
 
@@ -316,7 +321,11 @@ class DefaultKeys:
         self._reaches: Recent[tuple[int, frozenset[str]], Reach] = Recent(MAX_REACHES)
 
     def current(self) -> tuple[Reach, str]:
-        """Return the function's up-to-date reach, and the code version that follows from it."""
+        """Return the function's up-to-date reach, and the code version that follows from it.
+
+        A reach is the user's code and variables that a function refers to, directly or indirectly.
+        The version is a hash of those and of the decorator's options.
+        """
         current = self._current
         if current is None or not current[0].is_current():
             self._caveats.add(*import_ahead(self.function, self._tracking.leaves_out))
@@ -330,11 +339,14 @@ class DefaultKeys:
         return self.current()[1]
 
     def symbols(self, call: Call) -> dict[str, bytes]:
-        """Return the fingerprints that make up the version of a call, by label."""
+        """Return the hash of each function, global and option in a call's code version, by name."""
         return {**self.options, **call.reaches[0].symbols}
 
     def surroundings_of(self, call: Call) -> Surroundings:
-        """Return the `surroundings` with the environment variables that this call's code names."""
+        """Return the object that checks whether the recorded inputs of this call have changed.
+
+        Unlike `surroundings`, it knows which environment variables the call's code names.
+        """
         return Surroundings(self._checkout, self._tracking.untracked, partial(self._settings, call))
 
     def _settings(self, call: Call) -> dict[str, str]:
@@ -497,7 +509,11 @@ class DefaultKeys:
         return call
 
     def in_variant(self, call: Call, variant: int) -> Call:
-        """Return a complete call with the key of one of its `variants`."""
+        """Return the call with the last digit of its finished key set to ``variant``.
+
+        A call can have several stored results, computed from different files or environment
+        variables. That digit selects among them. The given call is not modified.
+        """
         if variant == call.variant:
             return call
         other = copy(call)
@@ -510,6 +526,9 @@ class DefaultKeys:
 
     def imports_id(self, calls: Sequence[Call]) -> str:
         """Return the id under which the catalog records the modules that a run imports.
+
+        The catalog holds metadata about cached functions and their results, for listings and
+        explanations.
 
         The id stays the same when those modules are edited.
 
@@ -564,14 +583,14 @@ class DefaultKeys:
     # --- the items of a batched function --------------------------------------------------------
 
     def without_items(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
-        """Derive what the items of a call have in common."""
+        """Derive the part of the cache key that all items of a batched call share."""
         return self.call(args, kwargs)
 
     def item_group(self, shared: str, name: str, item: Any) -> str:
-        """Return the `group` of one item of a batch.
+        """Return the key prefix that all results for one item of a batch share, in any version.
 
         Args:
-            shared: The group of the call without any items.
+            shared: The corresponding key prefix of the call without any items.
             name: The parameter that takes the items.
             item: The item.
         """
@@ -640,13 +659,13 @@ class DefaultKeys:
     def _add_arguments(
         self, call: Call, reach: Reach | None
     ) -> tuple[dict[str, bytes], Mapping[str, Any]]:
-        """Hash a call's arguments, and set its group and inputs.
+        """Hash a call's arguments, and store the hashes and the resulting key prefix in the call.
 
         Args:
             call: The call to fill in.
-            reach: The function's reach; None if only the group is wanted. The group leaves out
-                caches inside the arguments, so that an invalidation finds an object's results
-                however the object has been used.
+            reach: The code and variables that the function refers to; None if only the key prefix
+                is wanted. The prefix leaves out caches inside the arguments, so that an
+                invalidation finds an object's results however the object has been used.
 
         Returns:
             The call's ``inputs``, and the classes and functions in its arguments, by label.
@@ -777,6 +796,8 @@ class DefaultKeys:
     ) -> dict[str, bytes]:
         """Hash the code of the classes and functions in arguments, and return the hashes by label.
 
+        A reach is the user's code and variables that a function refers to, directly or indirectly.
+
         Args:
             definitions: The classes and functions, by label.
             reaches: The call's reaches, to which each definition's reach is appended.
@@ -796,6 +817,8 @@ class DefaultKeys:
 
     def _reach_in_argument(self, definition: Any, others: Sequence[Reach]) -> Reach:
         """Return the reach of a class or function in an argument, reusing it if still current.
+
+        A reach is the user's code and variables that a function refers to, directly or indirectly.
 
         Args:
             definition: The class or function.
@@ -901,7 +924,7 @@ class DefaultKeys:
     ) -> Iterator[tuple[str, Fingerprint, Fingerprint]]:
         """Yield each argument's name with its fingerprints from before and after the run.
 
-        Default values are skipped, because they are checked as variables of the reach.
+        Default values are skipped, because they are checked with the function's code and globals.
         """
         description = self._description()
         for argument, before in hashed:
@@ -914,7 +937,10 @@ class DefaultKeys:
         call.modules |= description.modules
 
     def after(self, call: Call) -> Call:
-        """Check the code and variables after a run, and return the call as `probed_again` does.
+        """Verify after a run that the code and variables in the cache key have not changed.
+
+        Changes that the function has made itself are accepted. Return the call with its
+        ``depends_on`` option evaluated again.
 
         Raises:
             ImportedLate: The run has imported code that the key does not cover.

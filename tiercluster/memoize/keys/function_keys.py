@@ -56,7 +56,7 @@ class FunctionKeys:
     Attributes:
         name: The function's module and qualified name.
         prefix: The start of all its default keys, in all versions. `clear` deletes by it.
-        caveats: Its warnings.
+        caveats: Collects and shows the warnings about caching this function.
         scheme: Derives the keys.
         advisories: Reports changes of the libraries and secrets that the function uses.
         template: The key template, if ``key`` is one.
@@ -189,7 +189,8 @@ class FunctionKeys:
 class CustomKeys:
     """Derives the keys that ``key=`` prescribes, with the interface of `DefaultKeys`.
 
-    Such a key is complete at once, and has no group, version, variants or imports.
+    Such a key does not cover the function's code, files or imports, and has only one result. So the
+    methods that deal with those do nothing here.
     """
 
     has_variants = False

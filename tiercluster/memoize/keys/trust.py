@@ -1,5 +1,8 @@
 """Decides whether a stored trace may be checked, and checks it.
 
+A trace is stored with a cached result, and lists the files and environment variables that were read
+to compute it.
+
 A trace tells the reader what to look at, and its writer can see whether the call then hits. So a
 trace is followed freely only if one of the reader's secrets has signed it. Any other may ask only
 about what the reader's own call names. If it asks for more, it is a miss whatever the answers.
@@ -81,7 +84,12 @@ class _Comparison(NamedTuple):
 
 
 class Trust:
-    """Signs and checks the traces of one function."""
+    """Signs and checks the traces of one function.
+
+    A trace is stored with a cached result, and lists the files and environment variables that were
+    read to compute it. The signature keeps other writers of the cache from making a reader probe
+    arbitrary files.
+    """
 
     def __init__(self, api: Api, keys: FunctionKeys) -> None:
         self._api = api
@@ -93,14 +101,18 @@ class Trust:
         self._compared = Recent[tuple[Input, ...], _Comparison](MAX_REMEMBERED)
 
     def signed(self, call: Call, data: bytes) -> bytes:
-        """Return a packed trace with its signature appended. `unpacked` ignores the signature."""
+        """Return a serialized trace with its signature appended.
+
+        A trace is stored with a cached result, and lists the files and environment variables that
+        were read to compute it.
+        """
         # Such a trace needs no signature, and equal bytes are checked only once.
         if _without_inputs(data):
             return data + bytes(SIGNATURE_BYTES)
         return signed_trace(self._secrets[0], encode_key(call.key), data)
 
     def accepts(self, encoded_key: bytes, data: bytes) -> Procedure[bool]:
-        """Return whether a result with this stored trace is a hit.
+        """Return whether a cached result is still valid, given its recorded inputs in ``data``.
 
         If so, repeat the warnings of its run, and report its inputs to the cached functions that
         are running around this call.
@@ -121,7 +133,10 @@ class Trust:
         return True
 
     def _advise(self, encoded_key: bytes, recorded: tuple[Input, ...]) -> None:
-        """Warn of changes. Libraries are compared once, and secrets once in each call."""
+        """Warn if library versions or secrets have changed since a cached result was computed.
+
+        The comparison of libraries is remembered. Secrets are compared again in each call.
+        """
         advisories = self._keys.advisories
         advisories.pass_on(recorded)
         last = self._compared.get(recorded)
@@ -134,7 +149,12 @@ class Trust:
         self._compared.put(recorded, _Comparison(ref(call) if call else None, not changed))
 
     def is_lasting(self, data: bytes) -> bool:
-        """Return whether a trace that was just accepted needs no check at further hits."""
+        """Return whether a trace that was just accepted needs no check at further hits.
+
+        A trace is stored with a cached result, and lists the files and environment variables that
+        were read to compute it. It needs no further check if it lists only library versions, and
+        those were found unchanged.
+        """
         if (trace := _without_inputs(data[:-SIGNATURE_BYTES])) is None:
             return False
         last = self._compared.get(trace.advisories)
@@ -142,7 +162,10 @@ class Trust:
         return last is not None and last.is_unchanged and last.call is None
 
     def objections(self, call: Call, data: bytes, trace: Trace) -> list[str]:
-        """Return the labels of the inputs that make a result miss. This reads files.
+        """Return the names of the changed or uncheckable inputs that make a cached result a miss.
+
+        This reads files. A trace is stored with a cached result, and lists the files and
+        environment variables that were read to compute it.
 
         Args:
             call: The reader's call.
@@ -157,7 +180,11 @@ class Trust:
         return list(dict.fromkeys(recorded.change for recorded in changed))
 
     def _holds(self, encoded_key: bytes, data: bytes, trace: Trace) -> Procedure[bool]:
-        """Return whether a trace may be checked, and all its inputs are unchanged."""
+        """Return whether all inputs that were recorded with a cached result are unchanged.
+
+        The answer is also False if the list lacks a trusted signature, and asks about inputs that
+        the reader's own call does not name.
+        """
         if trace.inputs == self._usual_versions:
             return not self._keys.scheme.surroundings.changed(trace.inputs)
         if (call := self._call_at(encoded_key)) is None:
@@ -172,6 +199,9 @@ class Trust:
 
     def _refused(self, call: Call, inputs: Sequence[Input]) -> Input | None:
         """Return the first input that an untrusted trace may not make us check, or None.
+
+        A trace, the list of inputs stored with a cached result, is untrusted if none of the
+        reader's secrets has signed it. Its writer could use it to probe the reader's files.
 
         Under a custom key, only the version of Python may be checked.
         """
@@ -213,13 +243,21 @@ class Trust:
 
 
 def _without_inputs(packed: bytes) -> Trace | None:
-    """Parse a trace, and return it if it has no inputs. A large one is skipped, to save time."""
+    """Parse a serialized trace; return None if it lists inputs, or is too large to parse quickly.
+
+    A trace is stored with a cached result, and lists the files and environment variables that were
+    read to compute it. A trace without such inputs holds only what is needed for warnings.
+    """
     trace = unpacked(packed) if len(packed) <= MAX_KEPT_BYTES else None
     return trace if trace and not trace.inputs else None
 
 
 def signed_trace(secret: bytes, key: bytes, data: bytes) -> bytes:
-    """Sign a trace for a key. The namespace is left out, since an import may choose another."""
+    """Append an HMAC that binds a result's serialized list of inputs to its cache key.
+
+    The HMAC omits the namespace and the last digit of a default key, because importing an archive
+    may change both.
+    """
     if DEFAULT_KEY.fullmatch(key):
         key = key[:-1]  # and another variant
     message = b"trace %d %b%b" % (len(key), key, data)
@@ -228,6 +266,9 @@ def signed_trace(secret: bytes, key: bytes, data: bytes) -> bytes:
 
 class _Named:
     """Decides which inputs an untrusted trace may list: only those that the reader's call names.
+
+    A trace, the list of inputs stored with a cached result, is untrusted if none of the reader's
+    secrets has signed it.
 
     The names come from the call's code, globals and arguments, and from the environment variables
     that those mention.
@@ -255,7 +296,11 @@ class _Named:
         self._repeats = Counter[tuple[int, int, bytes]]()
 
     def allows(self, recorded: Input) -> bool:
-        """Whether the call's own run might record this input. Ask once for each, listings first."""
+        """Return whether an input listed by an untrusted writer is safe to check.
+
+        An input is safe if the reader's own call might have recorded it. Call this once for each
+        input, and for directory listings first, because those permit the files in them.
+        """
         if (
             len(recorded.states) > MAX_STATES
             or len(recorded.name + recorded.pattern) > MAX_NAME_CHARS
@@ -289,7 +334,11 @@ class _Named:
         return Counter(recorded.kind for recorded in self._inputs)
 
     def _count(self, recorded: Input) -> bool:
-        """Count a file or a listing. False if the trace has it too often, under whatever names."""
+        """Count a mention of a file or listing, and return whether it is within `MAX_REPEATS`.
+
+        Files are counted by inode, so that an untrusted writer cannot make the reader check the
+        same file over and over under different names.
+        """
         if (status := files.status_of(self._surroundings.path_of(recorded))) is None:
             return True
         work = status.st_dev, status.st_ino, recorded.pattern
@@ -309,7 +358,11 @@ class _Named:
         }
 
     def _is_of_client(self, name: str) -> bool:
-        """Return whether a variable chooses a service, and is unset or of a library in the code."""
+        """Return whether an environment variable is an API client's setting that may be checked.
+
+        Its name must suggest a service, as ``OPENAI_BASE_URL`` does. It must also be unset, or
+        begin with the name of a library that the code uses.
+        """
         if not environment.selects_service(name):
             return False
         library = name.partition("_")[0].lower()
@@ -359,7 +412,10 @@ class _Named:
         return path if is_direct and not files.is_of_kernel(f"{path}/") else ""
 
     def _is_named(self, recorded: Input, path: str) -> bool:
-        """Whether the call spells out a path, or names a directory in which it is not hidden."""
+        """Return whether the call's strings mention a path, or a directory that contains it.
+
+        A directory does not cover names below it that begin with a dot.
+        """
         if self._is_spelled(os.fsdecode(recorded.name)):
             return True
         above = self._names.directory_above(path)
@@ -386,7 +442,7 @@ class _Named:
 
     @cached_property
     def _side_files(self) -> set[str]:
-        """The companion files of the traced files, which must each be allowed themselves."""
+        """The companions, such as write-ahead logs, of the files recorded with the result."""
         paths = (self._path_of(recorded) for recorded in self._inputs if recorded.kind in _OF_FILES)
         return {side for path in paths for side in files.side_files(path)}
 

@@ -258,8 +258,8 @@ class _GuardedPickler(_Pickler):
     def _expect_added(self, item: Any, held: Mapping[str, Any], reduced: tuple[Any, ...]) -> None:
         """Have `load` verify the scalar attributes that the user added to a library's object.
 
-        Finding a value such as 1 or None in the reduction proves nothing: it may be there for
-        another reason.
+        Finding a value such as 1 or None in the result of ``__reduce__`` does not prove that the
+        attribute is preserved: the value may be there for another reason.
         """
         state = reduced[2] if len(reduced) > 2 and type(reduced[2]) is dict else {}
         kind: type = type(item)
@@ -272,7 +272,7 @@ class _GuardedPickler(_Pickler):
             self.expected.append((item, added))
 
     def _entrust(self, kind: type, reduced: tuple[Any, ...]) -> None:
-        """Exempt the state that a library's ``__setstate__`` gets from the checks for losses.
+        """Skip the check for lost attributes on the values that a library's ``__setstate__`` gets.
 
         A library may set attributes on its own tables, and set them again when it is loaded, as
         statsmodels does with a formula.
@@ -295,6 +295,8 @@ def _hooks_of(kind: type) -> Mapping[str, Any]:
 
 def _without_other_constructor(kind: Any, reduced: tuple[Any, ...]) -> tuple[Any, ...]:
     """Rewrite a reduction so that loading bypasses the constructor of a standard type's subclass.
+
+    A reduction is the tuple that ``__reduce__`` returns, from which pickle rebuilds an object.
 
     Python's own classes call a subclass with the arguments that their own constructor takes. An
     exception that formats its message would do so twice, and most others would not load.
@@ -327,7 +329,11 @@ def _converts_its_contents(kind: type) -> bool:
 
 
 def _with_contents_as_they_are(item: Any) -> tuple[Any, ...]:
-    """Return a reduction that restores the contents by the built-in base class's methods."""
+    """Return a reduction that restores the contents by the built-in base class's methods.
+
+    A reduction is the tuple that ``__reduce__`` returns, from which pickle rebuilds an object. The
+    subclass's own methods are bypassed, because they could convert the contents a second time.
+    """
     kind: type = type(item)
     base: Any = native_base(kind)
     reduced: Any = (*item.__reduce_ex__(PROTOCOL), None, None, None)
@@ -374,12 +380,19 @@ def _restores_itself(kind: type) -> bool:
 
 
 def _may_derive(kind: type, held: Any) -> bool:
-    """Return whether a class may recompute an omitted number or flag. `load` verifies that."""
+    """Return whether an attribute that is missing from a pickle may be recomputed on loading.
+
+    That is assumed for a number, a bool or None, if the class customizes its unpickling. `load`
+    verifies the restored value.
+    """
     return _restores_itself(kind) and type(held) in _SCALARS - {str, bytes}
 
 
 def _omitted(held: Mapping[str, Any], reduced: tuple[Any, ...]) -> list[str]:
-    """Return the names of the attributes whose values are nowhere in the reduction."""
+    """Return the names of the attributes whose values are nowhere in the reduction.
+
+    A reduction is the tuple that ``__reduce__`` returns, from which pickle rebuilds an object.
+    """
     missing = _not_within([reduced[1:3]], set(map(id, held.values())))
     return [name for name, value in held.items() if id(value) in missing]
 
@@ -460,6 +473,8 @@ def _full_name(kind: type) -> str:
 def _class_by_name(kind: type) -> Any:
     """Return a reduction that finds a class by name; NotImplemented if pickle's own will do.
 
+    A reduction is the tuple that ``__reduce__`` returns, from which pickle rebuilds an object.
+
     Pickle would look in ``__main__``, which in a worker is another program.
     """
     generic = vars(kind).get("__pydantic_generic_metadata__")
@@ -505,7 +520,10 @@ class _Sentinels:
             self._add(module_of(kind), f"{kind.__qualname__}.", vars(kind))
 
     def by_name(self, item: Any) -> tuple[Any, ...] | None:
-        """Return the reduction that looks a sentinel up by name; None for any other object."""
+        """Return a ``__reduce__`` tuple that pickles a sentinel by its global name; else None.
+
+        A sentinel is an object whose identity matters, such as ``MISSING = object()``.
+        """
         kind: Any = type(item)
         if id(item) not in self._ids or kind.__eq__ is not object.__eq__:
             return None

@@ -1,4 +1,4 @@
-"""The codec of a cached function's results: the safe one, and a signed pickle for the rest.
+"""Encodes the results of cached functions as CBOR if possible, and otherwise as signed pickles.
 
 Only cached functions have this codec. To any other reader, a signed pickle is an unknown encoding.
 """
@@ -59,9 +59,12 @@ class _NotStored(CannotWrite, Unlogged):
 class Draft(NamedTuple):
     """An encoded result whose trace is not complete yet.
 
+    A trace is stored with a cached result, and lists the files and environment variables that were
+    read to compute it.
+
     Attributes:
         buffers: Its encoded form.
-        inputs: What must still be true to decode it, which belongs in its trace.
+        inputs: The library versions and files that decoding needs, to be added to the trace.
         finish: Takes the signed trace, and returns the bytes and flags to store.
     """
 
@@ -71,7 +74,7 @@ class Draft(NamedTuple):
 
 
 class _Traced(NamedTuple):
-    """A stored pickle, and the trace with which it was read."""
+    """A stored pickle with its serialized list of inputs, which its signature also covers."""
 
     data: Buffer
     trace: bytes
@@ -109,7 +112,7 @@ def api_for_results(api: Api, caveats: Caveats) -> Api:
 
 
 class ResultCodec(ValueCodec):
-    """Encodes results with the safe codec, or as signed pickles.
+    """Encodes results with the safe (CBOR) codec, or as signed pickles.
 
     Args:
         secret: Signs and verifies pickles. With None, no pickle is written or loaded.
@@ -126,7 +129,10 @@ class ResultCodec(ValueCodec):
         self._failures = Recent[bytes, str](MAX_FAILURES)
 
     def draft(self, value: Any, encoded_key: bytes) -> Draft:
-        """Encode a result for `draft_of`. Unlike `encode`, this may pickle it."""
+        """Serialize a result, as a pickle if necessary, which is signed in a later step.
+
+        If the result cannot be stored, this warns the user and raises SerializationError.
+        """
         self.take_failure(encoded_key)
         try:
             if self._is_guarded:
@@ -215,7 +221,11 @@ def _loaded(pickled: Pickled) -> Any:
 
 
 def _inputs_of(dump: pickling.Dump) -> Iterator[Input]:
-    """Yield the versions that a pickle needs, and the files that it names and its call wrote."""
+    """Yield what a pickled result depends on, so that a change makes the result a miss.
+
+    These are the versions of Python and of the libraries in the pickle, and the files that the
+    pickle mentions and that have changed during the call.
+    """
     loaded = sorted(filter(sys.modules.__contains__, dump.packages))  # native classes invent some
     for name in (PYTHON, *filter(is_library, loaded)):
         yield version_input(Kind.PICKLED, name)
@@ -247,10 +257,10 @@ def _has_changed(since: float, path: str) -> bool:
 
 
 def _watch_for_late_classes() -> Callable[[], bool]:
-    """Return a test for whether the safe codec has since stored a class of a late import.
+    """Return a function that tells whether a class of a newly imported library was serialized.
 
-    A late import is a library that this call has imported. The safe codec imports nothing, so the
-    next process could not read such a result.
+    This concerns libraries that the cached call has imported while it ran. The default CBOR codec
+    imports nothing when it decodes, so a fresh process could not read such a result.
     """
     scope = current_scope.get()
     if scope is None or len(sys.modules) <= scope.modules_before:

@@ -1,4 +1,4 @@
-"""The demo's results: a few that took an hour, and so many cheap ones that the disks overflow."""
+"""The sample values of the demo: a few expensive results, and cheap results that fill the disks."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ CHEAP = 400  # with their replicas, 1.6 times what the three disks hold
 
 
 def fill(client: Client) -> None:
-    """Store the costly results, and then so many cheap results that the disks overflow.
+    """Store results marked as expensive to compute, and then overfill the disks with cheap ones.
 
-    In this order, a cache that evicted by age would lose the costly results.
+    The expensive results are the oldest, so a cache that evicted by age would lose them.
     """
     for key in _keys("costly", COSTLY):
         client.set(key, _result(key), cost=COST_S)
@@ -25,7 +25,7 @@ def fill(client: Client) -> None:
 
 
 def count_costly(client: Client) -> int:
-    """Count the costly results that can still be read with the right value."""
+    """Count the demo's expensive-to-compute results that are still cached with the right value."""
     return sum(client.get(key) == _result(key) for key in _keys("costly", COSTLY))
 
 

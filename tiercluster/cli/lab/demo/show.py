@@ -197,7 +197,10 @@ def key_of(addresses: str, ref: TierRef) -> str:
 def _wait_for_record(
     admin: Admin, seen: TierMap | None, done: Callable[[TierRecord], bool], timeout_s: float
 ) -> tuple[float, TierRecord] | None:
-    """Wait until ``done`` accepts the tier's record; return the time and the record, or None."""
+    """Watch the tier map until ``done`` is true for the record of the tier that the demo breaks.
+
+    Return the monotonic time and that record, or None after ``timeout_s``.
+    """
     deadline = monotonic() + timeout_s
     current = seen or admin.hello()
     while True:

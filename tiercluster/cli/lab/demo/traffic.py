@@ -80,7 +80,10 @@ def player_of(key: str, players: int) -> int:
 
 
 def shares(trace: Iterable[str], players: int) -> list[list[str]]:
-    """Split the trace by player, keeping its order."""
+    """Divide the requested keys among the client threads, keeping their order.
+
+    All requests for the same key go to the same thread.
+    """
     dealt: list[list[str]] = [[] for _ in range(players)]
     for key in trace:
         dealt[player_of(key, players)].append(key)
@@ -141,7 +144,7 @@ class DemoClient(LoadClient):
             self._store(key, self.database.load(key))
 
     def _checked_read(self, key: str) -> bool:
-        """Read a key, and count a stale value. True for a hit."""
+        """Read a key, and return whether it was a hit. An outdated value is counted as wrong."""
         min_version = self.database.min_version(key)
         found = self.read([key]).result
         if found and self.database.is_stale(key, min_version, found[key]):
@@ -149,7 +152,7 @@ class DemoClient(LoadClient):
         return bool(found)
 
     def _store(self, key: str, value: Any) -> None:
-        """Store a value and retry if that fails: the cache may still hold the row's old value."""
+        """Write a value to the cache, retrying on errors so that no outdated value remains."""
         for _ in range(STORE_TRIES):
             call = self.write({key: value})
             if call.result:  # the new value was refused, so the old one must go
