@@ -19,7 +19,6 @@ from tiercluster.memoize import bugs
 from tiercluster.memoize.calls import autoreload
 from tiercluster.memoize.calls.batches import calls_of
 from tiercluster.memoize.calls.cached_calls import Caching, UncachedCalls
-from tiercluster.memoize.catalog.pruning import UNUSED_S
 from tiercluster.memoize.catalog.reports import CachedResult, Explanation, summary_html
 from tiercluster.memoize.code.origins import (
     adopt_package,
@@ -352,15 +351,15 @@ class CachedFunction(_Cached, Generic[P, T]):
         """
         self._run(self._run.calls.clear())
 
-    def prune(self, *, older_than: float | timedelta = UNUSED_S, dry_run: bool = False) -> int:
-        """Delete the results of earlier code that nobody has used for a while.
+    def prune(self, *, older_than: float | timedelta = 0, dry_run: bool = False) -> int:
+        """Delete the results of earlier code.
 
         Earlier code has other code, globals or closure variables than the function has now. A hit
         on any of its results keeps all of them. Results with a custom ``key`` stay.
 
         Args:
-            older_than: For how many seconds the code must have been unused. The default is 30 days;
-                0 deletes the results of all earlier code.
+            older_than: For how many seconds the code must have been unused. Pass some days to keep
+                the results of other branches.
             dry_run: Only count the results.
 
         Returns:
@@ -450,17 +449,15 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
         """
         await self._run(self._run.calls.clear())
 
-    async def prune(
-        self, *, older_than: float | timedelta = UNUSED_S, dry_run: bool = False
-    ) -> int:
-        """Delete the results of earlier code that nobody has used for a while.
+    async def prune(self, *, older_than: float | timedelta = 0, dry_run: bool = False) -> int:
+        """Delete the results of earlier code.
 
         Earlier code has other code, globals or closure variables than the function has now. A hit
         on any of its results keeps all of them. Results with a custom ``key`` stay.
 
         Args:
-            older_than: For how many seconds the code must have been unused. The default is 30 days;
-                0 deletes the results of all earlier code.
+            older_than: For how many seconds the code must have been unused. Pass some days to keep
+                the results of other branches.
             dry_run: Only count the results.
 
         Returns:

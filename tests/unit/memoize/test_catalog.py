@@ -135,8 +135,8 @@ def test_results_of_earlier_code_are_listed_and_pruned(project: Project, cache: 
         "function  results  size  earlier code  hits  time saved",
         "app.f           2   7 B           3 B     0        0 ms",
     ]
-    assert [app.f.prune(), app.f.prune(older_than=0, dry_run=True)] == [0, 1]
-    assert [app.f.prune(older_than=0), app.f.prune(older_than=0)] == [1, 0]
+    assert [app.f.prune(older_than=3600), app.f.prune(older_than=0, dry_run=True)] == [0, 1]
+    assert [app.f.prune(), app.f.prune()] == [1, 0]
     (kept,) = app.f.results()
     assert (kept.is_current, set(cache.scan())) == (True, {kept.key, "app.f:mine"})
 
