@@ -34,7 +34,6 @@ from tiercluster.cluster.session.operations import kind_of
 from tiercluster.errors import DeadlineExceeded, SerializationError, Unavailable, ValueTooLarge
 from tiercluster.node.common.cold_messages import MAX_TRANSFERS
 from tiercluster.node.common.failures import FailureKind
-from tiercluster.node.peers.replication import backfill
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries import store
 from tiercluster.node.store.entries.store import GRACE_S
@@ -219,7 +218,7 @@ def test_a_node_without_a_disk_is_backfilled_with_the_small_values_once(
     three: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(store, "NO_ROOM_S", 0.1)
-    monkeypatch.setattr(backfill, "PORTION", 8)
+    monkeypatch.setattr("tiercluster.node.store.background.PORTION", 8)
     small = {f"small{number}": number for number in range(150)}
     three.run(three.api.set_many(small, None))
     three.set("k", value(1, 60 * PIECE))
