@@ -555,7 +555,7 @@ async def _deliver(callback: Callable[[Event], object], event: Event) -> None:
 
 
 class AsyncRunProcedure(Protocol):
-    """Runs a procedure in the running event loop."""
+    """An async callable that runs a generator of cache I/O steps, and returns its result."""
 
     def __call__(self, procedure: Procedure[T], /) -> Coroutine[Any, Any, T]: ...
 

@@ -112,7 +112,10 @@ class LockKeeper:
 def _carry_out(
     connection: Connection, step: Step, timeout_s: float = ROUND_S + MAX_SLACK_S
 ) -> None:
-    """Perform a pause or an operation. The default timeout suits steps with their own deadline."""
+    """Perform one step of a background thread: sleep, or send a request and wait for its reply.
+
+    The default timeout is meant for requests that have a deadline of their own.
+    """
     if isinstance(step, Pause):
         time.sleep(step.seconds)
         return
@@ -121,10 +124,11 @@ def _carry_out(
 
 
 class DeleteRetrier(Unconfirmed):
-    """The thread that retries deleting old values after a client has hidden a failed write.
+    """The thread that keeps trying to delete a key's old value after a failed write or delete.
 
-    It has connections of its own, and both exist only while an invalidation is pending. So it
-    works for a client that makes no more calls, and for one whose event loop stands still.
+    This is needed when the client does not raise the failure, as with ``on_error="miss"``. The
+    thread has its own connections, so it works even if the client makes no more calls, or its event
+    loop is blocked. The thread and its connections exist only while a delete is pending.
     """
 
     def __init__(self, options: Options, backend: Backend, near: NearCache | None) -> None:

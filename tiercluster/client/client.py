@@ -887,7 +887,7 @@ class Client(Handle[Connection]):
 
 
 class RunProcedure(Protocol):
-    """Runs a procedure, blocking."""
+    """A blocking callable that runs a generator of cache I/O steps, and returns its result."""
 
     def __call__(self, procedure: Procedure[T], /) -> T: ...
 

@@ -117,7 +117,7 @@ class ClusterBackend(Backend):
         self._keep(*routers)
 
     def forget_outages(self) -> None:
-        """Mark the members as reachable, so that the client's plain calls wait for them again."""
+        """Mark the members as reachable, so that calls wait for them instead of failing early."""
         for connection in filter(None, [followed() for followed in self._followed]):
             for session in connection.sessions():
                 session.forget_outages()
@@ -225,7 +225,10 @@ def fetch_events(since: int) -> Procedure[list[Event]]:
 
 
 def placement(route: SlotRoute, kept_by: list[Member]) -> Placement:
-    """Convert a route to a `Placement`. ``kept_by`` lists the owner and then the replicas."""
+    """Build the result of `Client.explain` from the nodes and tiers to which a key is routed.
+
+    ``kept_by`` lists the members that store the key: the owner, and then the replicas.
+    """
     return Placement(
         owner=route.owner or "",
         preference=route.preference,

@@ -57,7 +57,11 @@ class Decorator(Protocol):
 
 
 def decorated(usual: type[_Cached], client: Handle[Any], caching: Caching, function: Any) -> Any:
-    """Wrap a function for caching, in the class ``usual`` unless it is async or a generator."""
+    """Wrap a function in an object that caches its results with the options ``caching``.
+
+    A coroutine function becomes an `AsyncCachedFunction`, and a generator function a
+    `CachedFunction`. Any other function gets the wrapper class ``usual``.
+    """
     if isinstance(function, staticmethod | classmethod):
         return type(function)(decorated(usual, client, caching, function.__func__))
     if is_generator(function):

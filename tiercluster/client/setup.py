@@ -284,7 +284,7 @@ class Handle(StandsFor, Generic[C]):
             yield from self._leave_open(self._share.lender._connection)
 
     def _leave_open(self, shared: C) -> Procedure[None]:
-        """Close this client, but not what other copies still use."""
+        """Close this client, but leave open the connection ``shared``, which other clients use."""
         self._owns_connection = False
         try:
             yield from self._hits.report_all(self._hits.last_report_s)
@@ -357,7 +357,10 @@ def hits_of(client: Handle[Any]) -> HitReporter:
 
 
 def runner_of(client: Handle[Any]) -> Callable[[Procedure[Any]], Any]:
-    """Return the function that runs a procedure on this client; it is async for `AsyncClient`."""
+    """Return the function that runs a generator of cache I/O steps to its end on this client.
+
+    For an `AsyncClient`, that function is async.
+    """
     return client._run
 
 

@@ -120,10 +120,10 @@ Unsigned = Annotated[int, Range(0, 2**63 - 1)]
 
 @cache
 def form_of(annotation: Any) -> Form:
-    """Return the converters for a class or an annotation.
+    """Return the functions that convert a class or annotated type to and from plain CBOR values.
 
     Raises:
-        TypeError: The annotation is not in this module's table.
+        TypeError: The type is unsupported. The module's docstring lists the supported types.
     """
     kind, *notes = get_args(annotation) if get_origin(annotation) is Annotated else (annotation,)
     limit = notes.pop(0) if notes and not callable(notes[0]) else None

@@ -43,7 +43,7 @@ class OpenFile:
 
 
 def sync_directory(directory: str | os.PathLike[str]) -> None:
-    """Make the names in the directory durable."""
+    """Sync a directory, so that creations, renames and deletions in it survive a power failure."""
     if not SYNCS_FOLDERS:
         return
     fd = system.open(directory, os.O_RDONLY | system.O_DIRECTORY)

@@ -38,10 +38,17 @@ class Stopwatch:
 
 
 def _busy_s(elapsed_s: float, cpu_s: float, waits: int, old: Delays, new: Delays) -> float | None:
-    """Estimate a thread's computing time, or return None if it mostly waited for the outside.
+    """Estimate a thread's computing time, or return None if it mostly waited, as for a network.
 
     Time spent blocked on a library's thread pool counts as computing. Time spent waiting for the
     GIL while other Python threads (rivals) ran does not count.
+
+    Args:
+        elapsed_s: The length of the measured period.
+        cpu_s: The thread's processor time in that period.
+        waits: How often the thread blocked.
+        old: The scheduler's statistics at the start.
+        new: The scheduler's statistics at the end.
     """
     blocked_s = max(elapsed_s - cpu_s - (new.queued_s - old.queued_s), 0.0)
     spent_s = (now_s - old.rivals_s.get(rival, 0.0) for rival, now_s in new.rivals_s.items())

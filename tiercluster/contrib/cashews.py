@@ -224,7 +224,11 @@ class TierclusterBackend(Backend):
         return count
 
     async def ping(self, message: bytes | None = None) -> bytes:
-        """Answer if the cluster does; CacheBackendInteractionError if not."""
+        """Ping the cluster, and return ``message``, or ``b"PONG"`` for None and ``b"PING"``.
+
+        Raises:
+            CacheBackendInteractionError: The cluster does not answer.
+        """
         try:
             await self._client.ping()
         except TierclusterError as error:
@@ -369,7 +373,10 @@ def _removable(api: Api, key: str, values: Sequence[str]) -> Procedure[Members]:
 
 
 def _enter(draft: Draft, values: Sequence[str], expire_s: float) -> list[str]:
-    """Add members to a set, and return the expired members that are due for removal."""
+    """Add ``values`` to a working copy of a stored set, for at least ``expire_s`` seconds.
+
+    Return the expired members that are due for removal; none if ``draft`` was changed before.
+    """
     members = _members(draft.value)
     now = time.time()
     is_first = not draft.is_changed

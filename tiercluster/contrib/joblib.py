@@ -90,7 +90,10 @@ class TierclusterMemory(joblib.Memory):
 
 
 class _KeyedByCode(memory.MemorizedFunc):
-    """The function's code is part of each key, where joblib would store it beside the results."""
+    """A cached joblib function whose cache keys include a hash of its code.
+
+    joblib itself stores the code beside the results instead.
+    """
 
     def _get_args_id(self, /, *args: Any, **kwargs: Any) -> str:
         # joblib reads the source from its file at the first call, so it is not enough:

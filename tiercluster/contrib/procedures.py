@@ -87,7 +87,10 @@ class Draft:
 def update(api: Api, key: str, change: Callable[[Draft], T]) -> Procedure[T]:
     """Change a value atomically, by compare-and-set, and return the result of ``change``.
 
-    Unavailable after `MAX_TRIES` conflicts.
+    ``change`` edits a working copy of the value, and is called again after each conflict.
+
+    Raises:
+        Unavailable: Another writer changed the key during each of `MAX_TRIES` attempts.
     """
     for attempt in range(MAX_TRIES):
         draft, version = yield from draft_and_version(api, key)

@@ -56,7 +56,10 @@ def allocate(fd: int, start: int, size: int) -> bool:
 
 
 def write_back(fd: int, start: int, size: int) -> None:
-    """Wait until the drive has taken this range of a file. Only `sync_file` makes it durable."""
+    """Write a range of a file from the page cache to the drive, and wait for that.
+
+    The data is sure to survive a power failure only after `sync_file`.
+    """
     sync = getattr(ctypes.CDLL(None, use_errno=True), "sync_file_range", None)  # Linux
     if sync is None:
         os.fsync(fd)

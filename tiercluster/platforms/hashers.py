@@ -11,7 +11,11 @@ from .hashing_process import Answer, Question, answer, opened_table
 if sys.platform == "win32":
 
     class Hasher:
-        """Hashes in the calling thread, since a lock on Windows belongs to its own handle."""
+        """Hashes files in the calling thread, on Windows.
+
+        POSIX needs a helper process, because closing a file ends the program's locks on it. On
+        Windows, a lock belongs to the handle that took it.
+        """
 
         def __init__(self, find_python: Callable[[], str], table_path: str) -> None:
             self._table_path = table_path

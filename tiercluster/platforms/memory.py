@@ -16,10 +16,11 @@ _MAP_FAILED = c_void_p(-1).value
 
 
 def map_file(fd: int, size_bytes: int, is_writable: bool) -> tuple[memoryview, bool, bool]:
-    """Map a file copy-on-write, until the last view of it has gone.
+    """Map a file into memory, copy-on-write. It is unmapped when no view of it is left.
 
     Returns:
-        The bytes; whether all pages were surely in memory already; and whether they surely are now.
+        A view of the bytes, whether all pages were in memory before the call, and whether all are
+        loaded now. Each flag is False if the system cannot tell.
 
     Raises:
         OSError: The file cannot be mapped.

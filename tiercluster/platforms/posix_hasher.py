@@ -71,9 +71,11 @@ class Hasher:
 
 
 def _spawn(python: str, table_path: str, descriptor: int) -> int:
-    """Start the process in a group of its own, which ctrl-c does not reach, and return its id.
+    """Start the process that hashes files, with the socket ``descriptor`` as stdin; return its id.
 
-    This neither copies the program's memory, nor runs its handlers for a fork.
+    ``table_path`` names the shared table of known hashes. The process gets a group of its own,
+    which ctrl-c does not reach. This neither copies the program's memory, nor runs its fork
+    handlers.
     """
     search_path = os.path.dirname(__file__), os.path.dirname(blake3.__path__[0])
     environment = {

@@ -24,7 +24,11 @@ _SET_ON_MACOS = 90
 
 @contextmanager
 def pin(fd: int, offset: int) -> Iterator[None]:
-    """Hold a shared lock on this byte, if the system has such locks."""
+    """Hold a shared lock on the file's byte at ``offset`` for a ``with`` block.
+
+    The lock belongs to the open file description, so closing another descriptor of the file does
+    not end it. If the system cannot take such a lock, the block runs without it.
+    """
     pid = os.getpid()
     _set(fd, offset, is_held=True)
     try:

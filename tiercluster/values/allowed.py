@@ -206,7 +206,10 @@ _WORDS: frozenset[type] = _SALTED | {bool, float, type(None)}  # at most 200-odd
 
 
 class _Role(Enum):
-    """Classifies a type within a dict key by which other objects its hash and ``==`` examine."""
+    """How objects of a type behave when a dict key that contains them is hashed or compared.
+
+    The role says which other objects are examined too: none, the items, or the attributes.
+    """
 
     SCALAR = auto()  # examines no other object
     BROADCASTING = auto()  # a scalar of numpy or pandas: turns the other side into an array
@@ -308,7 +311,11 @@ _COMPARED: dict[_Role, Callable[[Any], Iterable[Any]]] = {
 def _levels(
     items: Sequence[Any], inner: Mapping[_Role, Callable[[Any], Iterable[Any]]]
 ) -> Iterator[tuple[Sequence[Any], dict[type, _Role]]]:
-    """Yield nested items breadth-first, each level with how its types are hashed and compared."""
+    """Walk nested items breadth-first, and yield each level's items and the roles of their types.
+
+    A role says how a type is hashed and compared. ``inner`` maps each role to descend into to a
+    function that returns an item's children.
+    """
     while items:
         roles = {kind: _role(kind) for kind in set(map(type, items))}
         yield items, roles

@@ -224,10 +224,10 @@ def check_no_added_attributes(item: Any, is_own: Callable[[str], bool], advice: 
 
 
 def _is_accessor(item: Any, name: str, held: Any) -> bool:
-    """Return whether an attribute is only a cached accessor, such as ``series.dt``.
+    """Return whether the attribute ``name`` of ``item`` is a cached accessor, like ``series.dt``.
 
-    The descriptor on the object's class gives the accessor's factory: a class whose call may return
-    an object of any other class.
+    ``held`` is the attribute's value. On the object's class, the same name gives the class that
+    creates the accessor. Calling that class may return an object of any other class.
     """
     factory = getattr(type(item), name, None)
     if not isinstance(factory, type):

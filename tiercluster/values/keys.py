@@ -38,7 +38,11 @@ _AFTER_GROUP = slice(-51, -49)  # in a key that ends with {ARGUMENTS}:VERSION:IN
 
 
 def variant_keys(key: bytes) -> list[bytes]:
-    """Return the keys of all variants of a cached function's default key; any other key alone."""
+    """Return all keys under which the cached call with this key may have a result.
+
+    A call has several keys (variants), which differ in their last digit, for results computed from
+    different inputs, such as files. For a custom key or a plain key, return ``[key]``.
+    """
     if key[_AFTER_GROUP] != b"}:" or key[-1:] not in _VARIANT_DIGITS:
         return [key]
     return [*map(key[:-1].__add__, _VARIANT_DIGITS)]
@@ -106,7 +110,11 @@ def spare_id(tag_id: bytes) -> bytes:
 
 
 def has_spare(encoded_key: bytes) -> bool:
-    """Return whether an encoded key names a tag's primary validity token, not its fallback."""
+    """Return whether an encoded key names a tag's primary token, rather than its fallback token.
+
+    A token is the internal entry whose removal invalidates the tag's values. The fallback (spare)
+    is used while the primary token is unreachable.
+    """
     return is_token(encoded_key) and not encoded_key.endswith(SPARE_MARK)
 
 

@@ -9,7 +9,10 @@ OTHER = "(other)"
 
 
 def label_of(namespace: bytes | None) -> str:
-    """Return a unique, printable label for a namespace. None stands for all other namespaces."""
+    """Return a unique, printable label for a namespace; "(default)" for the empty namespace.
+
+    None gives "(other)", the label for all namespaces that a report does not list separately.
+    """
     if not namespace:
         return OTHER if namespace is None else DEFAULT
     label = printable(namespace)

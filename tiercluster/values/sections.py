@@ -21,7 +21,7 @@ _LENGTH = struct.Struct(">Q")
 
 
 class Sliceable(Protocol):
-    """Bytes that need not all be in memory."""
+    """A source of bytes that supports ``len`` and slicing, and may read each slice on demand."""
 
     def __len__(self) -> int: ...
 

@@ -564,7 +564,7 @@ NO_METADATA = Metadata()
 
 
 class Envelope(NamedTuple):
-    """A parsed envelope: the metadata, and the bytes and flags of the value inside."""
+    """A stored entry, split into its metadata (such as tags) and the value's bytes and flags."""
 
     metadata: Metadata
     data: bytes

@@ -350,10 +350,10 @@ def exact_text(item: Any) -> str:
 
 
 def _is_restored(item: Any, again: Any) -> bool:
-    """Return whether ``again`` equals ``item`` and has all its attributes, at any depth.
+    """Return whether the rebuilt copy ``again`` equals ``item``, and has all its attributes.
 
-    The attributes may be cached properties, or the callable ``hosts`` of a small IP network. A
-    path's attributes are only caches, and are ignored.
+    Attributes are compared at any depth. They may be cached properties, or the callable ``hosts``
+    of a small IP network. A path's attributes are only caches, and are ignored.
     """
     if type(item) is type(again) is MethodType:
         return (item.__func__, item.__self__) == (again.__func__, again.__self__)

@@ -18,7 +18,11 @@ from tiercluster.tiermap import Member, NodeState, Tier, TierRef, TierState
 
 
 class Intent(IntEnum):
-    """What the operator has asked for. Each value is the index of a column in TABLE."""
+    """The operator's request: a drain or a restore, with or without --wait, or a removal.
+
+    Each value indexes a column of TABLE, which gives the command's next step for a tier's
+    condition.
+    """
 
     DRAIN = 0
     DRAIN_AND_WAIT = 1

@@ -143,7 +143,10 @@ def _reasons_to_wait(view: View, *, redundant: bool = False) -> list[str]:
 
 
 def _is_electing(view: View) -> bool:
-    """Return whether the voters have just changed and all answer, but have no quorum yet."""
+    """Return whether the quorum seems to be missing only until new Raft voters elect a leader.
+
+    That is so if the latest change of the tier map changed the voters, and all voters respond.
+    """
     tier_map = view.map
     is_new = not view.has_quorum and tier_map.voters_since == tier_map.version
     return is_new and all(voter.id in view.statuses for voter in tier_map.voters)

@@ -465,7 +465,11 @@ def dev(
 
 
 def run(cluster: Sequence[NodePlan], *, is_kept: bool) -> int:
-    """Start the nodes, report when all serve, and watch them until we are asked to stop."""
+    """Run a development cluster until a signal stops it, and return the exit code.
+
+    A message says when all nodes are serving. ``is_kept`` means that the data directory outlasts
+    the run (--data), so the nodes get as long as they need to save their entries.
+    """
     _check_ports(cluster)
     for plan in cluster:
         with suppress(OSError):  # the node reports what is wrong with its directory

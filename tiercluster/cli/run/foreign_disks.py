@@ -20,7 +20,10 @@ LOOK_S = 2.0  # a disk that hangs must not keep its node from starting
 
 
 def foreign_disks(settings: NodeSettings, layout: Layout | None) -> list[str]:
-    """Return an error message for each disk of another member that is found within LOOK_S."""
+    """Return an error message for each of this node's disks that belongs to another member.
+
+    A disk may hang, so this waits at most LOOK_S seconds, and returns what was found by then.
+    """
     found: list[str] = []
     look = threading.Thread(target=found.extend, args=(_find(settings, layout),), daemon=True)
     look.start()

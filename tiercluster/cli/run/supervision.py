@@ -101,7 +101,10 @@ class AskIfAlive:
 
 @dataclass(frozen=True, slots=True)
 class EndLoan:
-    """Limit a shard's cold tier to its own size again, now that the keys have moved."""
+    """Limit a shard's cold tier to its own size again, once keys have moved between the shards.
+
+    During the move, the tier was allowed to grow to the size configured for the whole machine.
+    """
 
     node: str
 

@@ -195,7 +195,10 @@ class _Read(catalog.ShortGetOp):
 
 
 def _read_some(left: deque[bytes]) -> Procedure[_Read]:
-    """Read a batch of keys from ``left``, and put back those that did not fit the replies."""
+    """Take a batch of keys from the queue ``left``, and read their entries for an export.
+
+    Keys whose values did not fit into the replies go back to the front of the queue.
+    """
     yield (read := _Read([left.popleft() for _ in range(min(container.MAX_ENTRIES, len(left)))]))
     left.extendleft(read.left_out)
     return read
@@ -281,7 +284,11 @@ class _Export:
         return None
 
     def _copy(self, contents: _Contents, read: _Read, at: int, envelope: Envelope) -> None:
-        """Add one value to the archive. Skip a malformed value, which would spoil the archive."""
+        """Add the value at index ``at`` of a batch read to the archive.
+
+        ``envelope`` is the parsed entry. A malformed value is skipped, because it would make the
+        whole archive invalid.
+        """
         space = contents.api.space
         encoded_key = read.keys[at]
         (metadata, data, encoding) = envelope

@@ -178,7 +178,7 @@ def _metadata(owner: _Table, slot: int) -> list[tuple[bytes, bytes]]:
 
 
 class _Source:
-    """Buffers that are read as if they were one."""
+    """A reader that consumes several buffers as one stream of bytes, without copying them."""
 
     def __init__(self, buffers: Iterable[Buffer]) -> None:
         self._left = [memoryview(buffer) for buffer in buffers][::-1]

@@ -99,7 +99,7 @@ def read_npy(section: Any, aligned: Any = ()) -> Any:
 
 @lru_cache(MAX_DTYPES)
 def _parsed_header(data: bytes) -> tuple[str, tuple[int, ...], str]:
-    """Return the text of the dtype, the shape and the order."""
+    """Parse a .npy header into the dtype's text, the shape and the memory order (C or Fortran)."""
     found = _HEADER.fullmatch(data.decode())
     if found is None:
         raise ValueError("an array has an invalid header")
@@ -164,7 +164,7 @@ def _digest(array: Any) -> bytes:
 
 
 def _slabs(array: Any) -> Iterator[Buffer]:
-    """Yield the elements in C order, without a copy of the whole."""
+    """Yield an array's bytes in C order, copying only some rows at a time if a copy is needed."""
     if array.flags.c_contiguous:
         yield elements(array)
         return
@@ -285,7 +285,11 @@ def _is_field(field: Any) -> bool:
 
 
 def _most_bytes(descr: Any, shape: tuple[int, ...] = ()) -> int:
-    """Return an item's size, counting an empty dimension as 1 so that it hides no overflow."""
+    """Return an upper bound on the size of one element of the .npy dtype description ``descr``.
+
+    ``shape`` is that of a field which is itself an array. A dimension of 0 counts as 1, so that it
+    cannot hide an overflow in the other dimensions.
+    """
     if type(descr) is list:
         size_bytes = sum(_most_bytes(*field[1:]) for field in descr)
     else:

@@ -97,11 +97,12 @@ def _check(layout: str, shape: Any, data: Any, indexes: list[Any]) -> None:
 
 
 def _room_for_offsets(longest: int) -> int:
-    """Return the largest safe offset of a diagonal, which may lie outside of the array.
+    """Return the largest safe diagonal offset for a sparse array with this ``longest`` side.
 
-    Whatever their dtype, SciPy cuts offsets to 32 bits if the shape fits those, also after a
-    ``resize``. It sizes buffers by the whole offsets, and fills them by the cut ones. A product
-    adds up to four offsets, or two and a side, which must not overflow either.
+    A diagonal may lie outside of the array. Whatever their dtype, SciPy truncates offsets to 32
+    bits if the shape fits in 32 bits, also after a ``resize``. It then sizes buffers by the full
+    offsets, but fills them by the truncated offsets. A matrix product sums up to four offsets, or
+    two and the length of a side, and that sum must not overflow either.
     """
     most = _MAX_INT32 if longest <= _MAX_INT32 else _MAX_INT64
     return min(most - longest, _MAX_INT32) // 4

@@ -26,7 +26,11 @@ def _names(names: Any) -> Any:
 
 
 def _dtype_component(dtype: Any) -> Any:
-    """Encode a dtype as an empty array; None for a dtype that follows from a pandas index."""
+    """Return an empty array of this dtype, which is the form in which a dtype is stored.
+
+    Return None for pandas's own dtypes and numpy's ``StringDType``, which the reader derives from
+    the pandas index.
+    """
     return numpy.empty(0, dtype) if isinstance(dtype, numpy.dtype) and dtype.kind != "T" else None
 
 

@@ -57,7 +57,10 @@ class Database:
         self._acknowledged[key] = max(version, self._acknowledged.get(key, 0))
 
     def min_version(self, key: str) -> int:
-        """Return the oldest version of the row that a read starting now may get."""
+        """Return the key's newest version whose write to the cache was acknowledged, or 0.
+
+        A read that starts now and gets an older version is stale.
+        """
         return self._acknowledged.get(key, 0)
 
     def is_stale(self, key: str, min_version: int, value: Any) -> bool:
