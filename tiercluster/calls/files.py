@@ -215,9 +215,10 @@ class Writing:
             yield from self._take().abandon()
 
     def _take(self) -> Upload:
-        """Return the upload, and mark the file as unusable until the caller puts it back.
+        """Remove and return ``_upload``, which the caller must assign again after a success.
 
-        A write that fails halfway therefore cannot be followed by a commit of incomplete data.
+        Until then the file is unusable. A write that fails halfway therefore cannot be followed by
+        a commit of incomplete data.
         """
         # A child has the same value id, so nodes would keep its parts in place of the parent's.
         if self._process != process():

@@ -165,7 +165,11 @@ class Hold:
         """
 
     def _claim(self, fence: int, *, may_put_back: bool = False) -> bytes:
-        """Return the value of a lock request, which identifies this holder."""
+        """Encode this holder's id and its fencing token ``fence`` as the value of a lock request.
+
+        ``may_put_back`` lets a node accept the renewal of a lock that it does not know, shortly
+        after the previous node's locks were lost.
+        """
         return CLAIM.pack(self._holder_id, fence, may_put_back)
 
     def _mark_unwanted(self) -> None:
@@ -187,10 +191,11 @@ class Hold:
                 yield from renew([self], monotonic() + QUICK_RELEASE_S)
 
     def _request_lock(self, mode: Mode, ttl: float, is_punctual: bool = False) -> Procedure[int]:
-        """Send one request to take (ADD) or extend (CAS) the lock. Returns the new fence, or 0.
+        """Send a request to take (ADD) or extend (CAS) the lock; return its fencing token, or 0.
 
-        A request that was not answered may still be applied. This records until when, so that
-        `needs_upkeep` keeps releasing the lock for long enough.
+        A request that was not answered may still be applied. This records until when, so that the
+        background thread keeps releasing an abandoned lock for long enough. With ``is_punctual``, a
+        slow connection does not postpone the request's deadline.
         """
         began = monotonic()
         fence = self._fence_and_end[0]

@@ -303,10 +303,10 @@ class Unconfirmed:
         _unclaim(free.values(), until)
 
     def _confirm(self, claims: dict[N, int]) -> None:
-        """Forget the invalidations whose deletes were confirmed.
+        """Stop retrying these deletes, because the cluster has confirmed them.
 
-        An invalidation that was recorded again meanwhile stays pending, because that failed call
-        may have begun after our delete was applied.
+        ``claims`` says how many failed calls had asked for each delete when it was sent. A delete
+        that was asked for again stays pending, as that call may have begun after it was applied.
         """
         with fork_lock():
             for name, noted in claims.items():

@@ -136,7 +136,10 @@ class Database:
         return samestat(status, self._log_status) and samestat(index_status, self._index_status)
 
     def query(self, statement: str, parameters: Sequence[object] = ()) -> list[Any]:
-        """Return all rows: a cursor that is left open would go on showing the old values."""
+        """Run an SQL statement, and return all its rows.
+
+        They are fetched at once, because an open cursor would make later reads see old values.
+        """
         return self.sql.execute(statement, parameters).fetchall()
 
     # --- the state ------------------------------------------------------------------------------

@@ -130,10 +130,10 @@ class User(NamedTuple):
         return cls(host, machine, boot, mount, view, disk, os.urandom(8).hex())
 
     def has_outlived(self, other: User) -> bool:
-        """Return whether ``other``, registered from another folder or boot, can be ignored.
+        """Return whether the marker file of ``other``, from another folder or boot, is stale.
 
-        Each process that opens the cache leaves a marker file. The marker is certainly stale if it
-        was copied or moved here, or if its machine has restarted.
+        Each process that opens the cache creates such a file to show that the cache is in use. The
+        file is certainly stale if it was copied or moved here, or if its machine has restarted.
         """
         has_restarted = self.machine == other.machine and self.boot != other.boot
         return has_restarted or self.mount == other.mount or self.disk == other.disk == "own"
@@ -238,7 +238,11 @@ class Folders:
     # --- the store as a whole -------------------------------------------------------------------
 
     def create_store(self, fill: Callable[[Path], None]) -> None:
-        """Create the store unless it exists, wholly or not at all. This needs the lock."""
+        """Atomically create the folder for the cache's database and files, unless it exists.
+
+        ``fill`` writes the database into a temporary folder, which is then renamed. The caller must
+        hold the directory's lock.
+        """
         if self.store.exists():
             return
         new = self.store.with_suffix(".new")
@@ -270,11 +274,13 @@ class Folders:
         shutil.rmtree(aside / self.files.name, ignore_errors=True)
 
     def keep_reserve(self, paged_bytes: int | None = None) -> None:
-        """Resize the file that reserves disk space for an eviction and the checkpoint before it.
+        """Resize the filler file that is deleted on a full disk, so that eviction can still write.
+
+        It also covers the database's growth when SQLite first checkpoints its write-ahead log.
 
         Args:
             paged_bytes: The size of the database after that checkpoint. None if no process uses the
-                database, so that the reserve may take all the space that is left.
+                database, so that the file may take all the space that is left.
         """
         with suppress(OSError), FileIO(self.store / "reserve", "a") as file:
             file_bytes = (self.store / NAME).stat().st_size

@@ -296,7 +296,11 @@ class Engine:
         return folders.locked(confirm)
 
     def _recover(self, failure: Failure, error: Exception, failures: list[Failure]) -> None:
-        """Add a failure to the earlier ``failures``, and prepare a retry or raise the error."""
+        """Prepare a retry after a database error, or raise the error if no retry is left.
+
+        On a full disk this frees the reserved space, and otherwise closes the database for
+        reopening. ``failure`` is the error's kind, and is appended to the call's ``failures``.
+        """
         is_repeated = failure in failures
         failures.append(failure)
         match failure:

@@ -109,7 +109,10 @@ def _value(database: Database, head: Head, body: object) -> bytes:
 
 
 def verify(after: bytes, database: Database) -> bytes | None:
-    """Verify the checksums of the next entries. Return the last key, or None at the end."""
+    """Verify the checksums of one batch of entries whose keys sort after ``after``.
+
+    Return the last key checked, or None if there are no more. A corrupt entry raises `Damaged`.
+    """
     condition = "is_claim = 0 AND key > ? ORDER BY key LIMIT ?"
     statement = f"SELECT key, head, body FROM entries WHERE {condition}"
     last = None
@@ -357,10 +360,10 @@ class Transaction:
             sql.executemany("INSERT INTO ranks VALUES (?, ?, ?, ?, ?, 0, 0)", self._ranks)
 
     def _release_attachments(self) -> None:
-        """Give the bookkeeping records of the removed entries their own eviction priority.
+        """Make the bookkeeping records that were stored with the removed entries evictable.
 
-        Such a record (attachment) has none while its entry exists. It outlasts a function's result
-        for a while, so that it can explain the miss.
+        Such a record (attachment) has no eviction priority while its entry exists. It outlasts a
+        cached function's result for a while, so that it can explain why a later call misses.
         """
         owners = [head for head in self._removed.values() if head.has_attachment]
         if owners:
@@ -373,7 +376,7 @@ class Transaction:
 
 
 def _row(head: Head, body: bytes, file_id: bytes | int) -> tuple[object, ...]:
-    """Return the parameters of `_INSERT`.
+    """Return the column values with which to insert one entry into the database.
 
     They avoid bytes and None, for which sqlite3 would look for an adapter. That takes longer than a
     copy into a bytearray.

@@ -41,7 +41,7 @@ CHECKS_A_LOG: Final = 4  # how often, at least, the size is checked while the lo
 
 
 def is_due(database: Database) -> bool:
-    """Return whether enough was written, or enough time has passed, to check the size."""
+    """Return whether to check the cache's size for eviction, after enough writes or enough time."""
     state = database.state
     unchecked_bytes = min(database.log_bytes // CHECKS_A_LOG, MAX_UNCHECKED_BYTES)
     has_grown = state.position - state.tidied > unchecked_bytes
@@ -99,7 +99,7 @@ def is_worth_it(database: Database, size_bytes: int, cost_s: float, room_bytes: 
 
 
 def step(room_bytes: int, change: Transaction) -> bool:
-    """Remove one batch of expired entries, or else of evicted ones; True if more work remains.
+    """Delete one batch of expired entries, or else evict live ones; True if more work remains.
 
     Live entries are evicted only while the cache takes more than ``room_bytes`` on disk.
     """

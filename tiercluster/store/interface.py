@@ -55,7 +55,7 @@ class PartGone(Unavailable):
 
 @dataclass(slots=True)
 class Counts:
-    """The counters of a connection; `Stats` describes them."""
+    """A connection's numbers of calls, hits, retries and so on; `Stats` describes each field."""
 
     calls: int = 0
     hits: int = 0
@@ -218,7 +218,12 @@ class Store(Protocol):
         return False
 
     def persists(self, cost_s: float, *, is_large: bool) -> bool:
-        """Return whether such a value survives a crash by default, without a ``persist`` option."""
+        """Return whether a value survives a crash by default, without a ``persist`` option.
+
+        Args:
+            cost_s: How long the value took to compute.
+            is_large: Whether the value is stored as files.
+        """
 
     # --- many keys ------------------------------------------------------------------------------
 
@@ -262,7 +267,10 @@ class Store(Protocol):
         """
 
     def store_large(self, key: bytes, value: Large, commit: Commit) -> Procedure[int]:
-        """Upload and commit a large value that is in memory. Return its version, or 0."""
+        """Write a large value from memory to files, and return its version; 0 if not stored.
+
+        ``commit`` is called last, to store the description of those files under the key.
+        """
 
     def upload(self, key: bytes, metadata: Metadata) -> Upload: ...
 

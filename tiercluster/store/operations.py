@@ -375,7 +375,7 @@ class Incr(NamedTuple):
 
 
 class Counter(NamedTuple):
-    """The answer to an `Incr`."""
+    """The result of an increment: the new value and version, if an integer counter was found."""
 
     found: bool  # False: absent, and no initial value was given
     integer: bool

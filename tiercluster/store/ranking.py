@@ -118,9 +118,10 @@ def counted_bytes(value_bytes: int, limit_bytes: int) -> int:
 
 
 def kept_tokens(limit_bytes: int) -> int:
-    """Return how many new tags may be created before an unused tag's entry is evicted first.
+    """Return how many tags fit in their share of a disk of ``limit_bytes``.
 
-    ``limit_bytes`` is the size of the disk. Evicting that entry (token) invalidates the tag.
+    Each tag has a small entry (token), whose eviction invalidates the tag. A token that goes unused
+    while this many newer ones are created is evicted before any other entry.
     """
     return limit_bytes // TOKENS_SHARE // TOKEN_ROW_BYTES
 

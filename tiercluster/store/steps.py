@@ -130,7 +130,11 @@ def with_deadline(until: float | None, procedure: Procedure[T]) -> Procedure[T]:
 
 
 def _shared(until: float | None, done: Step) -> float | None:
-    """Return the procedure's deadline after a completed step, which may set or postpone it."""
+    """Return the deadline for a call's remaining operations, after the step ``done``.
+
+    If ``until`` is None, the first operation's deadline is adopted. Otherwise ``until`` is
+    postponed by the time that a slow link has added to ``done``.
+    """
     if not isinstance(done, Operation):
         return until
     return done.until if until is None else until + done.waived_s

@@ -113,7 +113,11 @@ class Channel:
                 return count
 
     def _is_patient(self) -> bool:
-        """Return whether the current silence is still tolerated; see `Timeouts`."""
+        """Return whether to keep waiting on this connection although no bytes are moving.
+
+        A silence may last as long as the transfer had been running before it, up to
+        `Timeouts.longest_s`, plus an allowance for a distant node.
+        """
         moved_s = min(self._moved_at - self._opened_at, self._timeouts.longest_s)
         return monotonic() < self._moved_at + moved_s + self._timeouts.slack_s
 

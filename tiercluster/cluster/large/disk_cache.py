@@ -203,7 +203,7 @@ class _Copy:
         self._is_closed = False
 
     def run(self, work: Callable[[], T]) -> Procedure[T]:
-        """Run a blocking file operation as a step, raising DiskCacheError if it fails."""
+        """Run blocking file I/O, in a thread if the client is async; DiskCacheError on failure."""
         result: T = yield FileWork(partial(self._guarded, work))
         return result
 
@@ -326,7 +326,11 @@ class _Copy:
         self._partial.writer.write(start, (data,))
 
     def publish(self) -> memoryview:
-        """Complete the file, give it its name unless it was removed meanwhile, and map it."""
+        """Make a finished download available to other processes, and return it memory-mapped.
+
+        The file becomes read-only, and is renamed from its temporary name. If it was removed during
+        the download, it is only mapped.
+        """
         assert self._partial is not None
         file, writer = self._partial
         writer.seal()

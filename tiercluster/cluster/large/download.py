@@ -136,7 +136,11 @@ class Download:
             yield from self._round(ranges, is_last=not into and end == self.manifest.size_bytes)
 
     def _round(self, ranges: list[_Range], *, is_last: bool) -> Procedure[None]:
-        """Try once to download each range. ``is_last``: these ranges end the value."""
+        """Make one attempt to download each of these byte ranges of a large value.
+
+        While bytes arrive, the nodes are reminded not to delete the value. ``is_last`` says that
+        these ranges end the value, so that no reminder is needed once they are complete.
+        """
         transfer = self._transfer
         jobs = list[Job]()
         seen = [pending.start for pending in ranges]
@@ -162,10 +166,10 @@ class Download:
         yield from keep_if_moving()
 
     def _ask(self, node: str, wanted: _Range, jobs: list[Job]) -> Procedure[int]:
-        """Request a range from one member, and return the `PartState` that it answers.
+        """Request a byte range of a large value from one node, and return its `PartState` answer.
 
-        If a channel is to be used, a job for the transfer is appended to ``jobs``. Otherwise the
-        reply itself brings the next pieces.
+        If the bytes will come over a dedicated TCP connection, a job that receives them is appended
+        to ``jobs``. Otherwise the reply brings the next bytes, which are copied into ``wanted``.
         """
         is_far = self._transfer.is_far(node)
         via = self._transfer.via(node)

@@ -19,7 +19,11 @@ def slot_of_part(part: Part) -> int:
 
 
 def takes_parts(member: Member) -> bool:
-    """Return whether a node accepts chunks of large values: it stays, and its disk is usable."""
+    """Return whether a node accepts new chunk files (parts) of large values.
+
+    It must have a usable disk, must be serving keys or copying entries in order to serve them, and
+    must not be stopping.
+    """
     is_staying = (member.serves or member.is_backfilling) and not member.stopping
     return is_staying and member.tier(Tier.COLD).is_usable
 

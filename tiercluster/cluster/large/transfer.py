@@ -112,10 +112,10 @@ class UploadQueue:
         self._progress_at = monotonic()
 
     def in_turn(self, upload: Procedure[int], timeout: float) -> Procedure[int]:
-        """Run the upload when its turn has come, or when the running uploads have stalled.
+        """Run an upload once fewer than MAX_UPLOADS are ahead of it, and return its result.
 
-        Without the second rule, an outage would make the last upload wait for the timeouts of all
-        uploads ahead of it.
+        It also starts if the running uploads make no progress for about ``timeout`` seconds.
+        Otherwise an outage would make the last upload wait for the timeouts of all those ahead.
         """
         line = self._lines.setdefault(process(), [])
         since = monotonic()
@@ -312,7 +312,10 @@ class Transfer:
         return self._newest_version <= tier_map.version and not tier_map.is_stopped
 
     def update_map(self) -> Procedure[None]:
-        """Fetch the map if a newer one exists, or may tell what has become of a failing member."""
+        """Fetch the newest cluster map if ours may be outdated, or if a node keeps failing.
+
+        In the second case, the new map may show that the node is down.
+        """
         is_stuck = self._pause_s > MIN_PAUSE_S and bool(self._failures)
         if is_stuck or not self.knows_all_members:
             newest = MapOp()
@@ -411,7 +414,10 @@ class Transfer:
     # --- searching --------------------------------------------------------------------------------
 
     def is_whole(self, encoded_key: bytes, manifest: Manifest, use: Use) -> Procedure[bool]:
-        """Return whether every chunk file of a large value is on some node, reading no disk."""
+        """Return whether every chunk file of a large value is on some node, reading no disk.
+
+        ``use`` says whether the nodes should also keep the files for a moment, and count a read.
+        """
         for first in manifest.numbers[::MAX_FOUND_PARTS]:
             numbers = manifest.numbers[first : first + MAX_FOUND_PARTS]
             self.note_progress()
@@ -449,6 +455,12 @@ class Transfer:
         self, parts: list[Part], use: Use, hits: set[str]
     ) -> Procedure[tuple[list[Part], set[Part]]]:
         """Ask the members for each chunk file (part), the likeliest first, until it is found.
+
+        Args:
+            parts: The files to look for.
+            use: Whether the members should keep the files for a moment, and count a read.
+            hits: The members that have already answered, and must not count the read again. This
+                call adds to the set.
 
         Returns:
             The parts that were not found, and the parts about which some member gave no definite

@@ -80,7 +80,10 @@ GIVEN_UP = "the cluster abandoned the value: its writer paused for too long, or 
 
 
 def store(access: Access, encoded_key: bytes, value: Large, commit: Commit) -> Procedure[int]:
-    """Upload a large value, and return the result of ``commit``. See `Upload` for the errors."""
+    """Upload a large value as files, and return the version that ``commit`` returns.
+
+    ``commit`` stores the description of those files under the key. See `Upload` for the errors.
+    """
     storing = _store(access, encoded_key, value, commit)
     return access.uploads.in_turn(storing, access.timeout)
 
@@ -198,11 +201,11 @@ class Upload:
         return self._or_abandon(self._expect(size_bytes))
 
     def send(self, buffers: Sequence[Buffer], *, is_all: bool = False) -> Procedure[None]:
-        """Append bytes to the value, without copying them.
+        """Upload the next bytes of the value, without copying them.
 
         Args:
-            buffers: The bytes. All calls but the last must bring the same number of pieces, which
-                must be a power of two.
+            buffers: The bytes. All calls but the last must bring the same number of MiB, which must
+                be a power of two. A call without bytes is only a keep-alive.
             is_all: Whether the buffers are the whole value, so that this is the only call.
         """
         if not any(map(len, buffers)):

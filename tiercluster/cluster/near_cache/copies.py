@@ -33,7 +33,7 @@ _IMMUTABLE = frozenset((bytes, str, int, float, bool, type(None)))
 
 
 class Decoder(Protocol):
-    """What the near cache needs of a `ValueCodec`."""
+    """Turns stored bytes back into a value, as a `ValueCodec` does."""
 
     def decode(self, data: bytes, flags: int, encoded_key: bytes) -> Any: ...
 
@@ -86,7 +86,11 @@ class NodeLease:
             self._forgotten = self._recent.popitem(last=False)[1]
 
     def vouches_for(self, key: bytes, seq: int) -> bool:
-        """Return whether it is certain that no message after ``seq`` has invalidated the key."""
+        """Return whether the node has surely reported no change of the key since message ``seq``.
+
+        The node numbers its invalidation messages. Only recent ones are remembered, so the result
+        is also False if ``seq`` is too old to tell.
+        """
         if seq >= self.seq:
             return True
         return seq >= self._forgotten and self._recent.get(key, 0) <= seq
@@ -275,7 +279,10 @@ class Copies:
         return 0 if lease is None else lease.subscription
 
     def granted(self, node: str, subscription: int, seq: int, until: float) -> bool:
-        """Record a lease from the node, which allows serving its copies until ``until``.
+        """Record a node's permission to serve its values from this cache until the time ``until``.
+
+        ``subscription`` numbers our subscription to the node's invalidation messages, and ``seq``
+        is the number of the last such message that the node has sent.
 
         Returns:
             False if a message from the node was lost, so that a new subscription is needed.

@@ -210,7 +210,7 @@ class Link:
 
     @property
     def is_searching(self) -> bool:
-        """Whether the name is being looked up and has never resolved before."""
+        """Whether the node's host name is being looked up, and has never resolved before."""
         return not self.endpoint and NAMES.is_resolving(self.address)
 
     @property
@@ -321,7 +321,7 @@ class Link:
         return self._feel_pulse(now) or bool(seen)
 
     def _feel_pulse(self, now: float) -> bool:
-        """Reconnect if `Pulse` finds the connection dead, and return whether it was dead."""
+        """Reconnect if a lack of traffic shows the connection to be dead; return True if so."""
         pulse = self.pulse
         is_due = pulse.phase is not Phase.IDLE and pulse.is_look_due(now)
         is_dead = is_due and pulse.look(now, has_message=is_readable(self.socket))

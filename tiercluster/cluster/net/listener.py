@@ -112,7 +112,10 @@ class Places:
         self.keys.pop(fd, None)
 
     def hand_over(self, old: int, new: int) -> None:
-        """Move the connection ``new`` to the position of ``old``, and forget ``old``."""
+        """Give the connection ``new`` the place of ``old`` in arrival order, and forget ``old``.
+
+        Both are file descriptors. Only the first ``limit`` connections in that order are served.
+        """
         del self._open[new]
         self._open = {new if fd == old else fd: None for fd in self._open}
         self.keys.pop(old, None)

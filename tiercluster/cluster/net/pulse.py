@@ -32,7 +32,7 @@ MIN_UNREAD_BYTES = 1024  # this many received but unread bytes indicate a long m
 
 
 class Phase(Enum):
-    """How far a connection has been established; see the module's diagram."""
+    """The state of a connection: closed, connecting over TCP, in ZeroMQ's handshake, or open."""
 
     IDLE = auto()
     DIALLING = auto()

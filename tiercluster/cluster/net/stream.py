@@ -36,7 +36,12 @@ class Stream:
         return True
 
     def receive(self, body: Body | None, flags: int = AT_ONCE, most: int = READ_BYTES) -> bytes:
-        """Read from the socket once, fill ``body`` first, and return the remaining bytes.
+        """Read from the socket once, and return the bytes that did not go into ``body``.
+
+        Args:
+            body: The buffer of a partly received large message, which is filled first; or None.
+            flags: The flags for `socket.recv`.
+            most: The most bytes to read if there is no ``body``.
 
         Raises:
             BlockingIOError: Nothing has arrived.

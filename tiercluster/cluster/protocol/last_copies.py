@@ -120,9 +120,10 @@ def _unless_handed_over(leaving: Sequence[Member], count: _Count) -> str:
 
 
 def _of_last_replicas(before: TierMap, after: TierMap, count: _Count) -> str:
-    """Describe the loss if the cluster becomes too small for replicas; empty if none.
+    """Return a warning if a change of the map leaves too few nodes to keep replicas.
 
-    Such a cluster drops its replicas, even of values that their owner lacks.
+    Such a cluster drops its replicas, even of values that their owner lacks. The result is empty if
+    no important value is at risk. ``count`` looks up a figure in a member's status.
     """
     if before.copies == 1 or len(after.present) >= MIN_MEMBERS_FOR_COPIES:
         return ""

@@ -404,7 +404,7 @@ class Stored(Result):
 
 @message
 class Flags(Result):
-    """Whether each key was there (delete, touch)."""
+    """The answer to a `Delete` or a `Touch`: whether each key was found."""
 
     found: Annotated[tuple[bool, ...], Size(MAX_KEYS)]
 
@@ -601,7 +601,7 @@ class Decided(Result):
 
 @message
 class Report(Result):
-    """Plain values in CBOR: the status of this node, its usage, or the result of one probe."""
+    """The answer to a status query, a usage query or a test of a tier, encoded in CBOR."""
 
     data: bytes
 
@@ -1019,7 +1019,10 @@ class Subscribe(Fields):
 
 @message
 class Propose(Fields):
-    """A tier-map command (tiermap.command_encoding); answered once it is applied here."""
+    """A request to change the tier map, answered once the receiving node has applied the change.
+
+    ``command`` is encoded by `tiermap.command_encoding`.
+    """
 
     command: bytes
 
@@ -1383,9 +1386,9 @@ class ReplicaGet(Fields):
 
     Attributes:
         heads: Leave out the values.
-        is_backfill: Do not report an entry as absent if it is in a tier that is out of service, as
-            long as backfills wait for that tier.
-        must_be_sure: Do not report such an entry as absent later, either.
+        is_backfill: The read belongs to a bulk copy of hash slots (a backfill). An entry in a tier
+            that is out of service is not reported as absent while such copies wait for that tier.
+        must_be_sure: Do not report such an entry as absent even after that wait has ended.
         step_bytes: For background work, leave out further values after this many bytes; 0 if a
             client is waiting.
     """

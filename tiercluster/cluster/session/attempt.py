@@ -165,7 +165,11 @@ class Attempt:
         self.subcalls.clear()
 
     def allow(self, pace: Pace, now: float) -> None:
-        """Postpone the deadline, and the repetition of requests, for a slow link."""
+        """Give the call more time before it resends or times out, if its connections are slow.
+
+        ``pace`` has their latency and the time of their last progress, from which the timeout then
+        counts. The deadline stays fixed if the operation has ``is_punctual`` set.
+        """
         self._slack_s = pace.slack_s
         self._quiet_at = pace.quiet_at
         if self.operation.is_punctual:
@@ -475,10 +479,11 @@ class Attempt:
             self._retry(subcall, now, why, BACKOFF_S)
 
     def _unknown(self, subcall: Subcall, now: float, why: str, is_last_try: bool) -> None:
-        """Retry or fail when the node cannot tell whether the request was applied.
+        """Retry or fail when the node cannot tell whether the request was already applied.
 
-        A SET may try again, because the reply has improved our estimate of the node's clock, by
-        which the node decides.
+        Only operations that are safe to repeat are retried. A SET is retried unless
+        ``is_last_try``: the node judges by timestamps on its own clock, and the reply has improved
+        our estimate of that clock. ``why`` is the reason for the error message.
         """
         if self.operation.is_set:
             self._name_prior(subcall)
@@ -634,7 +639,7 @@ class Subcall:
         self.not_before = 0.0  # the earliest time for the next request
 
     def narrowed(self, subset: KeyIndices) -> Subcall:
-        """Return a subcall for some of this waiting subcall's keys, with its retry history."""
+        """Split off the keys at the indices ``subset`` as a new group with the same retry state."""
         other = Subcall(subset)
         other._doubt = self._doubt
         other.prior = self.prior

@@ -359,7 +359,10 @@ class Loops:
             self._close(other)
 
     def _pop(self, is_over: Callable[[LoopSession], bool]) -> list[LoopSession]:
-        """Remove the matching sessions and return them; each goes to one thread only."""
+        """Remove and return the sessions for which ``is_over`` is true.
+
+        This is atomic, so two threads never get the same session.
+        """
         with fork_lock():
             taken = [session for session in list(self._sessions.values()) if is_over(session)]
             for session in taken:

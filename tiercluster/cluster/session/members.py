@@ -224,10 +224,11 @@ class Members:
                 self._greet(link, now)
 
     def pop_own(self, rid: int, now: float, waited_since: float = -math.inf) -> bool:
-        """Mark our own HELLO or map request ``rid`` as answered; False if it is no such request.
+        """Mark request ``rid`` as answered; return False unless it is a greeting or map request.
 
-        The reply also measures the round trip, unless the request was sent before ``waited_since``,
-        or a long message has been under way since.
+        The reply also measures the round trip, unless it may have been delayed. That is so if a
+        long message has been under way, or if the request was sent before ``waited_since``: the
+        time since which replies were read promptly.
         """
         if (link := self._own.pop(rid, None)) is None:
             return False
@@ -758,7 +759,10 @@ def _read_map(data: bytes) -> TierMap:
 
 
 def _is_other_history(welcome: Welcome, theirs: TierMap, ours: TierMap) -> bool:
-    """Whether the map of a welcome is of another cluster, or of ours after a rollback."""
+    """Return whether a node's map is of another cluster, or of ours reset to an earlier state.
+
+    ``welcome`` is the node's answer to our greeting, and ``theirs`` is the map in that answer.
+    """
     if not theirs.cluster or theirs.identity != ours.identity:
         return bool(theirs.cluster)
     # A lower version alone only means that the member lags, or is still reading its log. But a
@@ -889,7 +893,7 @@ class Outages:
         self.current: dict[str, _Outage] = {}
 
     def note(self, who: str, now: float) -> None:
-        """Record that a call has waited for ``who`` in vain."""
+        """Record that a call could not reach the member ``who``, and schedule the next probe."""
         outage = self.current.setdefault(who, _Outage(now))
         outage.probe_at = now + PROBE_EVERY_S
         outage.prober = 0

@@ -112,7 +112,7 @@ def fits_one_message(operation: Operation) -> bool:
 
 
 def split(operation: Operation, subset: KeyIndices) -> Iterator[KeyIndices]:
-    """Split a subset into smaller ones that each fit in one message."""
+    """Split ``subset``, indices of the operation's keys, into groups that each fit one message."""
     if operation.total_size() <= MAX_VALUE_BYTES:  # only the number of keys matters
         for at in range(0, len(subset), MAX_REQUEST_KEYS):
             yield subset[at : at + MAX_REQUEST_KEYS]

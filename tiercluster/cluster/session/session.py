@@ -863,7 +863,11 @@ def _new_request(attempt: Attempt, subcall: Subcall, link: Link, rid: int, size_
 
 
 def _repetition(attempt: Attempt, subcall: Subcall, link: Link, size_bytes: int) -> Sent:
-    """Prepare a resend, extending its deadline only while the node still remembers the request."""
+    """Return the id and the deadline with which to resend a request, as a `Sent` record.
+
+    The deadline follows the call's, but never past the time at which the node forgets the request's
+    id. A later resend could be applied a second time.
+    """
     # That limit stays, even if our estimate of the node's clock has changed:
     # 1. We read a reply two seconds late, and take the node's clock to be that far behind.
     # 2. We send an INCR, whose deadline is therefore two seconds early.
@@ -1138,7 +1142,10 @@ class _ProcessSockets:
         return session
 
     def _first(self, made: Context) -> Context:
-        """Keep the first context if several threads have made one."""
+        """Adopt the new ZeroMQ context ``made``, and return the context that this process uses.
+
+        If another thread has created one first, ``made`` is terminated instead.
+        """
         context = self._contexts.setdefault("ours", made)
         if context is not made:
             made.term()
@@ -1153,7 +1160,10 @@ class _ProcessSockets:
         return len(self._shadows)
 
     def close(self, shadow: Context) -> None:
-        """Close the sockets of one session. Does nothing in the child of a fork."""
+        """Close the sockets made through ``shadow``, one session's handle to the ZeroMQ context.
+
+        This does nothing in the child of a fork.
+        """
         if os.getpid() == self._pid:
             close_all(shadow)
             self._shadows.pop(shadow, None)
