@@ -81,7 +81,10 @@ class Autopilot:
         return [Proposal(SUBJECT, tier_map.version, offer)]
 
     def _note_outcome(self, tier_map: TierMap, me: Member, obstacle: str, now: float) -> None:
-        """Double the pause before the next offer, if this node's offer to vote has just failed."""
+        """Track this node's attempt to become a Raft voter; if it failed, double the retry delay.
+
+        ``obstacle`` is the reason why the node cannot vote yet, if any.
+        """
         was_learning, self._is_learning = self._is_learning, tier_map.voter_change.learner == me.id
         if self._is_learning:
             self.obstacle = obstacle

@@ -298,7 +298,10 @@ class Coordinator:
         return self.tick(now, wall)
 
     def _judge_room(self, heard: StatusesHeard, now: float) -> None:
-        """Check that the disks have room if this node joins with its weight; exit if refused."""
+        """Check that the members' disks have room if this node takes its share of the keys.
+
+        If not, a new node exits, and an existing member keeps its previous share (weight).
+        """
         self._actions += self._room.judge(heard.statuses, self._state.map)
         self._lifecycle.weight = self._room.weight
         if self._room.stage is RoomStage.REFUSED:

@@ -279,9 +279,10 @@ class Identity:
     def heard(self, event: ClusterHeard, tier_map: TierMap, is_voting: bool) -> list[Action]:
         """Check another node's `ClusterInfo` for signs that our directory is outdated or foreign.
 
-        A newer map of this cluster starts a test of the log, provided that this node's own Raft
-        worker has a quorum (``is_voting``). Another cluster that expects a member here is judged in
-        `tick`. Another cluster that merely answered is recorded as a stranger.
+        If the sender has a newer map of this cluster, test whether our Raft log has lost versions,
+        provided that our Raft worker has a quorum (``is_voting``). If it is of another cluster that
+        expects a member at this address, `tick` decides whether to exit. Another cluster that
+        merely answered at a member's address is recorded in ``strangers``.
         """
         info = event.info
         if tier_map.founded == info.founded:
@@ -364,9 +365,9 @@ class Identity:
     def _judge(self, sender: ClusterInfo, tier_map: TierMap) -> None:
         """Decide whether this node must exit because the sender's cluster expects a member here.
 
-        A node that has not founded its cluster yet gives way to any joined sender, and to any
-        sender with the same cluster name. A node of an existing cluster gives way only to a joined
-        sender with the same cluster name; one that has not joined may have an old map.
+        If this node has not founded its cluster yet, it exits if the sender has joined a cluster or
+        has the same cluster name. If this node's cluster exists, both must be true, because a
+        sender that has not joined may have an old map.
 
         If this node's cluster has several members, the sender must also expect this node's id and
         have a quorum. Without a quorum it may be the remnant of an abandoned cluster.

@@ -229,7 +229,7 @@ class Lifecycle:
 
     @property
     def _me(self) -> Member | None:
-        """This process in the map, while it is UP."""
+        """This process's member record in the tier map; None unless it is a live member."""
         return self._map.member(self._settings.id) if self.stage is JoinStage.JOINED else None
 
     def _use_stage(self, tier_map: TierMap, now: float) -> list[Action]:
@@ -493,7 +493,13 @@ class Lifecycle:
         return bool(self._exit_error)
 
     def end(self, remedy: str, now: float, event: str = "superseded") -> list[Action]:
-        """Stop serving at once, and exit with ``remedy`` as the error."""
+        """Stop serving at once, and exit with an error. Only the first call has any effect.
+
+        Args:
+            remedy: The error message, which tells the operator what is wrong and what to do.
+            now: Monotonic seconds.
+            event: The event name under which the message is logged.
+        """
         if self._exit_error:
             return []
         self._exit_error = remedy

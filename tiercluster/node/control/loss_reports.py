@@ -15,7 +15,7 @@ PAUSE_S = 30.0
 
 
 class LossReports:
-    """Proposes a `ValuesLost` command for the losses that this node has not reported yet."""
+    """Proposes `ValuesLost`, to record newly lost costly values in the cluster's event log."""
 
     def __init__(self, node: str) -> None:
         self._node = node

@@ -53,7 +53,11 @@ class RaftWorkerMaker(Protocol):
         """Whether the current worker, or the lack of one, is right for the map's voters."""
 
     def next(self, state: MapState, had_vote: bool) -> Voter | None:
-        """Make the worker for the map's new voters; None if this node needs none."""
+        """Make the Raft worker for the tier map's new voters; None if this node needs none.
+
+        ``had_vote`` says that this node could vote before the change, or forced the change itself.
+        It then cannot have forgotten a vote, which may let the new worker vote at once.
+        """
 
     def use_map(self, tier_map: TierMap) -> None:
         """Take note of the voters' addresses, and of a pending change of the voters."""
@@ -145,7 +149,11 @@ class Consensus:
             self._feed = None
 
     def use_voters(self, state: MapState, is_ours: bool = False) -> None:
-        """Adapt the Raft worker to the map's voters. See `UseVoters`."""
+        """Start, replace or stop the Raft worker, to match the voters that the tier map names.
+
+        ``is_ours`` says that this process replaced the voters by force, so the new worker may vote
+        at once (see `UseVoters`).
+        """
         if not self._workers.fits(state.map):
             self._change_worker(state, is_ours)
         self._workers.use_map(state.map)

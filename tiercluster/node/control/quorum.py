@@ -174,7 +174,7 @@ class QuorumStatus:
         self._use_status(leader_status, now)
 
     def note_commit(self, now: float) -> None:
-        """Treat a committed barrier or join of this process as proof of a quorum at this moment.
+        """Record that there is a quorum now, because a no-op or join of this process committed.
 
         Otherwise requests could be refused for lack of a quorum until the next status arrives.
         """

@@ -65,9 +65,12 @@ class Rules(NamedTuple):
     """What a starting node may do, given how sure it is that the cluster is still running.
 
     Attributes:
-        may_join: It may replace an incarnation that serves, although that invalidates its disk.
-        may_report: It may report members, whose disks become invalid when they go DOWN.
-        patience: After so many timeouts of the failure detector it proposes `AwaitDisks`.
+        may_join: It may join while the tier map shows its previous process as serving, although
+            that invalidates its disk.
+        may_report: It may report members as unreachable, although their disks become invalid when
+            they go DOWN.
+        patience: After so many timeouts of the failure detector, it proposes to mark the cluster as
+            stopped (`AwaitDisks`).
     """
 
     may_join: bool
@@ -133,14 +136,18 @@ class Resumption:
         timeout_multiplier: float,
         now: float,
     ) -> list[Proposal]:
-        """Propose `AwaitDisks` if the cluster has stopped without the map showing it.
+        """Propose marking the cluster as stopped (`AwaitDisks`) if it stopped without a record.
 
-        Doubt begins if the map shows the incarnation that closed this node's disk as serving, or if
-        a voter has stopped and the other serving members are no quorum, or if the members keep
-        ledgers. Pings end the doubt (`_is_running`), and a long silence confirms the stop.
+        Such a stop is suspected in any of these cases:
 
-        Call this only after catching up. ``disk_of`` is the incarnation that closed this node's
-        disk: empty if there is none, and None until the disk is open.
+        - The tier map shows the process that closed this node's disk as still serving.
+        - A Raft voter has stopped, and the other serving members are no quorum.
+        - The members keep persistent values on disk.
+
+        Pings end the suspicion (`_is_running`), and a long silence confirms it.
+
+        Call this only with a current map. ``disk_of`` is the incarnation (membership id) that
+        closed this node's disk: empty if there is none, and None until the disk is open.
         """
         node = self._settings.id
         belief = self._believe(tier_map, incarnation, disk_of)
@@ -307,8 +314,9 @@ def _has_stopped(member: Member) -> bool:
 def _is_only_minority_running(tier_map: TierMap, closed: dict[str, str]) -> bool:
     """Whether the cluster must count as stopped, because only a minority still runs.
 
-    That is so if the map shows some of the ``closed`` incarnations as serving, and the other
-    serving members are fewer than half of the cluster.
+    ``closed`` has, by node id, the incarnations (membership ids) known to have shut down. The
+    result is True if the tier map still shows some of them as serving, and the other serving
+    members are fewer than half of the cluster.
     """
     # If the rest went on without them:
     # 1. A and B hand over their keys to C and D, and stop. That was the quorum.

@@ -63,7 +63,7 @@ MEMORY_WRITE = FailedOperation(is_write=True)  # a synchronous write to hot or w
 
 @dataclass(slots=True)
 class _Remedies:
-    """The recovery state of one tier.
+    """The record of what was done about one tier's failures, such as lowering its size limit.
 
     ``since`` is the `since_version` that the tier had in the map when it was last shrunk or made
     read-only.
@@ -134,7 +134,7 @@ class Recovery:
     def failed(
         self, place: int, failure: Failure, now: float, operation: FailedOperation
     ) -> Strategy:
-        """Choose and apply the remedy for a failed operation.
+        """Handle a failed operation, if need be by shrinking, write-protecting or failing a tier.
 
         Args:
             place: The tier's index in TIERS.

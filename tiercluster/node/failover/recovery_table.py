@@ -27,7 +27,12 @@ SHRINK_LIMIT = 3  # per breaker window; after that, something else fills the dis
 
 
 class Strategy(StrEnum):
-    """A remedy for a tier's failure. The module docstring describes each."""
+    """A way to respond to a tier's failure.
+
+    REALLOCATE lowers the tier's size limit and evicts. DEGRADE makes the tier read-only.
+    TIER_FAILOVER passes its work to the next tier. EMERGENCY means that no tier is left, so reads
+    miss and writes are refused.
+    """
 
     REALLOCATE = "reallocate"
     DEGRADE = "degrade"
@@ -37,7 +42,7 @@ class Strategy(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """The state of a tier at a failure, from which the remedy is chosen.
+    """The facts that decide whether a failing tier is shrunk, made read-only or taken out of use.
 
     Attributes:
         is_tripped: Whether its breaker is open.

@@ -251,7 +251,10 @@ class TierFailover:
         return self._failure_proposal(record, trip.report.kind, trip.report.evidence)
 
     def _failure_proposal(self, record: TierRecord, reason: str, facts: Evidence) -> Proposal:
-        """Build `TierFailed` for the tier's current generation."""
+        """Build the proposal (`TierFailed`) that marks one of this node's tiers as failed.
+
+        It applies to the generation of the tier that ``record`` describes.
+        """
         command = TierFailed(
             id="",
             by=self._node,
@@ -263,7 +266,10 @@ class TierFailover:
         return Proposal(str(command.ref), ("failed", record.generation), command)
 
     def _proposal(self, record: TierRecord, step: Step) -> Proposal | None:
-        """Translate a step of the prober into a proposal; None if the step is a probe."""
+        """Build the proposal to mark a probed tier as failed, recovering or recovered.
+
+        ``step`` is the `Prober`'s decision. Return None if it only asks for another probe.
+        """
         node = self._node
         ref = TierRef(self._node, record.tier)
         generation = record.generation

@@ -271,7 +271,7 @@ class Shutdown:
             self._begin_to_move()
 
     def _begin_to_move(self) -> None:
-        """Start to move the entries of hot and warm to the disk, where they survive the exit."""
+        """Start to move the entries of both memory tiers to disk, where they survive the exit."""
         self._phase = _Phase.MOVING
         self._work = [
             HotEvacuation(self._store, self._tiering),

@@ -98,10 +98,11 @@ def is_about_locks(args: Fields) -> TypeGuard[Store | Delete | Peek]:
 
 
 class LockRequests:
-    """Answers requests about locks; ``node`` is this node's id.
+    """Answers clients' requests about locks; ``node`` is this node's id.
 
     ADD takes a lock and CAS extends it. REPLACE renews locks, or releases those whose TTL is 0. The
-    value of each key is a CLAIM; an ADD may do without one, and then nobody can renew its lock.
+    value sent with each key (`CLAIM`) has the lock's holder, its version, and whether to register
+    it again if the node has lost it. An ADD may omit the value, and then nobody can renew its lock.
     """
 
     def __init__(self, node: str, view: MapView, directory: Directory, peers: PeerRequests) -> None:
@@ -480,10 +481,11 @@ class LockTable:
         return True
 
     def _needed(self, slot: int, now: float) -> int | None:
-        """Return up to which tier map version this node must know a slot's locks to miss none.
+        """Return the tier map version that a slot's lock record must reach to be trusted.
 
-        Earlier owners may have changed locks until that version. Members that have not reported
-        their locks yet are queried, and the result is None while this node waits for them.
+        Earlier owners may have changed locks until that version, so an older record could lack a
+        lock that a client still holds. Members that have not reported their locks yet are queried,
+        and the result is None while this node waits for them.
         """
         gained = self._gained.get(slot, EVER)
         records = self._records
@@ -728,19 +730,21 @@ class _Report(NamedTuple):
 
 
 class Records:
-    """The locks that this node knows of in the slots that it does not serve.
+    """The client locks that this node knows of in the hash slots that it does not serve.
 
     Each node keeps the newest `SlotRecord` of each slot that it has made or received. A record is
-    dated by a map version, and is the truth for a later owner if no change of a lock can lie in
-    between:
+    dated by a tier map version. A later owner can trust it if no lock can have changed since, which
+    is so in two cases:
 
-        it reaches up to the version at which that owner gained the slot (the usual move), or
-        all members have reported, and none has forgotten anything after it (a whole restart)
+    - The record is current up to the version at which that owner gained the slot. This is usual
+      when a slot moves.
+    - All members have reported their locks, and none has forgotten a later change. This happens
+      when the whole cluster restarts.
 
     Members report when they lose slots, when they stop, and when they are asked. A process that
     stops cleanly leaves its report to the next one, so only a crash makes a node forget.
 
-    ``forgot``: under maps before this version, this node may have changed locks that it does not
+    Under maps before version ``forgot``, this node may have changed locks that it does not
     remember. Times are monotonic seconds.
     """
 
@@ -750,10 +754,11 @@ class Records:
         self._reports: dict[str, _Report] = {}
 
     def forgotten_by(self, member: Member, slot: int, gained: int) -> int | None:
-        """Return the tier map version before which a member's lock changes may be lost in a crash.
+        """Return the tier map version before which a member may have forgotten its lock changes.
 
-        Return None if the member is running but has not reported on this slot since map version
-        ``gained``, and so has to be asked.
+        A member forgets them when it crashes. Return None if the member has to be asked: it is
+        running, but has not reported on this slot since this node gained the slot, in map version
+        ``gained``.
         """
         report = self._reports.get(member.id)
         is_current = report is not None and report.process == member.process

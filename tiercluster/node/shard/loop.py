@@ -109,7 +109,10 @@ class ShardLoop:
         self._step(Started(boot_id, is_cold_starting), self._clock())
 
     def pause_s(self, ports_due: float) -> float:
-        """Seconds until the next turn, if nothing arrives; less than 0 if it is overdue."""
+        """Return how many seconds the event loop may wait for input; negative if work is overdue.
+
+        ``ports_due`` is the monotonic time at which the network ports next need to be served.
+        """
         if self._backlog.waiting:
             return 0.0
         pause_s = min(self._core.due, ports_due) - self._clock()
@@ -229,7 +232,9 @@ class ShardLoop:
     def _defer(self, identity: bytes, request: Request, is_late: bool) -> bool:
         """Queue a bulk request, or a slow client's read, for later if it should not run now.
 
-        Return False if the caller has to serve the request at once.
+        A bulk request is queued only if ``is_late``: this loop iteration has no time left for it,
+        or its body has yet to be unpacked. Return False if the caller has to serve the request at
+        once.
         """
         backlog = self._backlog
         if (self._unread.size_bytes or backlog.held) and backlog.holds(identity, request):

@@ -85,10 +85,11 @@ class Watcher:
 
 
 class _Bucket(dict[bytes, Watcher | dict[Watcher, None]]):
-    """The watchers of one slot's keys.
+    """For each key of one hash slot, the clients that cache it locally.
 
     It is a subclass so that the garbage collector tracks it from the start. A plain dict would
-    count as young from its first watcher on, and a young collection would walk all watches.
+    enter the youngest generation with its first client, and a collection of that generation would
+    then have to walk all its items.
     """
 
     __slots__ = ()
@@ -334,7 +335,10 @@ def first_subscription(token: str) -> int:
 
 
 def watched(fields: Result, watching: Watching) -> Result:
-    """Add the subscription and message number to a read's answer; leave other answers alone."""
+    """Stamp a read's response with its place in the client's stream of cache invalidations.
+
+    The stamp is the subscription's id and a message number. Other responses are returned unchanged.
+    """
     if not isinstance(fields, Values):
         return fields
     subscription = watching.subscription

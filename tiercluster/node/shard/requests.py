@@ -166,7 +166,11 @@ class Requests:
             self._retry_other(origin, request, slots, now)
 
     def _with_body(self, request: Request, slow: Slow) -> Request | None:
-        """Attach the body kept from a refused attempt, if the request names one; None if gone."""
+        """Complete a retried write with the large body that was kept from its refused attempt.
+
+        Instead of resending the body, the client gives that attempt's id in ``slow.body_of``.
+        Return the request unchanged if it gives none, and None if the body is no longer kept.
+        """
         if not slow.body_of:
             return request
         body = self._bodies.pop(request.client, slow.body_of)
@@ -348,8 +352,9 @@ class Requests:
     def _claim(self, key: bytes, token: int, under: int, now: float) -> int:
         """Mark a missing key as being computed by a client, and return the placeholder's version.
 
-        Return 0 if a write would be refused now. Lease and ownership are checked again, because the
-        read may have waited.
+        The placeholder contains the client's ``token``. Return 0 if a write would be refused now.
+        Lease and ownership are checked again, because the read may have waited since it was
+        admitted under tier map version ``under``.
         """
         slots = (slot_of(key),)
         if not self._gate.still_serves(slots, under, now) or self._sender.is_full(slots):

@@ -33,7 +33,7 @@ _Process = tuple[str, str]  # a member's id, and the token of its process
 
 @dataclass(slots=True)
 class _Holder:
-    """A process that may hold a lease from this grantor."""
+    """A member's process to which this node may have granted a lease to serve requests."""
 
     address: str
     version: int = 0  # of the newest map that it has applied

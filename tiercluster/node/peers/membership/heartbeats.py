@@ -307,10 +307,13 @@ class Heartbeats:
     def _call_the_missing(self, now: float) -> None:
         """Tell whoever listens at the address of a missing member which cluster expects it there.
 
-        A node with an empty directory, an older copy, or a log that a forced reconfiguration has
-        abandoned can run a cluster of its own, and would never contact us (`control/identity.py`).
-        The grantors call the members that are out or silent. A node that gets no grants calls the
-        grantors, because there may be none left to do the calling.
+        Such a node may run a cluster of its own, and would then never contact us
+        (`control/identity.py`). That can happen if its data directory is empty or an old copy, or
+        if the Raft voters were replaced by force without it.
+
+        The lease-granting nodes contact the members that are down, removed or silent. A node whose
+        lease is not being renewed contacts the lease-granting nodes, because none of them may be
+        left to do so.
         """
         missing = [*self._out, *sorted(self.withheld)] if self._grants.is_grantor else []
         if self._lease.is_missing_grantors(now):
@@ -597,7 +600,8 @@ def neighbours(node: str, others: list[str]) -> list[str]:
 class Pulse:
     """The schedule of this node's heartbeats, which are half as frequent on an idle node.
 
-        hurried --neither for QUIET_S--> quiet --a data request, or a late heartbeat--> hurried
+    The node counts as idle after QUIET_S without a data request or a late heartbeat. Either of
+    those restores the usual pace.
 
     - ``due``: the time of the next heartbeat.
     - ``hurried_at``: the time of the last data request or late heartbeat.

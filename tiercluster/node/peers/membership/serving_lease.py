@@ -23,7 +23,7 @@ ELECTION_S = 2.0  # for so long, the lack of a quorum may only mean that a leade
 
 
 class LeaseState(StrEnum):
-    """Whether this node holds its serving lease, and if not, whether the cause is known."""
+    """Whether this node holds its lease to serve, awaits a renewal, or is cut off in a minority."""
 
     HELD = "held"
     WAITING = "waiting"  # the lease has lapsed, perhaps briefly: requests get RETRY
@@ -72,11 +72,14 @@ class ServingLease:
     def use_map(
         self, version: int, others: Iterable[str], needed: int, now: float, is_on_etcd: bool = False
     ) -> None:
-        """Apply a new tier map, and count lease grants from nodes that had applied it earlier.
+        """Update from a new tier map which nodes must renew this node's lease to serve requests.
+
+        A renewal from a node with a newer map is set aside when it arrives. It takes effect here,
+        once this node has that map too.
 
         Args:
             version: The map's version.
-            others: The other grantors that are UP.
+            others: The other lease-granting nodes that are UP.
             needed: How many of them must grant the lease (`grants_needed`).
             now: Monotonic seconds.
             is_on_etcd: Whether etcd keeps the map, instead of Raft.
@@ -182,7 +185,7 @@ class ServingLease:
         self._pinged_at = now
 
     def is_missing_grantors(self, now: float) -> bool:
-        """Return whether the lease has ended and too few grants are arriving, even late ones.
+        """Return whether the lease has expired, and too few nodes send renewals, even late ones.
 
         This node then looks for its cluster with extra messages at every heartbeat.
         """

@@ -247,9 +247,10 @@ class SlotOwnership:
             self._move_all(SlotEvent.CONFIRMED)
 
     def _has_confirmed(self, member: Member) -> bool:
-        """Return whether this grantor's current incarnation has confirmed the awaited map.
+        """Return whether a lease-granting member has confirmed that previous slot owners stopped.
 
-        The confirmation of a later map counts too.
+        The confirmation must date from after the member last joined. It must be for the tier map
+        that this node's takeover waits for, or a later one.
         """
         incarnation, version = self._confirmed.get(member.id, ("", 0))
         return incarnation == member.incarnation and version >= max(self._required, self._awaited)

@@ -22,10 +22,10 @@ HALVED_S = 10.0  # half-life of the longest silence
 
 
 class TimeoutMultiplier:
-    """The factor by which the timeouts in ``settings`` are lengthened; 1 on a quiet host.
+    """The factor by which the failure detector's timeouts are lengthened; 1 on a quiet host.
 
-    One long silence means little, since a process may have been stopped once. So each silence
-    counts as at most twice the longest recent one.
+    It grows with the gaps between a member's pings (*silences*). One long gap means little, since a
+    process may have been paused once. So each gap counts as at most twice the longest recent one.
     """
 
     def __init__(self, settings: DetectorSettings) -> None:

@@ -233,11 +233,13 @@ class Peering:
         return new.follows(old) or (has_run_on and new.previous_holders_version <= old.version)
 
     def _begin_interval(self, slot: int, last: int, *, is_anew: bool) -> SlotLog:
-        """Start a new interval in a slot's change log, and return the log.
+        """Start a new section in a hash slot's log of changed keys, and return the log.
+
+        A section (*interval*) begins whenever the slot changes its owner or loses a replica.
 
         Args:
             slot: The slot. Its log is created if it has none.
-            last: The map version with which the previous interval began.
+            last: The map version with which the previous section began.
             is_anew: Whether this node's copy of the slot has just started from scratch.
         """
         log = self._logs.setdefault(slot, SlotLog(last, last, lacks=is_anew))
@@ -322,8 +324,9 @@ class Peering:
     def follow(self, owner: str, histories: Sequence[SlotHistory]) -> None:
         """As a replica, adopt an owner's logs of changed keys, and restore unchanged values.
 
-        These are persistent values that this node set aside while it was away. They are restored
-        only if the log says that an owner has lacked entries.
+        These are persistent values that this node hid as possibly stale, because it was away. They
+        become readable again only if the log says that an owner of their hash slot has been missing
+        entries, and so may be unable to resend them.
         """
         slots = []
         for history in histories:

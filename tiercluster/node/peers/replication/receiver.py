@@ -196,9 +196,10 @@ class ReplicationReceiver:
             self._forget_divergent_writes(slots)
 
     def _source_of_slot(self) -> Callable[[int], str]:
-        """Return a function from a slot to its current owner's incarnation, or "" for none.
+        """Return a function from a hash slot to its owner's membership id, or "" for no owner.
 
-        The uncommitted suffix uses the function to recognize the changes of previous owners.
+        `UncommittedSuffix`, which keeps recent changes for resending after a failover, uses it to
+        recognize the changes of previous owners.
         """
         sources = {member.id: member.incarnation for member in self._view.map.members}
         return lambda slot: sources.get(self._replica_state.owner_of(slot), "")

@@ -87,14 +87,15 @@ _Disk = tuple[str, str, int]  # a member, its incarnation, and the generation of
 
 
 class _Copies(Enum):
-    """Whether this node's costly or often-read persistent values (rows) are fully replicated.
+    """Whether this node's costly or often-read persistent values are fully replicated.
 
-    The state decides how the status reports rows that may lack a copy. They are not reported while
-    it is COMPLETE: a full disk often evicts a row that the next repair pass brings back, so a
-    healthy cluster would otherwise never be called safe.
+    The state becomes CHECKING when owners or replicas change, and LACKING when a peer has not
+    stored a value that it was offered. It returns to COMPLETE when a repair pass ends with no value
+    left to copy.
 
-        any --the holders change--> CHECKING --a pass leaves no row--> COMPLETE
-        any --a holder has not taken a row--> LACKING --a pass leaves no row--> COMPLETE
+    While it is COMPLETE, the node's status does not report values that may lack a copy. A full disk
+    often evicts a value that the next repair pass brings back, so a healthy cluster would otherwise
+    never be called safe.
     """
 
     COMPLETE = auto()

@@ -404,9 +404,10 @@ class ReplicaState:
             self._completeness.release((slot,), old.version)
 
     def _enter_epoch(self, slot: int, event: CopyEvent) -> None:
-        """Move the slot to its next `CopyState`, and record the current epoch in ``since``.
+        """Apply an event to the state of a hash slot's local copy, and record when it happened.
 
-        The caller must have raised the epoch first.
+        The moment is saved in ``since`` as the current epoch, the local counter with which stored
+        entries are stamped. The caller must have raised that counter first.
         """
         # In an epoch that the slot has been in before, old entries would pass for new ones.
         require(self.since[slot] < self.epoch, "each event of a slot has a higher epoch")

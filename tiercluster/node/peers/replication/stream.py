@@ -118,10 +118,11 @@ def cost_of(ops: Sequence[Op]) -> int:
 class Message:
     """A batch of changes that a replica applies in one step, kept until it is confirmed.
 
-    - ``held``: the answers that wait for its confirmation.
-    - ``position``: the stream's position when the message was opened.
-    - ``backfilled``: the slots whose backfill ends with this message.
-    - ``sent_at``: 0 until it is sent, and again if the link did not take it.
+    - ``held``: the responses to clients that wait for its confirmation.
+    - ``position``: the sender's count of queued bytes (`Stream.position`) when the message was
+      opened.
+    - ``backfilled``: the hash slots that are completely copied once this message is applied.
+    - ``sent_at``: 0 until it is sent, and again if the connection did not take it.
     """
 
     __slots__ = (
@@ -412,7 +413,10 @@ class Stream:
         message.sent_at = now
 
     def not_sent(self, seq: int, now: float) -> None:
-        """Mark message ``seq`` and all later ones as unsent, to be resent after a query."""
+        """Mark message ``seq`` and all later ones as unsent.
+
+        They are resent after the replica has been asked which messages it has received.
+        """
         self._query_after(REFUSED_PAUSE_S, now)
         for message in self.unconfirmed:
             if message.seq >= seq:

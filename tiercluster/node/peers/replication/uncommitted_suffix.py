@@ -80,9 +80,15 @@ class UncommittedSuffix:
     def add(
         self, source: str, position: int, ops: Iterable[Op], clear: Clear | None, due: int = 0
     ) -> None:
-        """Remember a message's changes, until `mark_replicated` reaches ``position``.
+        """Remember a replication message's changes until all replicas are known to have them.
 
-        A prefix delete turns the remembered changes that it covers into deletes.
+        Args:
+            source: The incarnation (membership id) of the owner that sent the message.
+            position: All replicas have the changes once `mark_replicated` gets this position.
+            ops: The changes of single keys.
+            clear: A prefix delete, if any. It turns the remembered changes that it covers into
+                deletes.
+            due: The number of the owner's disk commit that must also complete first; 0 for none.
         """
         changeset = _Changeset(source, position, clear=clear, due=due)
         self._changesets[source].append(changeset)
