@@ -359,10 +359,11 @@ class ColdStore:
         """Write, sync, read back, verify and delete a test block.
 
         A store that is closed, or whose directory was replaced, is reopened first, but never on an
-        empty mount point. See `ColdProbe` for ``commits``.
+        empty mount point. Its database of persistent entries is then deleted unless the number of
+        the last commit is in ``commits``.
 
-        `probed_s` leaves out the opening and the sync, which no read or write waits for: the figure
-        is compared with theirs, and with their deadline.
+        The duration is stored in `probed_s`. It excludes the opening and the sync, so that it can
+        be compared with the durations and deadlines of reads and writes, which wait for neither.
         """
         self.probed_s = 0.0
         return self._caught(lambda: self._probe(commits))
@@ -422,7 +423,11 @@ class ColdStore:
         self._reopen(commits)
 
     def _reopen(self, commits: range) -> None:
-        """Reopen, keeping the blocks only if it is the same store (remounted)."""
+        """Reopen the directory, keeping the log only if it is the same store, as after a remount.
+
+        The database of persistent entries is deleted unless the number of its last commit is in
+        ``commits``.
+        """
         self.release()
         self._directory = directory = ColdDirectory(self._path, self._data, self._node)
         try:

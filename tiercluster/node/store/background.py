@@ -46,7 +46,14 @@ COPIED_S = 5.0  # over which the rate of copying is averaged
 
 
 def work_of(size_bytes: int = 0, entries: int = 0, part_bytes: int = 0, checks: int = 0) -> float:
-    """Estimate the seconds of work that it takes to process these bytes, entries and lookups."""
+    """Estimate the seconds that a batch of background work takes.
+
+    Args:
+        size_bytes: The bytes of entries that it moves.
+        entries: The number of entries that it processes.
+        part_bytes: The bytes of large values' chunk files that it moves.
+        checks: The number of lookups that it makes.
+    """
     moving_s = size_bytes / BYTES_PER_S + part_bytes / PART_BYTES_PER_S
     return moving_s + entries / ENTRIES_PER_S + checks / CHECKS_PER_S
 

@@ -135,7 +135,10 @@ class Losses:
     def _in_pages(
         self, items: list[T], judge: Callable[[list[T]], Steps[set[bytes]]]
     ) -> Steps[int]:
-        """Judge all items, and count the keys or ids that ``judge`` returns as unreachable."""
+        """Check possibly lost items in batches, and count those that are only unreachable for now.
+
+        The function ``judge`` checks one batch, and returns the keys or ids of such items.
+        """
         unreachable = set[bytes]()
         for first in range(0, len(items), PAGE):
             if not self._is_running:

@@ -168,14 +168,13 @@ class _Watch:
 class RoutineProbes:
     """Probes the tiers in use, so that a faulty tier fails over however little traffic it has.
 
-        trusted --routine_probe_s later--> a probe --it succeeded--> trusted
-        trusted --an operation or a probe failed--> doubted: one probe after the other
-        doubted --less than trip_rate of them have failed--> trusted
-        doubted --trip_failures of them have failed--> the breaker opens
+    A healthy tier is probed every ``routine_probe_s``. After a failed operation or probe, probes
+    follow in quick succession. The tier is healthy again once the share of failures is below
+    ``trip_rate``. If ``trip_failures`` of them fail before that, its circuit breaker opens.
 
-    That is the breaker's rule, but they are counted apart from it: probes that succeed must not
-    hide reads that fail. A full or read-only disk gets the same remedy as after a write
-    (`recovery_table`).
+    The breaker applies the same rule to requests, but probes are counted separately: probes that
+    succeed must not hide reads that fail. A probe that finds the disk full or read-only starts the
+    same recovery as a failed write would (`recovery_table`).
     """
 
     def __init__(
@@ -245,7 +244,11 @@ class RoutineProbes:
             self._trust(place, now)
 
     def _is_evidence(self, place: int, failure: Failure, now: float) -> bool:
-        """Apply the remedy, if there is one; return whether the failure counts against the tier."""
+        """Handle a failed probe, and return whether it counts toward failing the tier over.
+
+        A full or read-only disk starts the same recovery as after a failed write, such as shrinking
+        the tier. A read-only error does not count once the tier is in read-only mode.
+        """
         if failure.kind in _HAVE_STRATEGY:
             strategy = self._recovery.failed(place, failure, now, FailedOperation(is_write=True))
             if place == COLD and strategy is Strategy.REALLOCATE:  # no write may come to do it
@@ -255,10 +258,10 @@ class RoutineProbes:
 
 
 class ReadOnlyProber:
-    r"""Tests whether a read-only cold tier can still be read, and when it takes writes again.
+    """Tests whether a read-only cold tier can still be read, and when it takes writes again.
 
-        read-only --a test read succeeded--> proven --a probe wrote--> as before
-           \--it failed--> failed over
+    It first makes one test read, and the tier fails over if that fails. Otherwise it tries a test
+    write every ``probe_interval_s``. The first that succeeds ends the read-only mode.
 
     Hot and warm are in memory and never become read-only.
     """

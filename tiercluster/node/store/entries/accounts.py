@@ -61,8 +61,9 @@ class Account:
     def spares_more(self, size_bytes: int, part_bytes: float) -> bool:
         """Return whether another costly entry of this size would be safe from quota eviction.
 
-        Entries may claim half of the share against large values, which now take ``part_bytes``. The
-        result allows for the fact that an eviction goes somewhat below the limit.
+        Ordinary entries may use at least half of this node's share of the quota, however much the
+        namespace's large values take (now ``part_bytes``). The result allows for the fact that an
+        eviction goes somewhat below the limit.
         """
         room_bytes = max(self.max_entry_bytes(part_bytes), self.share_bytes / 2)
         return self.valuable_bytes + size_bytes <= SPARED_SHARE * room_bytes * (1 - 1 / SLACK_SHARE)

@@ -192,9 +192,10 @@ def trim(
     then: Finish | None = None,
     before: int = 0,
 ) -> None:
-    """Have the cold store evict the log down to ``max_bytes``, even while out of service.
+    """Have the disk process evict its log down to ``max_bytes``, even while out of service.
 
-    See `ColdTrim` for ``before``. The callback ``then`` gets the store's answer.
+    Log files that hold only blocks numbered below ``before`` are deleted too. The callback ``then``
+    gets the process's answer.
     """
     log = store.log
     budget = store.budget

@@ -56,7 +56,11 @@ class SlotLog:
         return self.intervals[self.began]
 
     def trim(self) -> None:
-        """Merge prefixes, and then forget the oldest intervals, until the log is small enough."""
+        """Shrink this change log to its size limits.
+
+        Similar deleted prefixes are merged first. If that is not enough, the oldest changes are
+        forgotten.
+        """
         for changes in self.intervals.values():
             if changes.prefixes and self._has_many_prefixes():
                 changes.merge_prefixes()
@@ -73,7 +77,10 @@ class SlotLog:
         return keys > MAX_CHANGES or events > MAX_EVENTS or self._has_many_prefixes()
 
     def forget_until(self, version: int) -> None:
-        """Forget the intervals that began with this version or before."""
+        """Forget the changes in the logging periods that began at or before this map version.
+
+        Nodes that left the slot by then are forgotten too, and the log is marked as incomplete.
+        """
         self.since = max(self.since, version)
         self.is_partial = True
         self.intervals = {at: changes for at, changes in self.intervals.items() if at > version}
@@ -103,7 +110,7 @@ class SlotLog:
         )
 
     def precede(self, saved: SlotHistory) -> None:
-        """Prepend the log that was saved at a clean stop, unless the present log is partial."""
+        """Prepend the changes saved at a clean shutdown, unless this log may omit older changes."""
         if not self.is_partial:
             departures = saved.departures + self.departures
             self.follow(replace(saved, departures=departures, lacks=saved.lacks or self.lacks))

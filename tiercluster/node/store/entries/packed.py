@@ -114,7 +114,10 @@ class PackedEntries:
         return before & bit != 0
 
     def drop(self, blocks: Blocks, numbers: Iterable[int]) -> int:
-        """Drop those of these blocks that are in memory. Return their number of live entries."""
+        """Discard the in-memory blocks with these numbers, and return how many live entries go.
+
+        Numbers that are not in the collection ``blocks`` are ignored.
+        """
         there = [number for number in numbers if number in blocks.by_number]
         self.dropped_from = min([self.dropped_from, *there])
         return sum([blocks.remove(number).live.bit_count() for number in there])

@@ -102,9 +102,12 @@ class Retention:
     def note_hit(self, key: bytes, found: Found) -> bool:
         """Count a hit outside the hot tier, and return whether to promote the entry to that tier.
 
-        An entry is promoted on its second read, or at once if only a replica had it. A promotion
-        from a full disk would leave a dead copy there. So that takes a third read, so soon after
-        the second that hot could have answered it.
+        An entry is promoted on its second read. The first is enough if only a replica had it, if it
+        is protected metadata, or if a full disk is about to evict it.
+
+        Otherwise a promotion from a full disk takes a third read, because the old copy would waste
+        disk space. That read must follow the second so soon that the hot tier would still have had
+        the entry.
         """
         if found.place == REMOTE:
             return True

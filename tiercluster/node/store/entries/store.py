@@ -201,7 +201,10 @@ class EntryStore:
         return bool(self.clears.count and self.clears.hiding(key, slot, version))
 
     def expired_before(self, slot: int, now: float) -> float:
-        """Return the latest expiry at which entries may be removed. Replicas wait longer."""
+        """Return the time by which a slot's entries must have expired in order to be removed.
+
+        That is ``now`` on the slot's owner, and GRACE_S earlier on a replica.
+        """
         return now if self.directory.owned[slot] else now - GRACE_S
 
     # --- reading ----------------------------------------------------------------------------------
@@ -436,7 +439,15 @@ class EntryStore:
     def set_slots(
         self, ring_version: int, min_epochs: Sequence[int], epoch: int, owned: bytes
     ) -> None:
-        """Set the slots that this node keeps and owns in a new ring; see `Directory`."""
+        """Set which hash slots this node stores and owns, after the hash ring has changed.
+
+        Args:
+            ring_version: The new ring's version. New entry versions are derived from it, so that
+                they exceed all those given out under earlier rings.
+            min_epochs: By slot, the epoch below which entries are hidden as possibly outdated.
+            epoch: The epoch for new entries. It rises whenever this node may have missed writes.
+            owned: 1 for each slot that this node owns, otherwise 0.
+        """
         if self.is_sealed:
             return
         self.directory.owned = owned
@@ -464,7 +475,10 @@ class EntryStore:
         self.doubt(hidden)
 
     def hidden_by(self, min_epochs: Sequence[int]) -> list[int]:
-        """Return the slots whose entries `set_min_epochs` would hide."""
+        """Return the hash slots whose entries `set_min_epochs` would hide as possibly outdated.
+
+        These are the slots whose number in ``min_epochs`` is above their current minimum.
+        """
         before = min_epochs if self.is_sealed else self.directory.min_epochs
         return [slot for slot, min_epoch in enumerate(min_epochs) if min_epoch > before[slot]]
 
@@ -870,7 +884,10 @@ class Completeness:
         self.lose(slots, EXPECTED)
 
     def doubt_expected(self) -> None:
-        """Treat the entries that other nodes were to supply (`expect`) as lost, as one has left."""
+        """Treat the entries that this node still expects from other nodes (`expect`) as lost.
+
+        Call this when a node has left, because it may have been their source.
+        """
         lost = self._losses[GONE]
         for slot, number in self._losses.pop(EXPECTED, {}).items():
             lost[slot] = max(lost.get(slot, 0), number)
@@ -880,7 +897,10 @@ class Completeness:
         self.postponed |= dict.fromkeys(self._note(slots, GONE), until)
 
     def resume(self, slots: Iterable[int]) -> None:
-        """Allow the backfill of these postponed slots, because there may be room now."""
+        """Let these hash slots fetch their missing entries again, as there may be room now.
+
+        This ends the delay that `postpone` has set.
+        """
         for slot in self.postponed.keys() & slots:
             del self.postponed[slot]
             self.backfillable[slot] = self.ticket
@@ -932,7 +952,7 @@ class Completeness:
         self.custody.begin(lacking - self.incomplete)
 
     def complete_alone(self, slots: Collection[int]) -> None:
-        """Mark slots as complete without a backfill, as no other holder has entries in them."""
+        """Mark hash slots as fully synced, because no other node has entries to copy into them."""
         self.custody.write_off(slots)
         self._clear(set(slots), None)
         self.custody.begin(slots)

@@ -179,7 +179,10 @@ class Purge:
 
     @property
     def _is_scarce(self) -> bool:
-        """Whether so many tombstones exist that unreadable entries are discarded to retire some."""
+        """Whether prefix deletes have used up half of the allowed number of tombstones.
+
+        Entries that cannot be read are then discarded, so that their tombstones can be removed.
+        """
         return self._store.clears.count >= MAX_MARKS // 2
 
     def _begin(self, now: float) -> None:

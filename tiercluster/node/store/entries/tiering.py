@@ -113,7 +113,7 @@ class Tiering:
 
     @property
     def room_bytes(self) -> tuple[int, int]:
-        """The bytes left for entries in hot and in warm, after charging the index."""
+        """The capacities of the hot and warm tiers, each less its share of the index's memory."""
         hot = self._store.hot
         warm = self._packed.warm
         return hot.capacity - self._index_in_hot, warm.capacity - self._index_in_warm
@@ -128,7 +128,10 @@ class Tiering:
         self._index_in_hot += min(hot.spare_bytes, int(hot.capacity * HOT_SPARE_SHARE))
 
     def spend(self, work_us: int) -> None:
-        """Count a request's own work against the demotions that are allowed until the next tick."""
+        """Deduct a request's microseconds of work from this tick's budget for demoting entries.
+
+        That budget limits how many entries are moved out of the hot tier before the next tick.
+        """
         self._may_demote = max(self._may_demote - work_us // DEMOTION_US, 0)
 
     def tick(self, now: float) -> None:
@@ -136,7 +139,7 @@ class Tiering:
         self.rebalance(now)
 
     def rebalance(self, now: float) -> None:
-        """Enforce the limits, and release the writers that need not wait any longer."""
+        """Enforce the memory tiers' size limits, and answer the delayed writes that may go on."""
         self.retention.tick()
         self._charge_index()
         self.make_room(now)
@@ -508,7 +511,10 @@ class SecondChance:
         return self._log.waits_for_hand and COLD in self._store.tier_health.writable
 
     def compact(self, until: int) -> None:
-        """Compact the log by rewriting the live entries before this serial; 0 stops that."""
+        """Start rewriting the disk log's live entries, so that its old blocks can be deleted.
+
+        This covers the blocks with sequence numbers below ``until``. With 0, it stops.
+        """
         self._compacts_until = until
         if until and not self._is_reading:
             self._log.rewind()

@@ -273,9 +273,12 @@ class Verbs:
     def claim(self, key: bytes, slot: int, token: int, now: float) -> int:
         """Store a placeholder under a missed key, to show that a client is computing its value.
 
+        The placeholder contains ``token``, which identifies this claim.
+
         Returns:
-            The placeholder's version. NOT_STORED if no tier takes it, or if it would replace an
-            entry that is merely unreadable for now, or if the caller should read another variant.
+            The placeholder's version, or NOT_STORED if it cannot be written now. Also NOT_STORED if
+            the key has an entry that is only unreadable for now, or if the same function call has
+            an entry under an alternative key (`variant_keys`), which the caller should read.
         """
         for variant in variant_keys(key):
             if self._store.place_of(variant, slot, now) != GONE:
@@ -416,7 +419,11 @@ class Verbs:
         return self._change(keys, change, origin, now, heads=not moves_up)
 
     def is_disk_behind(self, slots: Sequence[int]) -> bool:
-        """Whether writes must be refused for now, by this node or a replica."""
+        """Return whether writes to these hash slots must be refused until a disk catches up.
+
+        That is so if memory is full here or on a replica, or if too many changes are waiting for
+        the slots' index to be loaded from the disk.
+        """
         tiering = self._tiering
         replication = self._replication
         if self._store.ledger.deferred and self._store.refuses_changes(slots):
@@ -697,7 +704,10 @@ class Verbs:
     # --- TRANSACT: for `redis/owner.py` -----------------------------------------------------------
 
     def note_reads(self, read: Mapping[bytes, Found | None], slot: int, now: float) -> None:
-        """Count a transaction's reads as a GET would. It may promote, so call before `commit`."""
+        """Count a Redis transaction's reads as hits and misses, as a GET would.
+
+        Call this before `commit`, because it may move the values that were read to the hot tier.
+        """
         max_promoted = self._tiering.promoted + MAX_PROMOTED
         for key, found in read.items():
             self._note_read(key, slot, found, max_promoted, now)

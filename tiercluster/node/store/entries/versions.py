@@ -80,7 +80,14 @@ class Versions:
             deliver(SHED, now)
 
     def _choose(self, slots: list[int], first: int, until: int) -> tuple[int, dict[int, int], int]:
-        """Return the page's end, the blocks to read with their entry counts, and their size."""
+        """Choose the disk blocks to read in order to learn the next page of entries' versions.
+
+        The page begins at the scan position ``first``, and ends at ``until`` or earlier.
+
+        Returns:
+            The position at which the page ends, the number of entries in each block by its sequence
+            number, and the blocks' total bytes.
+        """
         packed = self._packed
         log = self._store.log
         ledger = self._store.ledger

@@ -101,9 +101,10 @@ class Orphans:
             self._read(self._next_page(now), now)
 
     def _pause_s(self, now: float) -> float:
-        """Return the pause before the next page, which is shorter the more orphans the last had.
+        """Return the seconds to pause before searching on for metadata whose value is gone.
 
-        So the rounds keep up with any rate of evictions, and cost little without any.
+        The more such entries the last page had, the shorter the pause. So the search keeps up with
+        any rate of evictions, and costs little without any.
         """
         pause_s = BUSY_PAUSE_S if now < self._changed_at + BUSY_S else QUIET_PAUSE_S
         return pause_s / (1 + self._last_retired)
@@ -126,7 +127,10 @@ class Orphans:
         return page
 
     def _rows(self) -> Iterator[tuple[int, int, int, float]]:
-        """Yield slot, key hash, address and expiry of the owned rows from the saved position on."""
+        """Yield the persistent entries of this node's own slots, from where the search stopped.
+
+        Each item has the hash slot, the key hash, the address and the expiry.
+        """
         ledger = self._store.ledger
         owned = self._store.directory.owned
         first_slot, first_word = self._position

@@ -514,7 +514,11 @@ class LedgerWriter:
         return bool(self._store.directory.kept) and not self._store.is_sealed
 
     def _max_bytes(self, is_growing: bool) -> int:
-        """Return the size limit of the database, given the space for large values and the log."""
+        """Return the size limit of the database, given the space for large values and the log.
+
+        ``is_growing`` says that entries are being added. Then, or while a large value waits for
+        space, the limit for new writes applies instead of the limit for keeping existing data.
+        """
         budget = self._budget
         if is_growing or budget.wanted_bytes:
             room_bytes = budget.ranked_room() - budget.wanted_bytes
@@ -523,7 +527,10 @@ class LedgerWriter:
         return max(room_bytes - budget.file_bytes, budget.least_bytes)
 
     def _is_too_large(self, now: float) -> bool:
-        """Return whether the database is over its limit and must evict before any large value."""
+        """Return whether the database must evict entries to get within its size limit.
+
+        It need not while a large value ranks below all its entries, as that value is evicted first.
+        """
         lowest = self._budget.ranking.lowest_row
         if (
             not self._exists
@@ -701,11 +708,20 @@ class LedgerWriter:
                 store.completeness.lose((id >> ROW_BITS,))
 
     def _evicted(self, id: int, word: int, key: bytes, yielded: Container[int], now: float) -> Keys:
-        """Handle a row that the disk has evicted. Return its key if a live entry is lost.
+        """Handle a persistent entry that the database has evicted.
 
-        A copy in hot is evicted too, unless the disk is short of space, or the copy is being read;
-        in the latter case it gets a new row. The ids in ``yielded`` are those of extra copies,
-        whose eviction is no loss.
+        A copy in the hot tier is evicted too, unless the disk is short of space, or the copy has
+        been read lately; in the latter case it is written to the database again.
+
+        Args:
+            id: The entry's row id.
+            word: The hash of its key.
+            key: Its key as read from the disk, which may be damaged.
+            yielded: The ids of the entries held only for absent nodes, whose eviction is no loss.
+            now: The monotonic time.
+
+        Returns:
+            A list with the key and its slot if a live entry is gone, or else an empty list.
         """
         store = self._store
         policy = self._store.hot.policy

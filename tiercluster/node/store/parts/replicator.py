@@ -241,7 +241,11 @@ class Replicator:
 
     @property
     def at_risk(self) -> Amount:
-        """The number of valuable values with under-replicated parts here, and those parts' size."""
+        """The number of costly or often-read large values that lack replicas, and their bytes.
+
+        Only the under-replicated chunk files on this node count, and none if its disk is
+        unreadable.
+        """
         return self._table.at_risk.amount if self._files.is_readable else Amount(0, 0)
 
     @property
@@ -448,9 +452,10 @@ class Replicator:
             table.unverified[held] = None
 
     def _to_ask(self, held: HeldPart, placement: Placement, states: States) -> list[str]:
-        """Return the members to ask about a part: those that should have it.
+        """Return the members to ask whether they have a chunk file: at first, those that should.
 
-        If they lack a valuable part, also ask those that its writer may have given it to instead.
+        If their answers (``states``) show too few copies of a costly or often-read value, the
+        result includes the members to which the client may have uploaded the file instead.
         """
         targets = self._targets(held, placement, states)
         part = held.part
@@ -485,10 +490,10 @@ class Replicator:
             self._table.note_copies(held, is_short=True)
 
     def _targets(self, held: HeldPart, placement: Placement, states: States) -> list[str]:
-        """Return the other members that should have the part.
+        """Return the other members that should have a copy of this chunk file.
 
-        These are its holders, as far as they accept it. If none does and this node is leaving, the
-        next member stands in.
+        These are the members to which it is assigned, except those that are full or have no working
+        disk. If that leaves none and this node is leaving, it is the next member that can take it.
         """
         part = held.part
         refused = self._repair_of(held).refused
@@ -588,7 +593,10 @@ class Replicator:
                 self._round_at = 0.0
 
     def _copy(self, task: Task, node: str, held: HeldPart, evicts: Evicts) -> Steps[int]:
-        """Write the part to a member as a client would, and return its `PartState` there."""
+        """Upload a chunk file to a member as a client would, and return its `PartState` there.
+
+        ``evicts`` says which values that member may evict to make room.
+        """
         if held not in self._table:
             return PartState.ABSENT
         packed = held.part.pack()

@@ -136,10 +136,10 @@ class Room:
         return PartState.READY
 
     def tick(self, now: float) -> None:
-        """Evict large values if the parts now take more space than they may keep.
+        """Evict large values if their files now take more disk space than is left for them.
 
-        That happens when the log grows within its share, higher-ranked rows arrive, or the disk's
-        limit falls.
+        That happens when the log of ordinary entries grows into its reserved space, persistent
+        entries with a higher priority arrive, or the disk's limit falls.
         """
         budget = self._budget
         self._seen_bytes = budget.used_bytes
@@ -223,9 +223,20 @@ class Room:
     def _evict_for(
         self, value: LargeValue, needed: int, max_bytes: int, evicts: int, now: float
     ) -> PartState | None:
-        """Evict live values to make room for a part of ``value``. Return a refusal, or None.
+        """Evict live large values to make room for a new chunk file of ``value``.
 
-        If a ledger row ranks lower than a victim, the ledger is left to free the rest of the room.
+        Eviction stops where a small persistent entry ranks lower than the next large value. The
+        database of those entries then frees the rest.
+
+        Args:
+            value: The large value that is being written.
+            needed: The bytes that the new file takes.
+            max_bytes: The size to which the existing files must shrink.
+            evicts: Which values may be evicted, as an `Evicts`.
+            now: The monotonic time.
+
+        Returns:
+            The reason why the file is refused, or None if it is not.
         """
         excess = self._budget.file_bytes - max_bytes
         if not self._budget.admits(needed, value.band, evicts):
@@ -273,11 +284,13 @@ class Room:
     def _victims(
         self, value: LargeValue, needed: int, max_bytes: int, now: float
     ) -> tuple[list[LargeValue], Rank]:
-        """Choose what to evict for a part of ``value``.
+        """Choose what to evict for a new chunk file of ``value`` that takes ``needed`` bytes.
+
+        The existing files must shrink to ``max_bytes``.
 
         Returns:
-            The large values that it may displace, which may not free enough; and the rank of the
-            first ledger row that it may displace.
+            The large values to evict, which may not free enough; and the eviction rank of the first
+            small persistent entry that may be evicted, or LAST if none may.
         """
         table = self._table
         excess = self._budget.file_bytes - max_bytes
@@ -386,11 +399,11 @@ class Room:
         return None
 
     def _counted(self, values: list[LargeValue], moving_until: float) -> dict[LargeValue, int]:
-        """Return the bytes of each value that count against its namespace's quota, if any.
+        """Return the bytes of each large value that count against its namespace's quota, if any.
 
-        While parts are moving, those in slots that have left this node do not count if they were
-        written by ``moving_until``. Their share of the quota has left with the slots, and planned
-        work must evict nothing.
+        During a rebalance, chunk files in hash slots that this node no longer holds do not count if
+        they were written by the time ``moving_until``. Their share of the quota has moved with the
+        slots, and a rebalance must not cause evictions.
         """
         if not (values and self._are_moving()):
             return {value: value.size_bytes for value in values}
@@ -417,7 +430,7 @@ class Room:
         return sum(sizes.values()) - self._evict_own(account, sizes, excess, inf)
 
     def _live_values(self, account: Account) -> list[LargeValue]:
-        """Remove the namespace's ended values, and return the others by priority."""
+        """Return a namespace's live large values in eviction order, and remove its dead ones."""
         table = self._table
         for value in [ended for ended in table.ended if ended.namespace == account.name]:
             table.remove_value(value)

@@ -167,9 +167,10 @@ class PartService:
         self._files.unlink(now)
 
     def _end_upload(self, value: LargeValue) -> None:
-        """Abort an upload despite its lease, and remove its incomplete parts.
+        """Abort a large value's upload even if its writer is active, and remove incomplete files.
 
-        Complete parts are left to the collector, because the manifest may have just been stored.
+        Complete chunk files are left to the garbage collector, because the writer may just have
+        made the value readable by storing its manifest.
         """
         self._table.note_finished(value)
         for held in [arriving for arriving in value.parts.values() if not arriving.is_stored]:

@@ -16,7 +16,10 @@ from typing import NamedTuple
 
 
 class _Span(NamedTuple):
-    """The range of tier map versions in which a node could account for a hash slot's values."""
+    """The range of tier map versions in which a node could detect data loss in a hash slot.
+
+    In that period it had all the slot's persistent values, or knew which it lacked.
+    """
 
     since: float
     until: float = inf

@@ -599,7 +599,10 @@ class LedgerTable:
     # --- suspended rows ---------------------------------------------------------------------------
 
     def suspend(self, slot: int, baseline: Baseline, changed: Changes) -> None:
-        """Hide the slot's rows so that they can be restored later, except for ``changed`` keys."""
+        """Hide a hash slot's persistent entries as possibly outdated, to be restored later.
+
+        They are current up to the point ``baseline``. The keys in ``changed`` are never restored.
+        """
         # The rows of a cleared namespace leave the index before they leave the disk.
         may_have_rows = slot in self.index.leaves or slot in self.unloaded or changed.prefixes
         # An empty slot is restored like any other, which shows that it has lost nothing.

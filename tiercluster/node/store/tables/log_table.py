@@ -176,7 +176,10 @@ class LogTable:
         self._learnt_bytes += len(versions) * group.itemsize
 
     def forget_versions(self, before: float = math.inf) -> None:
-        """Drop the cached versions of the groups of blocks that end before this serial."""
+        """Drop the cached entry versions of the blocks with sequence numbers below ``before``.
+
+        Versions are cached in groups of GROUP_BLOCKS blocks, and only whole groups are dropped.
+        """
         for number in [known for known in self._learnt if (known + 1) * GROUP_BLOCKS <= before]:
             group = self._learnt.pop(number)
             self._learnt_bytes -= len(group) * group.itemsize

@@ -91,7 +91,7 @@ class Missing:
             self.slots[slot].ledgers.append((index, worths))
 
     def note_changed(self, key: bytes, slot: int) -> None:
-        """Stop counting the key's row as missing: the key was written, deleted or fetched again."""
+        """Stop counting a persistent entry as lost, as it was written, deleted or fetched again."""
         if rows := self.slots.get(slot):
             rows.single.pop(self._hashes.word_of(key), None)
             for index, worths in rows.ledgers:
@@ -99,7 +99,10 @@ class Missing:
                     worths.remove(slot << ROW_BITS | found[0])
 
     def note_cleared(self, prefix: bytes, slots: Iterable[int]) -> None:
-        """Stop counting missing rows in a deleted prefix's namespace, as any may have matched."""
+        """Stop counting a namespace's persistent entries as lost, after a prefix delete in it.
+
+        Only the hashes of their keys are known, so any of them may have matched the prefix.
+        """
         if not prefix:
             self.forget_slots(slots)
         for slot in self.slots.keys() & slots:
@@ -162,7 +165,11 @@ class Missing:
             self.evicted[key] = expires
 
     def lose(self, cause: Loss) -> None:
-        """Count a lost value, unless clients' writes would have evicted it by now."""
+        """Count a value as permanently lost, by cause.
+
+        An eviction to make room for a replica is not counted if clients' writes have since evicted
+        another costly value (``excused``), because this one would have gone anyway.
+        """
         if cause is Loss.EVICTED and self.excused:
             self.excused -= 1
         else:

@@ -158,7 +158,7 @@ class DiskBudget:
 
     @property
     def is_in_debt(self) -> bool:
-        """Whether the capacity is still above the configured size, though `lend` was revoked."""
+        """Whether the capacity is still raised, though the permission for that (`lend`) ended."""
         return self.capacity > self._own and not self._lent
 
     def repay(self) -> None:
@@ -317,10 +317,11 @@ class DiskBudget:
         return evicts != Evicts.NEVER and size_bytes <= self._room_up_to(highest)
 
     def crowds_newcomers(self, size_bytes: int, band: int, evicts: int) -> bool:
-        """Return whether a copy would use up the space that is reserved for new values.
+        """Return whether an incoming replica would use up the space reserved for new writes.
 
-        This applies only to a valuable copy that is safe on another disk. New values are not
-        evicted, so without that space even cheap writes would evict valuable values.
+        This applies only if its priority class (``band``) is that of a costly or often-read value,
+        and it is safe on another disk (``evicts`` is CHEAP). Recent writes are protected from
+        eviction, so without that reserve even cheap ones would displace costly values.
         """
         if evicts != Evicts.CHEAP or not is_valuable(band):
             return False
@@ -375,17 +376,22 @@ class DiskBudget:
         return size_bytes + 2 * self.margin_bytes <= self.extra_room(band)
 
     def follows(self, band: int, their_limit: int, is_short: bool) -> bool:
-        """Return whether to evict a value because another holder's disk has evicted it.
+        """Return whether to evict a value because another node's disk has evicted its copy.
 
-        Disks that fill alike evict together, so a value has all its copies or none. But this disk
-        keeps the value if a fair share of it holds much less valuable values, or is room that the
-        other disk lacks. A larger disk keeps a valuable value until it is nearly full of such
-        values. And a sick disk must not empty a healthy one.
+        Similar disks evict together, so that a value has all its copies or none. This disk keeps
+        the value in these cases:
+
+        - Values of much lower priority take at least 1 / SPARE_SHARE of it. Its free space counts
+          toward that if it is the larger disk.
+        - It is the larger disk, the value is costly or often read, and there is still room for such
+          values.
+        - It is the larger disk, and the other has less space than configured. A faulty disk must
+          not empty a healthy one.
 
         Args:
-            band: The value's worth band.
-            their_limit: The other disk's `limit`.
-            is_short: The other disk's `is_short`.
+            band: The value's priority class.
+            their_limit: The other disk's size limit.
+            is_short: Whether that limit is below the other disk's configured size.
         """
         is_smaller = their_limit < self.limit - 2 * self.least_bytes
         is_worth_keeping = is_valuable(band) and self.spare_bytes > self.least_bytes

@@ -180,11 +180,18 @@ class S3Fifo:
             self.freq[row] += 1
 
     def is_new(self, row: int) -> bool:
-        """Whether the entry is still on probation. For a victim, this means it was never read."""
+        """Return whether the entry is still in the small queue, where new entries start.
+
+        For an entry that was just chosen for eviction, this means that it was never read.
+        """
         return self._queues[row] == _SMALL
 
     def pin(self, row: int, queue: int) -> None:
-        """Protect the entry from normal eviction, in the queue FOR_WORK or FOR_VALUES."""
+        """Protect the entry from normal eviction, by moving it to a separate queue.
+
+        The ``queue`` is FOR_WORK if a running computation or upload depends on the entry, or
+        FOR_VALUES if other stored values do.
+        """
         self._unlink(row)
         self._push(row, queue)
         self.pinned[row] = self._costs[row]

@@ -94,7 +94,11 @@ class HotTier:
         return self.faults.on_write() if self.faults.is_on else None
 
     def stamp(self, born: int, generation: int) -> Stamp:
-        """Return the (epoch, generation) tuple for new entries, reusing the last one if equal."""
+        """Return the (epoch, generation) tuple for new entries, reusing the last one if equal.
+
+        The epoch, ``born``, rises when this node may have missed writes, and the generation when
+        the tier is reset. They tell later whether an entry is still valid.
+        """
         if (born, generation) != self._stamp:
             self._stamp = born, generation
         return self._stamp
@@ -110,9 +114,11 @@ class HotTier:
         stamp: Stamp,
         proven: bool = False,
     ) -> int:
-        """Overwrite the key's row, or fill a new one if ``row`` is 0, and return the row.
+        """Store an entry at the array position ``row``, or a new one if 0; return the position.
 
-        See `S3Fifo.add` for ``proven``.
+        ``stamp`` has the current epoch and generation, by which outdated entries are recognized.
+        ``proven`` says that a new entry was read often enough in a lower tier to go straight to the
+        eviction policy's main queue.
         """
         values = self.values
         if not row:
