@@ -113,7 +113,9 @@ class StopCluster(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AwaitDisks(CommandHeader):
-    """Marks the cluster as stopped after the fact, so that its restart waits for the saved disks.
+    """Records a cluster-wide stop that the members could not commit before they exited.
+
+    The restarted cluster then waits for the members that have saved their entries to disk.
 
     A starting node proposes this when it finds that the last serving members exited without a
     quorum. The command is ignored if keys may have changed owner since map version ``known``.
@@ -150,8 +152,9 @@ class ResumeCluster(CommandHeader):
 
     Attributes:
         since: The version in which the stop began.
-        late: The members that have not returned, and whose disks are given up. The command is stale
-            if any other awaited member is not back.
+        late: The members that have not returned, and whose saved entries become invalid. The
+            command is rejected as stale if any other member with a valid saved disk has not
+            returned.
     """
 
     since: Count
@@ -236,7 +239,11 @@ class ChangeVoters(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VoterReady(CommandHeader):
-    """A future voter reports whether it will be able to vote after a pending change of voters.
+    """Reports whether a node is ready for a pending change of the Raft voters.
+
+    Each node that will be a voter after the change sends this. A new voter is ready once it has
+    tested its disk and its connections to the voters. An existing voter is ready if it is voting
+    now, and the new voter, if any, is ready.
 
     The change, which was requested in version ``since``, takes effect once a majority of the future
     voters is ready, including any new voter.
@@ -335,8 +342,8 @@ class TierRecovering(CommandHeader):
 class TierRecovered(CommandHeader):
     """Reports that a failed tier has passed enough probes, for long enough, to be used again.
 
-    The tier gets a new generation in the same step, which hides its old entries, unless the node
-    can prove that the tier lost nothing (``keep``).
+    The tier gets a new generation number in the same step, which invalidates its old entries,
+    unless the node has found those entries intact (``keep``).
     """
 
     ref: TierRef
@@ -467,14 +474,14 @@ class Rebalanced(CommandHeader):
 class HandedOver(CommandHeader):
     """Reports that other members have the entries of a node that is stopping or being drained.
 
-    From now on the node owns and replicates nothing. The command is stale under another
-    incarnation.
+    From now on the node owns and replicates nothing. The command is rejected as stale if the node
+    has restarted or rejoined since.
 
     Attributes:
         known: The map version in which all other serving members had all their entries.
         stops: True if the node is stopping, False if it is being drained.
         along: Members of the same machine that leave in the same step for the same reason. Each
-            slot must have a holder that stays.
+            hash slot must have an owner or a replica that stays.
         keeping: Those of the leaving members whose disks hold the only copy of some values that are
             expensive to recompute.
     """

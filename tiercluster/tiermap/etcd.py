@@ -214,7 +214,8 @@ class EtcdDriver:
 
         well --no exchange has succeeded for TIMEOUT_S--> sick --one succeeds--> well
 
-    A sick node keeps the last map, and follows another member if one still reaches etcd.
+    An exchange appends any pending commands to the log, and reads its new entries. A sick node
+    keeps the last tier map, and gets newer maps from another member if one still reaches etcd.
     """
 
     def __init__(self, log: MapLog, now: float) -> None:

@@ -30,7 +30,10 @@ def candidates(tier_map: TierMap) -> list[Member]:
 
 
 def standby(tier_map: TierMap) -> Member | None:
-    """Return the candidate that has proved able to vote, and waits to become the third voter."""
+    """Return the member that waits to become the third Raft voter, or None.
+
+    It has already tested its disk and its connections to the voters, and has not rejoined since.
+    """
     proven = tier_map.autopilot.standby
     return next((m for m in candidates(tier_map) if m.incarnation == proven), None)
 

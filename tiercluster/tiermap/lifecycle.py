@@ -111,7 +111,11 @@ _FROZEN_BY_STOP = {"backfilling", "handed_over", "out_of_sync", "catching_up", "
 
 
 def violations(before: TierMap, command: Command, after: TierMap) -> Iterator[str]:
-    """Describe each illegal transition or flag that ``command`` has produced."""
+    """Yield a message for each rule of the member lifecycle that a tier map command has broken.
+
+    A rule is broken if a member changes state in a way that the table of transitions does not allow
+    for this command, or if a member's fields contradict its state or each other.
+    """
     for node in sorted({m.id for m in (*before.members, *after.members)}):
         old = before.member(node)
         new = after.member(node)

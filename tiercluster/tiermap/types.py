@@ -159,12 +159,19 @@ def evidence(**facts: str | int | float) -> Evidence:
 
 
 def _fact_bytes(key: str, value: str | int | float) -> int:
-    """Return the bytes that one fact counts against MAX_EVIDENCE_BYTES."""
+    """Return the bytes that one name-value pair counts against MAX_EVIDENCE_BYTES.
+
+    A tier map command carries such pairs as evidence, to show operators why it was proposed.
+    """
     return len(key.encode()) + (len(value.encode()) if isinstance(value, str) else 9)
 
 
 def _within_limits(value: str | int | float) -> str | int | float:
-    """Truncate the value, or turn it into a string, if it exceeds the limits of evidence."""
+    """Make a value fit into the diagnostic details (the evidence) of a tier map command.
+
+    A string is truncated to 256 bytes. A number that is not finite, or whose magnitude exceeds
+    MAX_COUNT, becomes a short string.
+    """
     if isinstance(value, str):
         return brief(value, 256)
     return value if math.isfinite(value) and abs(value) <= MAX_COUNT else brief(str(value), 32)
@@ -286,7 +293,10 @@ class TierRecord:
 
     @property
     def is_usable(self) -> bool:
-        """Whether new work may be placed here (if its node is UP)."""
+        """Whether the tier is healthy and neither draining nor drained, so that it may be used.
+
+        Its node must also be UP, which is not checked here.
+        """
         return self.health is Health.UP and self.admin is AdminState.IN
 
     @property
@@ -315,7 +325,7 @@ class TierRecord:
 
     @property
     def why(self) -> str:
-        """The reason for its `state`."""
+        """The text that explains the tier's state; READ_ONLY for a usable but read-only tier."""
         return READ_ONLY if self.is_read_only and self.is_usable else self.reason
 
 
@@ -576,8 +586,10 @@ class VoterChange:
         since: The version in which the change was requested.
         node: The member that gains or loses a vote.
         raft: The member's Raft address; empty if the member loses its vote.
-        ready: The incarnations of the future voters that have shown that they can vote, sorted.
-        is_automatic: The autopilot has begun the change, not an operator.
+        ready: The sorted incarnations (join ids) of the resulting voters that have reported, with
+            `VoterReady`, that they are ready for the change.
+        is_automatic: The cluster has begun the change itself while growing to three voters; no
+            operator asked for it.
     """
 
     since: Count = 0
@@ -600,8 +612,10 @@ class AutopilotState:
     """The progress of automatically promoting members until there are three Raft voters.
 
     Attributes:
-        is_off: An operator has taken or refused a vote, or recovered the voters.
-        standby: The incarnation of the member that has shown that it could be the third voter.
+        is_off: Automatic promotion is disabled, because an operator has removed a voter, denied a
+            member a vote, or replaced lost voters by force.
+        standby: The incarnation (join id) of the member that has tested its disk and its
+            connections to the voters, and waits to become the third voter.
         second: The member that keeps its vote only if a third voter follows.
     """
 
@@ -772,7 +786,7 @@ class TierMap:
 
     @property
     def for_clients(self) -> TierMap:
-        """The map without its secret, and without the names of namespaces."""
+        """The map as clients get it: without ``hash_secret``, or quotas, which name namespaces."""
         return replace(self, quotas=(), hash_secret=b"")
 
     @property
@@ -857,7 +871,10 @@ class TierMap:
         return tuple([m for m in self.members if (raft if m.id == node else m.votes)])
 
     def is_ready_to_vote(self, member: Member) -> bool:
-        """Whether the member has shown that it can vote after `voter_change`."""
+        """Return whether the member has reported ready for the pending change of the Raft voters.
+
+        The report (`VoterReady`) counts only while the member is UP and has not rejoined since.
+        """
         return member.state is NodeState.UP and member.incarnation in self.voter_change.ready
 
     @_CachedProperty

@@ -134,7 +134,11 @@ class ConnectionProtocol(Protocol):
 
     @property
     def is_paused(self) -> bool:
-        """Whether a request waits for time or for room in the output, until `resume` is called."""
+        """Whether a received request is held back until `resume` is called.
+
+        That happens if the port has used up its time in this iteration of the event loop, or if too
+        much output is unsent.
+        """
 
     @property
     def is_finished(self) -> bool:
@@ -436,8 +440,9 @@ class _Answers:
 class UnreadAnswers:
     """Tracks and limits the bytes of answers that wait in ZeroMQ's send queues.
 
-    ZeroMQ says when it is done with a buffer that it was lent. That receipt costs as much as a
-    request, so only one answer in RECEIPT_BYTES gets one: when it has left, so have those before.
+    A ZeroMQ message tracker (a receipt) tells when an answer has left the queue. Tracking costs as
+    much as serving a request, so only one answer is tracked for every RECEIPT_BYTES sent. Once it
+    has left, so have the connection's earlier answers.
 
     Args:
         identities: The ZeroMQ identity of each connection that has sent requests, by descriptor.
@@ -549,10 +554,18 @@ class _Requests:
 class UnreadRequests:
     """Estimates and limits the bytes of requests that wait in ZeroMQ's receive queues.
 
-    ZeroMQ cannot be told to stop reading, and its queue must be long (`workers/peer_links.py`). But
-    the system says how much a connection has ``received``, and a connection can be closed.
-    ``open_``: the descriptors of all connections. ``dropped``: the identities of those closed here,
-    whose requests are to be thrown away.
+    ZeroMQ cannot be told to stop reading, and its queue must be long (`workers/peer_links.py`). So
+    the backlog is estimated from the operating system's count of received bytes, and limited by
+    closing connections.
+
+    Args:
+        open_: The descriptors of all connections.
+        identities: The ZeroMQ identity of each connection that has sent requests, by descriptor.
+        received: Returns how many bytes have arrived on a descriptor.
+        hang_up: Closes a connection.
+
+    Attributes:
+        dropped: The identities of the connections closed here, whose requests must be discarded.
     """
 
     def __init__(

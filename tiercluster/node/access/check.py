@@ -220,9 +220,10 @@ def _described(command: bytes) -> str:
 def bind(sender: Credential, request: Request) -> Request:
     """Attach the sender to a request, and make an application's client ids private to it.
 
-    Saved answers and near-cache subscriptions are found by the client id, which the sender chooses.
-    So each credential has ids of its own. That includes those without restrictions: otherwise a
-    write that is retried while its credential gets some would be applied twice.
+    Answers saved for retries, and subscriptions to invalidations, are found by the client id, which
+    the sender chooses. So each credential has ids of its own. That includes credentials with
+    unrestricted rights: otherwise a write that is retried just after its credential was restricted
+    would be applied twice.
     """
     if sender.role is not Role.CLIENT:
         return replace(request, sender=sender.as_sender) if request.kind is _MOVE else request

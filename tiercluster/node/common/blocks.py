@@ -76,7 +76,10 @@ class Packer:
         return b"".join((front, xxh3_64_digest(plain, 0), _STORED, plain))
 
     def unpack(self, block: _Data, heads: bool = False) -> _Data | bytes | Failure:
-        """Verify and decompress a block. With ``heads``, the values may be left out.
+        """Verify and decompress a block of cache entries.
+
+        ``heads`` says that only keys and metadata are needed. If the block has those in a separate
+        leading section, only that section is verified and returned.
 
         Returns:
             The entries, for `record_at`; or a Failure if the block is corrupt.

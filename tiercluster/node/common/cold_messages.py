@@ -58,8 +58,8 @@ class ColdRead:
     """Read blocks, or one entry from each; answered by ColdBlocks.
 
     Attributes:
-        numbers: The blocks. A negative number is minus the id of a ledger row. Without numbers, the
-            command only tests that the disk can be read.
+        numbers: The blocks. A negative number is minus the id of a row in the database of
+            persistent entries. Without numbers, the command only tests that the disk can be read.
         ordinals: The position of the wanted entry in each block (`Packer.cut`).
         heads: Only the metadata of each value is needed; see `head_of`.
     """
@@ -107,11 +107,14 @@ class ColdOpen:
 class ColdClose:
     """Flush and close the store, so that the disk may be unmounted.
 
-    The answer is ColdDone, or ColdWritten if blocks were evicted to make room for the marker.
+    The answer is ColdDone, or ColdWritten if blocks were evicted to make room for the
+    clean-shutdown marker file.
 
     Attributes:
-        marker: The incarnation and generation. It marks the store as clean, for a restart to trust.
-        index: Saved with the marker, and returned by the next open.
+        marker: The node's incarnation (join id) and the tier's generation number. If given, they
+            are written to that file, so that a restart can trust the stored entries.
+        index: The encoded index of the entries. It is saved with the marker, and returned by the
+            next open.
     """
 
     token: int
@@ -199,7 +202,7 @@ class ColdCutChannels:
 
 @dataclass(frozen=True, slots=True)
 class ColdRemoveParts:
-    """Unlink these files; spaces separate their names."""
+    """Delete these chunk files of large values; spaces separate their names."""
 
     token: int
     names: str
@@ -214,9 +217,10 @@ class ColdListParts:
 
 @dataclass(frozen=True, slots=True)
 class ColdCheckParts:
-    """Check the files of a CBOR list of parts (`Part.pack`).
+    """Check that chunk files of large values exist and have their full length.
 
-    The answer's ``data`` has a byte for each part, which is 1 if its file is missing or too short.
+    ``parts`` is a CBOR list that describes the chunks (`Part.pack`). The answer's ``data`` has a
+    byte for each chunk, which is 1 if its file is missing or too short.
     """
 
     token: int
@@ -225,7 +229,7 @@ class ColdCheckParts:
 
 @dataclass(frozen=True, slots=True)
 class ColdSyncParts:
-    """Make these files and their names durable; spaces separate the names."""
+    """Sync chunk files of large values, and their directory entries; spaces separate the names."""
 
     token: int
     names: str
@@ -282,11 +286,11 @@ ColdCommand = (
 
 @dataclass(frozen=True, slots=True)
 class ColdDone:
-    """A command has succeeded.
+    """The disk process's answer that a command has succeeded.
 
     Attributes:
         is_empty: A probe has found no block in the store.
-        has_ledger: A probe has found a ledger.
+        has_ledger: A probe has found a database of persistent entries on the disk.
     """
 
     token: int
@@ -384,7 +388,7 @@ class ColdPartDone:
 
 @dataclass(frozen=True, slots=True)
 class ColdLedgerDone:
-    """The answer to a `ColdLedgerCommand` that has succeeded."""
+    """The disk process's answer to a successful command on the database of persistent entries."""
 
     token: int
     data: _Copied = field(repr=False)
@@ -395,9 +399,10 @@ UNASKED = -1
 
 @dataclass(frozen=True, slots=True)
 class ColdFailed:
-    """A command has failed.
+    """The disk process's answer that a command has failed.
 
-    The token UNASKED means that the directory or the ledger was found missing between commands.
+    The token UNASKED means that the store's directory or the database of persistent entries was
+    found missing between commands.
     """
 
     token: int

@@ -150,7 +150,11 @@ class ToCold:
 
 @dataclass(slots=True)
 class ToPeer:
-    """A request to a member. `PeerRequests.finish` gets the reply, or None, with the token."""
+    """Send a request to another member.
+
+    ``token`` identifies the request. It is passed to `PeerRequests.finish` with the reply, or with
+    None if the request has failed.
+    """
 
     node: str
     kind: Kind
@@ -186,7 +190,10 @@ InnerEffect = LateAnswer | Release | Remembered | SetKeys | ToItself | FromItsel
 
 
 class Outbox(list[Effect | InnerEffect]):
-    """The effects of the current step. Every component of the shard appends to this one list."""
+    """The messages and other actions (effects) that the shard produces while handling one event.
+
+    Every component of the shard appends to this one list, instead of doing I/O itself.
+    """
 
     __slots__ = ()
 

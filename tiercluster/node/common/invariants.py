@@ -9,7 +9,10 @@ from __future__ import annotations
 
 
 class InvariantError(AssertionError):
-    """A bug has corrupted a core's state. Only a worker's outermost handler may catch this."""
+    """An internal consistency check has failed: a bug has corrupted the node's in-memory state.
+
+    Only a worker thread's outermost exception handler may catch this.
+    """
 
 
 def require(holds: bool, invariant: str) -> None:

@@ -40,7 +40,8 @@ class RecoveryAttempted:
     It also reports an emergency, in which no tier is left. `recovery_table` lists the strategies.
 
     Attributes:
-        ok: The remedy was carried out, and was seen to help.
+        ok: The strategy has worked: the failed operation succeeded after the tier was shrunk, or a
+            read succeeded after the tier was made read-only. Always true for an emergency.
     """
 
     tier: Tier
@@ -62,7 +63,10 @@ class Probed:
 
 @dataclass(frozen=True, slots=True)
 class ProbeDenied:
-    """Reports that a tier's health probe was refused, and may be tried again in ``wait_s``."""
+    """Reports that a tier's health probe was refused, and may be tried again in ``wait_s``.
+
+    The tier is still closing its files, or its circuit breaker allows no probe yet.
+    """
 
     tier: Tier
     wait_s: float
@@ -75,7 +79,7 @@ class PingReceived:
     Attributes:
         at: When it arrived, in monotonic seconds.
         leased_until: This node's answer lets the member serve until then.
-        lacking: The number of the member's incomplete slots.
+        lacking: The number of hash slots whose entries the member has not fully copied yet.
     """
 
     node: str
@@ -120,10 +124,11 @@ class SplitBrainLost:
 
 @dataclass(frozen=True, slots=True)
 class ClusterHeard:
-    """Another node belongs to another cluster, or has a newer map of this cluster.
+    """Reports contact with a node that belongs to another cluster, or has a newer tier map.
 
     Attributes:
-        member: The member at whose address it has answered; empty if it has called this node.
+        member: The id of the member that this node was trying to reach; empty if the other node
+            made the contact.
     """
 
     info: ClusterInfo
@@ -343,6 +348,8 @@ class UseMap:
 class Withhold:
     """Tells the shard which members' pings must not be answered with a lease.
 
+    A lease is a time-limited permission to serve requests, which members renew by pinging.
+
     Attributes:
         nodes: The members that this node has reported as unreachable, until the withdrawal of that
             report is applied.
@@ -420,8 +427,9 @@ class HandOver:
 class StopServing:
     """Stop serving, save the entries to disk, and end with ShardStopped.
 
-    The shard says goodbye to its peers, moves to cold what it can within ``grace_s``, and closes
-    the cold store with a clean marker. The grace begins anew whenever entries have moved.
+    The shard tells its peers that it is leaving, moves as many entries to disk as it can within
+    ``grace_s``, and closes the cold store with a clean-shutdown marker. That time limit starts over
+    whenever entries have moved.
     """
 
     grace_s: float

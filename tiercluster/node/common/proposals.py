@@ -27,7 +27,9 @@ PAUSE_S: dict[OutcomeCode, float] = {  # until the same command is proposed unde
 
 @dataclass(frozen=True, slots=True)
 class Proposal:
-    """A command that a component of the coordinator wants committed, and repeats at every tick.
+    """A tier map command that a part of the control plane wants committed.
+
+    That part submits the proposal again at every timer tick, for as long as it is wanted.
 
     Attributes:
         subject: What the command is about, such as a tier. A subject has one command in flight.
@@ -145,7 +147,10 @@ class Proposer:
 
 
 def _newer(outcomes: tuple[Outcome, ...], last_seen: str) -> list[Outcome]:
-    """Return the outcomes after the command ``last_seen``; all if that is no longer listed."""
+    """Return the results of the tier map commands applied after the one with id ``last_seen``.
+
+    If that command is no longer among ``outcomes``, return them all.
+    """
     newer = []
     for outcome in reversed(outcomes):
         if outcome.command_id == last_seen:

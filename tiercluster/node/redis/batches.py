@@ -345,7 +345,9 @@ class _Batch:
     # --- running ----------------------------------------------------------------------------------
 
     def _begin(self, may_write: bool) -> bool:
-        """Return whether to run the next step, and note if the batch thereby begins to write.
+        """Return whether this EXEC should run its next command or transaction.
+
+        ``may_write`` says whether that step may write. If so, and it runs, ``has_written`` is set.
 
         After the connection has closed, only the remaining writes of a partly applied batch run.
         """

@@ -312,7 +312,8 @@ def _metering_code(code: Sequence[int], constants: Sequence[bytes], spare: int) 
 def _meters_of(instruction: int) -> list[tuple[int, int]]:
     """Return what a Lua instruction must charge to the script's time budget before it runs.
 
-    Each charge is a pair of a kind of cost and the operand that it applies to.
+    Each charge is a pair of a kind of cost (_READ, _STORE, _COPY or _PASS) and the register or
+    constant that it applies to.
     """
     operation = instruction & 63
     a = instruction >> 6 & 255

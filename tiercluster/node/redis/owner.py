@@ -262,7 +262,11 @@ def _at_hand(result: LookupResult) -> Found | None:
 
 
 def _answers(client: ClientState, view: View, commands: list[list[bytes]]) -> bytes:
-    """Run the commands, and return the body of the reply. A failed command stops no other."""
+    """Run a transaction's commands on its private copy of the keys, and pack their replies.
+
+    A failed command gets an error reply, and stops no other. Raises Abandoned if the replies or the
+    written values exceed MAX_TRANSACTION_BYTES.
+    """
     answers = []
     size_bytes = 0
     for client.prefix, *request in commands:

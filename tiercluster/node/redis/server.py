@@ -122,7 +122,10 @@ def hello(client: ClientState, args: list[bytes]) -> Answer:
 
 
 def _hello_options(client: ClientState, given: Sequence[bytes]) -> bytes | None:
-    """Read AUTH and SETNAME; return the name."""
+    """Parse the options of HELLO, and authenticate the client if they include AUTH.
+
+    Return the connection name given with SETNAME, or None.
+    """
     name = None
     at = 0
     while at < len(given):

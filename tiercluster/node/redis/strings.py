@@ -56,7 +56,10 @@ FLOAT_US = 6  # the work of an addition, beyond that of any command
 
 
 class BoundedRead(ClusterOp, GetOp):
-    """A multi-key read that takes only the first reply of each owner, and limits the total size.
+    """A multi-key read with a limit on the total size of its values.
+
+    An owner may omit values from its reply. This operation does not request them again, but lists
+    them in ``left`` for the caller.
 
     The read fails once its values exceed ``room_bytes``.
 

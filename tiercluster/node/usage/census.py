@@ -64,7 +64,10 @@ Steps = Generator[float, None, None]  # yields its work; inf while it waits for 
 
 
 class Wish(IntEnum):
-    """What a caller wants from a count: nothing, the totals, or also the largest keys."""
+    """What a count of stored entries should find: nothing, totals, or also the largest values.
+
+    The totals are the entries and bytes of each namespace.
+    """
 
     NOTHING = 0
     FIGURES = 1
@@ -213,9 +216,10 @@ class _Sum:
 
 
 class _Candidate(NamedTuple):
-    """A value that may be among the largest.
+    """A value that may be among the node's largest, which the usage report lists.
 
-    For a value below the hot tier, ``key`` is empty until it is read, and the size is an estimate.
+    For a value in the warm tier or on disk, ``key`` is empty until it is read, and the size is an
+    estimate.
     """
 
     size_bytes: float

@@ -181,7 +181,10 @@ class ColdProcess:
         return died
 
     def _watch(self) -> None:
-        """Tell the poller what to wait for, if that has changed."""
+        """Keep the socket of the current disk process registered with the poller.
+
+        It is watched for reading, and also for writing while a command is only partly sent.
+        """
         self.descriptor = self._child.fileno() if self._child else -1
         wanted = self.descriptor, _READ_WRITE if self.wants_write else _READ
         if self._poller is None or wanted == self._watched:
@@ -305,7 +308,10 @@ class _Child:
 
 
 def _spawn(store_args: tuple[Path, Path, str], *sockets: socket) -> subprocess.Popen[bytes]:
-    """Start the process with our own module path, skipping `site`."""
+    """Start the cold tier's disk process, and pass it the sockets and the store's arguments.
+
+    It gets this process's module search path, and skips Python's `site` module (``-S``).
+    """
     ends = [end.fileno() for end in sockets]
     arguments = (*ends, *store_args)
     with blocked(*STOP_AND_RELOAD):  # the process ignores them only once Python has loaded it

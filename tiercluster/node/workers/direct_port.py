@@ -112,7 +112,10 @@ class DirectPort:
             log.error("direct_certificate_not_made", error=str(error), effect=effect)
 
     def ticket(self, key: bytes, port: int) -> Ticket | None:
-        """Issue the ticket with which a client that has proved to hold ``key`` may use this port.
+        """Issue a ticket for this port to a client authenticated with public key ``key``.
+
+        The ticket has the port's number, the fingerprint of its TLS certificate, and an access
+        token.
 
         Return None if the port has no certificate.
         """

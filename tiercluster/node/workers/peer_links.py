@@ -238,7 +238,10 @@ def tune(socket: zmq.Socket[bytes], pair: KeyPair | None, server: bytes | None =
 def _dealer(
     context: zmq.Context[zmq.Socket[bytes]], pair: KeyPair | None, is_quick: bool, way: Way
 ) -> zmq.Socket[bytes]:
-    """Create a socket, and start to connect it to a node.
+    """Create a ZeroMQ DEALER socket, and start to connect it to a node.
+
+    ``pair`` has our own keys, and ``way`` has the node's address and public key. ``is_quick``
+    selects frequent heartbeats, which detect a dead connection sooner.
 
     Sends fail while it is disconnected, because a message must not be delivered late.
     """

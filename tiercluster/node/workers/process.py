@@ -341,7 +341,7 @@ class Node:
         return self._shard.orders.tell(LendDisk(max_bytes))
 
     def stop(self) -> None:
-        """Begin a clean stop; MainMessage.ENDED follows."""
+        """Begin a clean stop. The main thread gets MainMessage.ENDED once the node has stopped."""
         self.control.stop()
 
     def close(self) -> None:

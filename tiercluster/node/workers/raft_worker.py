@@ -230,7 +230,10 @@ class RaftWorker(Generic[S]):
         self._deliver_all(events)
 
     def _set_aside(self) -> None:
-        """Move the directory with the diverged state aside, for an operator to examine."""
+        """Rename the Raft directory after this member's state has diverged from the cluster's.
+
+        It is kept as ``NAME.differs-TIME``, for an operator to examine.
+        """
         directory = self.settings.directory
         try:
             directory.rename(directory.with_name(f"{directory.name}.differs-{time.time_ns()}"))

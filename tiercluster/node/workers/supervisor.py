@@ -21,8 +21,8 @@ CHECKS = 4  # checks per watchdog timeout
 class Supervisor:
     """Sends systemd this node's status, and feeds its watchdog.
 
-    It does nothing unless ``environ`` has NOTIFY_SOCKET. ``life`` must be safe to call from any
-    thread.
+    It does nothing unless ``environ`` has NOTIFY_SOCKET. ``life`` returns the node's status line
+    and when its workers last ran. It must be safe to call from any thread.
     """
 
     def __init__(self, environ: Mapping[str, str], life: Callable[[], Life]) -> None:
@@ -45,7 +45,10 @@ class Supervisor:
         self._ended.set()
 
     def notify(self, *lines: str) -> None:
-        """Send these lines. Errors are ignored: the watchdog notices missing messages."""
+        """Send lines such as WATCHDOG=1 to systemd's notification socket, if there is one.
+
+        Errors are ignored: systemd's watchdog notices missing messages.
+        """
         if not self.is_present:
             return
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notifier:

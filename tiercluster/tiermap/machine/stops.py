@@ -176,8 +176,9 @@ def _without_needless_ledgers(tier_map: TierMap, members: tuple[Member, ...]) ->
 def _with_whole_members(tier_map: TierMap, members: tuple[Member, ...]) -> tuple[Member, ...]:
     """Mark the members that kept all their entries through a stop in which other members crashed.
 
-    Their replicas are better copies than the ledgers of the crashed owners, because they include
-    the entries that are not persistent (`maintenance/restart.py`).
+    Their ``whole_in`` is set to the next map version. Their replicas are better copies than those
+    on the disks of the crashed owners, because they include the entries that are not persistent
+    (`maintenance/restart.py`).
     """
     has_crashed = any(m.disk_of and m.has_crashed for m in members)
     complete = tier_map.stop.complete if has_crashed else ()
@@ -189,9 +190,9 @@ def _with_whole_members(tier_map: TierMap, members: tuple[Member, ...]) -> tuple
 def _have_others_saved(tier_map: TierMap, present: list[Member], lacking: list[Member]) -> bool:
     """Return whether all members but ``lacking`` reported saving their data at the cluster stop.
 
-    ``lacking`` are the members without a complete disk. The reports show that the others' replicas
-    can replace those disks, however many Raft votes the lacking members have. Replicas on a disk
-    that was closed without a quorum, and so without a report, may be invalid.
+    ``lacking`` are the members whose disks do not have all their entries. The reports show that the
+    others' replicas can replace those disks, however many Raft votes the lacking members have.
+    Replicas on a disk that was closed without a quorum, and so without a report, may be invalid.
     """
     saved = {(report.node, report.incarnation) for report in tier_map.stop.saved}
     unreported = {m.id for m in present if (m.id, m.disk_of) not in saved}
@@ -199,10 +200,11 @@ def _have_others_saved(tier_map: TierMap, present: list[Member], lacking: list[M
 
 
 def _are_others_complete(tier_map: TierMap, members: tuple[Member, ...]) -> bool:
-    """Return whether exactly one member, host or zone lacks a complete disk after the stop.
+    """Return whether exactly one member, host or zone is missing entries after a cluster stop.
 
-    Only the members that served until the stop are considered, and some of them must be complete.
-    Members that were out by then do not matter: others had taken their places.
+    Only the members that served until the stop are considered, and some of them must have all their
+    entries on a valid disk. Members that had stopped serving by then do not matter: others had
+    taken their places.
     """
     stop = tier_map.stop
     served = [m for m in members if m.id in stop.served]

@@ -127,7 +127,11 @@ def _begin_or_cancel(tier_map: TierMap, command: ChangeVoters) -> Verdict:
 
 
 def _refusal_of_change(waiting: TierMap) -> str:
-    """Why the pending change would leave an unworkable set of voters; empty if it is allowed."""
+    """Say why the change of Raft voters pending in the map ``waiting`` is refused, or return "".
+
+    It is refused if it would leave no voters or more than MAX_VOTERS, give two shards of one node a
+    vote each, or leave no majority of voters that are UP.
+    """
     voters = waiting.next_voters
     down = [m.id for m in voters if m.state is not NodeState.UP]
     if len(voters) > MAX_VOTERS:
@@ -147,7 +151,10 @@ def _refusal_of_change(waiting: TierMap) -> str:
 
 
 def voter_ready(tier_map: TierMap, command: VoterReady) -> Verdict:
-    """Record whether a future voter can vote, and change the voters once enough of them can."""
+    """Record whether a member is ready for the pending change of the Raft voters.
+
+    The change proceeds once a majority of the resulting voters is ready, including any new voter.
+    """
     member = current_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
         return member
@@ -190,7 +197,11 @@ def _complete_change(tier_map: TierMap, changing: Member) -> Verdict:
 
 
 def _are_enough_ready(waiting: TierMap) -> bool:
-    """Whether a majority of the future voters can vote, including the new voter if there is one."""
+    """Return whether enough members have reported ready for a change of the Raft voters.
+
+    That takes a majority of the resulting voters, including the new voter if there is one.
+    ``waiting`` is the tier map in which the change is pending.
+    """
     # If a vote counted as soon as it was asked for:
     #   1. The only voter, A, commits a vote for B, whose Raft port A cannot reach.
     #   2. That ends A's log. The next one needs both A and B for a majority.

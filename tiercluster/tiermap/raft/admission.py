@@ -168,8 +168,10 @@ class VoterAdmission:
     def _is_needed_for_first_election(self) -> bool:
         """Return whether a new group of voters cannot elect its first leader without our vote.
 
-        The result is False if a majority has the initial state: with two of five disks lost, the
-        peers' first answers can hide an election.
+        The result is False if a majority has the state from which the group's log starts, and so
+        can elect a leader alone. Voting would then be unsafe: with two of five disks lost, an
+        election may have happened that the terms and log positions first reported by the peers do
+        not show.
         """
         answers = self._answers.values()
         is_new = all(a.term <= FIRST_TERM and a.last_index <= self._least for a in answers)

@@ -188,7 +188,11 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
             self._SyncObj__raftElectionDeadline = 0.0
 
     def _replace_components(self, first_request_id: int) -> None:
-        """Replace what the library's constructor has made with our own."""
+        """Replace pysyncobj's log, snapshot store and wake-up pipe with our own.
+
+        The term, the vote and the commit index are restored from our log. Commands forwarded to the
+        leader are numbered from ``first_request_id``, so that no id repeats after a restart.
+        """
         close_pipe(vars(self).get("_SyncObj__pipeNotifier"))
         self._SyncObj__pipeNotifier = NullNotifier()
         # H6. The library counts request ids from zero in every process:
@@ -552,7 +556,11 @@ class HardenedSyncObj(SyncObj, Generic[S]):  # type: ignore[misc]
             self._answer_leader(leader, verified + 1, success=True)
 
     def _merge(self, entries: list[Entry]) -> None:
-        """Append the new entries, in place of those that conflict, and sync the Raft log."""
+        """Add the leader's entries to our Raft log, and sync the log to disk.
+
+        Entries that we already have are skipped. If one of ours has the same index but another
+        term, the log is first truncated from there.
+        """
         journal = self._journal
         # H3. The library cuts off all that follows prevLogIdx, and then appends the batch:
         #   1. B has asked more than once to go back. A sends the batches, and B stores them all.

@@ -101,8 +101,8 @@ class Participation:
     def is_given_up_by(self, tier_map: TierMap) -> bool:
         """Return whether this node's Raft log is obsolete, as the voters were replaced by force.
 
-        No entry has ended that log, so it could elect a leader again at each start, and must be
-        replaced by the map.
+        A forced replacement is not recorded in the old log, so the old voters could elect a leader
+        again at each start. The node must use ``tier_map`` instead of that log.
         """
         return self.is_voter and tier_map.recovered_in > self.group
 

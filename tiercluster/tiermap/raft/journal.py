@@ -63,7 +63,11 @@ MAX_VOTE_BYTES = 4096
 
 @dataclass(frozen=True, slots=True)
 class Vote:
-    """The content of the vote file: the current term, the vote in it, and a commit index hint."""
+    """The content of the vote file: the Raft term, whom we voted for in it, and the commit index.
+
+    The commit index is written about once a second, and so may lag. It lets a restarted member
+    apply committed entries before it has found a leader.
+    """
 
     term: int = 0
     voted_for: str | None = None
@@ -333,7 +337,12 @@ def _record(entry: Entry, durable: int) -> bytes:
 
 
 def _record_at(data: bytes, at: int) -> tuple[int, Entry, int] | None:
-    """Parse the record at an offset into (durable length, entry, end offset); None if invalid."""
+    """Parse the record at offset ``at`` of the Raft log file; return None if it is invalid.
+
+    Returns:
+        How many bytes of the file had been synced when the record was written, the log entry,
+        and the offset of the record's end.
+    """
     body_at = at + _HEAD.size
     if body_at + _KEY.size > len(data):
         return None

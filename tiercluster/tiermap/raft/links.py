@@ -143,7 +143,7 @@ class Links(Transport):  # type: ignore[misc]
 
     @property
     def linked(self) -> tuple[str, ...]:
-        """The peers whose link is up."""
+        """The ids of the Raft peers to which this member is currently connected."""
         return tuple(node for node, peer in self._peers.items() if peer.is_up)
 
     def tick(self) -> None:

@@ -121,7 +121,11 @@ def check(data: bytes) -> None:
 
 
 def _after(data: bytes, step: bytes, at: int) -> int:
-    """Return the offset of the next opcode."""
+    """Skip the argument of the pickle opcode ``step``, and return the offset of the next opcode.
+
+    The argument begins at offset ``at``. Raises pickle.UnpicklingError if the opcode is not
+    allowed, or if the argument's length field is cut short.
+    """
     if step in _PLAIN:
         return at + _PLAIN[step]
     form = _COUNTED.get(step)
@@ -133,7 +137,7 @@ def _after(data: bytes, step: bytes, at: int) -> int:
 
 
 def dumps(value: object, protocol: int | None = None) -> bytes:
-    """Pickle a value in our own protocol, whatever protocol the library asks for."""
+    """Pickle a value in version PROTOCOL, ignoring the ``protocol`` that pysyncobj asks for."""
     return pickle.dumps(value, PROTOCOL)
 
 

@@ -73,7 +73,10 @@ class View:
 
     @property
     def unknown_commands(self) -> dict[str, str]:
-        """The unsupported Redis commands tried since the nodes started, as text by feature."""
+        """The calls of unsupported Redis commands since the nodes started, grouped by feature.
+
+        An example is ``{"hashes": "HGET 12, HSET 3"}``.
+        """
         return by_feature(tried(status.counters for status in self.statuses.values()))
 
     def tier(self, node: str, tier: Tier) -> TierReport:
