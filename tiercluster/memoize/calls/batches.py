@@ -73,7 +73,13 @@ _WHOLE = "so the call ran whole and without the cache"
 
 
 class _Lookup(NamedTuple):
-    """The key of each item of a call, the rows that are cached, and the call without items."""
+    """The outcome of looking up a batched call's items in the cache.
+
+    Attributes:
+        keys: The cache key of each item.
+        found: The cached results, by key.
+        shared: The part of the key derivation that all items have in common.
+    """
 
     keys: Sequence[Any]
     found: dict[Any, Row]
@@ -235,7 +241,10 @@ class BatchedCalls(CachedCalls):
         return calls
 
     def _derived(self, given: Given) -> Procedure[tuple[Call, list[Call]]]:
-        """Derive the shared call and each item's call, without blocking an event loop."""
+        """Derive the cache keys of a batched call, without blocking an event loop.
+
+        Return a `Call` for the arguments that all items share, and one with each item's key.
+        """
         if self._payoff.has_slow_keys:
             yield from own_turn()
         shared = self._shared(given)
@@ -261,7 +270,10 @@ class BatchedCalls(CachedCalls):
     # --- a call ---------------------------------------------------------------------------------
 
     def _results(self, given: Given, mode: str) -> Procedure[Any]:
-        """Run the call item by item if that gives what the function would return, or else whole."""
+        """Return the result of a batched call, caching each item separately if that is safe.
+
+        If splitting the call could change its result, the function runs on all items, uncached.
+        """
         if (yield from shielded(self._can_split(given), self.caveats, nothing)):
             try:
                 return (yield from self._by_item(given, mode))
@@ -434,7 +446,15 @@ class BatchedCalls(CachedCalls):
     def _load(
         self, batch: Given, shared: Call, calls: list[Call], mode: str, total: int
     ) -> Procedure[list[Row]]:
-        """Compute and store the items of these ``calls``."""
+        """Run the function on a batch, then cache and return each item's result.
+
+        Args:
+            batch: The arguments of the batch.
+            shared: The part of the key derivation that all items have in common.
+            calls: A `Call` with the key of each item.
+            mode: See `switches.mode`.
+            total: The number of uncached items in the user's whole call.
+        """
         if mode == switches.ON and self._keys.scheme.has_outdated:
             calls = [choice.call for choice in (yield from self._variants.choose(calls))]
         compute = partial(self._compute, batch, shared.including(calls), calls, total, mode)
@@ -453,7 +473,19 @@ class BatchedCalls(CachedCalls):
         mode: str,
         prepared: Sequence[Metadata | None],
     ) -> Procedure[list[Computed | Outcome]]:
-        """Call the function, and split its result among the ``calls``."""
+        """Run the function on a batch, and split its result into one for each item.
+
+        Args:
+            batch: The arguments of the batch.
+            whole: A `Call` with the inputs of all items in the batch.
+            calls: A `Call` with the key of each item.
+            total: The number of uncached items in the user's whole call.
+            mode: See `switches.mode`.
+            prepared: The metadata for each item's result; None if it cannot be stored.
+
+        Returns:
+            For each item, a `Computed` to store, or an `Outcome` if it stays uncached.
+        """
         api = self._api
         name = self._keys.name
         # Another thread or task may have mutated an argument while the keys were being claimed.

@@ -318,7 +318,11 @@ class CachedCalls:
     def _after_bug(
         self, args: tuple[Any, ...], kwargs: dict[str, Any], mode: str, result: Just | None
     ) -> Procedure[Any]:
-        """Return the function's result, and run it only if there is none yet."""
+        """Finish a call without the cache, after an internal error of this library.
+
+        The function runs only if ``result`` is None, which means that it has not run yet. A refresh
+        first invalidates the old result.
+        """
         if mode == switches.REFRESH:  # the old result must not stay
             yield from shielded(self.invalidate(args, kwargs), self.caveats, nothing)
         if result is not None:
@@ -352,7 +356,10 @@ class CachedCalls:
         return (yield Compute(partial(self._function, *args, **kwargs)))
 
     def _go_without_key(self, error: SerializationError) -> Procedure[None]:
-        """Say that the function runs uncached, and why. Under the strict switch, raise instead."""
+        """Warn that a call runs uncached because it has no key, and record why for listings.
+
+        If `switches.is_strict` is true, raise ``error`` instead.
+        """
         if switches.is_strict():
             raise error
         self.caveats.add(Caveat("runs without the cache: {}", why_uncached(error)))
@@ -410,7 +417,12 @@ class CachedCalls:
         return (yield from claims.withdrawn_on_error([claim], missed))
 
     def _missed(self, call: Call, claim: Claim, began: float, deadline: float) -> Procedure[Any]:
-        """Look for the result after learned imports and in other variants, or else compute it."""
+        """Handle a miss: look for the result under other keys, or else compute it.
+
+        First import the modules that an earlier run of this call imported, which may change the
+        key. Then try the call's variants, the results that were stored for other files or
+        environments.
+        """
         if not call.variant:
             fuller = yield from self._if_checkable(self._with_imports(call))
             if fuller is not None and fuller.key != call.key:
@@ -532,9 +544,10 @@ class CachedCalls:
     def _delete_unreplaced(
         self, calls: Sequence[Call], outcomes: Sequence[Outcome]
     ) -> Procedure[None]:
-        """Delete the other variants of refreshed calls, and the keys that got no new result.
+        """Delete the stored results of these calls that a refresh has not overwritten.
 
-        What they hold may come from a call that began before this one, and so be older.
+        These are the variants for other files or environments, and the results whose replacement
+        was not stored. They may come from a call that began before this one, and so be older.
         """
         others = [key for call in calls for key in self._variants.later_keys(call)]
         pairs = zip(calls, outcomes, strict=True)

@@ -114,7 +114,11 @@ class Claim:
         return self.state in _TAKEN
 
     def fetch(self, read: GetOp) -> Procedure[dict[int, Metadata]]:
-        """Read the key as `Api.fetch` does, and have the store claim it if no variant exists."""
+        """Read the key like `Api.fetch`, and reserve it with a placeholder in the same request.
+
+        The store adds the placeholder only if it has no entry for the call, under this key or under
+        a variant (the same key with another last digit).
+        """
         read.claim = self.token
         self.state = State.ASKED
         try:
@@ -146,7 +150,7 @@ class Claim:
 
 
 def in_portions(items: Sequence[T]) -> list[Sequence[T]]:
-    """Split items with one key each into portions for one operation."""
+    """Split items into slices of at most `MAX_BULK_KEYS`, the limit of one bulk operation."""
     return [items[at : at + MAX_BULK_KEYS] for at in range(0, len(items), MAX_BULK_KEYS)]
 
 
@@ -194,7 +198,11 @@ def _take(api: Api, claims: Sequence[Claim], is_exclusive: bool) -> Procedure[No
 
 
 def take_spares(api: Api, spares: Sequence[Claim]) -> Procedure[None]:
-    """Move each new claim to a free variant of its key, and take it there unless that fails."""
+    """Reserve an unused alternative key for each of these claims, ignoring cluster errors.
+
+    The alternatives are the key's variants, which differ only in the last digit. Each claim is
+    updated to refer to its new key.
+    """
     for portion in in_portions(spares):
         with suppress(TierclusterError):
             yield from with_one_timeout(_take_spares(api, portion))
@@ -234,7 +242,10 @@ def _write_of_placeholders(mode: Mode, claims: Sequence[Claim], ttl_s: float) ->
 
 
 def _put(mode: Mode, claims: Sequence[Claim]) -> Procedure[None]:
-    """Store the placeholders by ADD or CAS. A claim whose condition does not hold stays ASKED."""
+    """Write the placeholders that reserve these keys, by add or compare-and-set (``mode``).
+
+    A claim whose conditional write is refused stays in the state ASKED.
+    """
     put = _write_of_placeholders(mode, claims, CLAIM_S)
     try:
         yield put
@@ -256,10 +267,11 @@ def _note_placeholders(claims: Sequence[Claim], answer: Operation, versions: Seq
 
 
 def _share_entries(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
-    """Let each key's existing entry serve as its claim, even if the entry reads as a miss.
+    """Record the version of each key's existing entry, for a later compare-and-set of the result.
 
-    Only the manifest of an evicted result is replaced, if it may expire during the computation:
-    its node has given it a day.
+    The entry is kept even if it reads as a miss. The exception is the manifest (list of chunks) of
+    an evicted large result, which its node keeps for only a day. If that may expire during the
+    computation, a placeholder replaces it.
     """
     yield (peek := PeekOp(_keys_of(claims), with_heads=True))
     evicted = []
@@ -298,7 +310,10 @@ def _claim_dead_entries(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
 
 
 def _is_lasting(ttl_s: float | None) -> bool:
-    """Return whether an entry with this remaining TTL lasts long enough to serve as a claim."""
+    """Return whether an entry with this remaining TTL can be expected to outlast a computation.
+
+    If it expired earlier, the compare-and-set that stores the result would fail.
+    """
     return ttl_s is None or ttl_s > CLAIM_S / 2
 
 

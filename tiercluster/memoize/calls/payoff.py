@@ -121,7 +121,11 @@ class Payoff:
         return streak
 
     def ends_patience(self, check_s: float) -> bool:
-        """Add up the checks that are too quick for a streak. Return True once, at `PATIENCE_S`."""
+        """Add up moderately slow input checks; return True once, when they total `PATIENCE_S`.
+
+        ``check_s`` is the time that one call took to check its inputs. It is counted only if it is
+        between `NOTICED_S` and `SLOW_S`.
+        """
         if not NOTICED_S < check_s <= SLOW_S or self._patience_s <= 0:
             return False
         self._patience_s -= check_s
@@ -140,7 +144,10 @@ class Payoff:
         self.note_runs(runs)
 
     def note_runs(self, runs: Sequence[RunTime]) -> None:
-        """Learn from runs whose results are stored, by whichever process."""
+        """Update the estimate of what a hit saves, from the run times of stored results.
+
+        The results may come from any process. A run that waited long keeps caching on for good.
+        """
         self._waited_s += sum(run.seconds for run in runs if run.has_waited)
         self._computed_s += sum(run.seconds for run in runs if not run.has_waited)
         for run in runs:

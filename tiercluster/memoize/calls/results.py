@@ -181,7 +181,10 @@ class Load:
         return [outcomes[at] for at in range(len(results))]
 
     def _prepare(self) -> Procedure[list[Metadata | None]]:
-        """Take the claims and read the tags. Return each call's metadata, or None on failure."""
+        """Reserve the keys and read their tags' tokens, to detect invalidations during the run.
+
+        Return the metadata to store with each call's result, or None where either step failed.
+        """
         turn = self._turn
         tags = [self._results.keys.tags(call.args, call.kwargs) for call in self._calls]
         yield from claims.take(self._api, self._claims, is_exclusive=turn.is_exclusive)
@@ -201,10 +204,11 @@ class Load:
     def _compute_contended(
         self, computation: Procedure[Sequence[Computed | Outcome]]
     ) -> Procedure[Sequence[Computed | Outcome]]:
-        """Compute with a *spare* claim, on a free variant, beside each shared placeholder.
+        """Compute results whose keys another caller has reserved, with a spare key for each.
 
-        The placeholder's owner may read other files, or fail and withdraw it. A spare is taken
-        before the function begins, so an invalidation deletes it like any other claim.
+        That caller may read other files, or fail and withdraw its placeholder. Our result then goes
+        under the spare, an unused variant of the key. The spare is reserved before the function
+        begins, so an invalidation deletes it like any other placeholder.
         """
         yield from claims.take_spares(self._api, [*self._spares.values()])
         results = [*(yield from computation)]
@@ -225,9 +229,10 @@ class Load:
         return results
 
     def _leaving_shared(self, computed: dict[int, Computed]) -> Procedure[dict[int, bool]]:
-        """Select the results that cannot replace their shared placeholders.
+        """Select the results that cannot be stored under the key that another caller reserved.
 
-        A result with traced inputs may be useless to the owner, who has no other claim.
+        Either that caller's placeholder has changed, or the result depends on recorded inputs such
+        as files. It may then be useless to that caller, who has reserved no other key.
 
         Returns:
             For the position of each, whether another caller has stored a usable result meanwhile.

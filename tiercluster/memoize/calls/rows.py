@@ -121,7 +121,10 @@ def _has_labels(result: Any, items: Sequence[Any], columns: Sequence[Any]) -> bo
 
 
 def has_positions(rows: Sequence[Row], items: Sequence[Any]) -> bool:
-    """Return whether the rows hold their positions in the batch, which the items do not."""
+    """Return whether a field of the results seems to be each item's index in the batch.
+
+    Such a field counts up from 0 or 1. The answer is False if the items themselves do so too.
+    """
     return _counts([element(row) for row in rows]) and not _counts([[item] for item in items])
 
 

@@ -158,7 +158,11 @@ class Referee:
             yield from self._catalog.note_uncached(self.times())
 
     def _judge_quick(self, call: Call, items: int) -> Procedure[None]:
-        """Warn if checks that are too quick for a streak take longer than the average run."""
+        """Warn if checking this call's inputs took longer than the function's average run.
+
+        This is for checks that are too quick to turn caching off. The average is multiplied by
+        ``items``, the number of items in a batched call.
+        """
         runs = yield from self._recalled(call)
         if runs and (run_s := items * fmean(run.seconds for run in runs)) < call.check_s:
             self._warn(_LOSES, call, _times(call.check_s, run_s))

@@ -95,7 +95,11 @@ class Variants:
         self._has_probed = False
 
     def note_unreadable(self, error: SerializationError) -> None:
-        """Have misses search all variants from now on. A custom key has none, so warn at once."""
+        """React to a cached result that this process cannot decode.
+
+        From now on, misses also try the other results stored for the same call. A custom key has
+        only one result, so the user is warned at once instead.
+        """
         if self._scheme.has_variants:
             self._scheme.has_outdated = True
         else:
@@ -107,7 +111,11 @@ class Variants:
         return [self._scheme.in_variant(call, variant).key for variant in range(1, count)]
 
     def probe(self, missed: Sequence[Call]) -> Procedure[None]:
-        """Check once for variants that have outlived the first, after a read without a claim."""
+        """Check whether calls that missed their first key have results under alternative keys.
+
+        If so, later misses search those variants too. Only a sample is checked, and only once. This
+        is needed after a read that did not try to reserve its key, which would have revealed them.
+        """
         if self._has_probed or self._scheme.has_outdated or not self._scheme.has_variants:
             return
         self._has_probed = True

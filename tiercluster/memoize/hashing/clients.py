@@ -168,7 +168,11 @@ class Settings:
         return described
 
     def _counts(self, owner: type, name: str, role: Role, value: Any) -> bool:
-        """Return False for the caches and the tables that the library keeps for itself."""
+        """Return whether an attribute within an API client belongs in the cache key.
+
+        The library's internal caches and tables do not. ``owner`` is the class with the attribute,
+        and ``role`` says whether the attribute looks like ordinary state or like a cache.
+        """
         kind: type = type(value)
         if role is Role.STATE and (kind in LEAVES or name[0] != "_"):
             return True
@@ -195,7 +199,7 @@ class Settings:
         return self._value(value)
 
     def _value(self, value: Any) -> Any:
-        """Describe a value as nested lists, or as None if it is machinery."""
+        """Convert a value in an API client to nested lists to hash; None for a pool, lock, etc."""
         kind: type = type(value)
         if kind in LEAVES:
             return secrets.masked(value, self._variables, self.secrets) if kind is str else value
@@ -243,7 +247,11 @@ def _is_about_software(header: object, value: object) -> bool:
 
 
 def _foreign_in(value: Any, client: type, levels: int) -> list[Any]:
-    """Return what a library's own state must not hide: native objects, and the user's patches."""
+    """Return the native objects, mocks and user's code inside an API client's internal state.
+
+    These may affect results, although the state around them is left out of the key. ``client`` is
+    the client's class, and ``levels`` limits the depth of the search.
+    """
     kind: Any = type(value)
     if _is_machinery(kind):
         return []

@@ -603,7 +603,11 @@ class Description:
         return remembered(lambda: [b"rows", columns.plain_memory(rows)], partial(compute, inner))
 
     def _takes_as_plain(self, rows: Column, containers: Column) -> bool:
-        """Record the containers in plain rows, and return whether the fast path may be used."""
+        """Return whether rows of built-in containers and primitives may be hashed in bulk.
+
+        Always True here, but a subclass may refuse. The lists and dicts in the rows
+        (``containers``) are recorded, so that an object that occurs twice is noticed.
+        """
         self._graph.mutables += containers
         return True
 
@@ -626,7 +630,10 @@ class Description:
         return columns.digest_of_leaves(leaves, kinds)
 
     def _group(self, group: Column, levels: int, nesting: _Nesting) -> list[Any] | None:
-        """Describe values of one class by their columns; None if they must go one by one."""
+        """Describe many values of one class for hashing, a field at a time across all of them.
+
+        Return None if the values must be described one by one instead.
+        """
         kind: Any = type(group[0])
         outer = self._context
         if levels <= 0 or nesting.may_recur(group) or _is_disguised(group[0]):
@@ -976,9 +983,12 @@ class Description:
         return State(attributes(stream), (content, newline))
 
     def _sentinel(self, value: Any) -> State:
-        """Return the empty state of a sentinel within a library's object, or raise TypeError.
+        """Return an empty state to hash for a marker such as ``object()`` in a library's object.
 
-        Only there does the position of a sentinel say what it stands for.
+        There, the place that holds the marker tells what it means.
+
+        Raises:
+            TypeError: The marker is in the user's own data, where only its identity tells that.
         """
         if self._context.holder is Holder.USER:
             raise TypeError(f"{type(value).__qualname__} objects are compared by identity")
@@ -1053,7 +1063,10 @@ def _outline(value: Any, levels: int) -> Any:
 
 
 def _role_with(kind: type, role: Role, value: Any) -> Role:
-    """Refine the role of an attribute by its present value."""
+    """Decide whether an attribute is ordinary state or a kind of cache, given its present value.
+
+    ``role`` is the first guess, which was made from the class ``kind`` without seeing the value.
+    """
     held: type = type(value)
     if role is Role.NOTE:
         return role if held in (bool, int, float) else Role.STATE

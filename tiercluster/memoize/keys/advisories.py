@@ -75,22 +75,26 @@ class Advisories:
         return versions
 
     def changed(self, advisories: Sequence[Input], call: Call | None) -> list[Input]:
-        """Return the advisories that are known to have changed.
+        """Return the library versions and secrets recorded with a result that now differ.
 
-        Nothing is known of a missing library, an unset secret, or a colleague's guessable secret.
+        Those that cannot be compared are left out: a missing library, an unset secret, and another
+        user's guessable secret, whose hash only that user can compute.
         """
         held = call.secrets if call else {}
         surroundings = self._surroundings._replace(secret=partial(_present_secret, held))
         return surroundings.changed(advisories, if_unknown=False)
 
     def caveat(self, changed: Input) -> Caveat:
-        """Return the warning about a changed advisory."""
+        """Return the warning that a library or secret has changed since a result was computed."""
         if changed.kind is Kind.SECRET and changed.pattern != _mac():
             return Caveat(_OTHER_ACCOUNT, f"the {changed.change}", _NAME_ACCOUNT, changed.option)
         return Caveat(_OLDER, f"the {changed.change}", self._remedy, changed.option)
 
     def pass_on(self, advisories: Sequence[Input]) -> None:
-        """Tell the enclosing runs, whose results are no newer than the one that they have used."""
+        """Report a result's library versions and secrets to the cached functions that use it.
+
+        Those functions are running around this call, and their results inherit the dependencies.
+        """
         if is_watched():
             note_advisories(list(filter(self._concerns_callers, advisories)))
 

@@ -75,7 +75,15 @@ class Choices:
         return Chosen(reaches, inputs)
 
     def _code_for(self, parts: list[tuple[str, Reach | None]]) -> tuple[Reach, dict[str, bytes]]:
-        """Return the function's reach with the code in these parts, and a hash of the addition."""
+        """Extend the function's tracked code by the code in the values that its arguments select.
+
+        Args:
+            parts: Each variable's label, with the `Reach` of a selected value such as
+                ``documents[3]``, or with None to add the whole variable.
+
+        Returns:
+            The extended `Reach`, and a labeled hash of what was added.
+        """
         whole = set[str]()
         definitions = {}
         for label, part in parts:
@@ -135,7 +143,11 @@ class _Entry:
         self._shares_much: bool | None = None  # unknown until a part is large
 
     def part(self, arguments: Mapping[str, Any]) -> Reach | None:
-        """Return the reach of the part that the arguments choose; None if the whole must count."""
+        """Hash the value that the arguments select, as in ``documents[number]``, into a `Reach`.
+
+        An earlier answer is reused if still valid. None means that the whole variable must be
+        hashed instead.
+        """
         keys = {}
         identity: tuple[Any, ...] = ()
         for name in self._names:  # ``arrays[name][row]`` stops at the array, whatever the row
@@ -151,7 +163,11 @@ class _Entry:
         return reach
 
     def _read(self, selection: Selection, keys: Mapping[str, Any]) -> Reach | None:
-        """Read a part if it is data, or was before the function loaded something into it."""
+        """Hash a selected value such as ``documents[3]``; None if its whole variable is needed.
+
+        The value must be plain data, or have been so before the cached function loaded something
+        into it. Its strings must not name globals or code that a library may look up.
+        """
         is_data = selection.is_light or self._is_data(selection)
         if not (is_data or self._choice.has_own_change(selection)):
             return None
@@ -181,7 +197,11 @@ class _Entry:
         self._parts = kept
 
     def _is_data(self, selection: Selection) -> bool:
-        """Return whether a part is plain data, of which little belongs to other parts too."""
+        """Return whether selected values can be hashed apart from the rest of their container.
+
+        They must hold nothing callable or compared by identity. They must also be small, unless the
+        container's items share little data.
+        """
         size = 0
         for value, cells in self._contents(selection.values, []):
             if callable(value) or has_identity(value):
@@ -192,9 +212,10 @@ class _Entry:
         return True
 
     def _is_entangled(self, container: Any) -> bool:
-        """Return whether the parts share much, as through links to their parents.
+        """Return whether a container's items share more than `MAX_SHARED_CELLS` values.
 
-        This looks at all parts, so that a key does not depend on which calls came before it.
+        Links to a parent can cause that. All items are examined, so that a key does not depend on
+        which calls came before it.
         """
         if self._shares_much is None:
             shared: list[Any] = []

@@ -172,7 +172,12 @@ class _Ahead:
             self.follow(_reached(value, step.path, is_certain), levels, is_called=is_certain)
 
     def _imported(self, statement: Import, known: dict[str, Any], is_certain: bool) -> Any:
-        """Run an import of the user's module if it is certain; return its value or None."""
+        """Return the value that an import statement would bind, or None if it is unavailable.
+
+        The import is executed only for a tracked module of the user's, and only if every call
+        reaches the statement (``is_certain``). A failure becomes a warning. ``known`` holds the
+        globals of the importing code.
+        """
         try:
             name = absolute_name(statement, known)
             package = name.partition(".")[0]

@@ -43,7 +43,7 @@ _SETTINGS = re.compile(r"(?i)(\b|_)(conf|config\w*|settings?|options|defaults|pa
 
 
 class TooLarge(Exception):
-    """A walk has exceeded its budget for this package."""
+    """A package of the user's has too much code to analyze function by function for a key."""
 
     def __init__(self, package: str) -> None:
         super().__init__(package)
@@ -66,7 +66,13 @@ class Budget:
         self._home = home
 
     def spend(self, package: str, work: int, definitions: int = 0) -> None:
-        """Charge work to a package, and raise `TooLarge` if the package must be summarized."""
+        """Add to the work spent on analyzing a package's code for a cache key.
+
+        More than `MAX_DEFINITIONS` ``definitions`` use up the whole budget at once.
+
+        Raises:
+            TooLarge: The package must be hashed by its source files and variables instead.
+        """
         self._spent[package] += work + (MAX_WORK if definitions > MAX_DEFINITIONS else 0)
         is_spent = self._spent[package] > MAX_WORK
         if package not in self._exempt and (is_spent or package != self._home):

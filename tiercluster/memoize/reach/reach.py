@@ -275,7 +275,10 @@ class Choice(NamedTuple):
 
 
 class _Texts(NamedTuple):
-    """The strings of one function, and the globals named in them that are already ``done``."""
+    """A function's strings, which may refer to globals, as SQL queries and formulas do.
+
+    ``done`` holds the references that have been handled already.
+    """
 
     label: str
     function: FunctionType
@@ -512,10 +515,10 @@ class Reach:
         return self.paths <= paths and all(outside in outsides for outside in self.outsides)
 
     def changed_by_itself(self) -> frozenset[_Place]:
-        """Return the places of the variables whose latest change was made by this reach's code.
+        """Return the variables that were last changed by this function or the code that it uses.
 
-        A change by other code is an input: ``predict`` must see what a cached ``fit`` did to a
-        model.
+        Each is identified by its owner's id and its name. A change by other code is an input:
+        ``predict`` must see what a cached ``fit`` did to a model.
         """
         return frozenset(
             change.before.place
@@ -592,7 +595,11 @@ def _derive(origin: _Origin, reverted: frozenset[_Place]) -> Reach:
 
 
 def _light_reach(origin: _Origin, outer: Reach, choice: Choice) -> Reach | None:
-    """Return the reach of chosen numbers and short strings, which need no walk; otherwise None."""
+    """Hash a lookup such as ``RATES[country]`` quickly if it gives only numbers or short strings.
+
+    Such values contain no code to follow. Return None if this shortcut does not apply. ``outer``
+    holds the cached function's own code and variables.
+    """
     reader = choice.reader
     if outer.written.get(reader.name) or reader.context.tracking.hash_by:
         return None
@@ -763,10 +770,10 @@ class _Walk:
     # --- large packages -------------------------------------------------------------------------
 
     def _in_large_package(self, definition: Any) -> dict[str, Global]:
-        """Return the globals of a large package whose summaries cover a definition.
+        """Return the globals to hash in place of a definition in a package too large to analyze.
 
-        There are none for the cached function itself or a factory's product, which are followed
-        exactly.
+        There are none for the cached function itself or for code that a factory has created, which
+        are analyzed in full.
         """
         if not self._origin.large or definition is self._called:
             return {}
@@ -776,7 +783,7 @@ class _Walk:
         return dict(named_in(globals_in(definition), (), self._guards)) if is_large else {}
 
     def _summarize(self, variables: Mapping[str, Global], context: _Context) -> None:
-        """Add these variables of large packages, and all that their code names."""
+        """Hash these globals of packages too large to analyze, and all that their code mentions."""
         queue = [(self._visiting, variables)]
         for user, used in queue:  # the loop appends to the queue
             for qualified, variable in sorted(used.items()):
@@ -810,9 +817,10 @@ class _Walk:
     def _read_summary(
         self, label: str, variable: Global, sources: Sources, context: _Context
     ) -> _Variable:
-        """Read a variable of a large package through its summary.
+        """Hash a global of a package too large to analyze, using its cheaper `Summary`.
 
-        The address is left at 0, since a summary cannot tell assignments from mutations.
+        The result's ``address`` (the value's id) is left at 0, since a summary cannot tell
+        assignments from mutations.
         """
         summary = summary_of(variable)
         self._bindings |= summary.bindings
@@ -1013,7 +1021,10 @@ class _Walk:
     def _bookkeeper(
         self, value: Any, label: str, use: Use, tallies: Collection[str], context: _Context
     ) -> str:
-        """Add the class and the attributes of an object, except for its `tallies`."""
+        """Hash the class and attributes of an object such as a cost tracker, and return a label.
+
+        ``tallies`` names the counters and logs that the code only updates, which are left out.
+        """
         for name in sorted({*attributes(value), *methods_called_by(use)}.difference(tallies)):
             getter = partial(static_attribute, value, (name,))
             self._found.written[name].add(self._visiting)
@@ -1078,9 +1089,10 @@ class _Walk:
     # --- variables of which only some is read (see `selections` and `choices`) ------------------
 
     def _settle_readers(self) -> None:
-        """Hash the parts of each partly read variable that its uses so far select.
+        """Hash the accessed parts of variables that code only looks into, as in ``config.rate``.
 
-        Code in those parts may have further uses of the variable, which is then read again.
+        This covers the lookups found so far. Code in those parts may access more of the variable,
+        which is then hashed again.
         """
         self._package = ""
         self._found.choices.clear()

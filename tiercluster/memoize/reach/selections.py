@@ -143,7 +143,10 @@ class Selection:
 
 
 def _reached(getter: Callable[[], Any], steps: Iterable[_Step]) -> Any:
-    """Take the same steps again. Return a new object if one of them meets another class."""
+    """Repeat recorded item and attribute lookups on ``getter()``, and return the final value.
+
+    If a value on the way has changed its class, return a new ``object()``, which matches nothing.
+    """
     value = getter()
     for kind, take, key in steps:
         if type(value) is not kind:
@@ -179,7 +182,10 @@ def has_identity(value: Any) -> bool:
 
 
 def entry_of(route: Route) -> Route:
-    """Return the route up to its last key that is an argument."""
+    """Cut a chain of lookups after the last one whose key is an argument of the function.
+
+    For a parameter ``number``, ``[number].title`` becomes ``[number]``.
+    """
     return route if route[-1].is_variable else entry_of(route[:-1])
 
 

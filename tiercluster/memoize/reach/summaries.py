@@ -242,7 +242,10 @@ class Summary:
         ]
 
     def _of_thread(self, getter: Callable[[], Any]) -> bytes:
-        """Hash a thread-local or context variable, and guard it by equality instead of identity."""
+        """Hash a thread-local or context variable, and register a check for later changes.
+
+        The check compares contents and not identity, since each thread may have its own object.
+        """
 
         def summary() -> Summary:
             return Summary(Global({"value": getter()}, "value", self._package))
@@ -346,7 +349,7 @@ _summaries: Recent[tuple[int, str], Summary] = Recent(MAX_SUMMARIES)
 
 
 def summary_of(variable: Global) -> Summary:
-    """Return the summary of a variable as it is now."""
+    """Return the hash and references of a large package's global, cached until it changes."""
     place = id(variable.known), variable.name  # the summary keeps that id alive
     summary = _summaries.get(place)
     if summary is None or not summary.is_current():

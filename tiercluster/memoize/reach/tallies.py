@@ -31,7 +31,10 @@ _HARMLESS_BUILTINS = ("min", "max", "len", "sum", "abs", "round", "int", "float"
 
 
 def tallies_of(value: Any, use: Use) -> set[str]:
-    """Return the attributes that a call changes, if it only does bookkeeping; else an empty set."""
+    """Return the attributes of ``value`` that a call such as ``tracker.add(cost)`` updates.
+
+    The set is empty unless the method in ``use`` returns nothing and changes only its own object.
+    """
     kind: type = type(value)
     methods = methods_called_by(use)
     if not methods or native_base(kind) is not object or not is_users(kind):
@@ -87,7 +90,10 @@ def _is_plain(value: Any) -> bool:
 
 
 def _is_harmless(use: Use, method: FunctionType) -> bool:
-    """Return whether a use of something other than ``self`` cannot carry a tally elsewhere."""
+    """Return whether a method's use of a variable cannot leak the state of the method's object.
+
+    The variable is not ``self``. Assigning a local is harmless, for example, but not a global.
+    """
     if use.access is Access.WRITE:
         return not (use.is_global or use.target)
     if not use.is_global:

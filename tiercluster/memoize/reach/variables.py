@@ -128,7 +128,7 @@ class Guards:
         return value
 
     def contents(self, *views: Collection[Any]) -> None:
-        """Expect each collection to keep its items."""
+        """Remember the items of these collections, so that `hold` returns False if they change."""
         self._views += views
         self._sizes += map(len, views)
         self._items += chain.from_iterable(views)
@@ -250,7 +250,10 @@ class Reading(Description):
         return value
 
     def _without_secrets(self, held: dict[str, Any]) -> dict[str, Any]:
-        """Mask secret attributes, but keep the original dicts to guard. `_each` masks those."""
+        """Return the attributes with credentials masked, except inside nested dicts.
+
+        Checks for later changes need the original dicts, so `_each` masks their contents instead.
+        """
         return {name: self._masked(value) for name, value in held.items()}
 
     def _settings(self, client: Any) -> Settings:
@@ -396,7 +399,10 @@ class Reading(Description):
         return State({}, (self._labels.of(value, type(value).__name__),), is_direct=True)
 
     def _guard_attributes(self, value: Any) -> bool:
-        """Guard all state of an object; False if that is impossible."""
+        """Register checks that detect a change of an object's class or attributes.
+
+        Return False if the object has state that such checks cannot see, in slots or native code.
+        """
         kind: type = type(value)
         if native_base(kind) not in _FIXED or any(vars(b).get("__slots__") for b in kind.__mro__):
             return kind in CONTAINERS
@@ -407,7 +413,10 @@ class Reading(Description):
 
 
 class Rereading(Reading):
-    """A `Reading` of a value that is known to be volatile, which needs no guards."""
+    """Hashes a variable again that can change undetectably, as an array can.
+
+    Such a value is hashed at each call, so it needs no quick checks for changes.
+    """
 
     def _begin(self) -> None:
         super()._begin()
