@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
 from pathlib import Path
 from random import Random
 from threading import Semaphore
@@ -15,7 +16,7 @@ import pytest
 from tests.harness.memory_node import Memory
 from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.projects import Project
-from tiercluster import Client, export_archive, import_archive, local
+from tiercluster import Client, cached_refresh, export_archive, import_archive, local
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.memoize.calls import variants
 from tiercluster.memoize.calls.batches import BatchedCalls, batch_caching
@@ -319,3 +320,18 @@ def test_a_refresh_deletes_an_older_run_that_has_moved_to_another_key(
         app.pause = let_finish
         app.f.refresh(tmp_path / "out.txt")
     assert not app.f.results()
+
+
+def test_an_older_writer_does_not_replace_the_result_of_the_refresh_switch(
+    project: Project, tmp_path: Path
+) -> None:
+    def refresh() -> None:
+        with cached_refresh():
+            app.f(out, "new", int)
+
+    source = "from caches import cache\n@cache.cached(ignore=['answer', 'meanwhile'])\n"
+    source += "def f(out, answer, meanwhile): return (out.write_text('1'), meanwhile(), answer)[-1]"
+    app = project.load(source)
+    out = tmp_path / "out.txt"
+    app.f(out, "old", lambda: Context().run(refresh))
+    assert app.f(out, "again", int) == "new"

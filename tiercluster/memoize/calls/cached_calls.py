@@ -533,9 +533,11 @@ class CachedCalls:
 
     def _recompute(self, call: Call) -> Procedure[Any]:
         call = (yield from self._if_checkable(self._with_imports(call))) or call
+        may_move = call.group and (call.looks_outside or call.awaited_modules)
+        if may_move:  # an older run may hold a claim under another key, and move it to ours
+            yield from self._delete_group(call.group, call.key)
         outcome = yield from self._loader(call, mode=switches.REFRESH).load(Turn())
         yield from self._delete_unreplaced([call], [outcome])
-        may_move = call.group and (call.looks_outside or call.awaited_modules)
         if may_move and outcome.fate is not Fate.STORED:
             # An older run that shared our claim may have moved it, and stored under another key.
             yield from self._delete_group(call.group)
