@@ -23,6 +23,7 @@ from tiercluster import AsyncClient, Client
 from tiercluster.cluster.large import channels, transfer
 from tiercluster.cluster.large.channels import Channel, NotOpened, Timeouts, connect
 from tiercluster.cluster.large.tickets import MAGIC, ChannelTicket, read_ticket
+from tiercluster.cluster.protocol import round_trip
 from tiercluster.node.common.cold_messages import MAX_TRANSFERS
 from tiercluster.node.store.parts.service import TICKET_S
 
@@ -90,7 +91,8 @@ def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
 
 @pytest.fixture
 def cache(site: Site, namespace: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
-    """It has the value under "k", and does not take a busy machine for a failing node."""
+    """Yield a client with the value under "k" that takes no busy node for failing or distant."""
+    monkeypatch.setattr(round_trip, "LAN_S", WAIT_TIMEOUT_S)  # a distant node's part is relayed
     monkeypatch.setattr(channels, "MAX_OPENING_S", WAIT_TIMEOUT_S)
     monkeypatch.setattr(transfer, "MAX_PATIENCE_S", WAIT_TIMEOUT_S)
     assert site.cluster.order("status", "--wait", f"--timeout={WAIT_TIMEOUT_S}").code == 0
@@ -151,9 +153,10 @@ def test_a_ticket_opens_one_channel_for_its_holder_and_not_for_long(
 
 
 def test_tickets_that_are_never_used_only_delay_a_read(site: Site, cache: Client) -> None:
-    for _ in range(MAX_TRANSFERS):
-        unused_ticket(cache)
+    tickets = [unused_ticket(cache) for _ in range(MAX_TRANSFERS)]
     assert cache.get("k") == site.value
+    for address, ticket in tickets:  # or the node would still be busy in the next tests
+        opens(address, ticket)
 
 
 @pytest.mark.linux
