@@ -26,7 +26,8 @@ PACKAGE = Path(tiercluster.__file__).parent
 # raft/test_links), times shown to people, the windows of the limits library, when a tag of
 # cashews may forget a key that has expired (decision 0032), and the age of a file, whose time is a
 # wall clock's: one that fsspec may still be writing, or one that a cached function may have
-# changed or made. A local cache needs it for expiry across reboots.
+# changed or made. A local cache needs it for expiry across reboots, and pruning for the time of
+# the last use.
 WALL_CLOCK = {
     "node/workers/control.py",
     "node/workers/http.py",
@@ -46,6 +47,8 @@ WALL_CLOCK = {
     "embedded/database.py",
     "common/file_stamps.py",
     "memoize/catalog/catalog.py",
+    "memoize/catalog/pruning.py",
+    "platforms/clocks.py",
     "memoize/inputs/recording.py",
     "memoize/catalog/records.py",
     "memoize/pickles/result_codec.py",
