@@ -15,7 +15,6 @@ pytestmark = pytest.mark.slow
 
 # The cases that are computed again, and why. Whoever mends one removes it here.
 MISSES = {
-    "answer": "a client as an argument has no key",
     "closeness_centrality": "NetworkX replaces the function's code in its first call",
     "compare_means": "its result holds a module, which cannot be pickled",
     "complaints": "a global holds a hash map, whose order differs in each process",
