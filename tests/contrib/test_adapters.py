@@ -5,13 +5,10 @@ All on one node, and thus in one file: a worker of pytest-xdist starts it once."
 from __future__ import annotations
 
 import asyncio
-import importlib
 import pickle
 import threading
-import time
 import weakref
-from collections.abc import Awaitable, Callable
-from types import SimpleNamespace
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -19,7 +16,7 @@ import pytest
 from tests.harness.process import WAIT_TIMEOUT_S
 from tiercluster import Client
 from tiercluster.client.setup import api_of, connection_of
-from tiercluster.errors import SerializationError, Unavailable, ValueTooLarge
+from tiercluster.errors import SerializationError, Unavailable
 from tiercluster.values.limits import MAX_VALUE_BYTES
 
 KEY = "a secret of the application"
@@ -343,22 +340,6 @@ def test_cachelib_adds_over_an_unsigned_value(nodes: str, namespace: str) -> Non
     assert cache.get("a") == "new"
 
 
-def test_cashews_deletes_a_tag_that_an_old_secret_has_signed(nodes: str, namespace: str) -> None:
-    import cashews
-
-    import tiercluster.contrib.cashews  # noqa: F401 - registers the scheme
-
-    async def use(secret: str) -> None:
-        cache = cashews.Cache()
-        cache.setup(f"tier://{nodes}/{namespace}?timeout={WAIT_TIMEOUT_S}", hmac_key=secret)
-        await cache.delete_tags("tag")
-        assert await cache.get("a") is None
-        await cache.set("a", "value", expire=60, tags=["tag"])
-
-    for secret in (KEY[::-1], KEY, KEY):
-        asyncio.run(use(secret))
-
-
 def test_the_secret_is_never_pickled() -> None:
     from tiercluster.contrib.settings import client_arguments
 
@@ -410,189 +391,7 @@ def test_flask_caching_loads_the_backend_by_its_path(nodes: str, namespace: str)
     assert len(calls) == 1
 
 
-# --- dogpile.cache ------------------------------------------------------------------------------
-
-
-def test_dogpiles_distributed_lock_excludes_other_processes(nodes: str, namespace: str) -> None:
-    dogpile = pytest.importorskip("dogpile.cache")
-    own = {
-        "nodes": nodes,
-        "namespace": namespace,
-        "timeout": WAIT_TIMEOUT_S,
-        "distributed_lock": True,
-    }
-    here, elsewhere = (
-        dogpile.make_region().configure("tiercluster", arguments=own) for _ in range(2)
-    )
-    assert here.get_or_create("key", lambda: elsewhere.key_is_locked("key")) is True
-    assert elsewhere.get("key") is True
-    assert not elsewhere.key_is_locked("key")
-
-
-def test_dogpile_says_which_arguments_it_ignores(caplog: pytest.LogCaptureFixture) -> None:
-    dogpile = pytest.importorskip("dogpile.cache")
-    dogpile.make_region().configure("tiercluster", arguments={"hmac_kye": KEY})
-    assert "hmac_kye" in caplog.text
-    assert KEY not in caplog.text
-
-
-# --- asyncio ------------------------------------------------------------------------------------
-
-
-def _run(use: Callable[[], Awaitable[None]]) -> None:
-    asyncio.run(use())  # type: ignore[arg-type]
-
-
-def test_a_ttl_of_0_never_expires_in_aiocache(nodes: str, namespace: str) -> None:
-    pytest.importorskip("aiocache")
-    from tiercluster.contrib.aiocache import TierclusterCache
-
-    async def use() -> None:
-        client = {"namespace": namespace, "timeout": WAIT_TIMEOUT_S}
-        async with TierclusterCache(nodes, client=client, timeout=WAIT_TIMEOUT_S) as cache:
-            await cache.set("a", [1], ttl=0)
-            assert await cache.get("a") == [1]
-            assert await cache.raw("ttl", "a") == float("inf")
-            await cache.set("visits", 3)
-            assert await cache.increment("visits") == 4
-
-    _run(use)
-
-
-def test_cashews_tags_invalidate_their_values(nodes: str, namespace: str) -> None:
-    cashews = pytest.importorskip("cashews")
-    import tiercluster.contrib.cashews  # noqa: F401 - registers the scheme
-
-    async def use() -> None:
-        cache = cashews.Cache()
-        cache.setup(f"tier://{nodes}/{namespace}?timeout={WAIT_TIMEOUT_S}", suppress=False)
-        cache.register_tag("user", "user:{id}")
-        await cache.set("user:1", {"name": "Ada"}, tags=["user"])
-        await cache.delete_tags("user")
-        assert await cache.get("user:1") is None
-        await cache.close()
-
-    _run(use)
-
-
-@pytest.fixture
-def tagged(nodes: str, namespace: str) -> Callable[[], Any]:
-    """Makes a cache of cashews with a client of its own, as in another process."""
-    cashews = pytest.importorskip("cashews")
-    import tiercluster.contrib.cashews  # noqa: F401 - registers the scheme
-
-    def make() -> Any:
-        cache = cashews.Cache()
-        cache.setup(f"tier://{nodes}/{namespace}?timeout={WAIT_TIMEOUT_S}")
-        return cache
-
-    return make
-
-
-def test_a_tag_has_the_keys_of_all_tasks_and_clients(tagged: Any) -> None:
-    async def use() -> None:
-        caches, keys = [tagged() for _ in range(4)], [f"page:{n}" for n in range(600)]
-        sets = [caches[n % 4].set(key, "old", tags=["pages"]) for n, key in enumerate(keys)]
-        await asyncio.gather(*sets)
-        assert await caches[0].get_many(*keys) == ("old",) * len(keys)
-        await caches[0].delete_tags("pages")
-        assert not any(await caches[0].get_many(*keys))
-
-    _run(use)
-
-
-@pytest.mark.parametrize(
-    ("expires", "left"), [((900, 60), 900), ((60, 900), 900), ((60, None), -1), ((None, 60), -1)]
-)
-def test_a_tag_lives_as_long_as_its_last_key(tagged: Any, expires: Any, left: int) -> None:
-    async def use() -> None:
-        cache = tagged()
-        for key, expire in zip("ab", expires, strict=True):
-            await cache.set(key, "old", expire=expire, tags=["pages"])
-        assert await cache.get_expire("_tag:pages") == pytest.approx(left, rel=0.1)
-
-    _run(use)
-
-
-def test_a_tag_drops_only_keys_without_a_value_whatever_the_clock_says(
-    tagged: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    from tiercluster.contrib import cashews
-
-    async def use() -> None:
-        cache, later = tagged(), time.time() + 3600
-        await cache.set("short", "old", expire=50, tags=["pages"])
-        await cache.set("long", "old", expire=200, tags=["pages"])
-        await cache.set_raw("short", "ended", ttl=0)
-        monkeypatch.setattr(cashews, "time", SimpleNamespace(time=lambda: later))
-        await cache.set("new", "old", tags=["pages"])
-        assert sorted(await cache.set_pop("_tag:pages")) == ["long", "new"]
-
-    _run(use)
-
-
-def test_a_value_is_deleted_if_it_cannot_be_added_to_its_tag(
-    tagged: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def use() -> None:
-        monkeypatch.setattr("tiercluster.values.serialization.MAX_VALUE_BYTES", 1000)
-        cache = tagged()
-        monkeypatch.setattr("tiercluster.cluster.large.upload.DISK_SHARE", 0.0)
-        await cache.set_add("_tag:full", "x" * 900)
-        with pytest.raises(ValueTooLarge):
-            await cache.set("a" * 100, "old", tags=["full"])
-        assert await cache.get("a" * 100) is None
-        monkeypatch.setattr("tiercluster.contrib.procedures.MAX_TRIES", 0)
-        await cache.set("b", "old", tags=["contended"])
-        assert await cache.get("b") is None
-
-    _run(use)
-
-
-def test_a_key_leaves_its_tag_only_with_its_value(tagged: Any) -> None:
-    async def use() -> None:
-        cache = tagged()
-        await cache.set("a", "stored again", tags=["pages"])
-        await cache.set_remove("_tag:pages", "a")  # the late second half of a delete
-        assert await cache.set_pop("_tag:pages") == ["a"]  # a delete_tags that gets no further
-        assert await cache.get("a") is None
-
-    _run(use)
-
-
-def test_a_cancelled_task_removes_no_other_tasks_key_from_a_tag(tagged: Any) -> None:
-    async def use() -> None:
-        cache = tagged()
-        first, second = (asyncio.create_task(cache.set_add("_tag:pages", key)) for key in "ab")
-        await cache.init()
-        await asyncio.sleep(0)
-        first.cancel()
-        await second
-        assert sorted(await cache.set_pop("_tag:pages")) == ["a", "b"]
-
-    _run(use)
-
-
-def test_cashews_goes_on_without_the_cluster(namespace: str) -> None:
-    pytest.importorskip("cashews")
-    from cashews import CacheBackendInteractionError
-
-    from tiercluster.contrib.cashews import TierclusterBackend
-
-    async def use() -> None:
-        backend = TierclusterBackend(f"tier://{NOBODY}/{namespace}", timeout=0.2)
-        assert await backend.get("a", default="no") == "no"
-        assert await backend.set_lock("a", "me", 1) is False
-        with pytest.raises(CacheBackendInteractionError):
-            await backend.ping()
-        for invalidate in (backend.set_pop("_tag:pages"), backend.delete_match("page:*")):
-            with pytest.raises(CacheBackendInteractionError):
-                await invalidate
-
-    _run(use)
-
-
-# --- requests-cache, limits ---------------------------------------------------------------------
+# --- requests-cache -----------------------------------------------------------------------------
 
 
 def test_expired_responses_leave_the_cluster(
@@ -635,125 +434,6 @@ def test_a_session_that_closes_its_backend_breaks_no_call_of_another(
     assert connection.is_closed
 
 
-@pytest.mark.parametrize(
-    "strategy",
-    ["FixedWindowRateLimiter", "MovingWindowRateLimiter", "SlidingWindowCounterRateLimiter"],
-)
-def test_many_threads_get_no_more_than_the_limit(nodes: str, namespace: str, strategy: str) -> None:
-    limits = pytest.importorskip("limits")
-    from limits import strategies
-
-    import tiercluster.contrib.limits  # noqa: F401 - registers the scheme
-
-    storage = limits.storage.storage_from_string(
-        f"tier://{nodes}/{namespace}", timeout=WAIT_TIMEOUT_S
-    )
-    limiter, limit, allowed = getattr(strategies, strategy)(storage), limits.parse("7/day"), []
-
-    def hit() -> None:
-        allowed.extend(limiter.hit(limit, "ada") for _ in range(5))
-
-    threads = [threading.Thread(target=hit) for _ in range(4)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    assert sum(allowed) == 7
-
-
-@pytest.mark.parametrize("step_s", [-3600, 3600])
-@pytest.mark.parametrize(
-    "strategy",
-    ["FixedWindowRateLimiter", "MovingWindowRateLimiter", "SlidingWindowCounterRateLimiter"],
-)
-def test_a_step_of_the_wall_clock_neither_resets_nor_prolongs_a_limit(
-    nodes: str, namespace: str, strategy: str, step_s: float, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    limits = pytest.importorskip("limits")
-    from limits import strategies
-
-    from tiercluster.contrib import limits as adapter
-
-    storage = adapter.TierclusterStorage(f"tier://{nodes}/{namespace}", timeout=WAIT_TIMEOUT_S)
-    limiter, limit = getattr(strategies, strategy)(storage), limits.parse("3 per 10 minutes")
-    assert [limiter.hit(limit, "ada") for _ in range(2)] == [True, True]
-    stepped = SimpleNamespace(time=lambda: time.time() + step_s)
-    for module in (adapter, strategies):
-        monkeypatch.setattr(module, "time", stepped)
-    assert limiter.get_window_stats(limit, "ada").remaining == 1
-    assert [limiter.hit(limit, "ada") for _ in range(2)] == [True, False]
-    assert 0 < limiter.get_window_stats(limit, "ada").reset_time - stepped.time() <= 601
-
-
-def test_hundreds_of_tasks_share_a_moving_window(nodes: str, namespace: str) -> None:
-    limits = pytest.importorskip("limits")
-    from limits.aio.strategies import MovingWindowRateLimiter
-
-    from tiercluster.contrib.limits import AsyncTierclusterStorage
-
-    async def use() -> None:
-        storage = AsyncTierclusterStorage(
-            f"async+tier://{nodes}/{namespace}", timeout=WAIT_TIMEOUT_S
-        )
-        limiter, limit = MovingWindowRateLimiter(storage), limits.parse("280/day")
-        assert sum(await asyncio.gather(*(limiter.hit(limit, "ada") for _ in range(300)))) == 280
-
-    asyncio.run(use())
-
-
-# --- closing ------------------------------------------------------------------------------------
-
-
-def _closable(kind: str, url: str) -> tuple[Any, Any, Callable[[], Awaitable[Any]]]:
-    """A cache for asyncio, its client, and how its framework closes it."""
-    pytest.importorskip(kind)
-    module = importlib.import_module(f"tiercluster.contrib.{kind}")
-    if kind == "fastapi":
-        owner = module.TierclusterCache(url)
-
-        async def live() -> None:
-            async with owner.lifespan(None):
-                pass
-
-        return owner.client, owner.client, live
-    is_cashews = kind == "cashews"
-    cache = module.TierclusterBackend(url) if is_cashews else module.TierclusterCache(url)
-    cache.timeout = None
-    return cache, client_of(cache), cache.close
-
-
-@pytest.mark.parametrize("kind", ["aiocache", "cashews", "fastapi"])
-def test_connections_are_closed_after_the_calls_of_other_tasks(
-    kind: str, nodes: str, namespace: str
-) -> None:
-    async def use() -> None:
-        cache, client, close = _closable(
-            kind, f"tier://{nodes}/{namespace}?timeout={WAIT_TIMEOUT_S}"
-        )
-        await cache.set("k", 1)
-        (session,) = connection_of(client).sessions()
-        calls = [asyncio.create_task(cache.get("k")) for _ in range(3)]
-        await asyncio.sleep(0)
-        calls.pop().cancel()
-        await close()
-        assert await asyncio.gather(*calls) == [1, 1]
-        assert session.is_closed
-        assert connection_of(client).router is not None, "the seeds may be gone by the next call"
-
-    _run(use)
-
-
-@pytest.mark.parametrize("kind", ["aiocache", "cashews"])
-def test_a_closed_cache_remembers_its_unconfirmed_deletes(kind: str) -> None:
-    async def use() -> None:
-        cache, _, close = _closable(kind, f"tier://{NOBODY}?timeout=0.01&on_error=miss")
-        await cache.delete("k")
-        await close()
-        assert (await client_of(cache).stats()).unconfirmed == 1
-
-    _run(use)
-
-
 def test_a_closed_backend_remembers_its_unconfirmed_deletes_and_ends_its_near_cache() -> None:
     pytest.importorskip("requests_cache")
     from tiercluster.contrib.requests_cache import TierclusterCache
@@ -769,17 +449,3 @@ def test_a_closed_backend_remembers_its_unconfirmed_deletes_and_ends_its_near_ca
     assert client_of(cache.responses).stats().unconfirmed == 1
     thread.join(WAIT_TIMEOUT_S)
     assert feed() is None
-
-
-def test_a_secret_in_the_environment_leaves_fastapi_an_ordinary_client(
-    nodes: str, namespace: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    from tiercluster.contrib.fastapi import TierclusterCache
-
-    monkeypatch.setenv("TIERCLUSTER_HMAC_KEY", KEY)
-    url = f"tier://{nodes}/{namespace}?timeout={WAIT_TIMEOUT_S}"
-    with Client.from_url(url) as job:
-        job.set("report", "ready")
-    assert asyncio.run(TierclusterCache(url).client.get("report")) == "ready"
-    assert asyncio.run(TierclusterCache(url, serializer="pickle").client.get("report")) is None
-    assert asyncio.run(TierclusterCache(url, hmac_key=KEY).client.get("report")) is None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import pickle
 import shutil
 from collections.abc import Callable, Iterator
@@ -66,38 +65,6 @@ def _flask_caching(url: str, **options: Any) -> Cache:
     return Cache(lambda key: cache.set(key, VALUE), cache.get)
 
 
-def _dogpile(url: str, **options: Any) -> Cache:
-    from dogpile.cache import make_region
-
-    region = make_region().configure("tiercluster", arguments={"url": url, **options})
-    return Cache(lambda key: region.set(key, VALUE), region.get)
-
-
-def _aiocache(url: str, **options: Any) -> Cache:
-    from aiocache.serializers import PickleSerializer
-
-    from tiercluster.contrib.aiocache import TierclusterCache
-
-    client = {"namespace": options.pop("namespace", None)}
-    cache = TierclusterCache(
-        url=url, client=client, serializer=PickleSerializer(), timeout=WAIT_TIMEOUT_S, **options
-    )
-    return Cache(lambda key: cache.set(key, VALUE), cache.get, cache.close)
-
-
-def _cashews(url: str, **options: Any) -> Cache:
-    import cashews
-
-    import tiercluster.contrib.cashews  # noqa: F401 - registers the scheme
-
-    cache = cashews.Cache()
-    if "://" in str(url):
-        cache.setup(url, **options)
-    else:  # cashews chooses its backend by the scheme
-        cache.setup("tier://", nodes=url, **options)
-    return Cache(lambda key: cache.set(key, VALUE), cache.get, cache.close)
-
-
 def _requests_cache(url: str, **options: Any) -> Cache:
     from requests_cache.models import CachedResponse
 
@@ -110,56 +77,34 @@ def _requests_cache(url: str, **options: Any) -> Cache:
     )
 
 
-def _limits(url: str, **options: Any) -> Cache:
-    from tiercluster.contrib.limits import TierclusterStorage
-
-    storage = TierclusterStorage(url, **options)
-    return Cache(
-        lambda key: storage.acquire_entry(key, 10, 60),
-        lambda key: storage.get_moving_window(key, 10, 60)[1],
-    )
-
-
 # Each adapter, with options that its framework's own backends accept.
 ADAPTERS: dict[Callable[..., Cache], dict[str, Any]] = {
     _django: {"MAX_ENTRIES": 1000, "CULL_FREQUENCY": 2},
     _cachelib: {"key_prefix": None, "threshold": 10, "check_connection": True},
     _flask_caching: {"key_prefix": lambda: "tenant:", "threshold": 10},
-    _dogpile: {"arbitrary": 1, "distributed_lock": True, "lock_timeout": None},
-    _aiocache: {"key_builder": lambda key, namespace: f"built:{key}", "ttl": 60, "plugins": []},
-    _cashews: {"size": 10, "check_interval": 1, "suppress": False},
     _requests_cache: {"ttl": False, "decode_content": False},
-    _limits: {"key_prefix": "shop", "wrap_exceptions": True},
 }
 
 
 class Adapter:
     """Makes caches of one kind, by default on the test's node and namespace."""
 
-    def __init__(self, make: Callable[..., Cache], url: str, runner: asyncio.Runner) -> None:
+    def __init__(self, make: Callable[..., Cache], url: str) -> None:
         self.usual_options = ADAPTERS[make]
-        self._make, self._url, self._runner = make, url, runner
+        self._make = make
+        self._url = url
 
     def __call__(self, url: str = "", **options: Any) -> Cache:
         return self.at(f"{url or self._url}?timeout={WAIT_TIMEOUT_S}", **options)
 
     def at(self, location: str | Path, **options: Any) -> Cache:
-        cache = self._make(location, **options)
-        return Cache(*map(self._blocking, (cache.write, cache.read, cache.close)))
-
-    def _blocking(self, method: Callable[..., Any]) -> Callable[..., Any]:
-        def call(*arguments: Any) -> Any:
-            result = method(*arguments)
-            return self._runner.run(result) if asyncio.iscoroutine(result) else result
-
-        return call
+        return self._make(location, **options)
 
 
 @pytest.fixture(params=ADAPTERS, ids=lambda make: make.__name__[1:])
-def adapter(request: pytest.FixtureRequest, nodes: str, namespace: str) -> Iterator[Adapter]:
+def adapter(request: pytest.FixtureRequest, nodes: str, namespace: str) -> Adapter:
     pytest.importorskip(request.param.__name__[1:])
-    with asyncio.Runner() as runner:
-        yield Adapter(request.param, f"tier://{nodes}/{namespace}", runner)
+    return Adapter(request.param, f"tier://{nodes}/{namespace}")
 
 
 class AsItIs:
@@ -246,16 +191,12 @@ def test_a_directory_takes_the_place_of_the_url(adapter: Adapter, tmp_path: Path
     assert not adapter.at(tmp_path / "other", **adapter.usual_options).read("k")
 
 
-UNPICKLERS = [make for make in ADAPTERS if make is not _limits]
-
-
 @pytest.fixture
 def homeless(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", "/dev/null/state")
 
 
 @pytest.mark.usefixtures("homeless")
-@pytest.mark.parametrize("adapter", UNPICKLERS, indirect=True)
 def test_the_set_up_fails_if_pickles_cannot_be_signed(adapter: Adapter, tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="Pass hmac_key, or set XDG_STATE_HOME"):
         adapter.at(tmp_path)
@@ -263,14 +204,11 @@ def test_the_set_up_fails_if_pickles_cannot_be_signed(adapter: Adapter, tmp_path
 
 
 @pytest.mark.usefixtures("homeless")
-@pytest.mark.parametrize("adapter", [_limits], indirect=True)
-def test_no_secret_is_needed_without_pickles(adapter: Adapter, tmp_path: Path) -> None:
-    adapter.at("tier://", nodes=tmp_path).write("k")
-    assert adapter.at(tmp_path).read("k")
+def test_no_secret_is_needed_without_pickles(tmp_path: Path) -> None:
     with client_for_bytes(tmp_path, {}, "files") as client:
         assert client.set("k", b"")
     with pytest.raises(ValueError, match="hmac_key"):
-        adapter.at(tmp_path, serializer="pickle")
+        client_for_bytes(tmp_path, {"serializer": "pickle"}, "files")
 
 
 @pytest.mark.usefixtures("homeless")
@@ -286,7 +224,6 @@ def test_a_size_is_refused_for_a_cluster() -> None:
         client_for_bytes(NOBODY, {"size": "1GiB"}, "files")
 
 
-@pytest.mark.parametrize("adapter", UNPICKLERS, indirect=True)
 def test_a_directory_that_somebody_else_has_filled_is_not_trusted(
     adapter: Adapter, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -316,7 +253,6 @@ def test_nothing_unsigned_is_read_whatever_its_encoding(
     (name,) = stranger.scan()
     forgeries = [
         ("bytes", attack),
-        ("bytes", b'{"ct": 0, "v": 2}|' + attack),
         ("pickle", Touches(tmp_path / "ran")),
         (AsItIs, bytes(33) + attack),
         ("cbor", [[2e10, 1]]),

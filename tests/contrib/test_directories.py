@@ -30,21 +30,6 @@ def test_django_takes_it_as_its_location(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_fastapi_takes_it(tmp_path: Path) -> None:
-    adapter = pytest.importorskip("tiercluster.contrib.fastapi")
-    assert asyncio.run(adapter.TierclusterCache(tmp_path).client.set("k", "v"))
-    assert keys_in(tmp_path, "fastapi") == ["k"]
-
-
-def test_the_asynchronous_storage_of_limits_takes_it(tmp_path: Path) -> None:
-    pytest.importorskip("tiercluster.contrib.limits")
-    storages = pytest.importorskip("limits.storage")
-    storage = storages.storage_from_string("async+tier://", nodes=tmp_path)
-    assert asyncio.run(storage.incr("k", 60)) == 1
-    assert keys_in(tmp_path, "limits")
-
-
-@pytest.mark.slow
 def test_joblib_takes_it_and_passes_it_to_workers(tmp_path: Path) -> None:
     memory = pytest.importorskip("tiercluster.contrib.joblib").TierclusterMemory(
         tmp_path, verbose=0

@@ -14,17 +14,11 @@ from tests.harness.process import python_output
 
 FRAMEWORKS = {
     "django",
-    "dogpile",
     "flask",
     "flask_caching",
     "cachelib",
-    "aiocache",
-    "cashews",
     "requests",
     "requests_cache",
-    "limits",
-    "fastapi",
-    "starlette",
     "pydantic",
     "joblib",
     "fsspec",

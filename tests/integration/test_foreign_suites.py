@@ -22,10 +22,7 @@ def run(module: str, *arguments: str) -> None:
     output_of([sys.executable, "-m", module, *arguments], environment(), TIMEOUT_S, ROOT)
 
 
-# The tests of limits compare times to within 30 ms.
-@pytest.mark.parametrize(
-    "name", [pytest.param(one, marks=[pytest.mark.alone] * (one == "limits")) for one in NAMES]
-)
+@pytest.mark.parametrize("name", NAMES)
 def test_a_framework_passes_its_own_tests_on_our_adapter(name: str) -> None:
     run("tests.contrib.upstream", name)
 

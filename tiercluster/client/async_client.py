@@ -58,7 +58,7 @@ from tiercluster.values.serialization import DEFAULT, TTL, Default, Serializer
 from .background import EVENTS_AGAIN_S, EVENTS_POLL_S
 from .files import AsyncFile
 from .functions import AsyncCachedFunction, decorated
-from .setup import Handle, connection_of, disconnect_near_cache
+from .setup import Handle
 
 if TYPE_CHECKING:
     from tiercluster.cluster.session.event_loop import Loops
@@ -523,15 +523,6 @@ class AsyncClient(Handle[AsyncConnection]):
         if isinstance(step, Operation):
             return await self._connection.call(step, self._options.timeout)
         return await self._carry_out(step)
-
-
-def disconnect(client: AsyncClient) -> None:
-    """Close the connections of the running event loop once their calls have ended.
-
-    The client keeps its unconfirmed invalidations, and its next call connects again.
-    """
-    connection_of(client).leave_loop()
-    disconnect_near_cache(client)
 
 
 async def _in_own_thread(function: Callable[[], T]) -> T | None:

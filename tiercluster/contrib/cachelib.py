@@ -9,7 +9,6 @@ from typing import Any
 from cachelib.base import BaseCache
 from cachelib.serializers import SimpleSerializer
 
-from tiercluster import Client
 from tiercluster.errors import CannotWrite, TierclusterError
 from tiercluster.values.serialization import MAX_INT, MIN_INT
 
@@ -54,7 +53,7 @@ class TierclusterCache(BaseCache):
         super().__init__(default_timeout, ignore_delete_many_errors)
         self.key_prefix = key_prefix or ""
         arguments = client_arguments({"nodes": nodes, **options}, self.NAMESPACE, "bytes")
-        self._client = connect(Client, arguments)
+        self._client = connect(arguments)
         if check_connection:
             try:
                 self._client.ping()

@@ -41,7 +41,7 @@ def _clients(
     Neither client owns the connections, so closing `.client` does not affect other threads.
     """
     keys = [salted_hmac("tiercluster", "", key, algorithm="sha256").digest() for key in secrets]
-    owner = connect(Client, client_arguments(dict(options), "django", framework_keys=keys))
+    owner = connect(client_arguments(dict(options), "django", framework_keys=keys))
     client = owner.namespaced(owner.namespace)
     return client, twin_of(client, AsyncClient)
 

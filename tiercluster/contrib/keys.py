@@ -9,20 +9,18 @@ from hashlib import sha256
 from tiercluster.calls.api import Api
 from tiercluster.calls.scans import delete_matching, delete_prefix
 from tiercluster.store.steps import Procedure
-from tiercluster.values.keys import decode_text, encode_text
+from tiercluster.values.keys import encode_text
 from tiercluster.values.limits import MAX_KEY_BYTES
 
 _WILD = re.compile(r"[*?\[]")
 _KEPT = MAX_KEY_BYTES - 2 * sha256().digest_size - 1
 
 
-def fit(key: str | bytes) -> str:
+def fit(key: str) -> str:
     """Return the key, or, if it is empty or too long for the cluster, its beginning and its hash.
 
     Frameworks make keys from URLs and arguments, whose length visitors choose.
     """
-    if isinstance(key, bytes):
-        key = decode_text(key)
     if 0 < 4 * len(key) <= MAX_KEY_BYTES:  # at most 4 bytes a character
         return key
     encoded = encode_text(key)

@@ -6,23 +6,19 @@ Each is a procedure: a generator of requests, which a blocking or an async clien
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from tiercluster import AsyncClient, Client
-from tiercluster.calls.api import NOT_CACHED, Api, NotSigned
+from tiercluster.calls.api import NOT_CACHED, Api
 from tiercluster.client.setup import api_of, runner_of
-from tiercluster.common.chance import chance
-from tiercluster.errors import CannotWrite, SerializationError, TierclusterError, Unavailable
+from tiercluster.errors import CannotWrite, SerializationError, TierclusterError
 from tiercluster.store.operations import GetOp, Mode
-from tiercluster.store.steps import Compute, Pause, Procedure
+from tiercluster.store.steps import Compute, Procedure
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import NO_METADATA, TTL, Large, Metadata, checked_tags
 
 T = TypeVar("T")
 P = ParamSpec("P")
-MAX_TRIES = 50
-MAX_PAUSE_S = 0.05
 
 
 def run(
@@ -59,67 +55,6 @@ def has(api: Api, key: str) -> Procedure[bool]:
     if not api.values.signs:
         return (yield from api.or_miss(api.exists(key), fallback=False))
     return (yield from api.or_miss(api.lookup(api.space.encode_key(key)), None)) is not None
-
-
-# --- changing a value -----------------------------------------------------------------------------
-
-
-@dataclass(slots=True)
-class Draft:
-    """A working copy of a value during an atomic `update`.
-
-    Attributes:
-        value: The value; None if the key is absent.
-        ttl_s: The remaining time to live; None never expires.
-        is_changed: Whether `put` was called, so that the value must be written back.
-    """
-
-    value: Any
-    ttl_s: float | None
-    is_changed: bool = False
-
-    def put(self, value: Any, ttl_s: float | None) -> None:
-        self.value = value
-        self.ttl_s = ttl_s
-        self.is_changed = True
-
-
-def update(api: Api, key: str, change: Callable[[Draft], T]) -> Procedure[T]:
-    """Change a value atomically, by compare-and-set, and return the result of ``change``.
-
-    ``change`` edits a working copy of the value, and is called again after each conflict.
-
-    Raises:
-        Unavailable: Another writer changed the key during each of `MAX_TRIES` attempts.
-    """
-    for attempt in range(MAX_TRIES):
-        draft, version = yield from draft_and_version(api, key)
-        result = change(draft)
-        if not draft.is_changed:
-            return result
-        mode = Mode.CAS if version else Mode.ADD
-        if (yield from api.store_once(mode, key, draft.value, draft.ttl_s, version)):
-            return result
-        yield Pause(chance.random() * min(0.001 * 2**attempt, MAX_PAUSE_S))
-    raise Unavailable(f"{key!r} was modified concurrently in each of {MAX_TRIES} attempts")
-
-
-def draft_and_version(api: Api, key: str) -> Procedure[tuple[Draft, int]]:
-    """Read a key's value as a `Draft`, together with its version for a compare-and-set.
-
-    An absent key has version 0. A value with an invalid signature has its real version, but an
-    empty draft.
-    """
-    read = GetOp((api.space.encode_key(key),), meta=True)
-    yield from api.fetch(read)
-    if (found := read.found(0)) is None:
-        return Draft(None, None), 0
-    try:
-        return Draft(read.value(api.values, None), found.ttl), found.version
-    except NotSigned as error:
-        if not api.swallows(error):
-            raise
-        return Draft(None, None), found.version
 
 
 def move(api: Api, old: str, new: str) -> Procedure[bool]:

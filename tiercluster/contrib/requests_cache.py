@@ -49,7 +49,7 @@ class TierclusterCache(BaseCache):
         super().__init__(cache_name=cache_name, **theirs)
         given = {"nodes": nodes, **ours, **(client or {})}
         # This client makes no calls. It keeps the unconfirmed invalidations across a `close`.
-        self._lasting = connect(Client, client_arguments(given, str(cache_name), "cbor"))
+        self._lasting = connect(client_arguments(given, str(cache_name), "cbor"))
         responses, redirects = self._clients()
         offset = ttl_offset if ttl else None
         self.responses = TierclusterDict(

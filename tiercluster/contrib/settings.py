@@ -5,10 +5,9 @@ from __future__ import annotations
 import inspect
 import os
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any
 
-import tiercluster
-from tiercluster import Client
+from tiercluster import Client, local
 from tiercluster.calls.local_secret import LocalSecret
 from tiercluster.client.setup import api_of, with_codec
 from tiercluster.common.credentials import hmac_key_in
@@ -16,12 +15,10 @@ from tiercluster.embedded.store import EmbeddedStore
 from tiercluster.errors import SerializationError
 from tiercluster.store.local_directory import LocalDirectory
 from tiercluster.store.options import arguments_of_url
-from tiercluster.values.serialization import Serializer
 from tiercluster.values.signed import secret_of
 
 from .signing import SignedCodec
 
-C = TypeVar("C", Client, "tiercluster.AsyncClient")
 Location = str | os.PathLike[str]  # addresses, a URL, or the directory of a local cache
 
 OURS = frozenset((*inspect.signature(Client).parameters, "url", "size"))
@@ -41,20 +38,18 @@ def is_directory(location: object) -> bool:
     return isinstance(location, os.PathLike)
 
 
-def connect(kind: type[C], arguments: Mapping[str, Any]) -> C:
-    """Make a client of this kind from the result of `client_arguments`."""
-    if "directory" not in arguments:
-        return kind(**arguments)
-    open_local = tiercluster.local if kind is Client else tiercluster.async_local
-    return cast("C", open_local(**arguments))
+def connect(arguments: Mapping[str, Any]) -> Client:
+    """Make a client from the result of `client_arguments`."""
+    if "directory" in arguments:
+        return local(**arguments)
+    return Client(**arguments)
 
 
 def client_arguments(
     options: Mapping[str, Any],
     namespace: str,
-    serializer: str | Serializer = "pickle",
+    serializer: str = "pickle",
     *,
-    is_plain_client: bool = False,
     unpickles: bool = True,
     framework_keys: Sequence[bytes] = (),
 ) -> dict[str, Any]:
@@ -72,8 +67,6 @@ def client_arguments(
             directory. Empty ``nodes``, ``url``, ``namespace`` and ``credentials`` are ignored.
         namespace: The adapter's default namespace.
         serializer: The adapter's default serializer.
-        is_plain_client: Whether no framework decodes the values. With a safe serializer, such a
-            client signs only its pickles, as every `Client` does, unless ``hmac_key`` is given.
         unpickles: Whether the framework unpickles the values that it reads.
         framework_keys: Secrets derived from the framework's own, such as Django's SECRET_KEY.
 
@@ -101,7 +94,7 @@ def client_arguments(
     of_line = hmac_key_in(os.fsdecode(arguments.get("credentials", "")))
     secret = arguments.pop("hmac_key", None)
     is_safe = arguments["serializer"] in SAFE_SERIALIZERS
-    if secret is None and not (is_plain_client and is_safe):
+    if secret is None:
         secret = secret_of(None, os.environ, of_line)
         if secret is None and directory is not None and (unpickles or not is_safe):
             secret = framework_keys or _usable_secret(directory)
@@ -146,7 +139,7 @@ def client_for_bytes(
     if not isinstance(nodes, Client):
         settings = {"nodes": nodes, **options}
         arguments = client_arguments(settings, namespace, "bytes", unpickles=False)
-        nodes = connect(Client, {"timeout": BULK_TIMEOUT_S, **arguments})
+        nodes = connect({"timeout": BULK_TIMEOUT_S, **arguments})
     elif options:
         raise TypeError(
             f"{min(options)!r} cannot be combined with an existing client: set it on the client"
@@ -159,12 +152,9 @@ def client_for_bytes(
     return with_codec(nodes, SignedCodec(given.secret, given.serializer))
 
 
-def split(options: Mapping[str, Any], *own: str) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Separate the options for `client_arguments` from the options for the framework.
-
-    The names in ``own`` go to the framework, even though `Client` has arguments of those names.
-    """
-    ours = {name: options[name] for name in OURS.difference(own).intersection(options)}
+def split(options: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Separate the options for `client_arguments` from the options for the framework."""
+    ours = {name: options[name] for name in OURS.intersection(options)}
     return ours, without(options, *ours)
 
 

@@ -18,7 +18,7 @@ from collections import Counter
 from contextlib import nullcontext
 from pathlib import Path
 
-from tests.harness.redis_cluster import RedisClusterUnderTest
+from tests.harness.cluster import ClusterUnderTest
 
 from .disturb import Disturbance
 from .sources import Workshop
@@ -55,7 +55,7 @@ def _run(name: str, suite: Suite, workshop: Workshop, is_disturbed: bool) -> boo
     source = workshop.prepare(suite)
     with (
         tempfile.TemporaryDirectory() as data,
-        RedisClusterUnderTest(Path(data), nodes=3 if is_disturbed else 1) as cluster,
+        ClusterUnderTest(Path(data), nodes=3 if is_disturbed else 1) as cluster,
         Disturbance(cluster) if is_disturbed else nullcontext() as disturbance,
     ):
         began = time.monotonic()
@@ -80,10 +80,9 @@ def _run(name: str, suite: Suite, workshop: Workshop, is_disturbed: bool) -> boo
     return done.returncode == 0
 
 
-def _environment(suite: Suite, cluster: RedisClusterUnderTest) -> dict[str, str]:
+def _environment(suite: Suite, cluster: ClusterUnderTest) -> dict[str, str]:
     ours = {
         "TIERCLUSTER_CLUSTER": cluster.addresses,
-        "TIERCLUSTER_REDIS": ",".join(map(cluster.redis_url, cluster.ids)),
         "LEFT_OUT": json.dumps(dict(suite.left_out)),
         "PYTHONPATH": f"{GLUE}:.",
     }

@@ -55,22 +55,6 @@ SUITES = {
         },
         folder="tests",
     ),
-    "django_redis": Suite(
-        "django",
-        "5.2.20",
-        (
-            "runtests.py",
-            "--settings=django_redis_settings",
-            "--parallel=1",
-            "-v2",
-            "cache",
-            "sessions_tests",
-        ),
-        {"django_redis_settings.py": "tests/django_redis_settings.py"},
-        {},
-        needs=("redis",),
-        folder="tests",
-    ),
     "cachelib": Suite(
         "cachelib",
         "0.17.2",
@@ -78,13 +62,6 @@ SUITES = {
         {"cachelib_tests.py": "tests/test_tiercluster_cache.py"},
         {},
         needs=("pytest-xprocess",),
-    ),
-    "dogpile": Suite(
-        "dogpile.cache",
-        "1.5.0",
-        (*PYTEST, "tests/cache/test_tiercluster_backend.py"),
-        {"dogpile_tests.py": "tests/cache/test_tiercluster_backend.py"},
-        {},
     ),
     "flask": Suite(
         "flask-caching",
@@ -101,56 +78,6 @@ SUITES = {
             "memory cache's",
         },
         needs=("pytest-xprocess", "asgiref", "blinker"),
-    ),
-    "aiocache": Suite(
-        "aiocache",
-        "0.12.3",
-        (
-            *PYTEST,
-            "-o",
-            "addopts=",
-            "-m",
-            "not redis and not memcached",
-            "-p",
-            "aiocache_plugin",
-            "tests/acceptance",
-        ),
-        {},
-        {
-            "TestNullSerializer": "wants the very same object back, which only memory can give",
-            "HitMissRatioPlugin": "fills the memory cache by its private attributes",
-            "TestMemoryCache::test_raw": "calls the methods of a dict",
-            "TestMemoryOptimisticLock::test_acquire_key_builder": "wants the value as a lock's "
-            "token; ours is its version, as with memcached",
-        },
-        needs=("pytest-asyncio<1", "pytest-mock", "marshmallow"),
-    ),
-    "cashews": Suite(
-        "cashews",
-        "7.6.0",
-        (
-            *PYTEST,
-            "-o",
-            "asyncio_mode=auto",
-            "-m",
-            "not redis and not diskcache",
-            "--reruns=5",
-            "tests",
-        ),  # values that live for 20 ms
-        {"cashews_conftest.py": "tests/conftest.py", "nothing.py": "tests/__init__.py"},
-        {
-            "test_url_but_backend_dependency_is_not_installed[redis": "wants redis not to "
-            "be installed"
-        },
-        needs=(
-            "pytest-asyncio",
-            "pytest-rerunfailures",
-            "fastapi",
-            "httpx",
-            "dill",
-            "sqlalchemy",
-            "hypothesis",
-        ),
     ),
     "requests_cache": Suite(
         "requests-cache",
@@ -208,37 +135,6 @@ SUITES = {
         (*PYTEST, "--noconftest", "test_tiercluster.py"),
         {"fsspec_tests.py": "test_tiercluster.py"},
         {},
-    ),
-    "limits": Suite(
-        "limits",
-        "5.8.0",
-        (
-            *PYTEST,
-            "-o",
-            "addopts=",
-            "-m",
-            "memory",
-            "-p",
-            "limits_plugin",
-            "--ignore=tests/benchmarks",
-            "tests",
-        ),
-        {},
-        {"test_storage_string[in-memory]": "wants the memory storage's own class"},
-        needs=(
-            "pytest<9.2",  # 9.2.0 takes the plugin lovely.pytest for itself, and warns
-            "pytest-asyncio",
-            "pytest-lazy-fixtures",
-            "flaky",
-            "hiro",
-            "redis",
-            "valkey",
-            "pymongo",
-            "pymemcache",
-            "pytest-benchmark",
-            "lovely-pytest-docker",
-            "coredis",
-        ),
     ),
     "langchain": Suite(
         "langchain-tests",

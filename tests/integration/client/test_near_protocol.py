@@ -161,7 +161,7 @@ def test_the_audit_finds_a_copy_that_outlived_a_write(single: ServedCluster, nea
         wait_until(is_found, "it is found")
 
 
-@pytest.mark.parametrize("how", ["client", "Django", "cashews"])
+@pytest.mark.parametrize("how", ["client", "Django"])
 def test_a_pattern_ends_the_copy_of_a_key_that_no_scan_finds(
     single: ServedCluster, how: str
 ) -> None:
@@ -170,11 +170,6 @@ def test_a_pattern_ends_the_copy_of_a_key_that_no_scan_finds(
         django = pytest.importorskip("tiercluster.contrib.django")
         cache = django.TierclusterCache(single.address, {"OPTIONS": options})
         client, key, delete = cache.client, cache.make_key("key"), cache.delete_pattern
-    elif how == "cashews":
-        cashews = pytest.importorskip("tiercluster.contrib.cashews")
-        backend = cashews.TierclusterBackend(f"tier://{single.address}", **options)
-        client = backend._client  # noqa: SLF001 - cashews has no call that shows near hits
-        key, delete = "key", backend.delete_match
     else:
         client = Client(single.address, **options)
         key, delete = "key", client.delete_pattern

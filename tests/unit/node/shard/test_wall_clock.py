@@ -23,8 +23,7 @@ PACKAGE = Path(tiercluster.__file__).parent
 # A new use of the wall clock needs a line in docs/decisions/0054-clocks.md.
 # The uses of the wall clock: evidence in commands and events, the expiry of cold rows that outlive
 # a reboot, the numbers of Raft sessions (which grow even if it was set back, see
-# raft/test_links), times shown to people, the windows of the limits library, when a tag of
-# cashews may forget a key that has expired (decision 0032), and the age of a file, whose time is a
+# raft/test_links), times shown to people, and the age of a file, whose time is a
 # wall clock's: one that fsspec may still be writing, or one that a cached function may have
 # changed or made. A local cache needs it for expiry across reboots, and pruning for the time of
 # the last use.
@@ -39,8 +38,6 @@ WALL_CLOCK = {
     "cli/admin/doctor.py",
     "cli/admin/proposals.py",
     "cli/run/machine.py",
-    "contrib/limits.py",
-    "contrib/cashews.py",
     "contrib/fsspec.py",
     "client/archives/container.py",
     "client/archives/exports.py",

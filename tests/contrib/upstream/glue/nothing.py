@@ -1,1 +1,0 @@
-"""Makes a folder of tests a package, as its tests expect."""
