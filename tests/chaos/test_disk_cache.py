@@ -12,8 +12,8 @@ import pytest
 
 from tests.harness import mounts
 from tests.harness.cluster import ClusterUnderTest, wait_until
+from tests.harness.local_caches import program, said
 from tests.harness.process import WAIT_TIMEOUT_S
-from tests.integration.test_local import program, said
 
 SIZE_BYTES = 20 * 2**20
 READER = """

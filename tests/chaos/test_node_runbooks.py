@@ -12,11 +12,12 @@ from pathlib import Path
 import pytest
 
 from tests.harness.cluster import ClusterUnderTest, wait_until
+from tests.harness.growth import resident_bytes
 from tests.harness.lab.preload import WrongClock
 from tests.harness.traffic import owned_by
 from tiercluster import errors
 
-from .test_voter_runbooks import KEYS, order, read, survives_the_loss_of, write
+from .runbook_steps import KEYS, order, read, survives_the_loss_of, write
 
 pytestmark = pytest.mark.slow
 
@@ -192,14 +193,6 @@ def test_all_nodes_are_started_again_with_their_decisions_and_no_entries(
 
 
 # --- Memory is higher than configured -------------------------------------------------------------
-
-
-def resident_bytes(pid: int) -> int:
-    """With its children, as `ps` counts."""
-    tasks = Path(f"/proc/{pid}/task").glob("*/children")
-    children = [int(child) for task in tasks for child in task.read_text().split()]
-    own = int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-    return own + sum(map(resident_bytes, children))
 
 
 @pytest.mark.linux

@@ -13,9 +13,8 @@ from pathlib import Path
 import pytest
 
 from tests.harness.cluster import ClusterUnderTest, wait_until
+from tests.harness.growth import resident_bytes
 from tiercluster import Client
-
-from .test_node_runbooks import resident_bytes
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 

@@ -15,8 +15,9 @@ from tests.harness.lab.preload import Call, SickDisk
 from tests.harness.process import NodeProcess
 from tiercluster.common.ports import is_free
 
+from .runbook_steps import KEYS, order, read, survives_the_loss_of, write
+
 pytestmark = pytest.mark.slow
-KEYS = [f"k{i}" for i in range(60)]
 
 
 @pytest.fixture
@@ -26,32 +27,9 @@ def cluster(tmp_path: Path) -> Iterator[ClusterUnderTest]:
         yield started
 
 
-def order(cluster: ClusterUnderTest, line: str, code: int = 0) -> CliResult:
-    done = cluster.order(*line.split())
-    assert done.code == code, done.err
-    return done
-
-
-def write(cluster: ClusterUnderTest, value: str) -> None:
-    with cluster.client() as client:
-        assert client.set_many(dict.fromkeys(KEYS, value)) == []
-
-
-def read(cluster: ClusterUnderTest) -> dict[str, str]:
-    with cluster.client() as client:
-        return client.get_many(KEYS)
-
-
 def voters(cluster: ClusterUnderTest) -> list[str]:
     with cluster.admin() as admin:
         return [member.id for member in admin.hello().voters]
-
-
-def survives_the_loss_of(cluster: ClusterUnderTest, node: str) -> None:
-    order(cluster, "status --wait")
-    cluster.kill(node)
-    cluster.wait_state(node, "DOWN")
-    write(cluster, "after the loss")
 
 
 def recover(cluster: ClusterUnderTest, line: str, at: str | None = None) -> None:

@@ -10,9 +10,8 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pydantic
 import pytest
 
-from tests.harness.pages import left_to
+from tests.harness.pages import asserting, left_to
 from tests.harness.process import python_output
-from tests.integration.test_docs import asserting
 from tiercluster import Client
 
 pytestmark = pytest.mark.slow

@@ -31,3 +31,10 @@ def grown(before: Mapping[str, int], after: Mapping[str, int]) -> list[str]:
         for name in before
         if is_grown(before[name], after[name])
     ]
+
+
+def resident_bytes(pid: int) -> int:
+    """With its children, as `ps` counts."""
+    tasks = Path(f"/proc/{pid}/task").glob("*/children")
+    children = [int(child) for task in tasks for child in task.read_text().split()]
+    return memory_bytes(pid) + sum(map(resident_bytes, children))

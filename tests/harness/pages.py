@@ -17,6 +17,8 @@ from pathlib import Path
 
 from tests import ROOT
 
+from .process import WAIT_TIMEOUT_S
+
 DOCS = ROOT / "docs"
 FOR_CONTRIBUTORS = {DOCS / "protocol.md", DOCS / "simulation.md"}
 USER_PAGES = sorted({*DOCS.glob("*.md")} - FOR_CONTRIBUTORS)
@@ -67,3 +69,19 @@ def left_to(test: str) -> list[str]:
     """The code of the blocks whose comment names this test function, ordered by page and line."""
     blocks = (block for page in WITH_EXAMPLES for block in blocks_of(page))
     return [block.code for block in blocks if block.detail.endswith(f"::{test}")]
+
+
+BLOCK = re.compile(r"^```(python|sh|text)\n(.*?)^```", re.DOTALL | re.MULTILINE)
+ROW = re.compile(r"^\| .*? \| `(.+?)`(?: \(.*\))? \| `(.+)` \|$", re.MULTILINE)
+
+
+def asserting(code: str) -> str:
+    """With time-outs long enough for a busy machine."""
+    code = re.sub(r"^( *)(.+?)  # -> (.+)$", r"\1assert (\2) == (\3)", code, flags=re.MULTILINE)
+    return code.replace("timeout=0.5", f"timeout={WAIT_TIMEOUT_S}")
+
+
+def python_of(page: Path) -> str:
+    """With the hidden set-up, as one program that asserts what the page says."""
+    blocks = [one for one in blocks_of(page) if one.language == "python"]
+    return asserting("\n".join(block.code for block in blocks))

@@ -10,13 +10,12 @@ from pathlib import Path
 import pytest
 
 from tests.harness.cluster import ClusterUnderTest
+from tests.harness.local_caches import command, local
 from tests.harness.process import WAIT_TIMEOUT_S
 from tiercluster import Client
 from tiercluster.client.setup import api_of
 from tiercluster.cluster.protocol.usage import MAX_NAMESPACES
 from tiercluster.store.local_directory import LocalDirectory
-
-from .test_local import command, local
 
 MiB = 2**20
 EMPTY_BYTES = MiB // 2  # the most that the files of an empty disk tier take

@@ -20,11 +20,9 @@ import pytest
 import tiercluster
 from tests import ROOT
 from tests.harness.cluster import ClusterUnderTest
-from tests.harness.pages import WITH_EXAMPLES, Block, blocks_of
-from tests.harness.process import WAIT_TIMEOUT_S, environment
+from tests.harness.pages import ROW, WITH_EXAMPLES, Block, asserting, blocks_of
+from tests.harness.process import environment
 
-BLOCK = re.compile(r"^```(python|sh|text)\n(.*?)^```", re.DOTALL | re.MULTILINE)
-ROW = re.compile(r"^\| .*? \| `(.+?)`(?: \(.*\))? \| `(.+)` \|$", re.MULTILINE)
 ACTIVATE = ". venv/bin/activate"  # left out: the program is on the path already
 PAGES = [
     str(page.relative_to(ROOT))
@@ -78,12 +76,6 @@ def _python(block: Block, known: dict[str, Any], cluster: ClusterUnderTest) -> N
         exec(compile(before + code, block.page, "exec"), known)  # noqa: S102
     finally:
         _opened.extend(one for one in known.values() if isinstance(one, tiercluster.Client))
-
-
-def asserting(code: str) -> str:
-    """With time-outs long enough for a busy machine."""
-    code = re.sub(r"^( *)(.+?)  # -> (.+)$", r"\1assert (\2) == (\3)", code, flags=re.MULTILINE)
-    return code.replace("timeout=0.5", f"timeout={WAIT_TIMEOUT_S}")
 
 
 def _shell(commands: str, cluster: ClusterUnderTest) -> str:

@@ -14,19 +14,11 @@ import redis
 
 from tests import ROOT
 from tests.harness.cluster import ClusterUnderTest
-from tests.harness.pages import blocks_of
+from tests.harness.pages import BLOCK, ROW, python_of
 from tests.harness.process import WAIT_TIMEOUT_S, environment
 from tests.harness.redis_cluster import RedisClusterUnderTest
 
-from .test_docs import BLOCK, ROW, asserting
-
 pytestmark = pytest.mark.slow
-
-
-def python_of(page: Path) -> str:
-    """With the hidden set-up, as one program that asserts what the page says."""
-    blocks = [one for one in blocks_of(page) if one.language == "python"]
-    return asserting("\n".join(block.code for block in blocks))
 
 
 def output(directory: Path, *command: str) -> str:

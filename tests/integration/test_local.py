@@ -12,9 +12,8 @@ import signal
 import sqlite3
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -24,7 +23,9 @@ import pytest
 from click.testing import CliRunner
 
 import tiercluster
+from tests.harness.local_caches import command, local, program, said, store_in, wait_until
 from tests.harness.mounts import Ext4Disk, new_place
+from tests.harness.pages import BLOCK, asserting
 from tests.harness.persistence import persistence
 from tests.harness.process import WAIT_TIMEOUT_S, environment, python_output
 from tiercluster import AsyncClient, Client
@@ -34,17 +35,11 @@ from tiercluster.errors import Unavailable
 from tiercluster.store import local_directory
 from tiercluster.store.local_directory import LocalDirectory
 
-from .test_docs import BLOCK, asserting
-
 NOBODY = 65534
 slow = pytest.mark.slow
 needs_root = pytest.mark.skipif(
     os.geteuid() != 0, reason="needs root, to be a second user or to mount"
 )
-
-
-def local(place: Path, **options: Any) -> Client:
-    return tiercluster.local(place, **{"timeout": WAIT_TIMEOUT_S} | options)
 
 
 def use(place: Path) -> None:
@@ -58,40 +53,10 @@ def status(place: Path) -> Any:
     return json.loads(text)
 
 
-def store_in(place: Path) -> Path:
-    return LocalDirectory(place).path / "store"
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    until = time.monotonic() + WAIT_TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < until
-        time.sleep(0.02)
-
-
 @pytest.fixture(scope="module")
 def shared() -> Iterator[tuple[Path, Client]]:
     with new_place() as path, local(path) as client:
         yield path, client
-
-
-@contextmanager
-def program(code: str, place: Path, **options: Any) -> Iterator[subprocess.Popen[str]]:
-    """A script that has ``place``; it is killed at the end of the block."""
-    script = f"import os, sys, tiercluster\nplace = {str(place)!r}\n{code}"
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    with subprocess.Popen(
-        [sys.executable, "-c", script], env=environment(), **pipes, **options
-    ) as p:
-        try:
-            yield p
-        finally:
-            p.kill()
-
-
-def said(process: subprocess.Popen[str]) -> str:
-    assert process.stdout is not None
-    return process.stdout.readline().strip()
 
 
 # --- one cache ------------------------------------------------------------------------------------
@@ -126,11 +91,6 @@ def test_all_kinds_of_clients_share_the_cache(shared: tuple[Path, Client]) -> No
             assert other.get("kinds") == 1
     cache.namespaced("other").close()
     assert cache.get("kinds") == 1
-
-
-def command(*words: object) -> tuple[int, str]:
-    result = CliRunner().invoke(cli, list(map(str, words)))
-    return result.exit_code, result.output
 
 
 def test_commands_reach_it_by_its_directory(

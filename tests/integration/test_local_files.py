@@ -14,11 +14,10 @@ import numpy
 import pytest
 
 from tests.harness import mounts
+from tests.harness.local_caches import local, program, said, store_in, wait_until
 from tiercluster import Client
 from tiercluster.contrib.signing import SignedCodec
 from tiercluster.errors import ValueTooLarge
-
-from .test_local import local, program, said, slow, store_in, wait_until
 
 MIB = 2**20
 
@@ -99,7 +98,7 @@ def test_a_codec_that_other_clients_share_keeps_its_limit(cache: Client, home: P
     assert isinstance(codec.encode(array(2), b"\0k")[0], bytes)
 
 
-@slow
+@pytest.mark.slow
 def test_other_kinds_of_values_and_files_come_back(cache: Client) -> None:
     content = os.urandom(MIB + 1)
     for value in (content, content.hex(), {"a": [content, 1]}, content * 33):
@@ -113,7 +112,7 @@ def test_other_kinds_of_values_and_files_come_back(cache: Client) -> None:
             assert content + file.read() == cache.get("kinds") == content * count
 
 
-@slow
+@pytest.mark.slow
 def test_a_hit_stays_valid_after_its_eviction(cache: Client, home: Path) -> None:
     assert cache.set("evicted", array(34))
     path = file_under(hit := cache.get("evicted"))
@@ -124,7 +123,7 @@ def test_a_hit_stays_valid_after_its_eviction(cache: Client, home: Path) -> None
     assert numpy.array_equal(hit, cache.get("newer"))
 
 
-@slow
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["a bit", "cut", "empty", "removed", "another value"])
 def test_a_damaged_file_is_a_miss_and_costs_no_other_value(cache: Client, damage: str) -> None:
     assert cache.set_many({"damaged": array(2), "healthy": array(2, 1)}) == []
@@ -166,7 +165,7 @@ print(cache.set("halted", random.Random(0).randbytes(9 * 2**20)))
 """
 
 
-@slow
+@pytest.mark.slow
 def test_a_caller_that_is_killed_while_it_writes_leaves_nothing(cache: Client, home: Path) -> None:
     cache.set("halted", "old")
     with program(STOPS_WRITING, home) as writer:
@@ -177,7 +176,7 @@ def test_a_caller_that_is_killed_while_it_writes_leaves_nothing(cache: Client, h
     assert not path.exists()
 
 
-@slow
+@pytest.mark.slow
 def test_a_caller_that_pauses_while_it_writes_keeps_its_file(cache: Client, home: Path) -> None:
     with program(STOPS_WRITING, home) as writer:
         path = Path(said(writer))

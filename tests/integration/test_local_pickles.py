@@ -15,9 +15,9 @@ from typing import Any
 import numpy
 import pytest
 
+from tests.harness.pickled_results import LOADED, SECRET, Box, Canary, Counted
 from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.served_cluster import ServedCluster
-from tests.unit.memoize.test_pickled_results import LOADED, SECRET, Box, Canary, Counted
 from tiercluster import Client, local
 from tiercluster.calls.local_secret import LocalSecret, secret_path
 from tiercluster.errors import SerializationError

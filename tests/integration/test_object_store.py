@@ -19,8 +19,9 @@ from tests.harness.pages import left_to
 from tests.harness.ports import free_ports
 from tests.harness.process import WAIT_TIMEOUT_S, environment
 from tests.harness.tunnel import UP, Tunnel
-from tests.integration.test_archives import MEASURED, Machine, steps_of
 from tiercluster import local
+
+from .archive_machines import MEASURED, Machine, steps_of
 
 pytestmark = [
     pytest.mark.slow,

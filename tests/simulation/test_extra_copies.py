@@ -8,10 +8,8 @@ import pytest
 
 from tiercluster.node.store import extra_copies, second_copies
 
-from .test_absences import MEMORY_BYTES, come_back, judge, leave
-from .test_intact_disks import LARGE, Cluster, Make, make
-
-__all__ = ["make"]
+from .staged_absences import MEMORY_BYTES, come_back, judge, leave
+from .staged_cluster import LARGE, Cluster, Make
 
 pytestmark = pytest.mark.slow
 

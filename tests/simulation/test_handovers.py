@@ -7,9 +7,7 @@ import pytest
 from tiercluster.node.store.parts.service import PartService
 
 from . import parts_model
-from .test_intact_disks import LARGE, Make, make
-
-__all__ = ["make"]
+from .staged_cluster import LARGE, Make
 
 pytestmark = pytest.mark.slow
 

@@ -7,10 +7,8 @@ import pytest
 from tiercluster.calls.scans import delete_pattern
 from tiercluster.tiermap import Loss
 
-from .test_absences import DRAIN_TRIES, RESUMED_S, come_back, leave, operators_of, reported
-from .test_intact_disks import Cluster, Make, make, restart_without_disks
-
-__all__ = ["make"]
+from .staged_absences import DRAIN_TRIES, RESUMED_S, come_back, leave, operators_of, reported
+from .staged_cluster import Cluster, Make, restart_without_disks
 
 pytestmark = pytest.mark.slow
 

@@ -8,9 +8,7 @@ import pytest
 
 from tiercluster.node.store.entries.cold_queue import SYNC_S
 
-from .test_intact_disks import LARGE, SMALL, Cluster, Make, make
-
-__all__ = ["make"]
+from .staged_cluster import LARGE, SMALL, Cluster, Make
 
 pytestmark = pytest.mark.slow
 

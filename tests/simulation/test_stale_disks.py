@@ -12,10 +12,8 @@ from tiercluster.node.peers.replication.sender import ReplicationSender
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 
 from .directories import copy_of_disk
-from .test_absences import MEMORY_BYTES, RESUMED_S, VOTED_OUT_S, come_back, judge, leave
-from .test_intact_disks import SMALL, Cluster, Make, make
-
-__all__ = ["make"]
+from .staged_absences import MEMORY_BYTES, RESUMED_S, VOTED_OUT_S, come_back, judge, leave
+from .staged_cluster import SMALL, Cluster, Make
 
 pytestmark = pytest.mark.slow
 

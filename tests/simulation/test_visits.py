@@ -12,10 +12,8 @@ from tiercluster.node.peers.replication.backfill import Backfill
 from tiercluster.node.store.entries.change_log import SlotLog
 
 from . import internals
-from .test_absences import RESUMED_S, VOTED_OUT_S, change, come_back, judge, leave, stock
-from .test_intact_disks import Cluster, Make, make
-
-__all__ = ["make"]
+from .staged_absences import RESUMED_S, VOTED_OUT_S, change, come_back, judge, leave, stock
+from .staged_cluster import Cluster, Make
 
 pytestmark = pytest.mark.slow
 

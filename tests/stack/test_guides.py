@@ -6,9 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.pages import DOCS, blocks_of
-from tests.integration.test_docs import asserting
-from tests.integration.test_guides import python_of
+from tests.harness.pages import DOCS, asserting, blocks_of, python_of
 
 from .isolated import run_isolated
 

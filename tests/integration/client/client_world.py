@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -43,3 +44,7 @@ def hide_changes(node: MemoryNode) -> None:
 def lose(node: MemoryNode, *kinds: Kind) -> None:
     """No message of these kinds gets from the node to a client."""
     node.tamper = lambda reply: None if reply.kind in kinds else reply
+
+
+def copied(client: Any) -> Any:
+    return pickle.loads(pickle.dumps(client))

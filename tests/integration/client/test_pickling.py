@@ -18,9 +18,7 @@ from tiercluster.client.setup import api_of, connection_of
 from tiercluster.cluster.net.curve_keys import make_keys
 from tiercluster.contrib.settings import client_arguments
 
-
-def copied(client: Any) -> Any:
-    return pickle.loads(pickle.dumps(client))
+from .client_world import copied
 
 
 @pytest.mark.parametrize("serializer", ["json", marshal])

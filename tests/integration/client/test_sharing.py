@@ -23,7 +23,7 @@ from tiercluster.client.sharing import MAX_KEPT
 from tiercluster.cluster.net.curve_keys import make_keys
 from tiercluster.errors import Unavailable
 
-from .test_pickling import copied
+from .client_world import copied
 
 
 class Text:

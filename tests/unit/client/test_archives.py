@@ -16,9 +16,9 @@ from unittest.mock import Mock, patch
 import numpy
 import pytest
 
+from tests.harness.pickled_results import LOADED, SECRET, Box, Canary
 from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.served_cluster import ServedCluster
-from tests.unit.memoize.test_pickled_results import LOADED, SECRET, Box, Canary
 from tiercluster import AsyncClient, Client, Imported, export_archive, import_archive
 from tiercluster.calls.local_secret import LocalSecret
 from tiercluster.client.archives import container, exports, imports

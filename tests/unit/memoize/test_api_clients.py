@@ -18,7 +18,7 @@ from tiercluster.memoize.hashing.fingerprints import is_inert
 from tiercluster.memoize.hashing.states import state_of
 from tiercluster.memoize.pickles import pickling
 
-from .test_reach import program
+from .programs import program
 
 pytestmark = pytest.mark.slow
 

@@ -15,7 +15,7 @@ from tiercluster import Client
 from tiercluster.common.recent import Recent
 from tiercluster.memoize.hashing import changes
 
-from .test_reach import program
+from .programs import program
 
 Log = pytest.LogCaptureFixture
 SHOP = """

@@ -13,12 +13,11 @@ import pytest
 import requests
 import urllib3
 
+from tests.harness.pickled_results import SECRET, Counted
 from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
 from tiercluster.common.credentials import Line, format_line
-
-from .test_pickled_results import SECRET, Counted
 
 URL = "https://shop.example/prices"
 TOKEN = "marker-0123456789abcdef"

@@ -13,7 +13,7 @@ from tiercluster.memoize.inputs import files
 from tiercluster.memoize.inputs.named_files import MAX_CLIMB
 from tiercluster.memoize.reach import packages
 
-from .test_traces import defined, home, write
+from .data_files import defined, home, write
 
 __all__ = ["home"]  # a fixture
 

@@ -25,7 +25,7 @@ from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.reach import variables
 from tiercluster.memoize.reach.reach import fingerprint
 
-from .test_reach import program
+from .programs import program
 
 Log = pytest.LogCaptureFixture
 KIT = """

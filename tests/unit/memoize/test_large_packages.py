@@ -10,7 +10,7 @@ import pytest
 from tests.harness.projects import Project
 from tiercluster.memoize.reach import imports, packages, summaries
 
-from .test_reach import program
+from .programs import program
 
 CORE = """
 import small

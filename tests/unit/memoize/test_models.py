@@ -5,7 +5,7 @@ import pytest
 from tests.harness.process import python_output
 from tiercluster.memoize.reach.reach import fingerprint
 
-from .test_reach import program
+from .programs import program
 
 pytestmark = pytest.mark.slow
 NET = """

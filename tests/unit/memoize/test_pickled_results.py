@@ -13,7 +13,7 @@ import threading
 import uuid
 import weakref
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -25,6 +25,7 @@ import polars
 import pytest
 from PIL import Image
 
+from tests.harness.pickled_results import LOADED, SECRET, Box, Canary, Counted
 from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.projects import Project
 from tests.harness.served_cluster import ServedCluster
@@ -48,29 +49,12 @@ from tiercluster.values.serialization import (
 
 Patch = pytest.MonkeyPatch
 Log = pytest.LogCaptureFixture
-SECRET = "what only the team knows"
 BINDING = signed.Binding(b"key", b"trace")
 MISSING = object()
-LOADED: list[str] = []
-
-
-class Box:
-    def __init__(self, held: Any = None) -> None:
-        self.held = held
 
 
 NOT_FOUND = Box("not found")
 ordinary = Box("a variable")
-
-
-def note_load() -> str:
-    LOADED.append("loaded")
-    return "planted"
-
-
-class Canary:
-    def __reduce__(self) -> tuple[Any, ...]:
-        return note_load, ()
 
 
 @pytest.fixture(scope="module")
@@ -82,26 +66,6 @@ def shared_client(served: ServedCluster) -> Iterator[Client]:
 @pytest.fixture(autouse=True)
 def _nothing_loaded() -> None:
     LOADED.clear()
-
-
-class Counted:
-    """A cached function under the key ``k``, which counts its runs."""
-
-    def __init__(self, cache: Client, make: Callable[[], Any], **options: Any) -> None:
-        self.runs = 0
-
-        def counted() -> Any:
-            self.runs += 1
-            return make()
-
-        counted.__qualname__ = f"f{uuid.uuid4().hex}"  # a function warns only once
-        self.call = cache.cached(key="k", **options)(counted)
-
-    def hit(self) -> Any:
-        self.call()
-        found = self.call()
-        assert self.runs == 1
-        return found
 
 
 def other_client(served: ServedCluster, cache: Client, **options: Any) -> Client:

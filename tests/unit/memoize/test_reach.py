@@ -26,6 +26,8 @@ from tiercluster.memoize.code import origins
 from tiercluster.memoize.reach.reach import Tracking, reach_of
 from tiercluster.memoize.reach.variables import MIN_TRUSTED_BYTES
 
+from .programs import program
+
 Log = pytest.LogCaptureFixture
 FRAMEWORKS = {
     "kit.dist-info/RECORD": "kit.py,,\nduckdb.py,,",
@@ -62,12 +64,6 @@ def checked(function):
     return functools.wraps(function)(lambda: function())
 """,
 }
-
-
-def program(above: str, body: str, options: str = "") -> str:
-    return (
-        f"{HEAD}{above}\nRUNS = []\n@cache.cached({options})\ndef f(x=0):\n RUNS.append(x)\n {body}"
-    )
 
 
 @pytest.mark.slow_after_first

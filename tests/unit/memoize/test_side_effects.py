@@ -17,7 +17,7 @@ from tests.harness.projects import Project
 from tiercluster import Client
 from tiercluster.errors import SerializationError
 
-from .test_reach import program
+from .programs import program
 
 
 def test_the_random_numbers_after_a_seed_stay_the_same(cache: Client) -> None:

@@ -16,11 +16,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from unittest import mock
 
 import numpy
-import polars
 import pytest
 import zmq.auth
 
@@ -42,41 +41,11 @@ from tiercluster.values.serialization import (
     unseal,
 )
 
+from .data_files import IMPORTS, defined, home, write
+
+__all__ = ["home"]  # a fixture
+
 Log, Patch = pytest.LogCaptureFixture, pytest.MonkeyPatch
-
-IMPORTS = """
-import glob, json, os, random, sqlite3, subprocess, tempfile, numpy, polars
-from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
-DATA, ALL, RUNS = Path('data'), Path('data/*.csv'), []
-def in_helper(n): return polars.read_csv(f'data/a{n}.csv')
-def in_thread(job):
-    found = []
-    (thread := threading.Thread(target=lambda: found.append(job()))).start()
-    thread.join()
-    return found
-"""
-
-
-@pytest.fixture(autouse=True)
-def home(tmp_path: Path, monkeypatch: Patch) -> Path:
-    (made := tmp_path / "home" / "data" / "parts").mkdir(parents=True)
-    monkeypatch.chdir(made.parents[1])
-    monkeypatch.setenv("HOME", os.getcwd())
-    write(1)
-    return made.parents[1]
-
-
-def write(number: int) -> None:
-    for name in ("a1.csv", "a1.txt"):
-        Path("data", name).write_text(f"a\n{number}")
-    # After a slow test has mounted a file system, the threads of Polars keep their own directory.
-    polars.DataFrame({"a": [number]}).write_parquet(os.path.abspath("data/parts/0.parquet"))
-
-
-def defined(project: Project, body: str, options: str = "", above: str = "") -> Any:
-    source = f"@cache.cached({options})\ndef f(n=1):\n RUNS.append(n)\n {body}"
-    return project.load(f"{HEAD}{IMPORTS}{above}\n{source}")
 
 
 @pytest.mark.parametrize(

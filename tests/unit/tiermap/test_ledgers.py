@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.node.maintenance.test_shutdown_replicas import INCARNATIONS, Committed
+from tests.unit.node.maintenance.committed_log import INCARNATIONS, Committed
 from tiercluster.tiermap import (
     AwaitDisks,
     NodeBackfilled,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import replace
 from itertools import combinations
 
 import pytest
@@ -12,10 +11,8 @@ from tiercluster.cluster.protocol.domains import EXTRA_HOLDERS
 from tiercluster.cluster.protocol.routing import SLOTS, Router, holders, ring_of
 from tiercluster.tiermap import (
     MapState,
-    Member,
     NodeBackfilled,
     NodeJoined,
-    NodeState,
     Rebalanced,
     TierMap,
     apply,
@@ -23,27 +20,10 @@ from tiercluster.tiermap import (
     encode_map,
 )
 
+from .placed_maps import changed, map_of, without
+
 THREE_ZONES = "a/h1 a/h2 b/h3 b/h4 c/h5 c/h6"
 TWO_HOSTS = "/h1 /h1 /h1 /h1 /h2 /h2 /h2 /h2"
-
-
-def map_of(places: str, replicas: int = 2) -> TierMap:
-    """``places``: ZONE/HOST, or ZONE/HOST*WEIGHT, of n0, n1, ..."""
-    members = []
-    for number, place in enumerate(places.split()):
-        place, _, weight = place.partition("*")
-        zone, host = place.split("/")
-        members.append(Member(f"n{number}", "a:1", weight=float(weight or 1), host=host, zone=zone))
-    return TierMap("c", 1, 1, tuple(sorted(members, key=lambda m: m.id)), replicas=replicas)
-
-
-def changed(tier_map: TierMap, *nodes: str, **change: object) -> TierMap:
-    members = (replace(m, **change) if m.id in nodes else m for m in tier_map.members)  # type: ignore[arg-type]
-    return replace(tier_map, members=tuple(members))
-
-
-def without(tier_map: TierMap, *nodes: str) -> TierMap:
-    return changed(tier_map, *nodes, state=NodeState.DOWN)
 
 
 def spread(tier_map: TierMap) -> set[tuple[int, int]]:

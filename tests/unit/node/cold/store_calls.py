@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from tiercluster.node.cold.store import ColdStore
 from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.store.tiers.injected_faults import Faults
 
 MiB = 2**20
 ROOM = 10 * MiB
@@ -23,3 +24,7 @@ def get(store: ColdStore, number: int) -> bytes | None:
 def kind_of(result: object) -> FailureKind:
     assert isinstance(result, Failure), result
     return result.kind
+
+
+def no_faults() -> Faults:
+    return Faults(lambda _: None)

@@ -13,14 +13,11 @@ from tiercluster.node.cold import log as log_module
 from tiercluster.node.cold.disk import Damaged
 from tiercluster.node.cold.log import HEADER, MIN_SEGMENT_BYTES, Block, BlockLog, Segment, path_of
 from tiercluster.node.store.tables.log_table import HEADER_BYTES
-from tiercluster.node.store.tiers.injected_faults import Faults
+
+from .store_calls import no_faults
 
 MiB = 2**20
 ROOM = 100 * MiB
-
-
-def no_faults() -> Faults:
-    return Faults(lambda _: None)
 
 
 @pytest.fixture

@@ -22,25 +22,12 @@ from tiercluster.tiermap import (
     NodeStopped,
     RemoveNode,
     ResolveSplitBrain,
-    Voters,
 )
 from tiercluster.tiermap.raft import Applied
 from tiercluster.tiermap.types import FORCED_RECONFIGURATION_GAP
 
 from .coordinator_world import SETTINGS, World, join
-
-PEERS = (("n2", "n2:2"), ("n3", "n3:2"))
-
-
-def cluster_of(*nodes: str, voters: Voters = (("n1", "n1:2"), *PEERS)) -> MapState:
-    state = MapState()
-    for node in nodes:
-        state = committed(state, replace(join(node), voters=voters))
-    return state
-
-
-THREE = cluster_of("n1", "n2", "n3")
-ALONE = cluster_of("n1", voters=(("n1", "n1:2"),))
+from .map_states import ALONE, PEERS, THREE, cluster_of
 
 # --- the start ------------------------------------------------------------------------------------
 

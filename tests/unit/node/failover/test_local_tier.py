@@ -13,7 +13,7 @@ from tiercluster.node.failover.tier_health import LocalTier
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import AdminState, Tier, TierRecord
 
-from .test_tier_failover import AFTER_A_TRIP
+from .trips import AFTER_A_TRIP
 
 RECORD = TierRecord(Tier.COLD)
 

@@ -11,7 +11,6 @@ from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.messages import RunProbe, TierTripped
 from tiercluster.node.failover.tier_failover import TierFailover
 from tiercluster.tiermap import (
-    AdminState,
     Health,
     Member,
     Restore,
@@ -21,19 +20,7 @@ from tiercluster.tiermap import (
     TierRecovering,
 )
 
-ME = Member("n1", "a:1", incarnation="t#1")
-DOWN, UP = {"health": Health.DOWN}, {"health": Health.UP}
-LATER = {"since_version": ME.tier(Tier.COLD).since_version + 1}
-# What the maps after a trip say of the tier, and whether it may be used again then.
-AFTER_A_TRIP = [
-    ([{}], False),
-    ([DOWN], False),
-    ([DOWN, UP], True),
-    ([DOWN, {"suspect": True}], False),
-    ([{"generation": 9}], True),
-    ([LATER], True),
-    ([LATER | {"admin": AdminState.DRAINING}], False),
-]
+from .trips import AFTER_A_TRIP, DOWN, ME
 
 
 def with_cold(**changes: object) -> Member:

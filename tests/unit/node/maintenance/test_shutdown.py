@@ -22,28 +22,12 @@ from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.store import parts
 from tiercluster.tiermap import AdminState, Health, MapState, Tier
 
-WALL = 1_000_000.0  # the wall clock is so far ahead of the first process's clock
-
-
-def stop(world: World) -> None:
-    world.shard.begin_stop(world.now, 5.0)
-    world.tick(0.01, 200)
-    assert world.shard.shutdown.is_over
+from .restarts import WALL, restarted, stop
 
 
 def unsaved(world: World) -> int:
     (closed,) = world.reported(StoreClosed)
     return closed.lost
-
-
-def restarted(world: World, wall_offset: float = WALL, boot_id: str = "") -> World:
-    """``wall_offset``: the wall clock minus the new process's own."""
-    world.shard = world.start("boot-2")
-    world.shard.use_map(MapState(world.map), world.now)
-    wall = world.now + wall_offset
-    world.shard.wall.offset_s, world.shard.wall.boot_id = wall - world.now, boot_id
-    world.shard.startup.adopt(world.cold.opened(), range(SLOTS), world.now)
-    return world
 
 
 def test_a_clean_stop_saves_everything_and_a_start_takes_it_over() -> None:

@@ -20,7 +20,7 @@ from tiercluster.node.store.tables.suspended import Baseline
 from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.tiermap import Loss, MapState, apply
 
-from .test_scrub import HOUR_S, early, fill, rot_rows
+from .rotting_disks import HOUR_S, early, fill, rot_rows
 
 __all__ = ["early", "make", "three"]
 

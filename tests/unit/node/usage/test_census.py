@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from tests.unit.node.maintenance.test_shutdown import restarted, stop
+from tests.unit.node.maintenance.restarts import restarted, stop
 from tests.unit.node.shard_world import NOISE, World, settings
 from tiercluster.cluster.protocol.messages import (
     Delete,

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.cluster import wait_until
-from tests.unit.node.control.test_identity import ALONE, THREE
+from tests.unit.node.control.map_states import ALONE, THREE
 from tiercluster.node.workers import saved_map
 from tiercluster.node.workers.saved_map import NAME, MapSaver, examine
 from tiercluster.tiermap import NO_STATE, MapState

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
@@ -11,51 +10,18 @@ from tiercluster.tiermap import (
     TIERS,
     DiskPlaced,
     DiskReadOnly,
-    DiskUnplaced,
     Drain,
     HandedOver,
     MapState,
-    Member,
     OutcomeCode,
     Rebalanced,
     ReplicaOutOfSync,
     ReportUnreachable,
     Tier,
-    TierFailed,
-    TierMap,
-    TierRecovered,
-    TierRef,
     apply,
 )
 
-DONE, STALE, REFUSED = OutcomeCode.DONE, OutcomeCode.STALE, OutcomeCode.REFUSED
-
-
-class Log:
-    def __init__(self, count: int = 3) -> None:
-        members = tuple(Member(f"n{n + 1}", "a:1", incarnation="i") for n in range(count))
-        self.state = MapState(TierMap("c", 5, 5, members, replicas=2))
-
-    @property
-    def map(self) -> TierMap:
-        return self.state.map
-
-    def commit(self, kind: Any, **fields: Any) -> OutcomeCode:
-        self.state = apply(self.state, kind(id=str(len(self.state.outcomes)), by="n2", **fields))
-        return self.state.outcomes[-1].code
-
-    def fail(self, node: str) -> OutcomeCode:
-        return self.commit(TierFailed, ref=TierRef(node, Tier.COLD), generation=1, reason="eio")
-
-    def recover(self, node: str) -> OutcomeCode:
-        return self.commit(TierRecovered, ref=TierRef(node, Tier.COLD), generation=1, keep=True)
-
-    def unplace(self, node: str) -> OutcomeCode:
-        return self.commit(DiskUnplaced, node=node, incarnation="i")
-
-    def lose(self, node: str) -> None:
-        self.fail(node)
-        assert self.unplace(node) is DONE
+from .command_log import DONE, REFUSED, STALE, Log
 
 
 def test_the_events_tell_that_a_disk_left_the_placement_and_returned() -> None:

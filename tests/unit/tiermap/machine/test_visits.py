@@ -9,7 +9,7 @@ import pytest
 from tiercluster.cluster.protocol.routing import SLOTS, holders, holders_and_guests
 from tiercluster.tiermap import NodeStopped, ReplicaOutOfSync, UseLedgers, Visit
 
-from .test_placement_commands import DONE, STALE, Log
+from .command_log import DONE, STALE, Log
 
 ALL = tuple(range(SLOTS))
 GUEST = {"node": "n1", "incarnation": "i"}

@@ -10,6 +10,8 @@ from pathlib import Path
 from time import monotonic
 from typing import Any
 
+import zmq
+
 from tests.harness.ports import free_ports
 from tiercluster.node.workers.raft_worker import RaftWorker
 from tiercluster.tiermap.raft import (
@@ -148,3 +150,11 @@ class Loopback:
             assert monotonic() < end, f"{command} was not applied at {name}"
             self.workers[name].propose(command.encode())
             ear.comes_true(lambda: command in ear.state, 0.5)
+
+
+def with_keys(loopback: Loopback) -> Loopback:
+    pairs = {name: zmq.curve_keypair() for name in loopback.names}
+    for name in loopback.names:
+        peers = tuple((other, pairs[other][0]) for other in loopback.names if other != name)
+        loopback.keys[name] = RaftKeys(*pairs[name], peers)
+    return loopback

@@ -13,8 +13,7 @@ from tiercluster.node.workers.raft_learner import Learner
 from tiercluster.node.workers.raft_worker import RaftWorker
 from tiercluster.tiermap.raft import LearnerStatus, RaftCounters, RaftSettings
 
-from .loopback import APPLICATION, Ear, Loopback
-from .test_transport_keys import with_keys
+from .loopback import APPLICATION, Ear, Loopback, with_keys
 
 MakeLoopback = Callable[..., Loopback]
 

@@ -7,19 +7,11 @@ from collections.abc import Callable
 import zmq
 
 from tiercluster.node.workers.raft_transport import ZmqWire
-from tiercluster.tiermap.raft import RaftCounters, RaftKeys, RaftSettings
+from tiercluster.tiermap.raft import RaftCounters, RaftSettings
 
-from .loopback import Loopback
+from .loopback import Loopback, with_keys
 
 MakeLoopback = Callable[..., Loopback]
-
-
-def with_keys(loopback: Loopback) -> Loopback:
-    pairs = {name: zmq.curve_keypair() for name in loopback.names}
-    for name in loopback.names:
-        peers = tuple((other, pairs[other][0]) for other in loopback.names if other != name)
-        loopback.keys[name] = RaftKeys(*pairs[name], peers)
-    return loopback
 
 
 def test_members_with_keys_agree(make: MakeLoopback) -> None:

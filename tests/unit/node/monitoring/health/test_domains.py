@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.cluster.protocol.test_domains import changed, map_of, without
+from tests.unit.cluster.protocol.placed_maps import changed, map_of, without
 from tiercluster.cli.admin.check import Limits, PluginLevel, judged
 from tiercluster.cli.admin.doctor import diagnose_cluster
 from tiercluster.cli.admin.status import notes
@@ -14,7 +14,7 @@ from tiercluster.node.monitoring.health.findings import awaited, findings
 from tiercluster.node.monitoring.health.view import View
 from tiercluster.tiermap import ON_ETCD, NodeState, TierMap
 
-from .test_findings import WELL
+from .statuses import WELL
 
 SIX = "a/h1 b/h2 c/h3 a/h4 b/h5 c/h6"
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tiercluster.cluster.protocol.node_status import AWAITS_DISK, NodeStatus, TierReport
+from tiercluster.cluster.protocol.node_status import AWAITS_DISK, TierReport
 from tiercluster.node.monitoring.health.findings import RULES, FindingKind, awaited, findings
 from tiercluster.node.monitoring.health.view import View
 from tiercluster.tiermap import (
@@ -25,8 +25,9 @@ from tiercluster.tiermap import (
 )
 from tiercluster.tiermap.types import AUTOPILOT_OFF
 
+from .statuses import WELL
+
 NODES = ("n1", "n2", "n3")
-WELL = NodeStatus(version=9, leader="n1", quorum=True, hears_quorum=True, voting=True, serving=True)
 LOST = {"quorum": False, "hears_quorum": False}
 IDLE = {"serving": False}
 TOLD = {"quorum": False, "voting": False}  # of a quorum, by another member

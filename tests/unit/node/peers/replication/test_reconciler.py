@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import replace
 
 import pytest
@@ -30,34 +29,14 @@ from tiercluster.node.store.second_copies import SHORT_OUTAGE_S
 from tiercluster.node.store.tables.worths import hits_in
 from tiercluster.node.store.tiers.entry import GONE
 from tiercluster.tiermap import AdminState, Health, NodeState, Tier
-from tiercluster.values.serialization import PERSISTENT, cost_flags
+from tiercluster.values.serialization import PERSISTENT
 
-SIZE = 60_000  # a disk of 1 MiB has room for 16
-HOUR, SECOND = PERSISTENT | cost_flags(3600), PERSISTENT | cost_flags(1)
-
-
-def write(cluster: Cluster, names: Iterable[bytes], flags: int = PERSISTENT) -> list[bytes]:
-    written = []
-    for number, name in enumerate(names):
-        value = noise(number, SIZE)
-        fields = replace(put(name, value), flags=bytes((flags,)))
-        cluster.send(cluster.holders(name)[0], fields, value)
-        cluster.tick(0.3)
-        written.append(name)
-    return written
-
-
-def named(prefix: str, count: int) -> list[bytes]:
-    return [key(f"{prefix}{number}") for number in range(count)]
+from .persistent_values import HOUR, SECOND, SIZE, named, total, write
 
 
 def copies(cluster: Cluster, name: bytes) -> int:
     stores = (cluster[node].shard.store for node in cluster.holders(name))
     return sum(store.place_of(name, slot_of(name), cluster.now) != GONE for store in stores)
-
-
-def total(cluster: Cluster, counter: str) -> int:
-    return sum(cluster[member.id].counter(counter) for member in cluster.map.up)
 
 
 def lacking(cluster: Cluster) -> int:

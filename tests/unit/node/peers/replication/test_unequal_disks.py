@@ -12,7 +12,7 @@ from tiercluster.node.settings import MiB
 from tiercluster.node.store.tables.ledger_table import address_of
 from tiercluster.tiermap import NodeState
 
-from .test_reconciler import HOUR, SIZE, named, total, write
+from .persistent_values import HOUR, SIZE, named, total, write
 
 
 def missing(cluster: Cluster, names: list[bytes]) -> list[bytes]:

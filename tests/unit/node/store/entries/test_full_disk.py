@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.node.cold.test_log import no_faults
+from tests.unit.node.cold.store_calls import no_faults
 from tests.unit.node.fake_cold import FakeCold
-from tests.unit.node.maintenance.test_shutdown import restarted, stop
+from tests.unit.node.maintenance.restarts import restarted, stop
 from tests.unit.node.shard_world import World, key, noise, put, settings
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.cold.log import BlockLog

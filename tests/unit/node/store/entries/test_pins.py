@@ -9,13 +9,12 @@ from tiercluster.cluster.protocol.messages import Get, Inspect, Kind, Mode, Stor
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries.tiering import CLAIMED_SHARE
-from tiercluster.node.store.tiers.entry import GONE, HOT, OVERHEAD_BYTES
-from tiercluster.node.store.tiers.eviction import FOR_VALUES, FOR_WORK, PINNED_SHARE, S3Fifo
+from tiercluster.node.store.tiers.entry import GONE, HOT
+from tiercluster.node.store.tiers.eviction import FOR_VALUES, FOR_WORK, S3Fifo
 from tiercluster.store.parts import lease_key
 from tiercluster.values.keys import Space
 from tiercluster.values.serialization import (
     ENVELOPE,
-    MANIFEST,
     NO_METADATA,
     RAW,
     TOKEN_BYTES,
@@ -23,15 +22,15 @@ from tiercluster.values.serialization import (
     in_envelope,
 )
 
+from .pinned_values import A_MANIFEST, TOO_MANY
+
 CLAIM = claim_placeholder(1)
-A_MANIFEST = in_envelope(bytes(30), MANIFEST, NO_METADATA)
 PINNED = {
     "claim": (key("claim"), ENVELOPE, CLAIM),
     "lease": (lease_key(bytes(16), b"\0k"), RAW, b""),
     "manifest": (key("manifest"), ENVELOPE, A_MANIFEST),
     "token": (Space(b"shop").tags().encode_key("t"), RAW, bytes(TOKEN_BYTES)),
 }
-TOO_MANY = MiB // PINNED_SHARE // OVERHEAD_BYTES
 
 
 @pytest.fixture

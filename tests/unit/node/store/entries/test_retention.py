@@ -17,7 +17,7 @@ from tiercluster.node.store.entries.store import NO_ROOM_S
 from tiercluster.tiermap import Tier
 from tiercluster.values.serialization import COSTLY_S, ENVELOPE, cost_flags
 
-from .test_pins import A_MANIFEST, TOO_MANY
+from .pinned_values import A_MANIFEST, TOO_MANY
 
 ROOM = 200  # about this many values of `noise` fit into all tiers, 139 of them on disk
 

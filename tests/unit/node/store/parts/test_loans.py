@@ -10,7 +10,7 @@ from tiercluster.node.settings import MiB
 from tiercluster.node.store.tables.log_table import LogTable
 from tiercluster.node.store.tiers.cold import DiskBudget
 
-from .test_replicator import fail, recover
+from .disk_commands import fail, recover
 
 
 @pytest.mark.parametrize("dead_bytes", [0, 4 * MiB, 20 * MiB])

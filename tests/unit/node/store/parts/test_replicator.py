@@ -11,7 +11,7 @@ from unittest.mock import patch
 
 import pytest
 
-from tests.harness.memory_cluster import failed, joined
+from tests.harness.memory_cluster import joined
 from tests.harness.memory_parts import PARTS, PIECE, SOON_S, Make, Nodes, is_write, value
 from tiercluster.cluster.large.placement import Placement
 from tiercluster.cluster.protocol.messages import Kind
@@ -29,18 +29,11 @@ from tiercluster.tiermap import (
     NodeStopping,
     ReportUnreachable,
     Tier,
-    TierRecovered,
-    TierRecovering,
-    TierRef,
 )
 
+from .disk_commands import commit, fail, recover
+
 WIDE = value(1, 48 * PIECE)  # each node has some of its parts
-
-
-def commit(nodes: Nodes, kind: Any, by: str, **fields: Any) -> None:
-    version = nodes.cluster.map.version
-    nodes.cluster.commit(kind(id=f"test@{version}", by=by, **fields))
-    assert nodes.cluster.map.version > version
 
 
 def drain(nodes: Nodes, node: str, force: bool = False) -> None:
@@ -59,21 +52,6 @@ def kill(nodes: Nodes, node: str) -> None:
             ReportUnreachable(id=other.id, by=other.id, node=node, incarnation=incarnation)
         )
     assert nodes.cluster.member(node).state is NodeState.DOWN
-
-
-def disk_of(nodes: Nodes, node: str) -> dict[str, Any]:
-    generation = nodes.cluster.member(node).tier(Tier.COLD).generation
-    return {"ref": TierRef(node, Tier.COLD), "generation": generation}
-
-
-def fail(nodes: Nodes, node: str) -> None:
-    command = failed(f"{node}/cold", disk_of(nodes, node)["generation"])
-    nodes.cluster.commit(replace(command, id=f"test@{nodes.cluster.map.version}"))
-
-
-def recover(nodes: Nodes, node: str, keep: bool = False) -> None:
-    commit(nodes, TierRecovering, node, **disk_of(nodes, node))
-    commit(nodes, TierRecovered, node, **disk_of(nodes, node), keep=keep)
 
 
 def sole_parts(nodes: Nodes, node: str) -> int:
