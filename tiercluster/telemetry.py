@@ -4,8 +4,8 @@ They require the ``opentelemetry`` extra, and use the tracer and meter providers
 application has configured.
 
 Each request to the cluster creates a span and is recorded in the ``db.client.operation.duration``
-histogram. Near cache hits are not recorded. Names follow OpenTelemetry's semantic conventions for
-databases. Spans never contain keys or values.
+histogram. Names follow OpenTelemetry's semantic conventions for databases. Spans never contain
+keys or values.
 """
 
 from __future__ import annotations

@@ -47,8 +47,7 @@ class Taggers(Crew):
 
     def _run(self, work: Callable[[Client, random.Random], None], seed: int) -> None:
         chance = random.Random(seed)
-        near = 1000 if seed % 2 else 0
-        with Client(self._addresses, timeout=1.0, near_cache=near) as client:
+        with Client(self._addresses, timeout=1.0) as client:
             while not self.over.is_set():
                 try:
                     work(client, chance)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tiercluster.client import cluster, setup
+from tiercluster.client import setup
 from tiercluster.cluster import store
 from tiercluster.cluster.session import event_loop
 from tiercluster.testing import Cluster
@@ -36,9 +36,9 @@ def _closes_connections(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
     monkeypatch.setattr("tiercluster.client.sharing._groups", {})  # earlier ones were closed here
     pools, loops = all_made(store, "Pool"), all_made(event_loop, "Loops")
-    retriers, near_caches = all_made(setup, "DeleteRetrier"), all_made(cluster, "NearCache")
+    retriers = all_made(setup, "DeleteRetrier")
     yield
-    for one in (*pools, *loops, *near_caches):
+    for one in (*pools, *loops):
         one.close()
     for retrier in retriers:
         retrier.pending.clear()

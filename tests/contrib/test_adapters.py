@@ -7,7 +7,6 @@ from __future__ import annotations
 import asyncio
 import pickle
 import threading
-import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -15,7 +14,7 @@ import pytest
 
 from tests.harness.process import WAIT_TIMEOUT_S
 from tiercluster import Client
-from tiercluster.client.setup import api_of, connection_of
+from tiercluster.client.setup import connection_of
 from tiercluster.errors import SerializationError, Unavailable
 from tiercluster.values.limits import MAX_VALUE_BYTES
 
@@ -175,20 +174,6 @@ def test_the_error_for_an_unknown_option_lists_the_valid_ones(django_cache: Any)
         django_cache(OPTIONS={"POOL": {}})
 
 
-def test_blocking_and_async_methods_share_one_near_cache(django_cache: Any) -> None:
-    cache = django_cache(OPTIONS={"near_cache": 10})
-
-    async def use() -> None:
-        for number in range(50):
-            cache.set("a", number)
-            assert await cache.aget("a") == number
-            await cache.aset("a", -number)
-            assert cache.get("a") == -number
-        assert (await cache.aclient.stats()).near_misses == cache.client.stats().near_misses == 100
-
-    asyncio.run(use())
-
-
 def test_get_or_set_keeps_what_was_stored_meanwhile(django_cache: Any) -> None:
     cache = django_cache()
 
@@ -266,9 +251,8 @@ def test_with_on_error_miss_a_failing_cluster_is_an_empty_cache(django_cache: An
 # --- hmac_key, on the client that all adapters have ---------------------------------------------
 
 
-@pytest.mark.parametrize("near_cache", [0, 10])
-def test_every_kind_of_read_checks_the_signature(django_cache: Any, near_cache: int) -> None:
-    options = {"hmac_key": KEY, "near_cache": near_cache, "on_error": "raise"}
+def test_every_kind_of_read_checks_the_signature(django_cache: Any) -> None:
+    options = {"hmac_key": KEY, "on_error": "raise"}
     client = django_cache(OPTIONS=options).client
     client.set("a", b"ours")
     client.set_many({"b": b"ours"})
@@ -282,7 +266,7 @@ def test_every_kind_of_read_checks_the_signature(django_cache: Any, near_cache: 
         lambda key: client.get_many([key])[key],
         lambda key: client.pipeline().get(key).execute()[0],
     ]
-    for read in reads * 2:
+    for read in reads:
         assert [*map(read, "abcde")] == [b"ours"] * 5
         with pytest.raises(SerializationError, match="not signed"):
             read("forged")
@@ -434,18 +418,12 @@ def test_a_session_that_closes_its_backend_breaks_no_call_of_another(
     assert connection.is_closed
 
 
-def test_a_closed_backend_remembers_its_unconfirmed_deletes_and_ends_its_near_cache() -> None:
+def test_a_closed_backend_remembers_its_unconfirmed_deletes() -> None:
     pytest.importorskip("requests_cache")
     from tiercluster.contrib.requests_cache import TierclusterCache
 
-    before = set(threading.enumerate())
-    cache: Any = TierclusterCache(nodes=NOBODY, timeout=0.01, on_error="miss", near_cache=1)
+    cache: Any = TierclusterCache(nodes=NOBODY, timeout=0.01, on_error="miss")
     assert cache.responses.get("k") is None
     cache.responses.bulk_delete(["k"])
-    near = api_of(client_of(cache.responses)).near
-    feed = weakref.ref(near._own.feed)  # noqa: SLF001 - only memory shows it
-    (thread,) = (t for t in set(threading.enumerate()) - before if t.name == "tiercluster-near")
     cache.close()
     assert client_of(cache.responses).stats().unconfirmed == 1
-    thread.join(WAIT_TIMEOUT_S)
-    assert feed() is None

@@ -31,7 +31,6 @@ LOCKS, ITEMS, SESSIONS = 24, 2, 12
 TTLS_S = (0.2, 1.0, 8.0, 30.0)
 LONG_HOLD_S = 6.0
 TIMEOUT_S = 0.4  # shorter than a freeze, so that calls fail
-MAX_NEAR_LAG_S = 0.4  # as docs/client.md promises
 FLAWS = ("private locks", "shared results", "no invalidation", "no delete")
 SHAPES = ((1, 2), [1, 2], {"a": 1, "b": 2}, {"b": 2, "a": 1}, 1, 1.0, True)
 
@@ -51,7 +50,6 @@ class Change(NamedTuple):
     item: str
     version: int
     at: float
-    process: int
 
 
 class Result(NamedTuple):
@@ -62,16 +60,6 @@ class Result(NamedTuple):
     at: float
     call: str
     result_of: str
-    process: int
-
-    def must_reflect(self, change: Change) -> bool:
-        """A near cache may lag behind the changes of other clients, but not behind its own."""
-        may_lag = _has_near_cache(self.process) and self.process != change.process
-        return change.at + (MAX_NEAR_LAG_S if may_lag else 0.0) < self.at
-
-
-def _has_near_cache(process: int) -> bool:
-    return process % 2 == 1
 
 
 class Reading(NamedTuple):
@@ -123,10 +111,7 @@ def invalidated_results(history: History) -> list[Result]:
     return [
         result
         for result in history.results
-        if any(
-            one.version > result.version and result.must_reflect(one)
-            for one in by_item[result.item]
-        )
+        if any(one.version > result.version and one.at < result.at for one in by_item[result.item])
     ]
 
 
@@ -170,7 +155,7 @@ class Contender:
     def __init__(
         self, process: int, name: str, strict: Any, soft: Any, directory: Path, flaw: str
     ) -> None:
-        self._process, name = process, f"p{process}{name}"
+        name = f"p{process}{name}"
         self._name, self._strict, self._soft, self._flaw = name, strict, soft, flaw
         self._directory, self._random = directory, Random(name)
         self.history = History()
@@ -226,9 +211,7 @@ class Contender:
     async def _call(self) -> None:
         (source, rate, shape, item), began = self._pick(), monotonic()
         version, result_of = await _done(self._functions[rate](source, shape))
-        self.history.results.append(
-            Result(item, version, began, repr((rate, shape)), result_of, self._process)
-        )
+        self.history.results.append(Result(item, version, began, repr((rate, shape)), result_of))
 
     async def _change(self) -> None:
         source, rate, shape, item = self._pick()
@@ -237,7 +220,7 @@ class Contender:
             version = file.tell()
         if self._flaw != "no invalidation":
             await _done(self._functions[rate].invalidate(source, shape))
-        self.history.changes.append(Change(item, version, monotonic(), self._process))
+        self.history.changes.append(Change(item, version, monotonic()))
 
     async def _log_out(self) -> None:
         """Read a session, and then end or replace it. Whether that succeeds is not looked at."""
@@ -257,7 +240,7 @@ class Contender:
 
 async def _contend(addresses: str, directory: Path, number: int, flaw: str) -> list[Contender]:
     over = threading.Event()
-    options: dict[str, Any] = {"timeout": TIMEOUT_S, "near_cache": 100 * _has_near_cache(number)}
+    options: dict[str, Any] = {"timeout": TIMEOUT_S}
     with (
         Client(addresses, **options) as strict,
         Client(addresses, on_error="miss", **options) as soft,

@@ -25,7 +25,7 @@ from .memory_cluster import MemoryCluster, joined
 
 def calls(on_error: str = "raise", timeout: float = 1.0) -> Api:
     """The calls of one more client."""
-    options = cluster_options("", None, "cbor", timeout, on_error, 0)
+    options = cluster_options("", None, "cbor", timeout, on_error)
     return Api(options, Space(b""), Swallowed())
 
 

@@ -30,7 +30,6 @@ SHORT: dict[str, tuple[str, ...]] = {
     "cached_keys": (),
     "local_scripts": ("--rounds", "1", "--writes", "100", "--entries", "100", "--files", "10"),
     "file_threshold": ("--rounds", "1", "--kb", "1", "3000"),
-    "near_cache": ("--rounds", "1", "--writes", "20", "--seconds", "0.5"),
     "node_death": (str(TRACES / "web07.keys.gz"), "--requests", "2000"),
     "peers": ("--rounds", "1", "--seconds", "0.05"),
     "placement": (),

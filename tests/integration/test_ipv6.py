@@ -42,7 +42,7 @@ def test_a_cluster_on_ipv6_serves_every_client(tmp_path: Path) -> None:
     with Ipv6Cluster(tmp_path) as cluster:
         assert cluster.wait_until_stable()["quorum"] is True
         addresses = cluster.addresses
-        with Client(f"localhost:1,{addresses}", timeout=WAIT_TIMEOUT_S, near_cache=10) as client:
+        with Client(f"localhost:1,{addresses}", timeout=WAIT_TIMEOUT_S) as client:
             assert client.set("k", 1)
             assert client.get("k") == 1
         with Client.from_url(f"tier://{addresses}/?timeout={WAIT_TIMEOUT_S}") as client:

@@ -234,7 +234,6 @@ def test_another_user_gets_nothing_from_its_files(shared: tuple[Path, Client]) -
         ({"size": "much"}, ValueError, "size: 'much' is not a size"),
         ({"size": []}, TypeError, "size must be"),
         ({"cold": "1GiB"}, TypeError, "no argument 'cold'"),
-        ({"near_cache": 10}, TypeError, "no argument 'near_cache'"),
         ({"credentials": "keys"}, TypeError, "no argument 'credentials'"),
         ({"on_error": "shrug"}, ValueError, "on_error"),
         ({"directory": ""}, ValueError, "empty"),

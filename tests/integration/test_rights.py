@@ -285,10 +285,10 @@ def test_only_its_owner_can_read_the_files_with_the_secret_of_the_hashes(tmp_pat
         assert {one.stat().st_mode & 0o77 for one in files if secret in one.read_bytes()} == {0}
 
 
-def test_open_connections_and_near_caches_follow_a_change(cluster: Cluster) -> None:
-    with cluster.of("job", "job", near_cache=100) as job:
+def test_open_connections_follow_a_change(cluster: Cluster) -> None:
+    with cluster.of("job", "job") as job:
         job.set("k", 1)
-        wait_until(lambda: job.get("k") and job.stats().near_hits > 0, "a near hit")
+        assert job.get("k") == 1
         cluster.keygen("--client=job", "--write=other")
         cluster.reload()
         wait_until(lambda: is_denied(job.get, "k"), "the right is gone")

@@ -63,7 +63,7 @@ class Cluster:
         self.n1, self.n2 = world.nodes[:2]
         self.operators = Operators(world.loop, world.plan, world.clients)
         self._scripts, self._random = Scripts(world.network), Random(0)
-        options = cluster_options("", None, "cbor", 4 * CALL_S, "raise", 0, persist=True)
+        options = cluster_options("", None, "cbor", 4 * CALL_S, "raise", persist=True)
         self._api = Api(options, Space(b"kept"), Traced(world.loop))
         self.values: dict[str, bytes] = {}
 

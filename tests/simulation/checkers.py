@@ -68,7 +68,6 @@ MAX_DRIFT = 1e-3  # of a node's clock
 NO_LEASE = "voted out means without a lease"
 GAPS_ARE_KNOWN = "gaps are known"
 _NO_MAP = TierMap()
-_OF_CLIENTS = DATA | {Kind.WATCH_GET}
 
 
 class Checkers:
@@ -313,7 +312,7 @@ class Checkers:
         if isinstance(fields, Replicate) and fields.kept:
             self.reached.add("entries kept")
             self.copies.checked(node)
-        if request.kind in _OF_CLIENTS:
+        if request.kind in DATA:
             client = _client_of(identity, node)
             self._loop.note(node.name, f"takes {request.kind.name} {client}/{request.rid}")
             self.excuses.taken(node, request)
@@ -325,7 +324,7 @@ class Checkers:
                 self._is_moment("taken", node.name)
 
     def replied(self, node: SimNode, identity: bytes, reply: Reply) -> None:
-        if reply.kind not in _OF_CLIENTS:
+        if reply.kind not in DATA:
             return
         client = _client_of(identity, node)
         if reply.status in (Status.MOVED, Status.UNKNOWN_OUTCOME):

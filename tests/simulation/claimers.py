@@ -38,7 +38,7 @@ class Claimers:
     def __init__(self, network: Network, plan: Plan, clients: list[SimClient]) -> None:
         self._random = Random(f"claimers {plan.seed}")
         self._flags = INT | PERSISTENT if plan.has_persistence else INT
-        options = cluster_options("", None, "cbor", CALL_S, "raise", 0)
+        options = cluster_options("", None, "cbor", CALL_S, "raise")
         self._api = Api(options, Space(b"results"), Traced(network.loop))
         self._states = dict.fromkeys(KEYS, 0)
         self._invalidated = dict.fromkeys(KEYS, 0)  # the newest state whose delete is acknowledged

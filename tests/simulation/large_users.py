@@ -114,7 +114,7 @@ class LargeUsers:
         self._scripts = Scripts(network)
         self._client, self._random = clients[0], Random(f"large users {plan.seed}")
         options = cluster_options(
-            "", None, "cbor", CALL_S, "raise", 0, persist=plan.has_persistence or None
+            "", None, "cbor", CALL_S, "raise", persist=plan.has_persistence or None
         )
         self._api = api.Api(options, Space(b"large"), Traced(self._loop))
         self._changes: list[Change] = []

@@ -94,7 +94,7 @@ class Lockers:
         self._tenures: dict[bytes, Tenure] = {}  # the last of each lock
         self._stays: dict[str, list[Stay]] = {name: [] for name in NAMES}
         self._is_on, self._working = True, 0
-        options = cluster_options("", None, "cbor", CALL_S, "raise", 0)
+        options = cluster_options("", None, "cbor", CALL_S, "raise")
         self._apis = {c.name: api.Api(options, Space(b""), Swallowed()) for c in clients}
         for client in clients:
             self._go_on(client, self._keep(client))

@@ -190,7 +190,6 @@ class Plan:
     trial: str = ""  # at the end of a world with voters: a method of `trials.Trials`
     snapshots: float = 0.05  # probability that a lagging node learns only the newest map
     has_users: bool = False  # all kinds of calls and sizes, Redis ports, and small caps
-    has_near_cache: bool = False  # one of the users
     has_surges: bool = False  # now and then, users write and read all keys of one node at once
     is_idle: bool = False  # at first tiers fail and heal while hardly anybody calls (`idle`)
     is_spacious: bool = False  # the values exceed memory, and fit the disks easily
@@ -403,7 +402,6 @@ def mixed_plan(plan: Plan) -> Plan:
         memory_bytes=32_000,  # hot and warm take values of up to a sixteenth of that
         largest_bytes=random.choice((200, 1800, 1800, 5000, 5000)),
         cold_bytes=random.choice((100_000, 2**22)),
-        has_near_cache=random.random() < 0.4,
         has_surges=random.random() < 0.25,
     )
 
@@ -499,7 +497,6 @@ def crashes_plan(plan: Plan) -> Plan:
         memory_bytes=SMALL_TIER_BYTES,
         call_every_s=0.08,
         user_every_s=0.12,
-        has_near_cache=random.random() < 0.1,
         rough_s=4.0,
     )
     if seed % 7 == 6:
@@ -649,7 +646,7 @@ def transactions_plan(plan: Plan) -> Plan:
     seed, random = plan.seed, Random(f"transactions' plan {plan.seed}")
     if seed % 2:
         plan = stops_plan(plan_of(seed // 8)) if seed % 8 == 7 else users_plan(plan)
-        plan = replace(plan, seed=seed, stock=60, has_surges=False, has_near_cache=False)
+        plan = replace(plan, seed=seed, stock=60, has_surges=False)
         return with_transactions(plan)
     if seed % 4:
         rough = rough_plan(seed, "kill", "two", "pause", "cut", "one_way", "stop", "lopsided")

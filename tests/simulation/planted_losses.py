@@ -7,7 +7,6 @@ from typing import Any
 from tiercluster.cluster.protocol import routing
 from tiercluster.cluster.protocol.messages import OK, Flags
 from tiercluster.node.peers.replication import replica_reads
-from tiercluster.node.shard.near_cache import InvalidationTable
 from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.entries.sweep import Purge
 from tiercluster.node.store.entries.tiering import Tiering
@@ -16,7 +15,7 @@ from tiercluster.node.store.entries.walk import Walk
 from tiercluster.node.store.tiers.entry import COLD
 
 from .misses import ABSENT, COMPLETE, LOST
-from .planting import COPIES, EXPIRED, STALE, Bug, all_of, only, set_to, wrapped
+from .planting import COPIES, EXPIRED, Bug, all_of, only, set_to, wrapped
 
 
 def _in_another_order(original: Any) -> Any:
@@ -126,7 +125,4 @@ LOSS_BUGS: dict[str, Bug] = {
         wrapped(Verbs, "touch", _unknown_is_absent), 2, ABSENT, LOST
     ),
     "a scan lists only hot": _of_users(wrapped(Walk, "_own_keys", _lists_only_hot), 0, LOST),
-    "a near cache is not told of a write": _of_users(
-        set_to(InvalidationTable, "invalidate", lambda self, key, slot: None), 1, STALE
-    )._replace(has_near_cache=True),
 }

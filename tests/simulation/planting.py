@@ -118,7 +118,6 @@ class Bug(NamedTuple):
     is_full: bool = False
     clients: int = 3
     has_users: bool = False  # and operators who work by the book, in place of all of the above
-    has_near_cache: bool = False  # one of those users
     is_idle: bool = False  # also in place of all of the above
     has_locks: bool = False  # likewise
     has_large_values: bool = False  # likewise
@@ -161,7 +160,7 @@ class Bug(NamedTuple):
             return idle_plan(plan_of(seed))
         if self.has_users:
             plan = users_plan(plan_of(seed))
-            return replace(plan, has_near_cache=self.has_near_cache, has_surges=False)
+            return replace(plan, has_surges=False)
         plan = rough_plan(seed, *self.faults, victims=self.victims)
         plan = replace(
             plan,

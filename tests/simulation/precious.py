@@ -77,7 +77,7 @@ class PreciousUsers:
         self._cheap_cost_s = random.choice(CHEAP_COSTS_S)
         self._large_share = random.choice(LARGE_SHARES)
         self._volatile_share = random.choice(VOLATILE_SHARES)
-        options = cluster_options("", None, "cbor", CALL_S, "raise", 0)
+        options = cluster_options("", None, "cbor", CALL_S, "raise")
         self._api = Api(options, Space(PRECIOUS), Traced(self._loop))
         self._ranks = Ranks(plan.cold_bytes)
         self._writes = defaultdict[str, list[_Write]](list)

@@ -52,7 +52,7 @@ def scan(
 
 
 def _api(space: Space) -> Api:
-    return Api(cluster_options("", None, "cbor", STEP_S, "raise", 0), space, Swallowed())
+    return Api(cluster_options("", None, "cbor", STEP_S, "raise"), space, Swallowed())
 
 
 def _scanned(api: Api, prefix: str) -> Procedure[list[str]]:

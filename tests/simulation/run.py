@@ -163,7 +163,6 @@ def never_reached(reached: set[str]) -> str:
         "merged GET",
         "entries kept",
         "kept after a crash",
-        "near hit",
         *(f"Redis {name}" for name in REDIS_COMMANDS),
         *OUTCOMES,
     ]

@@ -46,7 +46,7 @@ class Cluster(World):
         for module in ledger_table, ledger:
             stack.enter_context(patch.object(module, "CHECKED_BYTES", SMALL))
         self._join()
-        options = cluster_options("", None, "cbor", 1.0, "raise", 0)
+        options = cluster_options("", None, "cbor", 1.0, "raise")
         self.api = Api(options, Space(b"mine"), Traced(self.loop))
         self.values: dict[str, bytes | None] = {}
         self._scripts, self._random = Scripts(self.network), Random(0)

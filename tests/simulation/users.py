@@ -17,7 +17,6 @@ from . import procedures
 from .checkers import Checkers
 from .client_model import SimClient
 from .loop import Loop
-from .near_reader import NearReader
 from .node_model import SimNode
 from .plan import GROUPS, NAMESPACES, Plan
 from .promises import Call
@@ -26,7 +25,6 @@ from .workload import MAX_BUSY, batch_of, store_of
 CALL_TIMEOUT_S = 3.0
 LOAD_KEYS = 10  # in one call
 LOAD_EVERY_S = 0.04
-NEAR_EVERY_S = 0.1
 SURGE_EVERY_S = 3.0
 SURGE_KEYS = 60
 SURGE_READS = 3
@@ -163,15 +161,6 @@ class Users:
         space = Space(self._random.choice(NAMESPACES))
         keys = [key for key in self._keys if key.startswith(space.starting_with(prefix))]
         procedure(client, self._checkers, space, prefix, keys)
-
-    def read_near(self, near: NearReader) -> None:
-        """From now on the first client also reads through this near cache."""
-        if not self._is_on:
-            near.stop()
-            return
-        if self._clients[0].is_running:
-            near.read(self._some(4), CALL_TIMEOUT_S)
-        self._loop.after(NEAR_EVERY_S, self.read_near, near)
 
     def _surge(self) -> None:
         """Many keys of one node are read at once, written with the largest values, and read."""

@@ -47,7 +47,6 @@ from .ledger_checkers import judge_settled
 from .lockers import Lockers, short_leases
 from .loop import Loop
 from .lost_domain import lose_domain
-from .near_reader import NearReader
 from .nemesis import Nemesis
 from .network import Network
 from .node_model import SimNode
@@ -291,11 +290,7 @@ class World:
     def _users(self) -> Users | None:
         if not self.plan.has_users:
             return None
-        users = Users(self.loop, self.plan, self.clients, self.nodes, self.checkers)
-        if self.plan.has_near_cache:
-            client, seeds = self.clients[0], self.plan.seeds
-            users.read_near(NearReader(self.loop, self.network, self.checkers, client, seeds))
-        return users
+        return Users(self.loop, self.plan, self.clients, self.nodes, self.checkers)
 
     def _lockers(self) -> Lockers | None:
         has_locks = self.plan.has_locks

@@ -15,7 +15,7 @@ SCRIPT = """
 import tiercluster
 from tests.stack.usage import usage
 
-cache = tiercluster.Client.from_env(timeout=60, near_cache=10)
+cache = tiercluster.Client.from_env(timeout=60)
 
 @cache.cached(lock=True)
 def square(n):

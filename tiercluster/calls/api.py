@@ -24,7 +24,7 @@ from tiercluster.errors import (
     Unavailable,
     public_name,
 )
-from tiercluster.store.interface import ABSENT, NearCache, NotKept, PartGone
+from tiercluster.store.interface import NotKept, PartGone
 from tiercluster.store.operations import (
     UNSTORED,
     Attachment,
@@ -140,7 +140,6 @@ class Api:
         space: Converts between users' keys and encoded keys, which begin with the namespace.
         values: Serializes and deserializes values.
         swallowed: Counts and logs the errors that callers do not see.
-        near: The in-process cache of values, if the client has one.
         holds: The locks that a background thread has to renew or release.
         store: The cluster or the local directory.
         unconfirmed: The failed invalidations that are being retried.
@@ -157,14 +156,12 @@ class Api:
         options: Options,
         space: Space,
         swallowed: Swallowed,
-        near: NearCache | None = None,
         holds: Holds | None = None,
     ) -> None:
         self.options = options
         self.space = space
         self.values = options.values
         self.swallowed = swallowed
-        self.near = near
         self.holds = Holds() if holds is None else holds
         self.store = options.store
         self._file_bytes = self.store.file_threshold(is_result=False)
@@ -178,17 +175,13 @@ class Api:
         return self.unconfirmed.is_closed
 
     def with_serializer(self, serializer: str | Serializer) -> Api:
-        """Return a copy with another serializer, and without the in-process (near) cache.
+        """Return a copy with another serializer."""
+        return self.with_codec(self.values.with_serializer(serializer))
 
-        The near cache would decode values with the original serializer.
-        """
-        return self.with_codec(self.values.with_serializer(serializer), None)
-
-    def with_codec(self, values: ValueCodec, near: NearCache | None) -> Api:
-        """Return a copy with another codec and in-process cache, but the same entry size limit."""
+    def with_codec(self, values: ValueCodec) -> Api:
+        """Return a copy with another codec, but the same entry size limit."""
         other = copy(self)
         other.values = values.with_limit(self.values.max_entry_bytes)
-        other.near = near
         return other
 
     def with_trace_check(self, check: TraceCheck) -> Api:
@@ -248,9 +241,9 @@ class Api:
     ) -> tuple[bytes | Large, int]:
         """Mark an encoded value to be stored as a file, if that is faster to read at its size.
 
-        The value is unchanged if a near cache or ``persist=False`` asks to keep it in memory.
+        The value is unchanged if ``persist=False`` asks to keep it in memory.
         """
-        if self.near is not None or not self.persists(metadata.persist, inf, is_large=True):
+        if not self.persists(metadata.persist, inf, is_large=True):
             return data, flags
         return as_file_if_quicker(self.store.file_threshold(is_result=is_result), data, flags)
 
@@ -289,9 +282,6 @@ class Api:
             yield from upgrade
 
     # --- reads ----------------------------------------------------------------------------------
-
-    def new_read(self, encoded_keys: Sequence[bytes]) -> GetOp:
-        return GetOp(encoded_keys) if self.near is None else self.near.new_read(encoded_keys)
 
     def fetch(self, operation: GetOp) -> Procedure[dict[int, Metadata]]:
         """Perform a read, treating values with an invalidated tag as absent.
@@ -343,8 +333,7 @@ class Api:
         return monotonic() + self.options.timeout
 
     def get(self, key: Key, default: Any) -> Procedure[Any]:
-        """Read a value from the store. The caller has already looked in the near cache."""
-        operation = self.new_read((self.space.encode_key(key),))
+        operation = GetOp((self.space.encode_key(key),))
         yield operation
         if operation.flags[0] == ENVELOPE:
             yield from self.unseal(operation)
@@ -393,9 +382,6 @@ class Api:
         for index in metadata:
             _, data, flags = valid[index]
             read.put(index, self.values.with_trace(data, flags, metadata[index].trace), flags)
-        if lasting and self.near is not None:
-            untagged = (index for index in metadata if not metadata[index].tokens)
-            self.near.keep_opened(read, {at for at in untagged if metadata[at].trace in lasting})
         for index in [index for index in valid if index not in metadata]:
             began = monotonic()
             if (yield from self._download(read, index, valid[index])):
@@ -514,8 +500,6 @@ class Api:
         """Read keys into ``partial`` and return it. If the call fails, it has the hits so far."""
         asked = tuple(keys)
         encoded_keys = self.space.encode_keys(asked)
-        if self.near is not None:
-            return (yield from self._get_many_with_near(asked, encoded_keys, self.near, partial))
         operation = GetOp(encoded_keys)
         try:
             yield from self.fetch(operation)
@@ -523,30 +507,6 @@ class Api:
             partial.update(
                 self.values.decode_many(asked, operation.datas, operation.flags, encoded_keys)
             )
-        return partial
-
-    def _get_many_with_near(
-        self,
-        keys: Sequence[Key],
-        encoded_keys: Sequence[bytes],
-        near: NearCache,
-        partial: dict[Any, Any],
-    ) -> Procedure[dict[Any, Any]]:
-        """Fill ``partial`` in key order, asking the store only for what the near cache lacks."""
-        found = list(map(near.find_encoded, encoded_keys))
-        missing = [index for index, value in enumerate(found) if value is ABSENT]
-        operation = near.new_read([encoded_keys[index] for index in missing])
-        try:
-            if missing:
-                yield from self.fetch(operation)
-        finally:
-            try:
-                read = operation.datas, operation.flags, operation.keys
-                for index, value in self.values.decode_many(missing, *read):
-                    found[index] = value
-            finally:
-                pairs = zip(keys, found, strict=True)
-                partial.update((key, value) for key, value in pairs if value is not ABSENT)
         return partial
 
     def exists(self, key: Key) -> Procedure[bool]:
@@ -1038,7 +998,7 @@ class Api:
     # --- built from the others ------------------------------------------------------------------
 
     def lookup(self, encoded_key: bytes, fetch: Fetch | None = None) -> Procedure[Just | None]:
-        """Read and decode one value, trying the near cache first.
+        """Read and decode one value.
 
         Args:
             encoded_key: The key to read.
@@ -1047,10 +1007,7 @@ class Api:
         Returns:
             The value, wrapped because it may itself be None; None on a miss.
         """
-        near = ABSENT if self.near is None else self.near.find_encoded(encoded_key)
-        if near is not ABSENT:
-            return Just(near)
-        operation = self.new_read((encoded_key,))
+        operation = GetOp((encoded_key,))
         yield from (fetch or self.fetch)(operation)
         data = operation.datas[0]
         return (

@@ -129,13 +129,6 @@ class Stats:
         bad_answers: Replies that could not be decoded.
         connections: Connections that are currently open.
         map_version: The newest version of the tier map that the client has seen.
-        near_hits: Reads served by the near cache. They are not included in ``calls`` or ``hits``.
-        near_misses: Keys that were not in the near cache and were requested from the cluster.
-        near_entries: Values currently in the near cache.
-        near_invalidations: Near cache entries dropped because their node reported a change.
-        near_resets: Times that all near cache entries from one node were dropped.
-        near_audited: Near cache entries that were checked against their node's version.
-        near_stale: Audited entries that were out of date. This should always be 0.
         unconfirmed: Keys, tags, prefixes and patterns whose invalidation failed under
             ``on_error="miss"`` and is being retried. Other clients may still read their old values.
     """
@@ -153,11 +146,4 @@ class Stats:
     bad_answers: int
     connections: int
     map_version: int
-    near_hits: int = 0
-    near_misses: int = 0
-    near_entries: int = 0
-    near_invalidations: int = 0
-    near_resets: int = 0
-    near_audited: int = 0
-    near_stale: int = 0
     unconfirmed: int = 0

@@ -26,7 +26,7 @@ from tiercluster.errors import (
     NotRemembered,
     TierclusterError,
 )
-from tiercluster.store.interface import NearCache, Store
+from tiercluster.store.interface import Store
 from tiercluster.store.operations import DeleteOp, GetOp, Operation, PeekOp, StoreOp, TouchOp
 from tiercluster.store.steps import Pause, Procedure, with_deadline
 from tiercluster.values.keys import namespace_of
@@ -75,14 +75,13 @@ class Unconfirmed:
     this object. Without ``remembers`` nothing is recorded, because callers get the errors.
     """
 
-    def __init__(self, near: NearCache | None = None, *, remembers: bool = False) -> None:
+    def __init__(self, *, remembers: bool = False) -> None:
         # By encoded key, or by the name of a sweep.
         self.pending: dict[Hashable, _PendingInvalidation] = {}
         self.is_closed = False
         self._sweeps: dict[Hashable, Sweep] = {}
         # Groups are found by a dict lookup, so they count against MAX_KEYS.
         self._groups: dict[Any, Sweep] = {}
-        self._near = near
         self._remembers = remembers
 
     def retry_soon(self) -> None:
@@ -120,7 +119,7 @@ class Unconfirmed:
             self._check_room_for_keys(error, keys)
             for key in keys:
                 self._note(key, version)
-        self._hide_near(keys)
+        self.retry_soon()
 
     def add_pending_sweep(self, error: TierclusterError, name: Hashable, sweep: Sweep) -> None:
         """Record a failed delete by prefix or pattern, to be retried. Raises as `add_pending`."""
@@ -130,7 +129,7 @@ class Unconfirmed:
             self._check_room(error, len({name, *self._sweeps}), MAX_SWEEPS, "prefixes and patterns")
             self._sweeps[name] = max(sweep, self._sweeps.get(name, sweep), key=lambda s: s.began)
             self._note(name, None)
-        self._hide_near(None)
+        self.retry_soon()
 
     def add_pending_group(self, error: TierclusterError, prefix: bytes, sweep: Sweep) -> None:
         """Record a failed delete of the keys that share a prefix ending in a ``{tag}``."""
@@ -141,7 +140,7 @@ class Unconfirmed:
             self._check_room_for_keys(error, [name])
             self._groups[name] = sweep
             self._note(name, None)
-        self._hide_near(None)
+        self.retry_soon()
 
     def _check_room_for_keys(self, error: TierclusterError, names: Iterable[Hashable]) -> None:
         count = len(self.pending) - len(self._sweeps) + len(set(names).difference(self.pending))
@@ -163,16 +162,6 @@ class Unconfirmed:
         invalidation = self.pending.setdefault(name, _PendingInvalidation(version))
         invalidation.version = version if invalidation.version == version else None
         invalidation.noted += 1
-
-    def _hide_near(self, keys: Sequence[bytes] | None) -> None:
-        """Drop the keys (None: all) from the in-process cache, and start retrying the deletes.
-
-        Call this after recording the invalidation: a read that began earlier may be about to keep a
-        copy.
-        """
-        if self._near is not None:
-            self._near.forget(keys)
-        self.retry_soon()
 
     # --- calls while invalidations are pending ----------------------------------------------------
 

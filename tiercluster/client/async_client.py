@@ -17,7 +17,6 @@ from collections.abc import (
     Sequence,
 )
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Never, ParamSpec, Protocol, Self, TypeVar, cast, overload
@@ -39,7 +38,7 @@ from tiercluster.memoize.catalog.reports import FunctionStats
 from tiercluster.memoize.hashing.fingerprints import HashBy
 from tiercluster.memoize.inputs.depends_on import Dependency
 from tiercluster.memoize.keys.function_keys import KeyMaker, Version
-from tiercluster.store.interface import ABSENT, AsyncConnection
+from tiercluster.store.interface import AsyncConnection
 from tiercluster.store.operations import Mode, Operation
 from tiercluster.store.steps import (
     ChannelWork,
@@ -114,10 +113,6 @@ class AsyncClient(Handle[AsyncConnection]):
 
     async def get(self, key: Key, default: Any = None) -> Any:
         """Return the value of a key, or ``default`` if the key does not exist. See `Client.get`."""
-        if self._near is not None:
-            value = self._near.find(self._api.space.prefix, key)
-            if value is not ABSENT:
-                return value
         return await self._run_or_miss(self._api.get(key, default), default)
 
     async def gets(self, key: Key) -> Item[Any] | None:
@@ -499,14 +494,10 @@ class AsyncClient(Handle[AsyncConnection]):
             case Operation():
                 if not step.patience:
                     step.patience = self._patience
-                connection = self._connection
                 timeout = self._options.timeout
-                if self._near is None and not self._pending_invalidations:
-                    return await connection.call(step, timeout)
-                with nullcontext() if self._near is None else self._near.around(step):
-                    if not self._pending_invalidations:
-                        return await connection.call(step, timeout)
-                    return await run_async(self._api.unconfirmed.guarded(step, timeout), self._send)
+                if not self._pending_invalidations:
+                    return await self._connection.call(step, timeout)
+                return await run_async(self._api.unconfirmed.guarded(step, timeout), self._send)
             case OwnTurn():
                 return await take_turn()
             case Pause(seconds):

@@ -22,7 +22,7 @@ from tiercluster.common.threads import OnDemand
 from tiercluster.errors import TierclusterError, Unavailable
 from tiercluster.memoize.catalog.hits import Hits
 from tiercluster.platforms.portable import system
-from tiercluster.store.interface import ClientClosed, Connection, NearCache
+from tiercluster.store.interface import ClientClosed, Connection
 from tiercluster.store.operations import Operation
 from tiercluster.store.options import Options
 from tiercluster.store.steps import Compute, Pause, Procedure, Step, run, with_deadline
@@ -131,8 +131,8 @@ class DeleteRetrier(Unconfirmed):
     loop is blocked. The thread and its connections exist only while a delete is pending.
     """
 
-    def __init__(self, options: Options, backend: Backend, near: NearCache | None) -> None:
-        super().__init__(near, remembers=options.swallows)
+    def __init__(self, options: Options, backend: Backend) -> None:
+        super().__init__(remembers=options.swallows)
         self._backend = backend
         self._timeout = max(options.timeout, MIN_TIMEOUT_S)
         self._thread = OnDemand("tiercluster-deletes")

@@ -13,7 +13,6 @@ from collections.abc import (
     MutableMapping,
     Sequence,
 )
-from contextlib import nullcontext
 from datetime import timedelta
 from functools import partial
 from types import TracebackType
@@ -35,7 +34,7 @@ from tiercluster.memoize.catalog.reports import FunctionStats
 from tiercluster.memoize.hashing.fingerprints import HashBy
 from tiercluster.memoize.inputs.depends_on import Dependency
 from tiercluster.memoize.keys.function_keys import KeyMaker, Version
-from tiercluster.store.interface import ABSENT, AsyncConnection, Connection
+from tiercluster.store.interface import AsyncConnection, Connection
 from tiercluster.store.operations import GetOp, Mode, Operation
 from tiercluster.store.steps import Compute, Pause, Procedure, Resume, Step, run
 from tiercluster.values.keys import Key
@@ -81,8 +80,6 @@ class Client(Handle[Connection]):
             ``"miss"`` is like ``"compute"``, but reads return their default and writes return
             False; a failed delete or overwrite is retried in the background, as a delete, until it
             is confirmed.
-        near_cache: The number of values to keep in this process; 0 turns the near cache off. Nodes
-            notify the client when these values change.
         disk_cache: A directory on a local disk, in which to keep copies of the large values
             that are read. Later reads ask the cluster only whether the copy is current, and map it.
             All processes of a user can share the directory. If it fails, reads go to the cluster.
@@ -154,11 +151,7 @@ class Client(Handle[Connection]):
             SerializationError: This client cannot decode the stored value.
         """
         api = self._api
-        near = self._near
-        if near is not None and (value := near.find(api.space.prefix, key)) is not ABSENT:
-            return value
-        encoded_keys = (api.space.encode_key(key),)
-        read = GetOp(encoded_keys) if near is None else near.new_read(encoded_keys)
+        read = GetOp((api.space.encode_key(key),))
         try:  # `Api.get` without its generator, which would take 5 % of the call's time
             self._carry_out(read)
             if read.flags[0] == ENVELOPE:
@@ -171,8 +164,6 @@ class Client(Handle[Connection]):
 
     def gets(self, key: Key) -> Item[Any] | None:
         """Return the value of a key with its version, remaining TTL and location.
-
-        This call always asks the cluster, even if the client has a near cache.
 
         Args:
             key: The cache key.
@@ -873,12 +864,9 @@ class Client(Handle[Connection]):
             return step.function()
         if not step.patience:
             step.patience = self._patience
-        if self._near is None and not self._pending_invalidations:
+        if not self._pending_invalidations:
             return self._connection.call(step, self._options.timeout)
-        with nullcontext() if self._near is None else self._near.around(step):
-            if not self._pending_invalidations:
-                return self._connection.call(step, self._options.timeout)
-            return run(self._api.unconfirmed.guarded(step, self._options.timeout), self._send)
+        return run(self._api.unconfirmed.guarded(step, self._options.timeout), self._send)
 
     def _send(self, step: Step) -> Any:
         if isinstance(step, Operation):

@@ -16,7 +16,6 @@ import zmq
 
 from tiercluster.calls.api import Api
 from tiercluster.calls.results import Placement, TierStatus
-from tiercluster.cluster.near_cache.near_cache import NearCache
 from tiercluster.cluster.net.curve_keys import CurveKeys, line_of, load_client_keys
 from tiercluster.cluster.protocol.codec import decode_plain
 from tiercluster.cluster.protocol.messages import (
@@ -39,7 +38,7 @@ from tiercluster.errors import ProtocolError, TierclusterError, Unavailable
 from tiercluster.store.interface import Connection
 from tiercluster.store.key_slots import slot_of
 from tiercluster.store.operations import Operation
-from tiercluster.store.options import DiskCacheOptions, Options, check_timeout
+from tiercluster.store.options import DiskCacheOptions, check_timeout
 from tiercluster.store.steps import Procedure, Step, run
 from tiercluster.tiermap import Event, Member, decode_event
 from tiercluster.values.keys import Key
@@ -93,9 +92,6 @@ class ClusterBackend(Backend):
 
     def as_cluster(self, feature: str) -> ClusterBackend:
         return self
-
-    def near_cache(self, options: Options) -> NearCache:
-        return NearCache(options.near_cache, self.store.seeds, self.store.keys, options.values)
 
     # --- for background threads -------------------------------------------------------------------
 

@@ -28,7 +28,6 @@ _ADVICE = {
     "warm": _NO_TIERS,
     "cold": "pass size= to limit the space on disk",
     "linger": "a local cache has no process that could linger. Leave it out",
-    "near_cache": "a local cache is read in this process anyway. Leave it out",
 }
 
 

@@ -26,7 +26,7 @@ from tiercluster.memoize.catalog.reports import (
     summary_html,
 )
 from tiercluster.memoize.hashing.fingerprints import StandsFor
-from tiercluster.store.interface import AsyncConnection, Connection, Counts, NearCache, NearFigures
+from tiercluster.store.interface import AsyncConnection, Connection, Counts
 from tiercluster.store.operations import Patience
 from tiercluster.store.options import (
     DEFAULT_DISK_CACHE_SIZE,
@@ -45,7 +45,7 @@ from tiercluster.values.signed import HmacKey, secret_of
 
 from .backend import Backend
 from .background import DeleteRetrier, HitReporter, LockKeeper, Prober
-from .sharing import Share, is_in_streamlit, serializer_identity
+from .sharing import Share, is_in_streamlit
 
 C = TypeVar("C", bound=Connection | AsyncConnection)
 H = TypeVar("H", bound="Handle[Any]")
@@ -75,7 +75,6 @@ class Handle(StandsFor, Generic[C]):
         serializer: str | Serializer = "cbor",
         timeout: float = 1.0,
         on_error: str = "compute",
-        near_cache: int = 0,
         disk_cache: str | os.PathLike[str] | None = None,
         disk_cache_size: int | str = DEFAULT_DISK_CACHE_SIZE,
         persist: bool | None = None,
@@ -99,18 +98,16 @@ class Handle(StandsFor, Generic[C]):
             serializer=serializer,
             timeout=timeout,
             on_error=on_error,
-            near_cache=near_cache,
             disk_cache=on_disk,
             persist=persist,
         )
         secret = secret_of(hmac_key, os.environ, hmac_key_in(given))
         options = backend.adapted(replace(options, secret=secret))
-        near = backend.as_cluster("near_cache").near_cache(options) if near_cache else None
         self._backend: Backend = backend
         self._connection = self._connect()
         self._backend.follow(self._connection)
         self._loop_connections: list[AsyncConnection] = []  # see `Client._for_event_loops`
-        self._retrier = DeleteRetrier(options, self._backend, near)
+        self._retrier = DeleteRetrier(options, self._backend)
         self._prober = Prober(options, self._backend)
         swallowed = Swallowed(self._retrier, self._prober)
         self._keeper = LockKeeper(self._backend, swallowed)
@@ -121,22 +118,21 @@ class Handle(StandsFor, Generic[C]):
         if on_disk is not None:
             report = partial(swallowed.note, consequence="read from the cluster")
             backend.as_cluster("disk_cache").store.on_disk_error = report
-        self._setup(options, swallowed, options.namespace, near)
+        self._setup(options, swallowed, options.namespace)
         self._owns_connection = True
         if is_in_streamlit():
             self._share_connections()
 
     def _share_connections(self) -> None:
-        """Adopt the connections, threads and near cache of equal clients in this process.
+        """Adopt the connections and threads of equal clients in this process.
 
         A new client has opened nothing yet, so its own are simply dropped.
         """
         if self._share is not None:
             return
         options = self._options
-        near = options.near_cache and (options.near_cache, serializer_identity(options.serializer))
         route = type(self), self._backend.store
-        settings = route, near, options.timeout, options.on_error, options.disk_cache
+        settings = route, options.timeout, options.on_error, options.disk_cache
         share = Share(settings, self.namespaced(""))
         options = replace(options, store=share.lender._options.store)
         self._borrow(share.lender, options, options.namespace)
@@ -146,16 +142,13 @@ class Handle(StandsFor, Generic[C]):
     def _connect(self) -> C:
         raise NotImplementedError
 
-    def _setup(
-        self, options: Options, swallowed: Swallowed, name: bytes, near: NearCache | None
-    ) -> None:
+    def _setup(self, options: Options, swallowed: Swallowed, name: bytes) -> None:
         self._options = options
         self._patience = _PATIENCE[options.on_error]
         self._swallowed = swallowed
         # A shortcut, because every call checks whether this dict is empty.
         self._pending_invalidations = swallowed.unconfirmed.pending
-        self._near = near
-        self._api = Api(options, Space(name), swallowed, near, self._keeper.holds)
+        self._api = Api(options, Space(name), swallowed, self._keeper.holds)
         self._owns_connection = False
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -172,7 +165,6 @@ class Handle(StandsFor, Generic[C]):
             "serializer": _Module(serializer) if isinstance(serializer, ModuleType) else serializer,
             "timeout": options.timeout,
             "on_error": options.on_error.value,
-            "near_cache": options.near_cache,
             "persist": options.persist,
         }
         if on_disk := options.disk_cache:
@@ -198,9 +190,9 @@ class Handle(StandsFor, Generic[C]):
 
         ``TIERCLUSTER_CLUSTER`` sets ``nodes``. ``TIERCLUSTER_NAMESPACE``,
         ``TIERCLUSTER_DEFAULT_TTL``, ``TIERCLUSTER_SERIALIZER``, ``TIERCLUSTER_TIMEOUT``,
-        ``TIERCLUSTER_ON_ERROR``, ``TIERCLUSTER_NEAR_CACHE``, ``TIERCLUSTER_DISK_CACHE``,
-        ``TIERCLUSTER_DISK_CACHE_SIZE``, ``TIERCLUSTER_PERSIST``, ``TIERCLUSTER_CREDENTIALS`` and
-        ``TIERCLUSTER_PROXY`` set the arguments of the same names. All are optional.
+        ``TIERCLUSTER_ON_ERROR``, ``TIERCLUSTER_DISK_CACHE``, ``TIERCLUSTER_DISK_CACHE_SIZE``,
+        ``TIERCLUSTER_PERSIST``, ``TIERCLUSTER_CREDENTIALS`` and ``TIERCLUSTER_PROXY`` set the
+        arguments of the same names. All are optional.
 
         Args:
             **defaults: Arguments of `Client`, for those that no variable sets.
@@ -226,7 +218,7 @@ class Handle(StandsFor, Generic[C]):
             "default_ttl": options.default_ttl,
             "timeout": options.timeout,
             "on_error": options.on_error.value,
-            "hits": f"{stats.hits + stats.near_hits:,}",
+            "hits": f"{stats.hits:,}",
             "misses": f"{stats.misses:,}",
             "errors": f"{stats.errors:,}",
         }
@@ -260,7 +252,7 @@ class Handle(StandsFor, Generic[C]):
         self._hits = lender._hits
         self._loop_connections = lender._loop_connections
         self._share = lender._share
-        self._setup(options, lender._swallowed, namespace, lender._near)
+        self._setup(options, lender._swallowed, namespace)
         self._connection = lender._connection
         self._retrier = lender._retrier
         self._prober = lender._prober
@@ -292,7 +284,6 @@ class Handle(StandsFor, Generic[C]):
             if self._connection is shared:  # a twin has its own
                 self._connection = self._connect()
             self._connection.close()
-            self._near = None
         yield from self._retrier.settle()
 
     def _close_all(self) -> Procedure[None]:
@@ -303,8 +294,6 @@ class Handle(StandsFor, Generic[C]):
             self._prober.stop_soon()
             self._hits.close()
             self._keeper.close()
-            if self._near is not None:
-                self._near.close()
             for connection in self._loop_connections:
                 connection.close()
             self._connection.close()
@@ -317,7 +306,6 @@ class Handle(StandsFor, Generic[C]):
     def _stats(self) -> Stats:
         each = [self._connection.counts(), *(other.counts() for other in self._loop_connections)]
         counts = sum(each, Counts())
-        near_cache = self._near.figures() if self._near is not None else NearFigures()
         errors = self._swallowed.counts()
         return Stats(
             calls=counts.calls,
@@ -333,13 +321,6 @@ class Handle(StandsFor, Generic[C]):
             bad_answers=counts.bad_answers,
             connections=counts.connections,
             map_version=max(own.map_version for own in each),
-            near_hits=near_cache.hits,
-            near_misses=near_cache.misses,
-            near_entries=near_cache.entries,
-            near_invalidations=near_cache.invalidations,
-            near_resets=near_cache.resets,
-            near_audited=near_cache.audited,
-            near_stale=near_cache.stale,
             unconfirmed=len(self._pending_invalidations),
         )
 
@@ -384,8 +365,7 @@ def connection_of(client: Handle[C]) -> C:
 def twin_of(client: Handle[Any], kind: type[H], connection: object = None) -> H:
     """Return a client of the class ``kind`` that shares all but its connection with ``client``.
 
-    Each client sees the other's writes at once, even with a near cache. The twin opens a new
-    connection unless one is given.
+    The twin opens a new connection unless one is given.
     """
     twin = object.__new__(kind)
     # The shared threads stop when the original's connection is collected, so keep it alive.
@@ -397,22 +377,13 @@ def twin_of(client: Handle[Any], kind: type[H], connection: object = None) -> H:
 
 
 def with_codec(client: H, codec: ValueCodec) -> H:
-    """Return a client with another codec, which shares the connections as `namespaced` does.
-
-    The new client has no near cache, which would decode with the original codec.
-    """
+    """Return a client with another codec, which shares the connections as `namespaced` does."""
     values = codec.with_limit(client._options.values.max_entry_bytes)
     serializer: Any = codec
-    options = replace(client._options, values=values, serializer=serializer, near_cache=0)
+    options = replace(client._options, values=values, serializer=serializer)
     other = client.namespaced(client.namespace)
-    other._setup(options, client._swallowed, client._api.space.name, None)
+    other._setup(options, client._swallowed, client._api.space.name)
     return other
-
-
-def disconnect_near_cache(client: Handle[Any]) -> None:
-    """Empty the client's near cache and let its thread end. The next read starts a new thread."""
-    if client._near is not None:
-        client._near.disconnect()
 
 
 # --- pickles --------------------------------------------------------------------------------------

@@ -6,16 +6,12 @@ Neither closes them. See docs/decisions/0068-workers.md.
 
 from __future__ import annotations
 
-import pickle
 import sys
 from collections import deque
-from collections.abc import Hashable
-from contextlib import suppress
 from typing import Any, Final
 from weakref import WeakSet, WeakValueDictionary
 
 from tiercluster.common.threads import fork_lock
-from tiercluster.values.classes import attributes, native_base
 
 MAX_KEPT: Final = 8  # groups whose connections stay open for the next task, without any client
 
@@ -71,12 +67,3 @@ def is_in_streamlit() -> bool:
     """Whether this thread runs the script of a Streamlit app."""
     ask = getattr(sys.modules.get("streamlit.runtime.scriptrunner"), "get_script_run_ctx", None)
     return ask is not None and ask(suppress_warning=True) is not None
-
-
-def serializer_identity(serializer: object) -> Hashable:
-    """Return a value that is equal for copies of a serializer; its id if state is incomparable."""
-    kind: type = type(serializer)
-    if native_base(kind) is object:
-        with suppress(Exception):  # raised by the attributes' own methods
-            return kind, pickle.dumps(attributes(serializer))
-    return serializer if isinstance(serializer, str) else id(serializer)

@@ -1,1 +1,1 @@
-"""How a request reaches the right node: routing, messages, sockets, retries and the near cache."""
+"""How a request reaches the right node: routing, messages, sockets and retries."""

@@ -10,7 +10,7 @@ from requests_cache.backends.base import BaseCache, BaseStorage
 from requests_cache.serializers import pickle_serializer
 
 from tiercluster import Client
-from tiercluster.client.setup import connection_of, disconnect_near_cache, twin_of
+from tiercluster.client.setup import connection_of, twin_of
 from tiercluster.errors import ValueTooLarge
 
 from .keys import fit
@@ -76,7 +76,6 @@ class TierclusterCache(BaseCache):
         connections end with the last call that uses them.
         """
         self.responses._client, self.redirects._client = self._clients()
-        disconnect_near_cache(self._lasting)
 
 
 def _disconnect(client: Client) -> None:

@@ -10,12 +10,12 @@ All keys and prefixes here are encoded, and all errors are `TierclusterError`.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Hashable, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from dataclasses import dataclass, fields
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
-from tiercluster.values.keys import Key, Space
+from tiercluster.values.keys import Space
 from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import Large, Metadata
 
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from tiercluster.store.local_directory import LocalDirectory
 
 T = TypeVar("T")
-ABSENT: Final = object()  # in place of the value of a key of which a near cache has no copy
 Commit = Callable[[bytes], Procedure[int]]  # stores an envelope; returns its version, or 0
 
 
@@ -284,37 +283,3 @@ class Store(Protocol):
 
         If there are several values, a store may check only their first parts.
         """
-
-
-class NearFigures(NamedTuple):
-    """The counters of a near cache. `Stats` describes them as its ``near_`` fields."""
-
-    hits: int = 0
-    misses: int = 0
-    entries: int = 0
-    invalidations: int = 0
-    resets: int = 0
-    audited: int = 0
-    stale: int = 0
-
-
-class NearCache(Protocol):
-    """Copies of values in the client's process, which their store keeps current."""
-
-    def find(self, prefix: bytes, key: Key) -> Any: ...
-
-    def find_encoded(self, encoded_key: bytes) -> Any: ...
-
-    def new_read(self, keys: Sequence[bytes]) -> GetOp: ...
-
-    def around(self, operation: Operation) -> AbstractContextManager[None]: ...
-
-    def keep_opened(self, read: GetOp, indices: set[int]) -> None: ...
-
-    def forget(self, keys: Sequence[bytes] | None) -> None: ...
-
-    def figures(self) -> NearFigures: ...
-
-    def disconnect(self) -> None: ...
-
-    def close(self) -> None: ...

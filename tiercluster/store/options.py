@@ -13,7 +13,6 @@ from urllib.parse import parse_qsl, unquote
 from tiercluster.common.credentials import credentials_in
 from tiercluster.common.units import size_argument
 from tiercluster.values.keys import encode_namespace
-from tiercluster.values.numbers import integer
 from tiercluster.values.serialization import TTL, Serializer, ValueCodec, checked_persist, seconds
 from tiercluster.values.signed import Secret
 
@@ -22,7 +21,6 @@ from .interface import Store
 DEFAULT_NODES = "127.0.0.1:7701"
 DEFAULT_PORT = 7701
 DEFAULT_DISK_CACHE_SIZE = "16GiB"
-MAX_NEAR_ENTRIES = 10_000_000
 MAX_TIMEOUT_S = 3600.0
 SCHEME = "tier"
 _ENVIRONMENT = {
@@ -33,7 +31,6 @@ _ENVIRONMENT = {
     "TIERCLUSTER_SERIALIZER": "serializer",
     "TIERCLUSTER_TIMEOUT": "timeout",
     "TIERCLUSTER_ON_ERROR": "on_error",
-    "TIERCLUSTER_NEAR_CACHE": "near_cache",
     "TIERCLUSTER_DISK_CACHE": "disk_cache",
     "TIERCLUSTER_DISK_CACHE_SIZE": "disk_cache_size",
     "TIERCLUSTER_PERSIST": "persist",
@@ -71,7 +68,6 @@ class Options:
     values: ValueCodec
     timeout: float
     on_error: OnError
-    near_cache: int = 0  # entries
     serializer: str | Serializer = field(default="cbor", repr=False)  # as it was given
     disk_cache: DiskCacheOptions | None = None
     persist: bool | None = None
@@ -95,7 +91,6 @@ def make_options(
     serializer: str | Serializer,
     timeout: float,
     on_error: str,
-    near_cache: int,
     disk_cache: DiskCacheOptions | None = None,
     persist: bool | None = None,
 ) -> Options:
@@ -109,7 +104,6 @@ def make_options(
         values=serializer if isinstance(serializer, ValueCodec) else ValueCodec(serializer),
         timeout=check_timeout(timeout),
         on_error=OnError(on_error),
-        near_cache=integer("near_cache", near_cache, 0, MAX_NEAR_ENTRIES),
         serializer=serializer,
         disk_cache=disk_cache,
         persist=checked_persist(persist),
@@ -146,7 +140,6 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     "serializer": str,
     "timeout": float,
     "on_error": str,
-    "near_cache": int,
     "disk_cache": str,
     "disk_cache_size": str,
     "persist": lambda text: _PERSIST[text.lower()],

@@ -16,8 +16,8 @@ A value that has tags, or took time to compute, is stored in an envelope:
 The result of a cached function may also have a *trace* of what it has read (`memoize/inputs`).
 The number of tags then has the bit `_TRACED`, and the end is: size of the value | value | trace.
 
-The flags byte of such an entry is `ENVELOPE`. Only `calls` opens envelopes; other code, such
-as the near cache, cannot read them and so cannot serve a value whose tags were invalidated.
+The flags byte of such an entry is `ENVELOPE`. Only `calls` opens envelopes; other code cannot
+read them, and so cannot serve a value whose tags were invalidated.
 
 A value that does not fit one entry is `Large`: it is stored in files (`store/parts.py`).
 """

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Any
 
 from tests.harness.memory_cluster import Answer, MemoryNode
@@ -12,10 +11,7 @@ from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
 from tiercluster.cluster.protocol.messages import (
     Kind,
-    NearGrant,
-    Reply,
     Request,
-    Watched,
 )
 
 
@@ -28,17 +24,6 @@ def once(*answers: Answer | None, then: Callable[[Request], Answer | None]) -> A
     """A script: these answers first, then those of ``then``."""
     left = list(answers)
     return lambda request: left.pop(0) if left else then(request)
-
-
-def hide_changes(node: MemoryNode) -> None:
-    """The node grants near caches their leases, but neither reports nor counts any change."""
-
-    def tamper(reply: Reply) -> Reply | None:
-        if isinstance(reply.fields, NearGrant | Watched):
-            return replace(reply, fields=replace(reply.fields, seq=0))
-        return None if reply.kind is Kind.INVALIDATE else reply
-
-    node.tamper = tamper
 
 
 def lose(node: MemoryNode, *kinds: Kind) -> None:

@@ -1,4 +1,4 @@
-"""Interrupts a client with a near cache at each of its lines during some work, as signal handlers,
+"""Interrupts a client at each of its lines during some work, as signal handlers,
 destructors and time limits do: `python interrupting.py ADDRESS cut|again EVERY`.
 
 "cut" raises an exception there, "again" calls the same client from there. EVERY 5 takes each
@@ -85,7 +85,7 @@ def use_twice(client: Client) -> None:
 
 def main(address: str, kind: str, every: int) -> None:
     def work(place: Place | None = None) -> None:
-        with Client(address, timeout=30, near_cache=100) as client:
+        with Client(address, timeout=30) as client:
             name = f"{kind} {place}"
             if place is None:
                 use(client, name)

@@ -1,10 +1,8 @@
 """Arrays and frames through real nodes."""
 
-import numpy
 import pandas
 import pytest
 
-from tests.harness.cluster import wait_until
 from tests.harness.process import WAIT_TIMEOUT_S
 from tiercluster import Client
 
@@ -24,20 +22,3 @@ def test_a_function_of_a_frame_runs_once_for_equal_frames(cluster, namespace):
         )
     pandas.testing.assert_frame_equal(again["by key"], first["by key"])
     assert (repr(again["total"]), other["total"], len(runs)) == (repr(first["total"]), 7, 2)
-
-
-def test_readers_of_a_near_cache_have_arrays_of_their_own(cluster, namespace):
-    with Client(
-        cluster.addresses, namespace=namespace, near_cache=9, timeout=WAIT_TIMEOUT_S
-    ) as near:
-        written = numpy.zeros(3)
-        near.set("array", written)
-        written += 1
-
-        def read_and_change():
-            for array in (near.get("array"), near.get_many(["array"])["array"]):
-                assert not array.any()
-                array += 1
-            return near.stats().near_hits > 3
-
-        wait_until(read_and_change, "the array is read from the near cache")

@@ -74,10 +74,8 @@ def test_large_and_small_values_mix_in_the_calls_on_many_keys(cache: Client) -> 
 
 
 @pytest.mark.slow
-def test_a_large_result_is_computed_once_until_its_tag_is_invalidated(
-    make: Make, store: StoreUnderTest
-) -> None:
-    client = make() if store.is_local else make(near_cache=10)
+def test_a_large_result_is_computed_once_until_its_tag_is_invalidated(make: Make) -> None:
+    client = make()
     made: list[int] = []
     for _ in range(3):
         found = client.get_or_set("k", lambda: made.append(1) or LARGE, lock=True, tags=["t"])

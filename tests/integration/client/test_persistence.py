@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from tests.harness.cluster import wait_until
 from tests.harness.persistence import persistence
 from tests.harness.served_cluster import ServedCluster
 from tests.harness.small_parts import small_parts
@@ -107,13 +106,6 @@ def test_a_result_is_persistent_but_not_its_claim_lock_or_lease(
     records = {one for one in written(triple) if one[0].startswith(CATALOG, 1)}
     assert written(triple) - records == {(b"\0a", False), (b"\0c", False)}
     assert len(records) == 2, "a record survives with its result"
-
-
-@pytest.mark.slow
-def test_a_near_cache_keeps_persistent_values(triple: ServedCluster) -> None:
-    with Client(triple.address, persist=True, near_cache=10, timeout=10) as client:
-        client.set("k", "v")
-        wait_until(lambda: client.get("k") == "v" and client.stats().near_hits, "a near hit")
 
 
 @pytest.mark.slow

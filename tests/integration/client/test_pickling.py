@@ -23,7 +23,7 @@ from .client_world import copied
 
 @pytest.mark.parametrize("serializer", ["json", marshal])
 def test_the_copy_of_a_used_client_works_by_itself(single: ServedCluster, serializer: Any) -> None:
-    with Client(single.address, timeout=60, near_cache=5, serializer=serializer) as client:
+    with Client(single.address, timeout=60, serializer=serializer) as client:
         shop = client.namespaced("shop")
         shop.set("k", [1])
         shop.get("k")
@@ -36,7 +36,7 @@ def test_the_copy_of_a_used_client_works_by_itself(single: ServedCluster, serial
 def test_a_pickle_has_all_settings_and_no_key(kind: Any, tmp_path: Path) -> None:
     for name in ("cluster", "client"):
         make_keys(tmp_path, name)
-    settings = {"default_ttl": 5, "timeout": 2, "on_error": "miss", "near_cache": 3}
+    settings = {"default_ttl": 5, "timeout": 2, "on_error": "miss"}
     client = kind("a:1,b:2", namespace="shop", serializer="json", credentials=tmp_path, **settings)
     copy = copied(client)
     assert type(copy) is kind

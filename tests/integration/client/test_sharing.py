@@ -26,17 +26,6 @@ from tiercluster.errors import Unavailable
 from .client_world import copied
 
 
-class Text:
-    def __init__(self, encoding: str) -> None:
-        self.encoding = encoding
-
-    def dumps(self, value: str) -> bytes:
-        return value.encode(self.encoding)
-
-    def loads(self, data: bytes) -> str:
-        return data.decode(self.encoding)
-
-
 def check_that_copies_add_nothing(client: Client) -> None:
     """The first copies may still be connecting, so less than one for each copy is allowed."""
     counts = []
@@ -48,7 +37,7 @@ def check_that_copies_add_nothing(client: Client) -> None:
 
 
 def test_copies_add_no_descriptors_or_threads(single: ServedCluster) -> None:
-    check_that_copies_add_nothing(Client(single.address, timeout=60, near_cache=5))
+    check_that_copies_add_nothing(Client(single.address, timeout=60))
 
 
 @pytest.mark.slow
@@ -107,7 +96,6 @@ def test_copies_with_other_settings_or_credentials_share_nothing(tmp_path: Path)
     for name in ("cluster", "client"):
         make_keys(tmp_path, name)
     settings: list[Any] = [{}, {"nodes": "b:1"}, {"timeout": 2}, {"on_error": "miss"}]
-    settings += [{"near_cache": 1, "serializer": s} for s in ("json", Text("utf8"), Text("utf16"))]
     settings += [{"credentials": tmp_path}]
     copies = [copied(Client(**one)) for one in settings * 2]
     for file in tmp_path.glob("client.*"):
@@ -127,7 +115,7 @@ def test_only_the_newest_connections_wait_for_another_task() -> None:
 
 FORK = """
 import copy, os, sys, tiercluster
-with copy.copy(tiercluster.Client(sys.argv[1], timeout=60, near_cache=5)) as cache:
+with copy.copy(tiercluster.Client(sys.argv[1], timeout=60)) as cache:
     cache.set("forked", 1), cache.get("forked")
     if not os.fork():
         with cache, copy.copy(cache) as other:

@@ -133,15 +133,6 @@ def test_a_delete_reaches_the_next_owner_when_the_only_seed_is_gone(
         wait_until(lambda: client.stats().unconfirmed == 0, "it is confirmed")
 
 
-def test_the_near_cache_neither_serves_nor_keeps_the_old_value(single: ServedCluster) -> None:
-    with Client(single.address, timeout=60, on_error="miss", near_cache=10) as client:
-        client.set("key", "old")
-        wait_until(lambda: client.get("key") and client.stats().near_hits > 0, "it is near")
-        with refusing(single["n1"]):
-            client.set("key", "new", tags=["tag"])  # fails before it writes the key
-            assert [client.get("key") for _ in range(3)] == [None] * 3
-
-
 def test_close_gives_up_in_the_end_and_logs_a_warning(
     single: ServedCluster,
     lax: Any,

@@ -22,7 +22,7 @@ KEY = b"\0k"
 
 
 def client(persist: bool | None) -> Api:
-    options = cluster_options("", None, "cbor", 1.0, "raise", 0, persist=persist)
+    options = cluster_options("", None, "cbor", 1.0, "raise", persist=persist)
     return Api(options, Space(b""), Swallowed(Unconfirmed(remembers=True)))
 
 

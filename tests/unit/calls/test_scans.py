@@ -26,7 +26,7 @@ def map_of(*nodes: str) -> TierMap:
 
 
 def api() -> Api:
-    options = cluster_options("", None, "cbor", 1.0, "raise", 0)
+    options = cluster_options("", None, "cbor", 1.0, "raise")
     return Api(options, Space(b""), Swallowed())
 
 

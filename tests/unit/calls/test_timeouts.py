@@ -77,7 +77,7 @@ def run_in_time(memory: Memory, procedure: Procedure[Any]) -> Any:
 @pytest.mark.parametrize("name", CALLS)
 def test_the_code_of_the_application_does_not_use_up_the_timeout(memory: Memory, name: str) -> None:
     slow = Slow(memory)
-    options = cluster_options("", None, slow, TIMEOUT_S, "raise", 0)
+    options = cluster_options("", None, slow, TIMEOUT_S, "raise")
     api = Api(options, Space(b""), Swallowed())
     memory.run(api.set("old", "old", None, ["t"]))
     memory.run(api.set("dead", "old", None, ["gone"]))

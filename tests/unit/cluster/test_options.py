@@ -49,7 +49,6 @@ def test_an_invalid_address_is_a_value_error(nodes: Any) -> None:
         {"timeout": -1},
         {"timeout": "1"},
         {"timeout": float("nan")},
-        {"near_cache": -1},
         {"serializer": "yaml"},
         {"namespace": "x" * 201},
         {"namespace": "\0x"},
@@ -60,12 +59,6 @@ def test_an_invalid_address_is_a_value_error(nodes: Any) -> None:
 def test_wrong_arguments_are_a_value_error(kind: Any, arguments: dict[str, Any]) -> None:
     with pytest.raises(ValueError):
         kind("127.0.0.1:1", **arguments)
-
-
-@pytest.mark.parametrize("entries", [True, 10.0, "10"])
-def test_a_near_cache_size_that_is_no_number_is_a_type_error(entries: Any) -> None:
-    with pytest.raises(TypeError, match="near_cache"):
-        Client("127.0.0.1:1", near_cache=entries)
 
 
 def test_a_url_names_everything() -> None:

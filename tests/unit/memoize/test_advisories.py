@@ -4,15 +4,11 @@ from __future__ import annotations
 
 import sys
 import zlib
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.harness.cluster import wait_until
-from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.projects import Project
-from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.memoize.code import libraries
@@ -136,26 +132,6 @@ def test_the_advisories_have_a_limit(project: Project, cache: Client, monkeypatc
     function = installed(project, 1, PLAIN).f
     function()
     assert not trace_of(cache, function)
-
-
-@pytest.mark.slow
-def test_only_a_result_without_other_inputs_or_tags_stays_in_the_near_cache(
-    served: ServedCluster, tmp_path: Path, monkeypatch: Patch
-) -> None:
-    others = (
-        "\nimport os\n@cache.cached\ndef reads(): return scoring.score(), os.getenv('REGION')"
-        "\n@cache.cached(tags=['t'])\ndef tagged(): return scoring.score(), os.urandom(8)"
-    )
-    client = Client(served.address, near_cache=9, timeout=WAIT_TIMEOUT_S)
-    with client, Project(tmp_path, client) as project:
-        app = installed(project, 1, PLAIN + others)
-        near: Any = api_of(client).near
-        wait_until(lambda: app.f() and near.copies.hits, "a hit in the near cache")
-        before = [(app.reads(), app.tagged()) for _ in range(3)][-1]
-        monkeypatch.setenv("REGION", "north")
-        client.invalidate_tag("t")
-        assert app.reads() != before[0]
-        assert app.tagged() != before[1]
 
 
 # --- secrets --------------------------------------------------------------------------------------

@@ -218,7 +218,7 @@ def test_each_function_that_cannot_be_stored_says_so_and_can_have_its_own_serial
 
 
 def test_a_serializer_of_its_own_does_not_bypass_signatures(served: ServedCluster) -> None:
-    options = {"nodes": served.address, "hmac_key": "s" * 16, "timeout": 30, "near_cache": 0}
+    options = {"nodes": served.address, "hmac_key": "s" * 16, "timeout": 30}
     with Client(**client_arguments(options, "signed")) as signing:
         one = signing.cached(serializer=json)(lambda: "true")
         with Client(served.address, namespace="signed", timeout=30) as forger:

@@ -222,16 +222,6 @@ def test_a_strangers_trace_imports_no_library(cache: Client) -> None:
     assert "this" not in sys.modules
 
 
-def test_a_near_cache_that_reads_pickles_is_bypassed(served: ServedCluster, cache: Client) -> None:
-    options = {"serializer": "pickle", "near_cache": 9, "hmac_key": SECRET}
-    plant(cache, pickle.dumps(Canary()), Encoding.PICKLE)
-    with other_client(served, cache, **options) as client:
-        assert api_of(client).near is not None
-        client.get("k")
-        LOADED.clear()
-        assert_not_loaded(client)
-
-
 def test_only_the_function_loads_its_pickle(served: ServedCluster, cache: Client) -> None:
     Counted(cache, Canary).call()
     with other_client(served, cache, serializer="pickle", hmac_key=SECRET) as trusting:

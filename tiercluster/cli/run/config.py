@@ -49,7 +49,6 @@ OTHER_ENV = frozenset(
         "DEFAULT_TTL",
         "HMAC_KEY",
         "NAMESPACE",
-        "NEAR_CACHE",
         "DISK_CACHE",
         "DISK_CACHE_SIZE",
         "PERSIST",

@@ -7,7 +7,6 @@ reply for that subset. `Attempt` decides which node gets which subset, and when.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
 from math import inf
 from typing import Any, ClassVar, NamedTuple, TypeVar, cast
 
@@ -38,8 +37,6 @@ from tiercluster.cluster.protocol.messages import (
     Stored,
     Touch,
     Values,
-    Watched,
-    WatchGet,
 )
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.errors import ProtocolError
@@ -329,54 +326,6 @@ class MapOp(ClusterOp):
     kind = Kind.SUBSCRIBE
     keys = (b"",)
     asked_after = 0
-
-
-class Kept(NamedTuple):
-    """The version and TTL of a value that may be cached in-process, as its node reports changes."""
-
-    at: int  # index of the key
-    node: str
-    subscription: int
-    seq: int
-    version: int
-    ttl: float | None
-
-
-class WatchOp(ClusterOp, GetOp):
-    """A read whose values go into the near cache. The nodes tell ``watcher`` when they change.
-
-    ``began`` and ``ticket`` (see `Copies.begin_read`) are taken just before the read is sent.
-    """
-
-    kind = Kind.WATCH_GET
-
-    def __init__(self, keys: Sequence[bytes], watcher: bytes, began: float, ticket: int) -> None:
-        super().__init__(keys)
-        self.watcher = watcher
-        self.began = began
-        self.ticket = ticket
-        self.kept: list[Kept] = []
-
-    def build_request(self, subset: KeyIndices) -> tuple[Fields, bytes]:
-        return WatchGet(picked(self.keys, subset), self.watcher), b""
-
-    def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
-        fields = reply.fields
-        assert isinstance(fields, Watched)
-        columns = zip(subset, fields.versions, fields.ttls, strict=False)
-        check(len(fields.versions) == len(fields.ttls) == len(subset), "meta")
-        left = _read_get(self, subset, replace(reply, fields=Values(fields.sizes, fields.flags)))
-        node = self.answered_by
-        datas = self.datas
-        subscription = fields.subscription
-        seq = fields.seq
-        if subscription:
-            self.kept += [
-                Kept(index, node, subscription, seq, version, ttl)
-                for index, version, ttl in columns
-                if datas[index] is not None
-            ]
-        return left
 
 
 class NodeOp(ClusterOp):

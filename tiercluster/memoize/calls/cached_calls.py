@@ -475,10 +475,7 @@ class CachedCalls:
             self._hits.note(self._catalog.start, call.version, call.check_s)
 
     def _read_with_age(self, encoded_key: bytes, fetch: Fetch) -> Procedure[AgedResult | None]:
-        """Read a result with its remaining TTL and its cost; None on a miss.
-
-        This bypasses the near cache, which provides neither.
-        """
+        """Read a result with its remaining TTL and its cost; None on a miss."""
         read = GetOp((encoded_key,), meta=True)
         metadata = yield from fetch(read)
         found = read.found(0)

@@ -469,7 +469,7 @@ def api_for(api: Api, namespace: bytes) -> Api:
 
     Invalidations of catalog entries must not take the room of real ones in that queue.
     """
-    return Api(api.options, Space(namespace), Swallowed(), None, api.holds)
+    return Api(api.options, Space(namespace), Swallowed(), api.holds)
 
 
 def _hashed(name: str | bytes) -> str:

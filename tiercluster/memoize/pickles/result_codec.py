@@ -105,9 +105,9 @@ def api_for_results(api: Api, caveats: Caveats) -> Api:
     secret = api.options.secret
     name = values.name if values.is_built_in else ""
     if name == "cbor":
-        return api.with_codec(ResultCodec(secret, caveats, is_guarded=True), api.near)
-    if name == "pickle" and secret is not None:  # its near cache would load any pickle
-        return api.with_codec(ResultCodec(secret, caveats, is_guarded=False), None)
+        return api.with_codec(ResultCodec(secret, caveats, is_guarded=True))
+    if name == "pickle" and secret is not None:
+        return api.with_codec(ResultCodec(secret, caveats, is_guarded=False))
     return api
 
 

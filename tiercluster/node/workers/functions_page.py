@@ -45,7 +45,6 @@ def functions_document(seeds: Sequence[str], keys: CurveKeys | None) -> bytes | 
             serializer="bytes",
             timeout=TIMEOUT_S,
             on_error="raise",
-            near_cache=0,
         ),
         Space(b""),
         Swallowed(),

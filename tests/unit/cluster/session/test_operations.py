@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tiercluster.cluster.protocol.messages import Kind
-from tiercluster.cluster.session.operations import ClusterOp, DeletePrefixOp, ScanOp, WatchOp
+from tiercluster.cluster.session.operations import ClusterOp, DeletePrefixOp, ScanOp
 from tiercluster.store import operations
 from tiercluster.store.operations import Operation
 
@@ -14,7 +14,6 @@ from tiercluster.store.operations import Operation
     ("operation", "is_write", "is_repeatable"),
     [
         (operations.GetOp, False, True),
-        (WatchOp, False, True),
         (operations.PeekOp, False, True),
         (ScanOp, False, True),
         (operations.LockOp, False, True),

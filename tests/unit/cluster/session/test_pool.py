@@ -5,46 +5,28 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from typing import Any
 
 import pytest
 import zmq
 
-from tests.harness.cluster import wait_until
 from tiercluster import Client
-from tiercluster.cluster.near_cache import feed
-from tiercluster.cluster.near_cache.near_cache import NearCache
 from tiercluster.cluster.net.sockets import new_context
 from tiercluster.cluster.session.session import Pool
 from tiercluster.errors import Unavailable
-from tiercluster.values.serialization import ValueCodec
 
 ADDRESS = "127.0.0.1:1"
 
 
-def copies_of(near: NearCache) -> object:
-    near.sample(1)  # a call notices the fork
-    return near.copies
-
-
-@pytest.mark.parametrize(
-    ("make", "state_of"),
-    [
-        (lambda: Pool((ADDRESS,), None), Pool.shared),
-        (lambda: NearCache(10, (ADDRESS,), None, ValueCodec("cbor")), copies_of),
-    ],
-    ids=["pool", "near"],
-)
 def test_the_child_of_a_fork_leaves_its_parents_state_alone(
-    monkeypatch: pytest.MonkeyPatch, make: Any, state_of: Any
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    one = make()
-    parents = state_of(one)
-    assert state_of(one) is parents
+    pool = Pool((ADDRESS,), None)
+    parents = pool.shared()
+    assert pool.shared() is parents
     child = os.getpid() + 1
     monkeypatch.setattr(os, "getpid", lambda: child)
-    assert state_of(one) is not parents
-    assert state_of(one) is state_of(one)
+    assert pool.shared() is not parents
+    assert pool.shared() is pool.shared()
 
 
 FORKS_WITH_THE_LOCK = """
@@ -106,20 +88,3 @@ for descriptor in taken[:24]:
 @pytest.mark.slow
 def test_a_process_that_is_short_of_descriptors_is_not_aborted() -> None:
     subprocess.run([sys.executable, "-c", SHORT_OF_DESCRIPTORS], check=True, timeout=60)
-
-
-def test_a_near_cache_starts_once_descriptors_are_free(monkeypatch: pytest.MonkeyPatch) -> None:
-    contexts, asked = zmq.Context, []
-
-    def refuse_once() -> Any:
-        asked.append(1)
-        if len(asked) == 1:
-            raise zmq.ZMQError(24, "Too many open files")
-        return contexts()
-
-    monkeypatch.setattr(feed, "AGAIN_S", 0.01)
-    monkeypatch.setattr(zmq, "Context", refuse_once)
-    one = NearCache(10, (ADDRESS,), None, ValueCodec("cbor"))
-    one.new_read((b"k",))
-    wait_until(lambda: len(asked) == 2, "another try")
-    one.close()

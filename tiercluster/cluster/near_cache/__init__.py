@@ -1,1 +1,0 @@
-"""The near cache: values that a client keeps until their nodes report a change."""
