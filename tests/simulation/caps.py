@@ -45,7 +45,6 @@ CAPS = {
     "store.tables.ledger_table.MAX_READ": 4,
     "store.ledger.writer.MAX_HELD": 8,
     "store.ledger.writer.MAX_HELD_BYTES": 16 * KIB,
-    "redis.command_queue.MAX_RUNNING": 2,
     "access.backpressure.MAX_OUTPUT_BYTES": 4 * KIB,
     "peers.replication.backfill.MAX_AHEAD_BYTES": 8 * KIB,
     "peers.replication.sender.MAX_UNREPLICATED_BYTES": 48 * KIB,

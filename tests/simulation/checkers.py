@@ -86,8 +86,6 @@ class Checkers:
         self.excuses = Excuses(loop, plan, network)
         self.misses = Misses(loop, keys, self.promises, self.excuses)
         self.reached: set[str] = set()  # caps, and kinds of requests
-        # Called with a node, and the keys in a message of a stream that it is about to handle.
-        self.before_copies: Callable[[SimNode, Sequence[bytes]], None] | None = None
         self._moments: dict[str, Callable[[str], None]] = {}
         self._digests: dict[int, str] = {0: ""}
         self._maps: dict[int, TierMap] = {}
@@ -307,17 +305,14 @@ class Checkers:
         self.reached.add("merged GET" if is_merged else request.kind.name)
         if isinstance(fields, Fault):
             self.excuses.injected(node, fields)
-        if isinstance(fields, Replicate) and self.before_copies:
-            self.before_copies(node, fields.keys)
         if isinstance(fields, Replicate) and fields.kept:
             self.reached.add("entries kept")
             self.copies.checked(node)
         if request.kind in DATA:
-            client = _client_of(identity, node)
+            client = _client_of(identity)
             self._loop.note(node.name, f"takes {request.kind.name} {client}/{request.rid}")
             self.excuses.taken(node, request)
-            if client.startswith("c"):  # a Redis port's request ids begin anew with its process
-                self.copies.taken(node, client, request)
+            self.copies.taken(node, client, request)
             if request.kind in WRITES:
                 if self._taken_by.setdefault((client, request.rid), node.boot) != node.boot:
                     self._moved.add((client, request.rid))  # the next process does not know it
@@ -326,7 +321,7 @@ class Checkers:
     def replied(self, node: SimNode, identity: bytes, reply: Reply) -> None:
         if reply.kind not in DATA:
             return
-        client = _client_of(identity, node)
+        client = _client_of(identity)
         if reply.status in (Status.MOVED, Status.UNKNOWN_OUTCOME):
             self._moved.add((client, reply.rid))
         self._loop.note(node.name, f"answers {reply.status.name} {client}/{reply.rid}")
@@ -397,7 +392,7 @@ class Checkers:
             self._is_moment("told", attempt.operation.answered_by)
 
     def ended(self, call: Call, outcome: str) -> None:
-        """A call of many steps has ended, or a Redis command. Its results are filled in."""
+        """A call of many steps has ended. Its results are filled in."""
         parts = call.parts or [call]
         said = ", ".join(map(_said, parts)) if outcome == "ok" else outcome
         self._loop.note(call.client, f"{call.kind} {_named(call)} -> {said}")
@@ -432,9 +427,9 @@ class Checkers:
             action(node)
 
 
-def _client_of(identity: bytes, node: SimNode) -> str:
-    """The host that asks; the node itself for its Redis port."""
-    return identity.decode().partition("#")[0] or node.name
+def _client_of(identity: bytes) -> str:
+    """Return the name of the host that asks."""
+    return identity.decode().partition("#")[0]
 
 
 def _take_result(call: Call, attempt: Attempt, index: int) -> None:

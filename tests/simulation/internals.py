@@ -175,19 +175,6 @@ def _visible_at(node: SimNode, key: bytes, address: int, expires: float) -> Foun
     return Found(record.version, record.flags, expires, record.value, place, address)
 
 
-def holders_of(node: SimNode, key: bytes) -> tuple[str, ...]:
-    """The key's owner and then its replicas, by this node's map."""
-    return tuple(_engine(node).replica_state.table[slot_of(key)])
-
-
-def is_torn(node: SimNode, key: bytes) -> bool:
-    """Whether the node forgets this key as soon as its slot has another owner."""
-    uncommitted = _engine(node).sender.uncommitted
-    return uncommitted.is_divergent(key) and slot_of(key) in uncommitted.slots_left_torn(
-        lambda slot: ""
-    )
-
-
 def keys_in(block: bytes) -> list[bytes]:
     """The keys of all entries in a block of the disk, alive or not."""
     plain = _PACKER.unpack(block)

@@ -93,7 +93,7 @@ class Misses:
             return
         if excuses.may_be_hidden(key, miss.began):
             return
-        is_plain = miss.kind in PLAIN_READS and not miss.is_atomic
+        is_plain = miss.kind in PLAIN_READS
         may_miss = is_plain and not excuses.is_durable(key, miss.began, persisted_at)
         if not may_miss or not excuses.may_be_unreachable(key, miss.began):
             self._judge_doubt(miss, write)

@@ -63,7 +63,7 @@ class SimNode:
         self.boot = 0
         self.direct_port = 0  # that it offers to clients
         self.channels = ""  # one of `plan.CHANNELS`
-        self.has_redis = self.has_hash_secret = False
+        self.has_hash_secret = False
         self.has_saved_always = True  # in its clean stops
         self.is_up = False
         self.is_running = False
@@ -189,8 +189,6 @@ class SimNode:
         self.core = self.control = self.cold = None
         self._network.died(self)
         self._checkers.process_ended(self)
-        if self.shard.redis is not None:
-            self.shard.redis.hang_up()
 
     def pause(self) -> None:
         """SIGSTOP."""

@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 from itertools import cycle
 from math import inf
 from random import Random
-from typing import NamedTuple
 from zlib import crc32
 
 from tiercluster.node.settings import (
@@ -17,7 +16,7 @@ from tiercluster.node.settings import (
     SlownessSettings,
     TierSettings,
 )
-from tiercluster.values.keys import DATABASES, namespaced_key
+from tiercluster.values.keys import namespaced_key
 
 SMALL_TIER_BYTES = 18_000  # a handful of entries: everything moves all the time
 
@@ -42,7 +41,6 @@ MANY = 80  # keys
 NAMESPACES = (b"", b"a", b"users")
 FILLERS = 30  # filler keys per node: they push the others out of memory
 GROUPS = 12  # prefixes of the users' keys, in each namespace
-TAGS = 6  # hash tags on which transactions work
 SLOW_DISK = 3e5  # bytes a second
 WORK = ("restart", "restart", "stop_all", "drain_node", "drain_tier", "drain_tier", "remove")
 MISHAPS = ("crash", "stop_all_badly", "sicken", "sicken", "sicken_heir", "sicken_heir")
@@ -132,29 +130,6 @@ ORDEALS = (
 )
 
 
-class Tag(NamedTuple):
-    """The encoded keys with one hash tag. Transactions write the first three together. The token
-    has the name of the first, in another database."""
-
-    first: bytes
-    second: bytes
-    log: bytes
-    token: bytes
-
-    @classmethod
-    def of(cls, number: int) -> Tag:
-        here, there = (DATABASES[(number + n) % 2] + b"{t%d}" % number for n in (0, 1))
-        return cls(here + b"first", here + b"second", here + b"log", there + b"first")
-
-    @property
-    def trio(self) -> tuple[bytes, ...]:
-        return self[:3]
-
-    @property
-    def name(self) -> str:
-        return self.log.partition(b"{")[2].partition(b"}")[0].decode()
-
-
 @dataclass(frozen=True, slots=True)
 class Plan:
     """One world. Times in virtual seconds."""
@@ -189,7 +164,7 @@ class Plan:
     has_autopilot: bool = False  # members become voters by themselves
     trial: str = ""  # at the end of a world with voters: a method of `trials.Trials`
     snapshots: float = 0.05  # probability that a lagging node learns only the newest map
-    has_users: bool = False  # all kinds of calls and sizes, Redis ports, and small caps
+    has_users: bool = False  # all kinds of calls and sizes, and small caps
     has_surges: bool = False  # now and then, users write and read all keys of one node at once
     is_idle: bool = False  # at first tiers fail and heal while hardly anybody calls (`idle`)
     is_spacious: bool = False  # the values exceed memory, and fit the disks easily
@@ -208,10 +183,8 @@ class Plan:
     loses_domain: bool = False  # that of the victims, at the end (`lost_domain`)
     places: tuple[str, ...] = ()  # "ZONE/HOST" of each node; none: each has a machine of its own
     has_shards: bool = False  # the further nodes of a host are named like the shards of its first
-    has_transactions: bool = False  # Redis clients use MULTI, WATCH and scripts (`transactors`)
     has_directories: bool = False  # they are emptied, damaged and put back (`directories`)
-    has_short_pages: bool = False  # those of a backfill end within a slot, as in a large cache
-    only_calls: tuple[str, ...] = ()  # of `transactors` or `large_users`, equally often; none: all
+    only_calls: tuple[str, ...] = ()  # of `large_users`, equally often; none: all
     user_every_s: float = 0.04  # between two calls of `users`, on average
     has_persistence: bool = False  # most values are persistent, and must survive (`durability`)
     crashes: tuple[str, ...] = ()  # of all nodes, one after the other; from BEFORE_A_CRASH
@@ -243,11 +216,7 @@ class Plan:
 
     @property
     def all_keys(self) -> tuple[bytes, ...]:
-        return (*self.keys, *self.fillers, *[key for tag in self.tags for key in tag])
-
-    @property
-    def tags(self) -> tuple[Tag, ...]:
-        return tuple(map(Tag.of, range(TAGS * self.has_transactions)))
+        return (*self.keys, *self.fillers)
 
     @property
     def fillers(self) -> tuple[bytes, ...]:
@@ -637,32 +606,6 @@ def _for_large_values(kind: int, plan: Plan, random: Random) -> Plan:
             if plan.seed % 3 == 2:
                 planned = replace(planned, faults=(), work=WORK)
             return planned if kind == 3 else replace(planned, replicas=1)
-
-
-def transactions_plan(plan: Plan) -> Plan:
-    """Redis clients use MULTI, WATCH and scripts. Odd seeds are run by the book, a quarter of those
-    with stops of the whole cluster. Of the others, half have all faults and disks that evict, and
-    half lose nodes and links, on disks that have room."""
-    seed, random = plan.seed, Random(f"transactions' plan {plan.seed}")
-    if seed % 2:
-        plan = stops_plan(plan_of(seed // 8)) if seed % 8 == 7 else users_plan(plan)
-        plan = replace(plan, seed=seed, stock=60, has_surges=False)
-        return with_transactions(plan)
-    if seed % 4:
-        rough = rough_plan(seed, "kill", "two", "pause", "cut", "one_way", "stop", "lopsided")
-        rough = replace(rough, cold_bytes=2**22)
-    else:
-        rough = replace(rough_plan(seed), faults=ALL_STOP, cold_bytes=60_000)
-    replicas = random.choice((1, 2, 2, 2, 3, 3, 3))
-    rough = replace(rough, replicas=replicas, fault_every_s=random.choice((0.6, 1.2)))
-    return with_transactions(replace(rough, uses_wire=plan.uses_wire))
-
-
-def with_transactions(plan: Plan) -> Plan:
-    """The same world, in which transactions are most of the calls."""
-    return replace(
-        plan, has_transactions=True, call_every_s=0.2, is_starved=False, ends_partitioned=False
-    )
 
 
 def clocks_plan(plan: Plan) -> Plan:

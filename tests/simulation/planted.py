@@ -50,7 +50,6 @@ from .planted_probes import PROBE_BUGS
 from .planted_quotas import QUOTA_BUGS
 from .planted_returns import RETURN_BUGS
 from .planted_stops import STOP_BUGS
-from .planted_transactions import TRANSACTION_BUGS
 from .planted_voters import VOTER_BUGS
 from .planting import (
     CAS,
@@ -179,7 +178,6 @@ BUGS: dict[str, Bug] = (
     | CLOCK_BUGS
     | VOTER_BUGS
     | GRANTOR_BUGS
-    | TRANSACTION_BUGS
     | {
         "no lease handoff": Bug(
             set_to(SlotOwnership, "_has_confirmed", lambda self, member: True),

@@ -36,7 +36,6 @@ from .plan import (
     stops_plan,
     users_plan,
     voters_plan,
-    with_transactions,
 )
 
 Plant = Callable[[ExitStack], None]
@@ -129,7 +128,6 @@ class Bug(NamedTuple):
     has_moves: bool = False  # likewise
     has_directories: bool = False  # likewise
     has_ordeals: bool = False  # likewise
-    has_transactions: bool = False  # in the rough world
     changes: Mapping[str, Any] = MappingProxyType({})  # to the plan, of whichever kind
 
     def plan(self, seed: int) -> Plan:
@@ -175,8 +173,6 @@ class Bug(NamedTuple):
             snapshots=self.snapshots,
             clients=self.clients,
         )
-        if self.has_transactions:
-            plan = replace(with_transactions(plan), cold_bytes=2**22)
         if self.is_full:
             plan = full_plan(plan)
         if self.spikes is not None:

@@ -45,7 +45,6 @@ class Call:
     is_astray: bool = False  # a stray answered
     may_have_died: bool = False  # applied before by a node that went down with all that it had
     is_repeated: bool = False  # it may have been applied more than once
-    is_atomic: bool = False  # a read within a transaction, which must wait rather than miss
     is_persistent: bool = False
     has_stored: bool = False
     is_refused: bool = False  # its condition held, but no tier took the value
@@ -159,8 +158,6 @@ class Promises:
             case _:
                 if call.version:
                     self._judge_write(key, call)
-                elif call.has_stored:  # Redis tells no versions
-                    key.add(call)
 
     # --- reads ----------------------------------------------------------------------------------
 

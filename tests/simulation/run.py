@@ -38,7 +38,6 @@ from .plan import (
     sometimes_persistent,
     starved_plan,
     stops_plan,
-    transactions_plan,
     users_plan,
     usual_plan,
     voters_plan,
@@ -46,8 +45,6 @@ from .plan import (
 from .planted import BUGS
 from .promises import Violation
 from .seeds import run_seeds, seed_parser
-from .transactors import OUTCOMES
-from .users import REDIS_COMMANDS
 from .world import World
 
 Kind = Callable[[Plan], Plan]
@@ -90,7 +87,6 @@ KINDS: dict[str, tuple[Kind, str]] = {
     "stops": (_persistent(stops_plan), "the whole cluster stops and starts"),
     "crashes": (crashes_plan, "all nodes crash, with persistent values"),
     "absences": (absences_plan, "the last disks with some values go away and return"),
-    "transactions": (transactions_plan, "MULTI, WATCH and scripts"),
     "quotas": (quotas_plan, "some namespaces have limits"),
     "directories": (_persistent(directories_plan), "emptied, damaged, put back"),
 }
@@ -163,8 +159,6 @@ def never_reached(reached: set[str]) -> str:
         "merged GET",
         "entries kept",
         "kept after a crash",
-        *(f"Redis {name}" for name in REDIS_COMMANDS),
-        *OUTCOMES,
     ]
     return "\n".join(
         f"{what} never reached: {', '.join(n for n in names if n not in reached) or 'none'}"

@@ -31,7 +31,6 @@ from .channel_model import End
 from .checkers import Checkers
 from .loop import Loop
 from .network import Connection, Network
-from .redis_seat import RedisSeat
 
 if TYPE_CHECKING:
     from .node_model import SimNode
@@ -69,9 +68,6 @@ class ShardSeat:
         never: Any = None  # a world's network takes any answer at once
         unread = UnreadAnswers({}, never)
         self.loop = ShardLoop(core, self._step, self, unread, node.clock, node.wall)
-        self.redis: RedisSeat | None = None
-        if node.has_redis:
-            self.redis = RedisSeat(node, loop, network, self.loop.serve, self._wake)
 
     def resume(self, stopped_s: float, is_in_mid_turn: bool) -> None:
         """The process goes on after it was stopped for so long."""
@@ -139,8 +135,6 @@ class ShardSeat:
             yield self._cold_answers.popleft()
 
     def serve_tcp(self, now: float) -> None:
-        if self.redis is not None:
-            self.redis.turn()
         while self._channels:
             number, self._socket = self._channels.popleft()
             self._step(ChannelArrived(number, 0), now)
@@ -187,8 +181,6 @@ class ShardSeat:
 
     def reply(self, identity: bytes, reply: Reply) -> bool:
         self._checkers.replied(self._node, identity, reply)
-        if not identity:
-            return self.redis is not None and self.redis.reply_received(reply)
         plain = reply.kind >= Kind.PEER_PING and not self._uses_wire
         self._network.reply(identity, reply if plain else encode_reply(reply))
         return True
@@ -204,8 +196,6 @@ class ShardSeat:
         return link.send(encode_request(request) if self._uses_wire else request)
 
     def link_peers(self, tier_map: TierMap) -> None:
-        if self.redis is not None:
-            self.redis.port.use_map(tier_map)
         wanted = {m.id: m.address for m in tier_map.members if m.id != self._node.name}
         for node in [n for n in self._links if wanted.get(n) != self._links[n].address]:
             self._links.pop(node).close()

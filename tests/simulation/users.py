@@ -1,5 +1,5 @@
 """What users do beside `workload`: they fill the cache with values of all sizes, and then touch,
-scan and delete by prefix, with merged reads and through the Redis port."""
+scan and delete by prefix, also with merged reads."""
 
 from __future__ import annotations
 
@@ -9,9 +9,8 @@ from random import Random
 from typing import Any
 
 from tiercluster.cluster.session.event_loop import MergedRead
-from tiercluster.node.redis.port import CALL_S
-from tiercluster.store.operations import GetOp, PeekOp, TouchOp
-from tiercluster.values.keys import DATABASES, Space
+from tiercluster.store.operations import DeleteOp, GetOp, PeekOp, TouchOp
+from tiercluster.values.keys import Space
 
 from . import procedures
 from .checkers import Checkers
@@ -40,10 +39,9 @@ CALLS = (
     ("replace", 4),
     ("scan", 2),
     ("delete_prefix", 3),
-    ("redis", 16),
+    ("burst", 16),
 )
-COMMANDS = ("GET", "GET", "MGET", "SET", "SET", "NX", "XX", "DEL", "PEXPIRE", "EXISTS", "KEYS")
-REDIS_COMMANDS = sorted(set(COMMANDS) - {"NX", "XX"})  # those two are options of SET
+BURST = ("read_one", "read_one", "write_one", "write_one", "add", "replace", "delete")
 
 
 class Users:
@@ -60,7 +58,6 @@ class Users:
         self._loop, self._clients, self._nodes, self._checkers = loop, clients, nodes, checkers
         self._plan, self._random = plan, Random(f"users {plan.seed}")
         self._keys = list(plan.fillers)
-        self._of_redis = [key for key in self._keys if key.startswith(DATABASES[0])]
         self._recent = self._keys[:LOAD_KEYS]  # written or touched lately
         self._sizes = [(size, weight) for size, weight in SIZES if size <= plan.largest_bytes]
         self._surge_ranks = (OWNED,) if plan.is_spacious else (OWNED, COPIED, COPIED)
@@ -106,7 +103,7 @@ class Users:
         size = size or self._pick(self._sizes)
         return b"*%d;%s;" % (self._count, key) + self._random.randbytes(size)
 
-    # --- our own client -------------------------------------------------------------------------
+    # --- calls ----------------------------------------------------------------------------------
 
     def _read(self, client: SimClient) -> None:
         self._get(client, self._some(30))
@@ -134,10 +131,31 @@ class Users:
         self._note(keys)
         client.begin(store_of(self._plan, call), call, CALL_TIMEOUT_S)
 
+    def _burst(self, client: SimClient) -> None:
+        """Begin several calls at once, each on a single key."""
+        for name in self._random.choices(BURST, k=self._random.randint(1, 4)):
+            getattr(self, f"_{name}")(client)
+
+    def _read_one(self, client: SimClient) -> None:
+        self._get(client, self._some(1))
+
+    def _write_one(self, client: SimClient) -> None:
+        self._store(client, self._some(1))
+
+    def _add(self, client: SimClient) -> None:
+        self._store_conditionally(client, "add")
+
     def _replace(self, client: SimClient) -> None:
-        keys = self._some(1)
-        call = Call(client.name, "replace", keys[0], self._value(keys[0]))
+        self._store_conditionally(client, "replace")
+
+    def _store_conditionally(self, client: SimClient, kind: str) -> None:
+        (key,) = self._some(1)
+        call = Call(client.name, kind, key, self._value(key))
         client.begin(store_of(self._plan, call), call, CALL_TIMEOUT_S)
+
+    def _delete(self, client: SimClient) -> None:
+        (key,) = self._some(1)
+        client.begin(DeleteOp([key]), Call(client.name, "delete", key), CALL_TIMEOUT_S)
 
     def _touch(self, client: SimClient) -> None:
         ttl = self._random.choice(TTLS)
@@ -177,63 +195,3 @@ class Users:
             for _ in range(SURGE_READS):
                 self._loop.after(0.5, self._get, client, self._random.sample(keys, len(keys)))
         self._loop.after(SURGE_EVERY_S, self._surge)
-
-    # --- Redis clients --------------------------------------------------------------------------
-
-    def _redis(self, client: SimClient) -> None:
-        """A pipeline, at any node."""
-        node = self._random.choice(self._nodes)
-        if not node.is_up or node.shard.redis is None:
-            return
-        commands = []
-        for name in self._random.choices(COMMANDS, k=self._random.randint(1, 4)):
-            request, call = self._command(name, f"{node.name}r")
-            self._checkers.reached.add(f"Redis {request[0].decode()}")
-            self._checkers.call_began(call, CALL_S)
-            commands.append((request, partial(self._answered, call)))
-        node.shard.redis.send(commands)
-
-    def _command(self, name: str, who: str) -> tuple[list[bytes], Call]:
-        keys = self._random.sample(self._of_redis, 6 if name == "MGET" else 1)
-        key, names = keys[0], [key.removeprefix(DATABASES[0]) for key in keys]
-        match name:
-            case "GET" | "MGET":
-                return [name.encode(), *names], batch_of(who, "get", keys)
-            case "EXISTS":
-                return [b"EXISTS", *names], Call(who, "peek", key)
-            case "DEL":
-                return [b"DEL", *names], Call(who, "delete", key)
-            case "PEXPIRE":
-                ms = self._random.choice((0, 300, 60_000))
-                return [b"PEXPIRE", *names, b"%d" % ms], Call(who, "touch", key, ttl=ms / 1000)
-            case "KEYS":
-                keys = [key for key in self._of_redis if key.startswith(DATABASES[0] + b"g1")]
-                return [b"KEYS", b"g1*"], batch_of(who, "scan", keys)
-            case _:
-                kind = {"SET": "set", "NX": "add", "XX": "replace"}[name]
-                call = Call(who, kind, key, self._value(key))
-                return [b"SET", *names, call.value, *[name.encode()] * (name != "SET")], call
-
-    def _answered(self, call: Call, answer: Any) -> None:
-        parts = call.parts or [call]
-        for part in parts:
-            part.is_repeated = True  # a Redis client is not told
-        if isinstance(answer, Exception):
-            for part in parts:
-                part.deadline = self._loop.now + CALL_S  # it may have been passed on just now
-            self._checkers.ended(call, "unknown")
-        elif call.kind == "scan":
-            self._checkers.scan_ended(call, "ok", {DATABASES[0] + key for key in answer})
-        else:
-            for part, one in zip(parts, answer if len(parts) > 1 else [answer], strict=True):
-                _take(part, one)
-            self._checkers.ended(call, "ok")
-
-
-def _take(call: Call, answer: Any) -> None:
-    if call.kind == "get":
-        call.read = answer
-    elif call.value:
-        call.has_stored = answer is not None
-    else:
-        call.number = answer

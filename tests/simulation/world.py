@@ -23,7 +23,7 @@ from tiercluster.node.control.quorum import ALONE_S
 from tiercluster.node.failover import recovery
 from tiercluster.node.peers.membership.timeout_multiplier import MANY
 from tiercluster.node.peers.replication import backfill, intake
-from tiercluster.node.store import background, second_copies
+from tiercluster.node.store import second_copies
 from tiercluster.node.store.entries import accounts, change_log, store
 from tiercluster.node.store.ledger import writer
 from tiercluster.node.store.ledger.writer import MAX_HELD
@@ -55,7 +55,6 @@ from .plan import Plan, settings_of, usual_plan
 from .precious import PreciousUsers
 from .quotas import SLACK_BYTES, Quotas
 from .rota import Rota
-from .transactors import Transactors
 from .trials import Trials
 from .users import Users
 from .voters_model import ConsensusOfGroups
@@ -155,7 +154,6 @@ class World:
         )
         node.direct_port = int(self.plan.is_direct)
         node.channels = dict(zip(self.plan.names, self.plan.channels, strict=False)).get(name, "")
-        node.has_redis = self.plan.has_users or self.plan.has_transactions
         node.has_hash_secret = self.plan.has_hash_secret
         node.disk.bytes_per_s = self.plan.disk_bytes_per_s
         self.consensus.seat(node)
@@ -197,7 +195,7 @@ class World:
             users = self._users()
             rota = Rota(self.loop, self.plan, self.nodes, operators, self.checkers.excuses)
             lockers, large_users = self._lockers(), self._large_users()
-            transactors, claimers = self._transactors(), self._claimers()
+            claimers = self._claimers()
             if self.plan.has_clock_steps:
                 ClockSteps(self.loop, self.plan, self.nodes, self.checkers.promises)
             quotas = Quotas(self, operators) if self.plan.limited else None
@@ -215,7 +213,7 @@ class World:
             if directories is not None:
                 directories.finish()
             workload.stop()
-            for callers in filter(None, (users, large_users, transactors, claimers, quotas)):
+            for callers in filter(None, (users, large_users, claimers, quotas)):
                 callers.stop()
             self._get_well(operators)
             if ordeals is not None:
@@ -228,8 +226,6 @@ class World:
                 lockers.finish()
             if large_users is not None:
                 large_users.finish()
-            if transactors is not None:
-                transactors.audit_all()
             if self.plan.has_clock_steps or self.plan.crashes or self.plan.absence:
                 self._call_all((1,))  # before the keys are overwritten
             self._prove()
@@ -266,15 +262,13 @@ class World:
             stack.enter_context(patch.object(replica_health, "MAX_IN_SYNC_AFTER_S", IN_SYNC_S))
             stack.enter_context(patch.object(recovery, "SHRINK_QUIET_S", OVERRUN_S))
             stack.enter_context(patch.object(store, "SHRUNK_S", OVERRUN_S))
-            if self.plan.has_users or self.plan.has_transactions:
+            if self.plan.has_users:
                 stack.enter_context(small_caps(self.checkers.reached))
             stack.enter_context(patch.object(accounts, "MIN_SLACK_BYTES", SLACK_BYTES))
             if "disks_away" in self.plan.crashes or self.plan.absence:
                 stack.enter_context(patch.object(backfill, "OUTAGE_S", OUTAGE_S))
             if self.plan.max_changes:
                 stack.enter_context(patch.object(change_log, "MAX_CHANGES", self.plan.max_changes))
-            if self.plan.has_short_pages:
-                stack.enter_context(patch.object(background, "PORTION", 2))
             for module in (second_copies, intake) if self.plan.begins_full else ():
                 stack.enter_context(patch.object(module, "SHORT_OUTAGE_S", SHORT_OUTAGE_S))
             stack.enter_context(patch.object(claims, "chance", self.loop.random))
@@ -303,11 +297,6 @@ class World:
         if not self.plan.has_large_values:
             return None
         return LargeUsers(self.network, self.plan, self.clients, self.nodes, self.checkers.excuses)
-
-    def _transactors(self) -> Transactors | None:
-        if not self.plan.has_transactions:
-            return None
-        return Transactors(self.loop, self.plan, self.nodes, self.network, self.checkers)
 
     def _join(self) -> None:
         self.consensus.start()
