@@ -1,47 +1,27 @@
-"""Our clients and Redis clients set, get, compare-and-set, delete and increment a few keys while
-nodes are killed, frozen and drained. Some use MULTI, WATCH and scripts, also on two keys together.
-One order of all calls must explain their results; the cache may forget."""
+"""Clients set, get, compare-and-set, delete and increment a few keys while nodes are killed, frozen
+and drained. One order of all calls must explain their results; the cache may forget."""
 
 from __future__ import annotations
 
 import random
 import time
 from pathlib import Path
-from typing import Any
 
 import pytest
-import redis
-from redis.backoff import NoBackoff
-from redis.retry import Retry
 
-from tests.harness.callers import PAIRS, Callers, OurCaller, RedisCaller, TransactingCaller
+from tests.harness.callers import Caller, Callers
 from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.figures import report
 from tests.harness.history import History
-from tests.harness.redis_cluster import RedisClusterUnderTest
 from tests.harness.seeds import seeds
 
-OURS, HITS, SWAPS = 4, 200, 50
-ONCE: dict[str, Any] = {"retry": Retry(NoBackoff(), 0), "socket_timeout": 5.0}
+CALLERS = 8
+HITS = 200
+SWAPS = 50
 
 
-def callers(cluster: RedisClusterUnderTest, history: History, seed: int) -> Callers:
-    """Our clients, Redis clients of two nodes and of the whole cluster, and one at each node that
-    uses transactions."""
-    ours = [OurCaller(cluster.addresses, history.recorder(), seed) for _ in range(OURS)]
-    n1, n2, n3 = map(cluster.redis_port, cluster.ids)
-    routed = redis.RedisCluster(host="127.0.0.1", port=n3, **ONCE)
-    return Callers(
-        *ours,
-        RedisCaller(redis.Redis(port=n1, **ONCE), history.recorder(), seed),
-        RedisCaller(redis.Redis(port=n2, **ONCE), history.recorder(), seed),
-        # it repeats parts of a pipeline by itself
-        RedisCaller(routed, history.recorder(), seed, at_once=1),
-        *[
-            TransactingCaller(redis.Redis(port=port, **ONCE), history.recorder(), seed)
-            for port in (n1, n2, n3)
-        ],
-    )
+def callers(cluster: ClusterUnderTest, history: History, seed: int) -> Callers:
+    return Callers(*[Caller(cluster.addresses, history.recorder(), seed) for _ in range(CALLERS)])
 
 
 def kill(cluster: ClusterUnderTest, victim: str, rng: random.Random) -> None:
@@ -76,14 +56,14 @@ def hits(history: History) -> int:
 
 
 def swaps(history: History) -> int:
-    """The transactions and scripts that have replaced the value of a pair."""
-    return sum(op.f == "c" and op.out is True and op.key in dict(PAIRS) for op in history.ops())
+    """Count the compare-and-sets that have succeeded."""
+    return sum(op.f == "c" and op.out is True for op in history.ops())
 
 
 def run(tmp_path: Path, seed: int, seconds: float, scenario: str) -> None:
     """Inject the faults in turn for this long, each at least once."""
     history, rng = History(), random.Random(seed)
-    with RedisClusterUnderTest(tmp_path) as cluster, callers(cluster, history, seed):
+    with ClusterUnderTest(tmp_path) as cluster, callers(cluster, history, seed):
         until, faults = time.monotonic() + seconds, 0
         time.sleep(1.0)
         while time.monotonic() < until or faults < len(FAULTS):
@@ -91,7 +71,7 @@ def run(tmp_path: Path, seed: int, seconds: float, scenario: str) -> None:
             cluster.wait_state(rng.choice(cluster.ids), "UP")
             faults += 1
         wait_until(lambda: hits(history) > HITS, "values are read")
-        wait_until(lambda: swaps(history) > SWAPS, "transactions are done")
+        wait_until(lambda: swaps(history) > SWAPS, "values are swapped")
     ops = history.ops()
     clash = history.clash()
     report(
@@ -99,8 +79,7 @@ def run(tmp_path: Path, seed: int, seconds: float, scenario: str) -> None:
         seed=seed,
         operations=len(ops),
         faults=faults,
-        of_redis_clients=sum(o.client >= OURS for o in ops),
-        swaps_of_pairs=swaps(history),
+        swaps=swaps(history),
         unknown=sum(o.ret == float("inf") for o in ops),
         linearizable=clash is None,
     )

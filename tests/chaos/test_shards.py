@@ -10,7 +10,6 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
-import redis
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.harness.cluster import wait_until
@@ -44,21 +43,10 @@ def samples(machines: Machines, name: str) -> dict[str, float]:
 def test_one_machine_has_one_door_of_each_kind_and_outlives_a_shard(tmp_path: Path) -> None:
     with Machines(tmp_path, nodes=1, shards=3) as machines:
         machines.wait_for_stable_shards("n1")
-        values, port = fill(machines), machines.redis_port("n1")
+        values = fill(machines)
         assert machines.processes["n1"].said().count("ready") == 1
         assert [member["id"] for member in machines.status()["nodes"]] == ["n1", "n1.1", "n1.2"]
         assert {line["shard"] for line in machines.lines("n1", "ready")} == {"n1", "n1.1", "n1.2"}
-
-        greeted = set()
-        for _ in range(60):
-            with redis.Redis(port=port) as plain:
-                greeted.add(plain.execute_command("CLUSTER", "MYID"))
-        assert len(greeted) == 3
-        with redis.RedisCluster("127.0.0.1", port) as aware:
-            assert sorted(one.port for one in aware.get_nodes()) == [port + 1, port + 2, port + 3]
-            assert all(aware.set(f"r{i}", i) for i in range(30))
-        with redis.Redis(port=port) as plain:
-            assert plain.mget([f"r{i}" for i in range(30)]) == [b"%d" % i for i in range(30)]
 
         os.kill(machines.pids("n1")["n1.1"], signal.SIGKILL)
         wait_until(lambda: samples(machines, "tiercluster_shard_up")["n1.1"] == 0, "it is missed")
@@ -109,7 +97,6 @@ def test_shards_use_the_key_of_their_machine_and_restart_while_the_first_is_down
     keys = str(tmp_path / "keys")
     machines = Machines(tmp_path, nodes=3, shards=0, env={"TIERCLUSTER_CREDENTIALS": keys})
     machines.shards["n1"] = 2
-    machines.own_flags = {node: ["--redis="] for node in machines.ids}
     assert machines.cli("keygen", "--out", keys).code == 0
     with machines:
         machines.wait_for_stable_shards("n1")

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import os
-import socket
 import urllib.request
 from pathlib import Path
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.fuzz.doors import resp
 from tests.harness.cluster import ClusterUnderTest, wait_until
-from tests.harness.redis_cluster import RedisClusterUnderTest
 
 pytestmark = pytest.mark.slow
 
@@ -52,13 +49,13 @@ def scraped(cluster: ClusterUnderTest, metric: str) -> dict[str, float]:
 
 
 def test_each_entry_counts_once_also_when_a_node_dies(tmp_path: Path) -> None:
-    with RedisClusterUnderTest(tmp_path, sizes=SIZES) as cluster:
+    with ClusterUnderTest(tmp_path, sizes=SIZES) as cluster:
         cluster.wait_until_stable()
         fill(cluster)
-        with socket.create_connection(("127.0.0.1", cluster.redis_port())) as redis:
-            for command in ((b"SET", b"r", b"v"), *[(b"GET", b"r")] * 5):
-                redis.sendall(resp(*command))
-                redis.recv(100)
+        with cluster.client() as client:
+            client.set("r", b"v")
+            for _ in range(5):
+                client.get("r")
         assert assert_counted(cluster, ENTRIES) == []
         assert cluster.cli("keys", "--hot", "--json").json["keys"][0]["key"] == "r"
         labelled = {name or "(default)": count for name, count in ENTRIES.items()}

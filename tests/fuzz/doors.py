@@ -16,8 +16,8 @@ from typing import Any
 import cbor2
 import zmq
 
+from tests.harness.cluster import ClusterUnderTest
 from tests.harness.process import WAIT_TIMEOUT_S
-from tests.harness.redis_cluster import RedisClusterUnderTest
 from tiercluster.cluster.net.curve_keys import load_client_keys
 from tiercluster.cluster.protocol.codec import decode_reply, encode_request
 from tiercluster.cluster.protocol.framing import joined
@@ -42,7 +42,6 @@ from tiercluster.cluster.protocol.messages import (
     Welcome,
 )
 from tiercluster.common.codec import Unsigned
-from tiercluster.node.redis.table import TABLE
 from tiercluster.store.parts import ID_BYTES, PIECE_BYTES, Part, value_id
 from tiercluster.values.limits import MAX_COST_S
 
@@ -50,7 +49,6 @@ from . import seeds
 from .fields import Field, fields_of
 from .mutate import mutated
 
-PASSWORD = b"correct horse battery staple"
 NAMES = (b"a", b"b", b"{a}c", b"\xff", b"\0lock:a", b"k" * 1024)
 KEYS = (*(b"\0" + name for name in NAMES), b"\6\0lock:a", b"\6\0tags:a", b"\xc8" + b"n" * 1224)
 COUNTS = (0, 0, 1, 1, 2, 255, 256, 1023, 1024, 2**31 - 1, 2**40, 2**63 - 1)
@@ -82,25 +80,13 @@ EDGES: dict[Any, tuple[Any, ...]] = {
     Prefix: (b"\0", b"\0a", b"\0{a}", b"\6\0lock:", b"\0" + b"k" * 1024),
     EncodedKey: KEYS,
 }
-WORDS = (
-    *NAMES,
-    *VALUES,
-    *(b"%d" % number for number in (*INTEGERS, 10**15, 10**18, 8 * 2**20 - 1)),
-    *b"NX XX GT LT GET EX PX EXAT PXAT KEEPTTL PERSIST MATCH COUNT TYPE 3 ON OFF TRACKING OPTIN "
-    b"CACHING YES SETNAME SETINFO LIB-NAME LIST INFO GETKEYS DOCS SLOTS SHARDS NODES KEYSLOT "
-    b"RESETSTAT * [^\\]-\\ [a-]?*[ 1e255 -1e-255 1e99999999999999999999 nan".split(),
-)
-
-
-def resp(*words: bytes) -> bytes:
-    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(w), w) for w in words)
 
 
 class Doors:
     """The doors of n1. ``keys``: an application's directory, if the cluster has keys. ``tally``
     counts the answers by door, and by kind those that were OK."""
 
-    def __init__(self, cluster: RedisClusterUnderTest, seed: int, keys: str | None = None) -> None:
+    def __init__(self, cluster: ClusterUnderTest, seed: int, keys: str | None = None) -> None:
         self._cluster = cluster
         self._rng = random.Random(seed)
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -125,14 +111,6 @@ class Doors:
             self._dealer.send_multipart(self._request())
         if welcome.direct_port:
             self._talk("direct", welcome.direct_port, [joined(self._request()) for _ in range(40)])
-        for first in (
-            [],
-            [resp(b"AUTH", PASSWORD)],
-            [resp(b"HELLO", b"3", b"AUTH", b"default", PASSWORD)],
-        ):
-            commands = [self._command() for _ in range(40 if first else 3)]
-            door = "redis" if first else "redis before AUTH"
-            self._talk(door, self._cluster.redis_port(), [*first, *commands])
         self._talk("http", ports.http, [self._rng.choice(seeds.http_requests())])
         self._talk("client before its handshake", ports.client, [joined(self._request())])
 
@@ -216,13 +194,3 @@ class Doors:
         evicts, cost = rng.randrange(len(Evicts)), rng.choice((0.0, 5e-324, float(MAX_COST_S)))
         body = bytes(end if is_write and via == Via.RELAY else 0)
         return MovePart(part, 0, end, via, is_write, evicts, cost), body
-
-    def _command(self) -> bytes:
-        rng = self._rng
-        name = rng.choice([name for name in TABLE if name not in (b"QUIT", b"RESET")])
-        command = TABLE[name]
-        count = abs(command.arity) - 1 + (rng.randrange(4) if command.arity < 0 else 0)
-        words = rng.choices(WORDS, k=count)
-        if command.first:
-            words[0] = rng.choice(NAMES)
-        return resp(name, *words)

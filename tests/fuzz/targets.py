@@ -64,7 +64,6 @@ from tiercluster.values.keys import decode_text, encode_text
 from tiercluster.values.serialization import ValueCodec
 
 from . import seeds
-from .redis_target import SEEDS, redis_port
 
 Target = Callable[[bytes], None]
 CORPUS = Path(__file__).parent / "corpus"
@@ -360,7 +359,6 @@ def _all() -> dict[str, Fuzzed]:
         "part": Fuzzed(part, seeds.parts()),
         "block": Fuzzed(block, seeds.blocks()),
         "http": Fuzzed(http, seeds.http_requests()),
-        "redis_port": Fuzzed(redis_port, SEEDS, slow=True),
     }
 
 

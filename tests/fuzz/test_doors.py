@@ -1,4 +1,4 @@
-"""Nothing that is sent to a port, with or without a password or key, ends a node."""
+"""Nothing that is sent to a port, with or without a key, ends a node."""
 
 from __future__ import annotations
 
@@ -11,22 +11,18 @@ import pytest
 
 from tests.harness import zmtp
 from tests.harness.cluster import ClusterUnderTest, wait_until
-from tests.harness.redis_cluster import RedisClusterUnderTest
 from tiercluster.cluster.protocol.codec import encode_request
 from tiercluster.cluster.protocol.messages import KINDS, Hello, Kind, Request, Role
 
-from .doors import PASSWORD, Doors
+from .doors import Doors
 
 OF_CLIENTS = {kind.name for kind, spec in KINDS.items() if spec.role is Role.CLIENT}
-DOORS = {"redis", "redis before AUTH", "http"}
 
 
 def fuzzed(directory: Path, seed: int, turns: int, nodes: int, has_keys: bool) -> Counter[str]:
-    (directory / "password").write_bytes(PASSWORD)
     keys = directory / "keys"
     env = {"TIERCLUSTER_CREDENTIALS": str(keys)} if has_keys else {}
-    flags = ("--redis-secrets", str(directory))
-    cluster = RedisClusterUnderTest(directory, nodes=nodes, faults=False, flags=flags, env=env)
+    cluster = ClusterUnderTest(directory, nodes=nodes, faults=False, env=env)
     if has_keys:
         assert cluster.cli("keygen", "--out", str(keys), "--client", "web").code == 0
     own = str(keys / "clients" / "web") if has_keys else None
@@ -48,7 +44,7 @@ def fuzzed(directory: Path, seed: int, turns: int, nodes: int, has_keys: bool) -
 @pytest.mark.parametrize("has_keys", [False, True])
 def test_requests_at_their_edges_leave_a_node_serving(tmp_path: Path, has_keys: bool) -> None:
     tally = fuzzed(tmp_path, 1, 25, 1, has_keys)
-    assert tally.keys() >= OF_CLIENTS | DOORS
+    assert tally.keys() >= OF_CLIENTS | {"http"}
     assert ("direct" in tally) is not has_keys
 
 
@@ -58,7 +54,7 @@ def test_requests_at_their_edges_leave_a_node_serving(tmp_path: Path, has_keys: 
 def test_many_such_requests_leave_a_cluster_serving(
     tmp_path: Path, seed: int, nodes: int, has_keys: bool
 ) -> None:
-    assert fuzzed(tmp_path, seed, 400, nodes, has_keys).keys() >= OF_CLIENTS | DOORS
+    assert fuzzed(tmp_path, seed, 400, nodes, has_keys).keys() >= OF_CLIENTS | {"http"}
 
 
 @pytest.mark.parametrize("is_old", [False, True])

@@ -40,9 +40,10 @@ class Recorder:
         return outs[0] if outs else None
 
     def record_all(self, asked: Sequence[Asked], call: Callable[[], Sequence[T]]) -> Sequence[T]:
-        """Several operations in one call, which returns the answer to each. An exception in place
-        of an answer is kept: the outcome of this one is unknown. If the call raises one, so are
-        all, and nothing is returned."""
+        """Record several operations of one call, which returns the answer to each.
+
+        If the call raises, the exception is kept, all outcomes are unknown and nothing is returned.
+        """
         start = time.monotonic()
         self._open = [HistoryOp(self.client, *one, None, start, INF) for one in asked]
         outs: Sequence[T] = ()
@@ -51,17 +52,11 @@ class Recorder:
         except Exception as error:  # noqa: BLE001 - whatever it was, the history goes on
             self.errors.append(error)
         done = time.monotonic()
-        self.errors += [out for out in outs if isinstance(out, Exception)]
         self.ops += [
-            op if isinstance(out, Exception) else op._replace(out=out, ret=done)
-            for op, out in zip(self._open, outs, strict=False)
+            op._replace(out=out, ret=done) for op, out in zip(self._open, outs, strict=False)
         ] or self._open
         self._open = []
         return outs
-
-    def restate(self, f: str, arg: Any, out: Any) -> None:
-        """The last operation was answered, and its answer says that it was this one."""
-        self.ops[-1] = self.ops[-1]._replace(f=f, arg=arg, out=out)
 
     def all_ops(self) -> list[HistoryOp]:
         return [*self.ops, *self._open]

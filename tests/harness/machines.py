@@ -18,7 +18,9 @@ from .cluster import ClusterUnderTest, NodePorts, wait_until
 from .process import WAIT_TIMEOUT_S
 
 MAX_SHARDS = 8
-RAFT, HTTP, REDIS = MAX_SHARDS, 2 * MAX_SHARDS, 2 * MAX_SHARDS + 1  # above the client port
+# How far a machine's other ports are above its client port.
+RAFT = MAX_SHARDS
+HTTP = 2 * MAX_SHARDS
 SIZES = {"hot": "16MiB", "warm": "16MiB", "cold": "256MiB"}
 
 
@@ -32,18 +34,14 @@ class Machines(ClusterUnderTest):
         self.own_flags: dict[str, list[str]] = {node: [] for node in self.ids}
 
     def _choose_ports(self, nodes: Sequence[str]) -> dict[str, NodePorts]:
-        size = REDIS + MAX_SHARDS + 1
+        size = HTTP + 1
         first = self._reserved.enter_context(reserved_ports(range(size * len(nodes))))
         blocks = range(first, first + size * len(nodes), size)
         return {n: NodePorts(at, at + RAFT, at + HTTP) for n, at in zip(nodes, blocks, strict=True)}
 
     def command(self, node: str) -> list[str]:
         shards = [f"--shards={self.shards[node]}"] if self.shards[node] else []
-        own = [f"--host=host-of-{node}", f"--redis=127.0.0.1:{self.redis_port(node)}"]
-        return [*super().command(node), *shards, *own, *self.own_flags[node]]
-
-    def redis_port(self, node: str) -> int:
-        return self.ports[node].client + REDIS
+        return [*super().command(node), *shards, f"--host=host-of-{node}", *self.own_flags[node]]
 
     def close(self) -> None:
         for node in self.processes:

@@ -22,7 +22,6 @@ class ClusterSite:
         self._keys = str(directory / "keys")
         sizes, env = {**MEMORY, "cold": str(cold_bytes)}, {"TIERCLUSTER_CREDENTIALS": self._keys}
         self._cluster = Machines(directory, nodes, shards, sizes=sizes, env=env)
-        self._cluster.own_flags = {node: ["--redis="] for node in self._cluster.ids}
         assert self._cluster.cli("keygen", "--out", self._keys).code == 0
         self._is_founded = False
 

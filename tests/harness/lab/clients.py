@@ -20,14 +20,12 @@ from .records import ClientHistory, ClientPlan
 
 CLIENT_READY_S, CLIENT_STOP_S = 180.0, 60.0
 SHARED_KEYS, COUNTERS = 24, 16
-REDIS = "r"  # the prefix of Redis clients' names
 
 
 @dataclass(frozen=True, slots=True)
 class Load:
     """The clients' load. ``keys`` and ``threads`` are per client, which has that many threads for
-    its own keys and as many for the shared ones. ``redis``: the number of Redis clients on each
-    node's host; they also write the shared keys. ``locks``: how many the clients contend for.
+    its own keys and as many for the shared ones. ``locks``: how many the clients contend for.
     ``has_client_on_both_sides``: one more client runs on the operator's host, which no cut
     affects."""
 
@@ -36,7 +34,6 @@ class Load:
     threads: int = 2
     pause_s: float = 0.008
     timeout_s: float = 0.5
-    redis: bool = False
     locks: int = 0
     has_client_on_both_sides: bool = False
     sizes: tuple[tuple[str, str], ...] = (("hot", "8MiB"), ("warm", "8MiB"), ("cold", "64MiB"))
@@ -123,6 +120,5 @@ class Clients:
 def _start(plan: ClientPlan, directory: Path, program: Sequence[str]) -> NodeProcess:
     path = directory / f"{plan.name}.plan"
     plan.save(path)
-    module = "redis_clients" if plan.name.startswith(REDIS) else "client_process"
-    command = [*program, "-m", f"tests.harness.lab.{module}", str(path)]
+    command = [*program, "-m", "tests.harness.lab.client_process", str(path)]
     return NodeProcess(command, directory / plan.name, environment())

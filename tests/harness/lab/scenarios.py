@@ -10,11 +10,10 @@ from . import addresses
 from . import disk_faults as disk
 from . import network_faults as net
 from . import process_faults as process
-from .clients import FOR_SPLITS, ON_DISK, Load
+from .clients import FOR_SPLITS, ON_DISK
 from .emulator import Link
 from .network import BadLinks
 from .process_faults import HOUR_S
-from .redis_clients import with_redis_ports
 from .stage import Scenario
 
 # The majority grants a cut-off node's locks only after that time. Until then, no fault of the
@@ -30,10 +29,6 @@ SPLITS = (
     Scenario("partition_one_pair", net.one_pair),
     Scenario("partition_two_of_five", net.two_of_five, nodes=5),
     Scenario("leader_without_peers", net.leader_without_peers),
-)
-REDIS = tuple(
-    Scenario(f"redis_{name}", fault, prepare=with_redis_ports, load=Load(redis=True))
-    for name, fault in {"cut_off": net.one_alone, "unheard": net.unheard}.items()
 )
 LINKS = (
     Scenario("loss_5_percent", net.bad_links(Link(loss=0.05))),
@@ -89,7 +84,6 @@ DISKS = tuple(
 # A bad network can put several nodes out, one after the other, faster than they are backfilled.
 NETWORKS = (
     *SPLITS,
-    *REDIS,
     *(replace(links, network=BadLinks) for links in LINKS),
 )
 

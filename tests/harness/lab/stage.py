@@ -13,7 +13,7 @@ from typing import TypeVar
 
 from tiercluster import Client
 
-from .clients import LIGHT, REDIS, Clients, Load
+from .clients import LIGHT, Clients, Load
 from .cluster import LabCluster
 from .network import Bridge, Network
 
@@ -65,16 +65,15 @@ class Stage:
         return Client(self.cluster.addresses, credentials=keys, on_error="miss")
 
     def start_clients(self, load: Load, seed: int) -> Clients:
-        """One on each client host, and perhaps Redis clients on the nodes' own, when they work."""
-        beside = {f"{REDIS}{node[1:]}": node for node in self.cluster.ids if load.redis}
+        """Start a client on each client host, and wait until all of them work."""
         uncut = [ON_BOTH_SIDES] if load.has_client_on_both_sides else []
 
         def program(client: str) -> list[str]:
-            entry = [] if client in uncut else self.network.entry(beside.get(client, client))
+            entry = [] if client in uncut else self.network.entry(client)
             return [*entry, sys.executable]
 
         return Clients(
-            [*self.clients, *beside, *uncut],
+            [*self.clients, *uncut],
             load,
             seed,
             nodes=self.cluster.addresses,
