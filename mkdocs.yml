@@ -119,7 +119,7 @@ nav:
           - Local cache: api-local.md
           - Cached functions: api-functions.md
           - Archives: api-archives.md
-          - Locks, pipelines and files: api-objects.md
+          - Locks and files: api-objects.md
           - Result types: api-results.md
           - Exceptions: api-errors.md
           - Integrations: api-integrations.md

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any
 from tiercluster import errors
 
 if TYPE_CHECKING:
-    from tiercluster.calls.results import Allowance, Item, Placement, Stats, TierStatus
+    from tiercluster.calls.results import Item, Placement, Stats, TierStatus
     from tiercluster.client.archives.exports import Exported, export_archive
     from tiercluster.client.archives.imports import Imported, import_archive
-    from tiercluster.client.async_client import AsyncClient, AsyncLock, AsyncPipeline
-    from tiercluster.client.client import Client, Lock, Pipeline
+    from tiercluster.client.async_client import AsyncClient, AsyncLock
+    from tiercluster.client.client import Client, Lock
     from tiercluster.client.files import AsyncFile
     from tiercluster.client.functions import AsyncCachedFunction, CachedFunction
     from tiercluster.client.local import async_local, local
@@ -27,12 +27,10 @@ __version__ = "0.1.0"
 
 __all__ = [
     "DEFAULT",
-    "Allowance",
     "AsyncCachedFunction",
     "AsyncClient",
     "AsyncFile",
     "AsyncLock",
-    "AsyncPipeline",
     "CachedFunction",
     "CachedResult",
     "Client",
@@ -43,7 +41,6 @@ __all__ = [
     "Imported",
     "Item",
     "Lock",
-    "Pipeline",
     "Placement",
     "Serializer",
     "Stats",
@@ -62,12 +59,10 @@ __all__ = [
 # Loaded on first use: `tiercluster --help` needs neither sockets nor asyncio, and a program without
 # AsyncClient needs no asyncio.
 _HOMES = {
-    "Allowance": "calls.results",
     "AsyncCachedFunction": "client.functions",
     "AsyncClient": "client.async_client",
     "AsyncFile": "client.files",
     "AsyncLock": "client.async_client",
-    "AsyncPipeline": "client.async_client",
     "CachedFunction": "client.functions",
     "CachedResult": "memoize.catalog.reports",
     "Client": "client.client",
@@ -79,7 +74,6 @@ _HOMES = {
     "Imported": "client.archives.imports",
     "Item": "calls.results",
     "Lock": "client.client",
-    "Pipeline": "client.client",
     "Placement": "calls.results",
     "Serializer": "values.serialization",
     "Stats": "calls.results",

@@ -257,14 +257,13 @@ def test_every_kind_of_read_checks_the_signature(django_cache: Any) -> None:
     client.set("a", b"ours")
     client.set_many({"b": b"ours"})
     client.add("c", b"ours")
-    client.pipeline().set("d", b"ours").execute()
+    client.get_or_set("d", b"ours")
     client.set("e", b"ours", tags=["tag"])
     django_cache().client.set("forged", b"theirs")
     reads: list[Callable[[str], Any]] = [
         client.get,
         lambda key: client.gets(key).value,
         lambda key: client.get_many([key])[key],
-        lambda key: client.pipeline().get(key).execute()[0],
     ]
     for read in reads:
         assert [*map(read, "abcde")] == [b"ours"] * 5

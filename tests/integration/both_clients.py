@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from tiercluster import AsyncClient
-from tiercluster.client.async_client import AsyncLock, AsyncPipeline
+from tiercluster.client.async_client import AsyncLock
 
 Make = Callable[..., Any]
 
@@ -30,7 +30,7 @@ class Blocking:
                 return iter(self._loop.run_until_complete(_listed(result)))
             if inspect.isawaitable(result):
                 result = self._loop.run_until_complete(_awaited(result))
-            if isinstance(result, AsyncClient | AsyncLock | AsyncPipeline):
+            if isinstance(result, AsyncClient | AsyncLock):
                 return Blocking(self._loop, result)
             return result
 

@@ -134,14 +134,6 @@ class BothStores(RuleBasedStateMachine):
     def invalidate_tag(self, tag: str) -> None:
         self.call("invalidate_tag", tag)
 
-    @rule(first=keys, second=keys)
-    def pipeline(self, first: Any, second: Any) -> None:
-        def execute(side: Side) -> object:
-            calls = side.cache.pipeline().set(first, 1).set(second, 2).get(first)
-            return calls.delete(first).delete(second).execute()
-
-        self.same(execute)
-
     @rule(holder=st.sampled_from([0, 1]), extends=st.booleans())
     def lock(self, holder: int, extends: bool) -> None:
         def act(side: Side) -> object:

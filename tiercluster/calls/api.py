@@ -962,28 +962,14 @@ class Api:
         ttl: TTL | Default,
         persist: bool | None = None,
     ) -> Procedure[int]:
-        fields = self.incr_fields(key, delta, initial, ttl, persist)
-        return (yield from self.send_incr(key, fields))
-
-    def incr_fields(
-        self,
-        key: Key,
-        delta: int,
-        initial: int | None,
-        ttl: TTL | Default,
-        persist: bool | None = None,
-    ) -> Incr:
-        return Incr(
+        fields = Incr(
             self.space.encode_key(key),
             integer("delta", delta),
             None if initial is None else integer("initial", initial),
             self.ttl_of(ttl),
             persist=self.persists(persist),
         )
-
-    def send_incr(self, key: Key, fields: Incr) -> Procedure[int]:
         operation = IncrOp(fields)
-        initial = fields.initial
         yield operation
         counter = operation.counter
         assert counter is not None

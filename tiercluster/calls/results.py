@@ -32,24 +32,6 @@ class Item(NamedTuple, Generic[T]):
 
 
 @dataclass(frozen=True, slots=True)
-class Allowance:
-    """The result of `Client.rate_limit`. It is true if the request is allowed.
-
-    Attributes:
-        is_allowed: Whether the request is within the limit.
-        remaining: How many more requests would be allowed right now.
-        retry_after: Seconds until this request would be allowed, or 0 if it is.
-    """
-
-    is_allowed: bool
-    remaining: int
-    retry_after: float
-
-    def __bool__(self) -> bool:
-        return self.is_allowed
-
-
-@dataclass(frozen=True, slots=True)
 class Placement:
     """Where a key is stored and why, as returned by `Client.explain`.
 

@@ -22,16 +22,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Never, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
 from tiercluster.calls import scans
-from tiercluster.calls.api import Api
 from tiercluster.calls.files import open_file
 from tiercluster.calls.locks import LockState, wait_s
-from tiercluster.calls.pipelines import PipelineCalls
-from tiercluster.calls.rate_limits import rate_limit
-from tiercluster.calls.results import Allowance, Item, Placement, Stats, TierStatus
+from tiercluster.calls.results import Item, Placement, Stats, TierStatus
 from tiercluster.common.event_loops import in_thread, take_turn
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.calls.batches import batch_caching
-from tiercluster.memoize.calls.cached_calls import Caching, Freshness, function_and_ttl
+from tiercluster.memoize.calls.cached_calls import Caching, function_and_ttl
 from tiercluster.memoize.calls.single_flight import get_or_set
 from tiercluster.memoize.catalog import catalog
 from tiercluster.memoize.catalog.reports import FunctionStats
@@ -336,9 +333,7 @@ class AsyncClient(Handle[AsyncConnection]):
         unless: Callable[[Any], bool] | None = None,
         tags: Sequence[str] = (),
         lock: bool | float | None = None,
-        jitter: float = 0.0,
         stale: float = 0.0,
-        early: float = 0.0,
         persist: bool | None = None,
     ) -> Callable[[Callable[P, Awaitable[T]]], AsyncCachedFunction[P, T]]: ...
     def cached(
@@ -359,9 +354,7 @@ class AsyncClient(Handle[AsyncConnection]):
         unless: Callable[[Any], bool] | None = None,
         tags: Sequence[str] = (),
         lock: bool | float | None = None,
-        jitter: float = 0.0,
         stale: float = 0.0,
-        early: float = 0.0,
         persist: bool | None = None,
     ) -> Any:
         """Return a decorator that caches a coroutine function's results in the cluster.
@@ -369,13 +362,12 @@ class AsyncClient(Handle[AsyncConnection]):
         See `Client.cached`.
         """
         bare, ttl = function_and_ttl(first, ttl)
-        fresh = Freshness(jitter, stale, early)
         caching = Caching(
             ttl=ttl,
             key=key,
             cache_none=cache_none,
             unless=unless,
-            fresh=fresh,
+            stale_s=stale,
             tags=tags,
             lock=lock,
             version=version,
@@ -419,14 +411,6 @@ class AsyncClient(Handle[AsyncConnection]):
         The largest comes first, and the list prints as a table.
         """
         return await self._run(self._functions())
-
-    def pipeline(self) -> AsyncPipeline:
-        """Return a pipeline, which queues calls and sends them together."""
-        return AsyncPipeline(self._run, self._api)
-
-    async def rate_limit(self, name: Key, limit: int, per: TTL, *, cost: int = 1) -> Allowance:
-        """Count a request against a sliding-window rate limit. See `Client.rate_limit`."""
-        return await self._run(rate_limit(self._api, name, limit, per, cost))
 
     # --- the cluster ----------------------------------------------------------------------------
 
@@ -588,24 +572,3 @@ class AsyncLock:
         trace: types.TracebackType | None,
     ) -> None:
         await self._run(self._state.leave(error, self._name))
-
-
-class AsyncPipeline(PipelineCalls):
-    """A batch of calls, returned by `AsyncClient.pipeline`. See `Pipeline`.
-
-    Only `execute` is a coroutine. Do not share a pipeline between tasks.
-    """
-
-    def __init__(self, run: AsyncRunProcedure, api: Api) -> None:
-        super().__init__(api)
-        self._run = run
-
-    async def execute(self, raise_on_error: bool = True) -> list[Any]:
-        """Send the queued calls, and empty the pipeline. See `Pipeline.execute`."""
-        return await self._run(self._execution(raise_on_error))
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        self.reset()

@@ -22,12 +22,10 @@ from tiercluster.calls import scans
 from tiercluster.calls.api import Api
 from tiercluster.calls.files import open_file
 from tiercluster.calls.locks import LockState, wait_s
-from tiercluster.calls.pipelines import PipelineCalls
-from tiercluster.calls.rate_limits import rate_limit
-from tiercluster.calls.results import Allowance, Item, Placement, Stats, TierStatus
+from tiercluster.calls.results import Item, Placement, Stats, TierStatus
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.calls.batches import batch_caching
-from tiercluster.memoize.calls.cached_calls import Caching, Freshness, function_and_ttl
+from tiercluster.memoize.calls.cached_calls import Caching, function_and_ttl
 from tiercluster.memoize.calls.single_flight import get_or_set
 from tiercluster.memoize.catalog import catalog
 from tiercluster.memoize.catalog.reports import FunctionStats
@@ -619,9 +617,7 @@ class Client(Handle[Connection]):
         unless: Callable[[Any], bool] | None = None,
         tags: Sequence[str] = (),
         lock: bool | float | None = None,
-        jitter: float = 0.0,
         stale: float = 0.0,
-        early: float = 0.0,
         persist: bool | None = None,
     ) -> Decorator: ...
     def cached(
@@ -642,9 +638,7 @@ class Client(Handle[Connection]):
         unless: Callable[[Any], bool] | None = None,
         tags: Sequence[str] = (),
         lock: bool | float | None = None,
-        jitter: float = 0.0,
         stale: float = 0.0,
-        early: float = 0.0,
         persist: bool | None = None,
     ) -> Any:
         """Return a decorator that caches a function's results in the cluster.
@@ -678,25 +672,19 @@ class Client(Handle[Connection]):
             tags: Tag templates, such as ``"user:{id}"``. Pass the formatted tag to
                 `invalidate_tag`.
             lock: Turns on single flight, as for `get_or_set`.
-            jitter: Shorten each TTL by a random fraction of up to this much (0 to 1), so that
-                results do not all expire at once.
             stale: Seconds after the TTL during which the old result is still served while one
                 caller recomputes it.
-            early: Recompute a result shortly before it expires, at a random time that depends on
-                how long it took to compute (XFetch). 0 turns this off, 1 is the usual value, and
-                higher values recompute earlier.
             persist: Whether results survive a crash. None leaves that to the client's ``persist``,
                 which by default keeps large results and those that took a second or more.
         """
 
         bare, ttl = function_and_ttl(first, ttl)
-        fresh = Freshness(jitter, stale, early)
         caching = Caching(
             ttl=ttl,
             key=key,
             cache_none=cache_none,
             unless=unless,
-            fresh=fresh,
+            stale_s=stale,
             tags=tags,
             lock=lock,
             version=version,
@@ -742,7 +730,7 @@ class Client(Handle[Connection]):
             function: The function to cache, when there are no parentheses.
             batch_size: The most items in one call of the function, up to 10,000.
             progress: Whether to show a progress bar while items are computed. It needs ``tqdm``.
-            **options: Those of `cached`, except ``lock``, ``jitter``, ``stale`` and ``early``.
+            **options: Those of `cached`, except ``lock`` and ``stale``.
                 They apply to each item: in ``key`` and ``tags``, the name of the list stands for
                 one item. Two more take lists of names: ``split``, of the arguments that have one
                 row for each item, and ``shared``, of those that every item needs whole. If another
@@ -774,27 +762,6 @@ class Client(Handle[Connection]):
                 default they never expire.
         """
         return CacheMapping(self._run, self._api, self.scan, ttl)
-
-    def pipeline(self) -> Pipeline:
-        """Return a pipeline, which queues calls and sends them together."""
-        return Pipeline(self._run, self._api)
-
-    def rate_limit(self, name: Key, limit: int, per: TTL, *, cost: int = 1) -> Allowance:
-        """Count a request against a sliding-window rate limit.
-
-        Rejected requests are not counted. If the cluster fails and ``on_error`` is ``"miss"``, the
-        request is allowed.
-
-        Args:
-            name: What is being limited, such as ``"login:ada"``.
-            limit: The approximate number of requests to allow in any window.
-            per: The length of the window, in seconds or as a timedelta.
-            cost: How many requests this one counts as.
-
-        Returns:
-            A result that is true if the request is allowed.
-        """
-        return self._run(rate_limit(self._api, name, limit, per, cost))
 
     # --- the cluster ----------------------------------------------------------------------------
 
@@ -954,42 +921,6 @@ class Lock:
         trace: TracebackType | None,
     ) -> None:
         self._run(self._state.leave(error, self._name))
-
-
-class Pipeline(PipelineCalls):
-    """A batch of calls, returned by `Client.pipeline`.
-
-    Each method queues a call and returns the pipeline, so calls can be chained. `execute` sends
-    them in as few requests per node as possible. Leaving a ``with`` block discards calls that were
-    not sent. A pipeline holds at most 100,000 calls.
-
-    A pipeline is not a transaction: only calls on the same key are guaranteed to take effect in
-    order. Do not share a pipeline between threads.
-    """
-
-    def __init__(self, run: RunProcedure, api: Api) -> None:
-        super().__init__(api)
-        self._run = run
-
-    def execute(self, raise_on_error: bool = True) -> list[Any]:
-        """Send the queued calls, and empty the pipeline.
-
-        If some calls fail, the others still run. The client's ``timeout`` applies to each request.
-
-        Args:
-            raise_on_error: Whether to raise the first error once all calls have run. If False, each
-                exception is returned in place of its result.
-
-        Returns:
-            The result of each call, in the order in which the calls were queued.
-        """
-        return self._run(self._execution(raise_on_error))
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.reset()
 
 
 class CacheMapping(MutableMapping[str, Any]):

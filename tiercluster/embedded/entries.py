@@ -224,7 +224,7 @@ class Transaction:
     def _note_removal(self, key: bytes) -> None:
         """Require an fsync of this commit if it removes a user's value or invalidates a tag.
 
-        A power cut may harmlessly bring back locks, rate limits and catalog entries.
+        A power cut may harmlessly bring back locks and catalog entries.
         """
         if not is_internal(key) or is_internal(key, TAGS_MARK):
             self.state.last_removal = self.state.commit

@@ -270,8 +270,6 @@ def _incr(fields: Incr, change: Transaction) -> Counter:
         return Counter(found=False, integer=True, value=0, version=0)
     if not MIN_INT <= total <= MAX_INT:
         raise SerializationError("the counter would overflow 64 bits")
-    if fields.most is not None and total > fields.most:
-        return Counter(found=True, integer=True, value=total, version=0)
     if old:
         change.remove(old)
     version = change.add(fields.key, b"%d" % total, flags, expires)

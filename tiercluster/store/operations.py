@@ -362,7 +362,6 @@ class Incr(NamedTuple):
     Attributes:
         initial: The value at which an absent counter starts. With None, it stays absent.
         ttl: The TTL of a new counter. An existing counter keeps its remaining time.
-        most: A sum above this limit is not stored, and is answered with version 0.
         persist: Make the counter persistent. A persistent counter stays so in any case.
     """
 
@@ -370,7 +369,6 @@ class Incr(NamedTuple):
     delta: int
     initial: int | None
     ttl: float | None
-    most: int | None = None
     persist: bool = False
 
 

@@ -17,12 +17,11 @@ def namespaced_key(namespace: bytes, key: bytes) -> bytes:
     return bytes((len(namespace),)) + namespace + key
 
 
-# Each user namespace has companion namespaces for its locks, tags and rate limits, so that scans
+# Each user namespace has companion namespaces for its locks and tags, so that scans
 # and clears of data do not touch them. No user namespace starts with a NUL byte.
 LOCKS_MARK = b"\0lock:"
 TAGS_MARK = b"\0tags:"
 SPARE_MARK = b"\0\0\0+"  # ends the id of a tag's spare token
-RATES_MARK = b"\0rate:"
 CATALOG = b"\0functions"  # the namespace of `memoize/catalog/catalog.py`
 UPLOADS = b"\0uploads"  # the namespace of the upload leases in `store/parts.py`
 MAX_USER_NAMESPACE_BYTES = MAX_NAMESPACE_BYTES - len(LOCKS_MARK)
@@ -92,7 +91,7 @@ def encode_namespace(namespace: str) -> bytes:
 
 
 def is_internal(encoded_key: bytes) -> bool:
-    """Whether an encoded key is one of the cache's own, such as a lock, a tag or a rate limit."""
+    """Whether an encoded key is one of the cache's own, such as a lock or a tag."""
     return encoded_key[0] > 0 and encoded_key[1] == 0
 
 
@@ -119,9 +118,9 @@ def has_spare(encoded_key: bytes) -> bool:
 
 
 def namespace_of(encoded_key: bytes) -> bytes:
-    """Return an encoded key's namespace; for a lock, tag or rate limit, the user's namespace."""
+    """Return an encoded key's namespace; for a lock or a tag, the user's namespace."""
     name = encoded_key[1 : 1 + encoded_key[0]]
-    is_companion = name.startswith((LOCKS_MARK, TAGS_MARK, RATES_MARK))
+    is_companion = name.startswith((LOCKS_MARK, TAGS_MARK))
     return name.partition(b":")[2] if is_companion else name
 
 
@@ -143,7 +142,7 @@ def scope_of(prefix: bytes) -> bytes | None:
     """
     name = namespace_of(prefix)
     end = 1 + prefix[0]
-    # Test the raw namespace instead of ``name``. The locks, tags and rate limits of CATALOG and
+    # Test the raw namespace instead of ``name``. The locks and tags of CATALOG and
     # UPLOADS belong to no user, and no quota would count them.
     if prefix[1:end] in (CATALOG, UPLOADS) and (found := _SCOPE_PREFIX.match(prefix, end)):
         name = bytes.fromhex(found[1].decode())
@@ -206,13 +205,9 @@ class Space:
         """Return the internal namespace with the entries that keep this namespace's tags valid."""
         return Space(TAGS_MARK + self.name)
 
-    def rates(self) -> Space:
-        """Return the internal namespace that holds this namespace's rate limits."""
-        return Space(RATES_MARK + self.name)
-
     def all_prefixes(self) -> list[bytes]:
-        """Return the key prefixes of this namespace, and of its tags, rate limits and locks."""
-        return [space.prefix for space in (self, self.tags(), self.rates(), self.locks())]
+        """Return the key prefixes of this namespace, and of its tags and locks."""
+        return [space.prefix for space in (self, self.tags(), self.locks())]
 
 
 def _text_or_none(prefix: bytes) -> str | None:

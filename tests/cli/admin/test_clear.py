@@ -87,12 +87,10 @@ def test_it_fails_if_the_records_stay(
     assert run("clear", *words, "--namespace", client.namespace).code == Code.UNREACHABLE
 
 
-def test_tags_go_with_their_namespace_but_rate_limits_stay(run: Run, client: Client) -> None:
+def test_tags_go_with_their_namespace(run: Run, client: Client) -> None:
     client.set("k", 1, tags=["t"])
-    assert client.rate_limit("calls", 1, 600)
     assert run("clear", "--namespace", client.namespace).err == "entries deleted: 1\n"
     assert keys_in(client, api_of(client).space.tags().name) == []
-    assert not client.rate_limit("calls", 1, 600)
 
 
 def test_all_finds_a_local_namespace_of_which_only_tags_are_left(tmp_path: Path) -> None:

@@ -7,11 +7,9 @@ from typing import Any
 
 import pytest
 
-from tests.harness.served_cluster import ServedCluster
 from tests.harness.stores import StoreUnderTest
 from tests.integration.both_clients import Make
 from tiercluster import Client
-from tiercluster.cluster.protocol.messages import Kind
 
 
 def test_invalidate_tag_reaches_all_values_with_it(make: Make) -> None:
@@ -35,8 +33,8 @@ def test_set_many_and_add_take_tags_and_an_invalidated_key_can_be_added_again(cl
     client.invalidate_tag("x")
     assert client.get_many("abcd") == {"d": 4}
     assert client.add("a", 5) is True
-    adds = client.pipeline().add("a", 6).add("b", 6, 60).add("d", 6).add("e", 6).add("b", 7)
-    assert adds.execute() == [False, True, False, True, False]
+    adds = [("a", 6), ("b", 6, 60), ("d", 6), ("e", 6), ("b", 7)]
+    assert [client.add(*arguments) for arguments in adds] == [False, True, False, True, False]
     assert client.get_many("abcde") == {"a": 5, "b": 6, "d": 4, "e": 6}
     assert 0 < client.ttl("b") <= 60
 
@@ -122,53 +120,6 @@ def test_more_keys_than_a_page_are_deleted_by_pattern(client: Any) -> None:
     assert len(list(client.scan())) == 1250
 
 
-def test_a_pipeline_gives_the_results_in_order(client: Any) -> None:
-    pipeline = client.pipeline().set("a", 1).get("a").incr("a").get("a").delete("a").get("a", "-")
-    assert pipeline.execute() == [True, 1, 2, 2, True, "-"]
-    assert pipeline.execute() == []
-    pipeline.set("a", 2).incr("missing").get("a")
-    stored, error, found = pipeline.execute(raise_on_error=False)
-    assert (stored, type(error), found) == (True, KeyError, 2)
-    with pytest.raises(KeyError):
-        pipeline.incr("missing").execute()
-    with client.pipeline() as unsent:
-        unsent.set("a", 3)
-    assert unsent.execute() == []
-    assert client.get("a") == 2
-
-
-def test_a_pipeline_sends_each_owner_one_message_for_each_kind_of_call(
-    triple: ServedCluster,
-) -> None:
-    with Client(triple.address, timeout=30) as client:
-        client.get_many(triple.key_of(node) for node in triple.nodes)
-        pipeline = client.pipeline()
-        for i in range(100):
-            pipeline.set(f"k{i}", i).get(f"k{i}")
-        assert pipeline.execute()[1::2] == list(range(100))
-        for node in triple.nodes.values():
-            assert len(node.asked(Kind.STORE)) == 1
-            assert len(node.asked(Kind.GET)) == 2
-
-
-def test_a_pipeline_is_one_request_whatever_its_times_to_live(client: Any) -> None:
-    keys = [f"k{i}" for i in range(1, 13)]
-    for verb, value, hours in (("add", (1,), 1), ("set", (2,), 2), ("touch", (), 3)):
-        pipeline, before = client.pipeline(), client.stats().calls
-        for i, key in enumerate(keys, 1):
-            getattr(pipeline, verb)(key, *value, ttl=3600 * hours * i)
-        assert all(pipeline.execute())
-        assert client.stats().calls == before + 1
-        assert [round(client.ttl(key) / 3600 / hours) for key in keys] == list(range(1, 13))
-
-
-def test_a_rate_limit_refuses_calls_above_the_limit(client: Any) -> None:
-    answers = [client.rate_limit("ada", 2, per=60) for _ in range(3)]
-    assert [bool(answer) for answer in answers] == [True, True, False]
-    assert 0 < answers[-1].retry_after <= 60
-    assert list(client.scan()) == []
-
-
 def test_acquire_takes_the_arguments_of_threading_lock(client: Any) -> None:
     first, second = client.lock("l"), client.lock("l")
     assert first.acquire(True, 5) is True
@@ -212,7 +163,7 @@ def test_a_cached_coroutine_method_knows_its_object(store: StoreUnderTest) -> No
             class Counter:
                 calls = 0
 
-                @client.cached(60, key="{self.__class__.__name__}:{by}", stale=5, early=1)
+                @client.cached(60, key="{self.__class__.__name__}:{by}", stale=5)
                 async def count(self, by: int) -> int:
                     self.calls += by
                     return self.calls

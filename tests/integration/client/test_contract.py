@@ -163,7 +163,7 @@ def test_the_ttl_of_incr_applies_only_to_a_new_counter(client: Any) -> None:
     assert 900 < client.ttl("n") <= 1000
 
 
-def test_a_rate_limit_counts_from_one_and_ends(client: Any) -> None:
+def test_a_counter_with_a_ttl_counts_from_one_and_ends(client: Any) -> None:
     def hit() -> int:
         return client.incr("hits", initial=0, ttl=0.3)
 

@@ -105,7 +105,7 @@ def test_each_kind_of_read_uses_the_copy(reader: Any, downloads: list[bytes]) ->
     for count, value in enumerate((LARGE, LARGE.hex()), 1):
         reader.set("k", value)
         found = [reader.get("k"), reader.gets("k").value, reader.get_many(["k"])["k"]]
-        found += [reader.get_or_set("k", "never"), *reader.pipeline().get("k").execute()]
+        found += [reader.get_or_set("k", "never")]
         assert {(type(one), one) for one in found} == {(type(value), value)}
         assert len(downloads) == count
 

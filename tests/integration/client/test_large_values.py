@@ -65,11 +65,7 @@ def test_large_and_small_values_mix_in_the_calls_on_many_keys(cache: Client) -> 
     values = {"a": LARGE, "b": 1, "c": OTHER}
     assert cache.set_many(values) == []
     assert list(cache.get_many(["a", "x", "b", "c"]).items()) == list(values.items())
-    array = numpy.zeros(30_000)
-    pipeline = cache.pipeline().get("a").set("a", array).add("c", LARGE).add("d", OTHER).get("a")
-    array += 1
-    *results, last = pipeline.execute()
-    assert (results, last.sum()) == ([LARGE, True, False, True], 0)
+    assert (cache.add("c", LARGE), cache.add("d", OTHER)) == (False, True)
     assert (sorted(cache.scan()), cache.clear()) == (["a", "b", "c", "d"], 4)
 
 
@@ -86,7 +82,7 @@ def test_a_large_result_is_computed_once_until_its_tag_is_invalidated(make: Make
 
 def test_a_cached_function_keeps_a_large_result(cache: Client) -> None:
     made = []
-    function = cache.cached(60, key="k", early=1)(lambda: made.append(1) or LARGE)
+    function = cache.cached(60, key="k", stale=1)(lambda: made.append(1) or LARGE)
     assert (function(), function(), len(made)) == (LARGE, LARGE, 1)
 
 

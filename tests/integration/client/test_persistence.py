@@ -36,12 +36,11 @@ def store_in_every_way(client: Any, value: Any, **how: Any) -> str:
     client.cas("d", value, client.gets("d").version, **how)
     client.set_many({"e": value}, **how)
     client.get_or_set("f", value, **how)
-    client.pipeline().set("g", value, **how).add("h", value, **how).execute()
-    client.set("i", value, tags=["t"], **how)
-    client.add("j", value, tags=["t"], **how)
-    client.set_many({"k": value}, tags=["t"], **how)
-    client.get_or_set("l", value, tags=["t"], **how)
-    keys = "abcdefghijkl"
+    client.set("g", value, tags=["t"], **how)
+    client.add("h", value, tags=["t"], **how)
+    client.set_many({"i": value}, tags=["t"], **how)
+    client.get_or_set("j", value, tags=["t"], **how)
+    keys = "abcdefghij"
     assert client.get_many(keys) == dict.fromkeys(keys, value)
     return keys
 
@@ -57,10 +56,9 @@ def test_each_call_follows_its_argument_or_else_its_client(
         how = {"initial": 0, "persist": persist}
         client.incr("1", **how)
         client.decr("2", **how)
-        client.pipeline().decr("3", **how).execute()
         wanted = bool(default) if persist is None else persist
         with store.client() as observer:
-            assert set(persistence(observer, *keys, *"123")) == {wanted}
+            assert set(persistence(observer, *keys, *"12")) == {wanted}
         assert client.get("a") == client.gets("a").value == "v"
 
 

@@ -58,7 +58,6 @@ def test_the_names_in_pickles_and_in_keys_of_cached_functions_stay() -> None:
     pickled = pickle.dumps(client.cached(5)(partial(len)), protocol=0).decode("latin-1")
     assert set(re.findall(r"ctiercluster\.(\S+)\n(\S+)", pickled)) == {
         ("memoize.calls.cached_calls", "Caching"),
-        ("memoize.calls.cached_calls", "Freshness"),
         ("memoize.code.projects", "Home"),
         ("client.client", "Client"),
         ("client.functions", "CachedFunction"),

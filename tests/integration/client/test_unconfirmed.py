@@ -34,7 +34,6 @@ INVALIDATIONS: dict[str, Callable[[Any], object]] = {
     "tag": lambda client: client.invalidate_tag("tag"),
     "prefix": lambda client: client.delete_prefix("k"),
     "pattern": lambda client: client.delete_pattern("k?y"),
-    "pipeline": lambda client: client.pipeline().set("key", "new"),
 }
 
 
@@ -75,9 +74,7 @@ def test_an_unconfirmed_delete_reads_as_a_miss_and_is_retried_in_the_background(
     other.set("key", "old", tags=["tag"] * (how == "tag"))
     other.set("spared", 1)
     with refusing(single["n1"]):
-        result: Any = INVALIDATIONS[how](lax)
-        if how == "pipeline":
-            assert result.execute() == [False]
+        INVALIDATIONS[how](lax)
         assert lax.stats().unconfirmed > 0
         assert (lax.get("key"), lax.gets("key"), lax.ttl("key")) == (None, None, None)
         assert lax.get_many(["key", "spared"]) == {"spared": 1}

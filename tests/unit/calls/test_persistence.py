@@ -9,7 +9,6 @@ import pytest
 from tests.harness.memory_node import Going, Memory
 from tests.harness.options import cluster_options
 from tiercluster.calls.api import Api, Swallowed
-from tiercluster.calls.rate_limits import rate_limit
 from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.errors import Unavailable
 from tiercluster.memoize.calls.single_flight import get_or_set
@@ -115,11 +114,6 @@ def test_a_counter_that_is_persistent_stays_so(memory: Memory) -> None:
     for count, persist in enumerate((None, True, None, False), 1):
         assert memory.run(memory.api.incr("k", 1, 0, None, persist)) == count
         assert (KEY in persistent(memory)) is (count > 1)
-
-
-def test_a_rate_limit_is_never_persistent(memory: Memory) -> None:
-    assert memory.run(rate_limit(client(True), "r", 5, 60, 1))
-    assert (len(memory.entries), persistent(memory)) == (1, set())
 
 
 def test_a_persistent_manifest_is_pinned() -> None:

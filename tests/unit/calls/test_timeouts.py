@@ -10,7 +10,6 @@ import pytest
 
 from tests.harness.memory_node import Memory
 from tests.harness.options import cluster_options
-from tiercluster.calls import pipelines
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.contrib import procedures
 from tiercluster.errors import DeadlineExceeded
@@ -42,18 +41,12 @@ class Slow:
         yield self.value("t")
 
 
-def read_then_write(api: Api) -> Procedure[list[Any]]:
-    pipeline = pipelines.PipelineCalls(api).get("old").set("old", "new").get("old")
-    return pipeline._execution(raise_on_error=True)  # noqa: SLF001 - both clients' `execute`
-
-
 CALLS: dict[str, tuple[Callable[[Api, Slow], Procedure[Any]], Any]] = {
     "set": (lambda api, slow: api.set("k", "new", None, slow.tags()), True),
     "set_many": (lambda api, slow: api.set_many({"k": "a", "l": "b"}, None, slow.tags()), []),
     "add": (lambda api, slow: api.add("k", "new", None, slow.tags()), True),
     "add over an invalidated value": (lambda api, _: api.add("dead", "new", None, ["t"]), True),
     "get_many": (lambda api, _: api.get_many(["old", "dead"], {}), {"old": "old"}),
-    "pipeline": (lambda api, _: read_then_write(api), ["old", True, "new"]),
     "get_or_set": (lambda api, slow: get_or_set(api, "k", slow.value, None, True, ["t"]), "new"),
     "add of adapters": (lambda api, _: procedures.add(api, "k", "new", None), True),
     "add over a broken value": (lambda api, _: procedures.add(api, "broken", "new", None), True),

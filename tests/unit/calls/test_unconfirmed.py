@@ -9,7 +9,6 @@ import pytest
 from tests.harness.memory_node import Going, Memory
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.calls.unconfirmed import MAX_KEYS, MAX_SWEEPS, Sweep, Unconfirmed
-from tiercluster.client.client import Pipeline
 from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.memoize.calls.single_flight import get_or_set
@@ -46,8 +45,7 @@ def test_too_many_unconfirmed_keys_raise_and_none_is_forgotten() -> None:
     api = memory.api
     memory.failing(api.delete_many(map(str, range(MAX_KEYS))))
     memory.failing(api.delete("7", None))  # takes no more room
-    pipeline = Pipeline(lambda procedure: procedure, api).delete("k").execute()
-    for procedure in (api.delete("k", None), api.set("k", 2, None), pipeline):
+    for procedure in (api.delete("k", None), api.set("k", 2, None)):
         with pytest.raises(Unavailable, match=f"at most {MAX_KEYS} keys"):
             memory.failing(procedure)
     assert len(memory.unconfirmed.pending) == MAX_KEYS

@@ -17,7 +17,7 @@ from tests.harness.seeds import seeds
 from tiercluster.cluster.protocol.messages import Store
 from tiercluster.cluster.session.operations import build_request
 from tiercluster.errors import Unavailable
-from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching, Freshness
+from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
 from tiercluster.memoize.calls.single_flight import SINGLE_FLIGHT_LOCK_S, get_or_set
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.store.operations import GetOp, LockOp, OnceStoreOp, StoreOp
@@ -33,7 +33,7 @@ TTL_S = 60.0
 class Report:
     """A function that takes a second and counts its calls; with a ``failure`` it raises that."""
 
-    def __init__(self, memory: Memory, fresh: Freshness, **options: Any) -> None:
+    def __init__(self, memory: Memory, stale_s: float = 0.0, **options: Any) -> None:
         self.memory, self.made = memory, 0
         self.failure: type[BaseException] | None = None
         caching = {
@@ -45,7 +45,7 @@ class Report:
             "lock": None,
         }
         self.calls = CachedCalls(
-            memory.api, self.make, Caching(fresh=fresh, **{**caching, **options})
+            memory.api, self.make, Caching(stale_s=stale_s, **{**caching, **options})
         )
 
     def make(self) -> int:
@@ -62,7 +62,7 @@ class Report:
 def test_one_caller_renews_an_outdated_result_while_the_others_get_the_old_one(
     memory: Memory,
 ) -> None:
-    report = Report(memory, Freshness(stale_s=30.0))
+    report = Report(memory, stale_s=30.0)
     assert [report(), report()] == [1, 1]
     memory.now += TTL_S
     first = Going(memory, report.calls.call((), {}))
@@ -77,7 +77,7 @@ def test_one_caller_renews_an_outdated_result_while_the_others_get_the_old_one(
 
 
 def test_a_client_that_gets_the_lock_after_a_renewal_computes_nothing(memory: Memory) -> None:
-    report = Report(memory, Freshness(stale_s=30.0))
+    report = Report(memory, stale_s=30.0)
     report()
     memory.now += TTL_S
     late = Going(memory, report.calls.call((), {}))
@@ -89,7 +89,7 @@ def test_a_client_that_gets_the_lock_after_a_renewal_computes_nothing(memory: Me
 
 
 def test_after_a_failure_the_others_keep_the_old_result_for_a_while(memory: Memory) -> None:
-    report = Report(memory, Freshness(stale_s=30.0))
+    report = Report(memory, stale_s=30.0)
     report()
     memory.now += TTL_S
     report.failure = RuntimeError
@@ -104,7 +104,7 @@ def test_after_a_failure_the_others_keep_the_old_result_for_a_while(memory: Memo
 
 
 def test_nobody_waits_for_the_lock_of_a_renewal_that_has_failed(memory: Memory) -> None:
-    report = Report(memory, Freshness(stale_s=30.0), lock=600.0)
+    report = Report(memory, stale_s=30.0, lock=600.0)
     report()
     memory.now += TTL_S
     report.failure = ZeroDivisionError
@@ -118,7 +118,7 @@ def test_nobody_waits_for_the_lock_of_a_renewal_that_has_failed(memory: Memory) 
 
 
 def test_a_cancelled_renewal_leaves_no_lock(memory: Memory) -> None:
-    report = Report(memory, Freshness(stale_s=30.0))
+    report = Report(memory, stale_s=30.0)
     report()
     memory.now += TTL_S
     report.failure = asyncio.CancelledError
@@ -131,7 +131,7 @@ def test_a_cancelled_renewal_leaves_no_lock(memory: Memory) -> None:
 
 @pytest.mark.parametrize("lock", [None, True])
 def test_one_caller_renews_a_result_however_long_that_takes(memory: Memory, lock: Any) -> None:
-    report = Report(memory, Freshness(stale_s=600.0), lock=lock)
+    report = Report(memory, stale_s=600.0, lock=lock)
     report()
     memory.now += TTL_S
     first = computing(report)
@@ -143,46 +143,26 @@ def test_one_caller_renews_a_result_however_long_that_takes(memory: Memory, lock
 
 
 def test_without_the_lock_the_old_result_is_returned(memory: Memory) -> None:
-    report = Report(memory, Freshness(stale_s=30.0))
+    report = Report(memory, stale_s=30.0)
     report()
     memory.now += TTL_S
     memory.fails[LockOp] = Unavailable("the owner of the lock is away")
     assert [report(), report.made] == [1, 1]
 
 
-def test_an_expensive_result_is_refreshed_before_its_end(memory: Memory) -> None:
-    """With a random number of 0.5, it is due once less than ln 2 times its cost is left."""
-    report = Report(memory, Freshness(early=1.0))
-    report()
-    memory.now += TTL_S - 1.0
-    assert report() == 1
-    memory.now += 1.0 - math.log(2) + 0.01
-    assert report() == 2
+def test_a_stale_period_does_not_keep_a_result_whose_ttl_is_zero(memory: Memory) -> None:
+    Report(memory, stale_s=30.0, ttl=0)()
+    assert memory.run(memory.api.ttl("r")) is None
 
 
-def test_one_of_many_readers_renews_a_result_early_and_few_do() -> None:
-    """The paper's point: with 10 reads a second, a result that takes 1 s and is fresh for 60."""
-    chance, fresh, begun = random.Random(1), Freshness(early=1.0), list[float]()
-    for _ in range(200):
-        left = 60.0
-        while not fresh.is_due(left, 1.0, 1 - chance.random()):
-            left -= 0.1
-        begun.append(left)
-    assert sum(left > 0 for left in begun) > 190, "it was renewed before its end"
-    assert sum(begun) / len(begun) < 6.0, "and not much too early"
-
-
-def test_jitter_takes_a_part_of_the_ttl() -> None:
-    fresh = Freshness(jitter=0.2, stale_s=5.0)
-    assert [fresh.lifetime_s(100.0, chance) for chance in (0.0, 0.5, 1.0)] == [105.0, 95.0, 85.0]
-    assert [fresh.lifetime_s(ttl, 0.5) for ttl in (None, 0.0, -1.0)] == [None, 0.0, -1.0]
-    for wrong in ({"jitter": 1.1}, {"jitter": -0.1}, {"stale_s": -1.0}, {"early": math.nan}):
-        with pytest.raises(ValueError):
-            Freshness(**wrong)
+@pytest.mark.parametrize("stale_s", [-1.0, math.nan])
+def test_an_invalid_stale_period_is_refused(memory: Memory, stale_s: float) -> None:
+    with pytest.raises(ValueError, match="stale"):
+        Report(memory, stale_s)
 
 
 def test_a_result_is_invalidated_by_its_tags(memory: Memory) -> None:
-    report = Report(memory, Freshness(stale_s=30.0, early=1.0), tags=("reports", "r:{{}}"))
+    report = Report(memory, stale_s=30.0, tags=("reports", "r:{{}}"))
     assert [report(), report()] == [1, 1]
     memory.run(memory.api.tags.invalidate("r:{}"))
     assert [report(), report()] == [2, 2]
@@ -190,7 +170,7 @@ def test_a_result_is_invalidated_by_its_tags(memory: Memory) -> None:
 
 def keys(memory: Memory, function: Callable[..., Any], **options: Any) -> CachedCalls:
     options = {"key": None, "tags": ()} | options
-    caching = Caching(None, cache_none=True, unless=None, fresh=Freshness(), lock=None, **options)
+    caching = Caching(None, cache_none=True, unless=None, stale_s=0.0, lock=None, **options)
     return CachedCalls(memory.api, function, caching)
 
 
@@ -295,8 +275,8 @@ def test_no_result_is_served_that_was_begun_before_an_invalidation(
 ) -> None:
     """Callers take turns at each message; entries grow old and vanish."""
     chance, row, least = random.Random(seed), [0], 0
-    fresh, lock = Freshness(stale_s=chance.choice((0, 30))), chance.choice((None, True))
-    calls = CachedCalls(memory.api, lambda: row[0], Caching(5, "k", True, None, fresh, (), lock))
+    stale_s, lock = chance.choice((0, 30)), chance.choice((None, True))
+    calls = CachedCalls(memory.api, lambda: row[0], Caching(5, "k", True, None, stale_s, (), lock))
     going: list[tuple[Going, bool, int]] = []  # whether it changes the row; the row it stands for
     for _ in range(600):
         memory.now += chance.random() / 4
@@ -316,7 +296,7 @@ def test_no_result_is_served_that_was_begun_before_an_invalidation(
 
 
 def test_a_claim_reads_as_absent_and_is_shared(memory: Memory) -> None:
-    report = Report(memory, Freshness())
+    report = Report(memory)
     first, second = computing(report), computing(report)
     assert memory.run(memory.api.get("r", "none")) == "none"
     assert memory.run(memory.api.exists("r")) is False
@@ -327,13 +307,13 @@ def test_a_claim_reads_as_absent_and_is_shared(memory: Memory) -> None:
 
 
 def test_the_claim_of_a_caller_that_died_ends(memory: Memory) -> None:
-    computing(Report(memory, Freshness()))
+    computing(Report(memory))
     assert [entry.ends for entry in memory.entries.values()] == [100.0 + CLAIM_S]
 
 
 @pytest.mark.parametrize("steps", [1, 2], ids=["claiming", "computing"])
 def test_an_interrupted_call_leaves_no_claim(memory: Memory, steps: int) -> None:
-    procedure = Report(memory, Freshness()).calls.call((), {})
+    procedure = Report(memory).calls.call((), {})
     for _ in range(steps):
         memory.carry_out(procedure.send(None))
     assert memory.entries
@@ -344,14 +324,14 @@ def test_an_interrupted_call_leaves_no_claim(memory: Memory, steps: int) -> None
 
 
 def test_a_result_that_is_not_cached_leaves_no_claim(memory: Memory) -> None:
-    Report(memory, Freshness(), unless=bool)()
+    Report(memory, unless=bool)()
     assert not memory.entries
 
 
 def test_without_a_claim_the_result_is_returned_and_not_stored(memory: Memory) -> None:
     memory.api.options = replace(memory.api.options, on_error=OnError.MISS)
     memory.fails = dict.fromkeys((GetOp, OnceStoreOp), Unavailable("the owner is away"))
-    assert Report(memory, Freshness())() == 1
+    assert Report(memory)() == 1
     assert not memory.entries
 
 
@@ -361,7 +341,7 @@ def test_a_holder_that_began_during_a_failover_is_followed_by_one_caller_not_by_
     memory: Memory, away: type, is_back: bool
 ) -> None:
     """But if the fault lasts, they do not queue."""
-    report = Report(memory, Freshness(), lock=True, tags=["t"])
+    report = Report(memory, lock=True, tags=["t"])
     holder = Going(memory, report.calls.call((), {}))
     while not memory.locks:
         holder.step()
@@ -377,7 +357,7 @@ def test_a_holder_that_began_during_a_failover_is_followed_by_one_caller_not_by_
 
 
 def test_a_value_that_only_looks_like_a_claim_is_not_taken_for_one(memory: Memory) -> None:
-    report = Report(memory, Freshness(), lock=True)
+    report = Report(memory, lock=True)
     going = Going(memory, report.calls.call((), {}))
     while not memory.locks:
         going.step()
@@ -391,7 +371,7 @@ def test_a_value_that_only_looks_like_a_claim_is_not_taken_for_one(memory: Memor
 
 def test_with_on_error_miss_callers_wait_for_the_holder_of_the_lock(memory: Memory) -> None:
     object.__setattr__(memory.api.options, "on_error", OnError.MISS)
-    report = Report(memory, Freshness(), lock=True)
+    report = Report(memory, lock=True)
     holder, waiting = computing(report), Going(memory, report.calls.call((), {}))
     while memory.now < 100.0 + SINGLE_FLIGHT_LOCK_S / 2:
         waiting.step()
@@ -406,7 +386,7 @@ def test_the_owner_learns_that_a_value_was_costly(memory: Memory, how: str, cost
         memory.now += cost_s
         return 1
 
-    api, caching = memory.api, Caching(TTL_S, "r", True, None, Freshness(), (), None)
+    api, caching = memory.api, Caching(TTL_S, "r", True, None, 0.0, (), None)
     calls = {
         "cached": CachedCalls(api, make, caching).call((), {}),
         "get_or_set": get_or_set(api, "r", make, TTL_S, None),
@@ -421,7 +401,7 @@ def test_the_owner_learns_that_a_value_was_costly(memory: Memory, how: str, cost
 
 
 def test_what_a_long_call_relies_on_is_read_so_that_it_is_not_evicted(memory: Memory) -> None:
-    _going = computing(Report(memory, Freshness(), lock=True, tags=["t"]))
+    _going = computing(Report(memory, lock=True, tags=["t"]))
     memory.steps.clear()
     memory.run(memory.api.holds.tend())
     read = {key for step in memory.steps if isinstance(step, GetOp) for key in step.keys}
@@ -433,9 +413,9 @@ def test_what_a_long_call_relies_on_is_read_so_that_it_is_not_evicted(memory: Me
 def test_a_long_call_is_cached_although_what_it_found_expires_meanwhile(
     memory: Memory, left: str
 ) -> None:
-    report = Report(memory, Freshness(), lock=True, tags=["t"])
+    report = Report(memory, lock=True, tags=["t"])
     if left == "an old claim":
-        computing(Report(memory, Freshness()))
+        computing(Report(memory))
         memory.now += CLAIM_S - TTL_S
     else:
         report()
@@ -446,7 +426,7 @@ def test_a_long_call_is_cached_although_what_it_found_expires_meanwhile(
 
 
 def test_a_holder_that_has_lost_only_its_lock_still_stores_its_result(memory: Memory) -> None:
-    report = Report(memory, Freshness(), lock=True)
+    report = Report(memory, lock=True)
     first = computing(report)
     memory.now += SINGLE_FLIGHT_LOCK_S
     _second = computing(report)
@@ -454,7 +434,7 @@ def test_a_holder_that_has_lost_only_its_lock_still_stores_its_result(memory: Me
 
 
 def test_an_invalidation_reaches_a_call_whose_lock_is_renewed(memory: Memory) -> None:
-    report = Report(memory, Freshness(), lock=True)
+    report = Report(memory, lock=True)
     going = computing(report)
     assert memory.run(report.calls.invalidate((), {}))
     memory.run(memory.api.holds.tend())

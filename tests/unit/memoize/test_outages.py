@@ -15,7 +15,7 @@ from tiercluster.calls.api import Api, Swallowed
 from tiercluster.calls.gate import STORE_TRIES, Gate
 from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.errors import DeadlineExceeded, Unavailable
-from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching, Freshness
+from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
 from tiercluster.memoize.calls.single_flight import get_or_set
 from tiercluster.memoize.catalog.catalog import ShortGetOp
 from tiercluster.store.operations import (
@@ -44,7 +44,7 @@ class Job:
         self.memory = memory
         self.cost_s = 1.0
         self.runs = 0
-        caching = Caching(TTL_S, "r:{n}", True, None, Freshness(), (), None)
+        caching = Caching(TTL_S, "r:{n}", True, None, 0.0, (), None)
         self.calls = CachedCalls(self.api, self.work, replace(caching, **options))
 
     def work(self, n: int) -> list[int]:

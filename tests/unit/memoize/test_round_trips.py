@@ -29,7 +29,7 @@ from tiercluster.cluster.session.operations import kind_of
 from tiercluster.cluster.store import CLUSTER_FILE_BYTES
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.memoize.calls import claims
-from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching, Freshness
+from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
 from tiercluster.store.key_slots import tag_in_slot
 from tiercluster.store.operations import Attachment, GetOp, Operation, Path
 from tiercluster.values.serialization import RAW, RAW_FLAGS
@@ -42,7 +42,7 @@ def noise(count: int) -> bytes:
 
 
 def cached(memory: Memory, key: Any = None, stale_s: float = 0.0) -> CachedCalls:
-    caching = Caching(60, key, True, None, Freshness(stale_s=stale_s), (), None)
+    caching = Caching(60, key, True, None, stale_s, (), None)
     return CachedCalls(memory.api, noise, caching)
 
 

@@ -22,7 +22,7 @@ from .programs import program
 
 def test_the_random_numbers_after_a_seed_stay_the_same(cache: Client) -> None:
     state = random.getstate()
-    function = cache.cached(ttl=60, jitter=0.5, early=1, lock=True)(lambda: 0)
+    function = cache.cached(ttl=60, stale=1, lock=True)(lambda: 0)
     function(), function()
     assert random.getstate() == state
 

@@ -66,7 +66,7 @@ def clear(
     The command waits until the disk space is free.
 
     NAME is as for `tiercluster functions`. If the function has a custom key, only the results
-    listed there are deleted. On a cluster, the command asks first. Locks and rate limits stay
+    listed there are deleted. On a cluster, the command asks first. Locks stay
     until they expire, because running programs rely on them.
 
     \b

@@ -773,7 +773,6 @@ class Incr(Fields):
     delta: int
     initial: int | None
     ttl: Ttl | None
-    most: int | None = None
     persist: bool = False
 
     @property

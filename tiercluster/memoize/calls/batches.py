@@ -46,7 +46,6 @@ from .cached_calls import (
     Batching,
     CachedCalls,
     Caching,
-    Freshness,
     UncachedCalls,
     objection,
     why_uncached,
@@ -108,7 +107,7 @@ def batch_caching(first: Any, batch_size: int, progress: bool, options: dict[str
     if progress and not find_spec("tqdm"):
         raise ValueError("progress=True needs tqdm: pip install tqdm")
     plain = Caching(
-        ttl=DEFAULT, key=None, cache_none=True, unless=None, fresh=Freshness(), tags=(), lock=None
+        ttl=DEFAULT, key=None, cache_none=True, unless=None, stale_s=0.0, tags=(), lock=None
     )
     batching = Batching(batch_size, progress, _names(options, "split"), _names(options, "shared"))
     if both := set(batching.split) & set(batching.shared):

@@ -1,9 +1,11 @@
 """What a call of a cached function does, as procedures that both clients run.
 
     hit, fresh ------------> return the result
-    hit, due for renewal --> ask for the lock --granted--> recompute, store, return the new result
+    hit, past its TTL -----> ask for the lock --granted--> recompute, store, return the new result
                                     '--another caller holds it--> return the cached result
     miss ------------------> the read has claimed the key; compute, store if the claim is intact
+
+A result outlives its TTL only by the seconds of the ``stale`` option.
 
 With ``lock``, a miss first goes through `single_flight`, so that only one caller computes.
 """
@@ -12,7 +14,6 @@ from __future__ import annotations
 
 import inspect
 import logging
-import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -24,7 +25,6 @@ from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api, Fetch
-from tiercluster.common.chance import chance
 from tiercluster.common.clock import monotonic
 from tiercluster.common.stopwatch import Stopwatch
 from tiercluster.errors import SerializationError, TierclusterError
@@ -52,7 +52,6 @@ from tiercluster.values.limits import MAX_TTL_S
 from tiercluster.values.numbers import number
 from tiercluster.values.serialization import (
     DEFAULT,
-    NO_METADATA,
     TTL,
     Default,
     Metadata,
@@ -83,7 +82,6 @@ from .variants import Variants
 
 T = TypeVar("T")
 
-MAX_EARLY = 100.0  # the largest value of the ``early`` option
 
 _misses = logging.getLogger("tiercluster.misses")
 
@@ -117,15 +115,14 @@ class Batching(NamedTuple):
 class Caching:
     """The options of one `Client.cached` decorator, which documents them.
 
-    Pickled cached functions refer to this class and to `Freshness` by name, so moving either breaks
-    existing pickles.
+    Pickled cached functions refer to this class by name, so moving it breaks existing pickles.
     """
 
     ttl: TTL | Default
     key: KeyMaker
     cache_none: bool
     unless: Callable[[Any], bool] | None
-    fresh: Freshness
+    stale_s: float
     tags: Sequence[str]
     lock: bool | float | None
     version: Version = None
@@ -147,74 +144,11 @@ class Caching:
         return self.unless is None or not unshielded(bool, unshielded(self.unless, value))
 
 
-@dataclass(frozen=True, slots=True)
-class Freshness:
-    """How long a cached result is fresh, and when a reader should renew (recompute) it.
-
-        stored --ttl, less the jitter--> outdated --stale_s--> expired
-
-    While a result is fresh, a reader renews it only by chance (``early``). Once it is outdated,
-    every reader tries to; one gets the lock, and the others return the outdated result.
-
-    Attributes:
-        jitter: The largest fraction taken off a TTL, so that results that were computed together do
-            not expire together.
-        stale_s: How long an outdated result is still returned.
-        early: How eagerly a fresh result is renewed (see `is_due`); 0 turns that off.
-    """
-
-    jitter: float = 0.0
-    stale_s: float = 0.0
-    early: float = 0.0
-
-    def __post_init__(self) -> None:
-        number("jitter", self.jitter, 0.0, 1.0)
-        number("stale", self.stale_s, 0.0, MAX_TTL_S)
-        number("early", self.early, 0.0, MAX_EARLY)
-
-    @property
-    def renews(self) -> bool:
-        """Whether results are ever renewed before they expire."""
-        return self.stale_s > 0 or self.early > 0
-
-    def lifetime_s(self, ttl_s: float | None, draw: float) -> float | None:
-        """Return the TTL to store a result with: less the jitter, plus the stale period.
-
-        Args:
-            ttl_s: The function's TTL; None for no expiry.
-            draw: A random number from 0 to 1.
-        """
-        if ttl_s is None or ttl_s <= 0:
-            return ttl_s
-        return ttl_s * (1 - self.jitter * draw) + self.stale_s
-
-    def is_due(self, left_s: float, cost_s: float, draw: float) -> bool:
-        """Return whether this reader should recompute a cached result now.
-
-        This is XFetch: renewal gets more likely as expiry nears, and for costlier results. So one
-        of many readers renews it shortly before it is outdated, without asking the others.
-        ``early`` = 1 is optimal; higher values renew earlier. A. Vattani, F. Chierichetti, K.
-        Lowenstein: Optimal Probabilistic Cache Stampede Prevention. PVLDB 8(8), 2015.
-
-        Args:
-            left_s: The time until the result expires.
-            cost_s: The time that the result took to compute.
-            draw: A random number above 0 and at most 1.
-        """
-        return left_s - self.stale_s <= -cost_s * self.early * math.log(draw)
-
-
 class AgedResult(NamedTuple):
-    """A cached result with the times that `Freshness.is_due` needs.
-
-    Attributes:
-        left_s: The time until the result expires.
-        cost_s: The time that the result took to compute.
-    """
+    """A cached result, and the time until it expires."""
 
     value: Any
     left_s: float
-    cost_s: float
 
 
 class CachedCalls:
@@ -235,6 +169,7 @@ class CachedCalls:
         self._function = function
         self._caching = caching
         self._ttl_s = api.ttl_of(caching.ttl)
+        self._stale_s = number("stale", caching.stale_s, 0.0, MAX_TTL_S)
         self._lock = single_flight_lock(caching.lock)
         checked_persist(caching.persist)
         self.tracking = tracking_of(
@@ -265,9 +200,7 @@ class CachedCalls:
         options = self._catalog.start, kept_for, caching.key is None, *self.tracking.hash_by
         self._payoff = payoff_of(innermost(function), *options)
         self._referee = Referee(api, self._keys, self._catalog, self._payoff, kept_for)
-        given = Metadata(
-            keeps_cost=caching.fresh.early > 0, is_optional=True, persist=caching.persist
-        )
+        given = Metadata(keeps_cost=False, is_optional=True, persist=caching.persist)
         hashed = tuple(self.tracking.hash_by) if caching.previews else None
         is_batched = caching.batching is not None
         self._variants = Variants(api, self._keys)
@@ -389,14 +322,13 @@ class CachedCalls:
 
     def _cached(self, call: Call, began: float) -> Procedure[Any]:
         api = self._api
-        fresh = self._caching.fresh
         deadline = first_read_deadline(api)
         claim = Claim(api, call.key)
         encoded_key = claim.encoded_key
         # The read does not claim the key if there is a lock, since another caller may compute, nor
         # if pending imports may still change the key.
         fetch = api.fetch if self._lock or call.awaited_modules else claim.fetch
-        if not fresh.renews:
+        if not self._stale_s:
             found = yield from api.or_recompute(
                 api.lookup(encoded_key, fetch), self._variants.note_unreadable
             )
@@ -407,7 +339,7 @@ class CachedCalls:
             aged = yield from api.or_recompute(
                 self._read_with_age(encoded_key, fetch), self._variants.note_unreadable
             )
-            if aged is not None and fresh.is_due(aged.left_s, aged.cost_s, 1 - chance.random()):
+            if aged is not None and aged.left_s <= self._stale_s:
                 loader = self._loader(call)
                 return self._counted(loader, began, (yield from self._renew(aged, loader)))
             if aged is not None:
@@ -434,7 +366,7 @@ class CachedCalls:
                 is_refused = False
                 yield from self._variants.probe([call])
             ((chosen, found),) = yield from self._variants.choose([call], always=is_refused)
-            if found and self._caching.fresh.renews and chosen.variant > call.variant:
+            if found and self._stale_s and chosen.variant > call.variant:
                 return (yield from self._cached(chosen, began))  # which also reads its age
             if found:
                 self._hits.note(self._catalog.start, call.version, monotonic() - began, chosen.key)
@@ -475,15 +407,15 @@ class CachedCalls:
             self._hits.note(self._catalog.start, call.version, call.check_s)
 
     def _read_with_age(self, encoded_key: bytes, fetch: Fetch) -> Procedure[AgedResult | None]:
-        """Read a result with its remaining TTL and its cost; None on a miss."""
+        """Read a result with its remaining TTL; None on a miss."""
         read = GetOp((encoded_key,), meta=True)
-        metadata = yield from fetch(read)
+        yield from fetch(read)
         found = read.found(0)
         if found is None:
             return None
         value = self._api.values.decode(found.data, found.flags, encoded_key)
         left_s = inf if found.ttl is None else found.ttl
-        return AgedResult(value, left_s, metadata.get(0, NO_METADATA).cost_s)
+        return AgedResult(value, left_s)
 
     def _renew(self, aged: AgedResult, loader: CallLoader) -> Procedure[Outcome]:
         """Recompute a result that is due, unless another caller is doing so or has just done so.
@@ -525,7 +457,9 @@ class CachedCalls:
     def _loader(
         self, call: Call, claim: Claim | None = None, mode: str = switches.ON
     ) -> CallLoader:
-        ttl_s = self._caching.fresh.lifetime_s(self._ttl_s, chance.random())
+        ttl_s = self._ttl_s
+        if ttl_s is not None and ttl_s > 0:
+            ttl_s += self._stale_s
         return CallLoader(self._decorated, call, ttl_s, claim, mode)
 
     def _recompute(self, call: Call) -> Procedure[Any]:

@@ -41,7 +41,7 @@ from tiercluster.values.keys import is_internal, namespace_of
 
 SAMPLE_ROWS = 50_000  # of the index; a smaller one is counted row by row
 MAX_TALLIED = 2048  # namespaces; then the smaller half loses its names
-MAX_NAMED = 2 * MAX_NAMESPACES  # some turn out to be the tags or rate limits of others
+MAX_NAMED = 2 * MAX_NAMESPACES  # some turn out to be the tags or locks of others
 NAMED_SHARE = 1000  # among still more, only those with 1 / NAMED_SHARE of the bytes are named
 
 # Work is measured in microseconds, as estimated from the number of things looked at.

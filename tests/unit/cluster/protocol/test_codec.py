@@ -419,7 +419,7 @@ def test_a_key_is_a_namespace_and_a_name_each_within_its_limit(key: bytes) -> No
 
 @pytest.mark.parametrize("prefix", [b"", b"\x05abc", b"\xfe", b"\0" + b"k" * 1025])
 def test_a_prefix_names_a_whole_namespace(prefix: bytes) -> None:
-    """A shorter one would cover the tags and rate limits of other namespaces, too."""
+    """A shorter one would cover the tags and locks of other namespaces, too."""
     assert decode_request(request_of([b"\x03abc", 0], Kind.DELETE_PREFIX))
     for kind, fields in ((Kind.DELETE_PREFIX, [prefix, 0]), (Kind.SCAN, [prefix, 0, 1])):
         with pytest.raises(WireError):

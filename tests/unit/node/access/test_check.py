@@ -43,7 +43,7 @@ def may_scan(prefix: bytes) -> bool:
 @pytest.mark.parametrize("name", [b"ci", b"c", b"ci2", b"", b"x:ci"])
 def test_internal_keys_belong_to_their_namespace(name: bytes) -> None:
     space = Space(name)
-    prefixes = [one.prefix for one in (space, space.locks(), space.tags(), space.rates())]
+    prefixes = [one.prefix for one in (space, space.locks(), space.tags())]
     prefixes += Space(CATALOG).starting_with(scope_prefix(name)), lease_key(bytes(16), space.prefix)
     assert set(map(may_scan, prefixes)) == {name == b"ci"}
 
@@ -56,7 +56,7 @@ def test_no_prefix_spans_namespaces() -> None:
 
 @pytest.mark.parametrize("space", [Space(CATALOG), Space(UPLOADS)])
 def test_the_companions_of_a_shared_namespace_are_no_way_around_a_quota(space: Space) -> None:
-    for companion in space.locks(), space.tags(), space.rates():
+    for companion in space.locks(), space.tags():
         assert not may_scan(companion.starting_with(scope_prefix(b"ci")))
 
 

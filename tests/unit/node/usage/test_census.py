@@ -146,9 +146,9 @@ def test_only_owned_slots_are_counted_and_a_count_of_other_slots_is_not_shown() 
     world.assert_near(entries=0, size=0.04)
 
 
-def test_tags_and_rate_limits_on_disk_count_for_their_namespace() -> None:
+def test_tags_and_locks_on_disk_count_for_their_namespace() -> None:
     world, space = Filled(), Space(b"a:b")
-    world.put(some(space.tags().name, 3, 8) + some(space.rates().name, 4, 1))
+    world.put(some(space.tags().name, 3, 8) + some(space.locks().name, 4, 1))
     world.put(some(b"filler", 100, 50_000))
     assert world.held()[b"a:b"].entries == 7
 

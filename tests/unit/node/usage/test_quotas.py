@@ -58,7 +58,7 @@ def kept(node: Node, keys: list[bytes]) -> list[bytes]:
     ("prefix", "flags"),
     [
         (prefix, flags)
-        for prefix in (TEAM.prefix, TEAM.tags().prefix, TEAM.rates().prefix, CATALOG, LEASES)
+        for prefix in (TEAM.prefix, TEAM.tags().prefix, CATALOG, LEASES)
         for flags in (0, PERSISTENT)
     ],
 )

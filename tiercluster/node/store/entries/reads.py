@@ -1,6 +1,6 @@
 """Counts hits and misses by namespace, and samples the keys that are read.
 
-Reads of the cache's own keys (tags, rate limits, leases) are not counted: each is part of a call
+Reads of the cache's own keys (tags, leases) are not counted: each is part of a call
 that has been counted already, or is no lookup.
 """
 

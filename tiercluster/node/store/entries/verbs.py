@@ -817,8 +817,6 @@ class Verbs:
             return _ABSENT
         if total not in INT64:
             return _OVERFLOW
-        if args.most is not None and total > args.most:
-            return OK, Counter(found=True, integer=True, value=total, version=NOT_STORED), b""
 
         def answer(versions: Sequence[int]) -> Answer:
             if versions[0]:

@@ -44,9 +44,9 @@ def test_reads_from_all_tiers_are_counted_once() -> None:
     assert counts(world.shard.verbs.reads)[b""] == (101, 11)
 
 
-def test_reads_of_tags_and_rate_limits_are_no_lookups() -> None:
+def test_reads_of_tags_and_locks_are_no_lookups() -> None:
     reads, space = ReadCounts(), Space(b"web")
-    reads.note((space.tags().encode_key("t"), space.rates().encode_key("r")), (8, MISS))
+    reads.note((space.tags().encode_key("t"), space.locks().encode_key("r")), (8, MISS))
     assert (counts(reads), reads.hot_keys(0.0)) == ({None: (0, 0)}, ())
 
 

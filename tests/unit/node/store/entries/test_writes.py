@@ -245,14 +245,6 @@ def test_values_that_do_not_fit_into_one_answer_are_left_out(
     assert body == b"b" * 30 + b"d" * 20
 
 
-def test_a_counter_is_not_raised_above_the_maximum_of_the_request() -> None:
-    world = World()
-    world.incr("n", 2, initial=0)
-    assert world.ask(Incr(key("n"), 2, 0, None, most=3)) == Counter(True, True, 4, 0)
-    world.ask(Incr(key("n"), 1, 0, None, most=3))
-    assert world.get("n") == b"3"
-
-
 def test_one_touch_gives_each_key_its_own_time_to_live() -> None:
     world = World()
     keys = (key("a"), key("b"), key("c"))
