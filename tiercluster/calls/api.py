@@ -751,27 +751,6 @@ class Api:
             raise
         return [stored[at] for at in range(len(encoded_keys))]
 
-    def store_once(
-        self,
-        mode: Mode,
-        key: Key,
-        value: Any,
-        ttl: TTL | Default,
-        expected: int = 0,
-        metadata: Metadata = NO_METADATA,
-    ) -> Procedure[int]:
-        """Perform a conditional write: add, replace or compare-and-set.
-
-        Returns:
-            The version now stored, or 0 if the condition did not hold.
-
-        Raises:
-            Unavailable: The condition held, but the value could not be stored.
-        """
-        encoded_key = self.space.encode_key(key)
-        data, flags = yield from self.prepare(*self.encode(value, encoded_key, metadata), metadata)
-        return (yield from self.store_encoded_once(mode, encoded_key, data, flags, ttl, expected))
-
     def store_encoded_once(
         self,
         mode: Mode,
@@ -935,9 +914,16 @@ class Api:
         expected: int = 0,
         persist: bool | None = None,
     ) -> Procedure[bool]:
-        """Perform a conditional write, and return whether its condition held."""
+        """Add, replace or compare-and-set a value, and return whether the condition held.
+
+        Raises:
+            Unavailable: The condition held, but the value could not be stored.
+        """
         metadata = Metadata(persist=persist)
-        return bool((yield from self.store_once(mode, key, value, ttl, expected, metadata)))
+        encoded_key = self.space.encode_key(key)
+        data, flags = yield from self.prepare(*self.encode(value, encoded_key, metadata), metadata)
+        version = yield from self.store_encoded_once(mode, encoded_key, data, flags, ttl, expected)
+        return bool(version)
 
     def delete(self, key: Key, version: int | None) -> Procedure[bool]:
         operation = DeleteOp((self.space.encode_key(key),), _version(version))

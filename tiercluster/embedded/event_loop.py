@@ -39,9 +39,6 @@ class LoopConnection:
             return known
         return self._threads.setdefault(name, ThreadPoolExecutor(count, "tiercluster-local"))
 
-    def leave_loop(self) -> None:
-        """Do nothing, because this connection has no resources that belong to a loop."""
-
     def counts(self) -> Counts:
         return self._connection.counts()
 

@@ -99,9 +99,6 @@ class AsyncConnection(Protocol):
     def file_threads(self) -> Executor:
         """Return the threads in which to do `FileWork`."""
 
-    def leave_loop(self) -> None:
-        """Release the resources of the running event loop. A later call acquires them again."""
-
     def counts(self) -> Counts: ...
 
     def close(self) -> None: ...

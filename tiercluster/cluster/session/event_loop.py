@@ -15,7 +15,6 @@ import os
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from itertools import chain
 from typing import Protocol, TypeVar, cast
 
 from tiercluster.cluster.net.curve_keys import CurveKeys
@@ -81,7 +80,6 @@ class LoopSession:
         self._is_pump_due = False
         self._is_all_due = False  # check the ZeroMQ sockets too, not only direct connections
         self._timer: asyncio.TimerHandle | None = None
-        self._closes_when_idle = False
 
     async def call(self, operation: Operation, timeout: float) -> None:
         """Run the operation within ``timeout`` seconds; raises its error, if any."""
@@ -95,9 +93,6 @@ class LoopSession:
         except asyncio.CancelledError:
             self._abandon(call)
             raise
-        finally:
-            if self._closes_when_idle:
-                self.close_when_idle()
         if error is not None:
             raise error
 
@@ -116,13 +111,6 @@ class LoopSession:
         if monotonic() >= self.session.wake_at() or not watches_descriptors(self.loop):
             self._pump_all_soon()
         return self.session.feed.version
-
-    def close_when_idle(self) -> None:
-        """Close the sockets as soon as no call waits."""
-        self._closes_when_idle = True
-        calls = chain(self._fresh, chain.from_iterable(self._waiting.values()))
-        if not self.session.is_closed and all(call.done.done() for call in calls):
-            self.close()
 
     def close(self) -> None:
         """Close the sockets; waiting calls raise Unavailable."""
@@ -381,18 +369,6 @@ class Loops:
         """The summed call statistics of all sessions that have been closed."""
         return self._retired + self._overflow.retired
 
-    def leave_loop(self) -> None:
-        """Close the running loop's session once it is idle, and the sessions of closed loops.
-
-        A later call opens a new session.
-        """
-        loop = asyncio.get_running_loop()
-        self._current = None
-        self._close_ended()
-        for session in self._pop(lambda session: session.loop is loop):
-            self._retire(session)
-            session.close_when_idle()
-
     def close(self) -> None:
         self.is_closed = True
         for session in self._pop(lambda session: True):
@@ -405,16 +381,13 @@ class Loops:
         if session.pid != os.getpid():
             self._inherited.append(session)  # the parent's: must not be used or collected
             return
-        self._retire(session)
+        with fork_lock():
+            self._retired = self._retired + session.session.counts
         if session.loop.is_running() and session.loop is not _running_loop():
             with contextlib.suppress(RuntimeError):  # the loop has ended: see `end_with`
                 session.loop.call_soon_threadsafe(session.close)
         else:
             session.close()
-
-    def _retire(self, closing: LoopSession) -> None:
-        with fork_lock():
-            self._retired = self._retired + closing.session.counts
 
 
 def _running_loop() -> asyncio.AbstractEventLoop | None:
