@@ -124,7 +124,7 @@ def test_status_counts_what_is_stored(place: Path) -> None:
     assert "entries: 2\n" in command("status", "--local", place)[1]
 
 
-def test_doctor_finds_damage_old_data_and_an_unusable_directory(place: Path) -> None:
+def test_doctor_finds_damage_and_an_unusable_directory(place: Path) -> None:
     def problems() -> tuple[int, list[str]]:
         result = CliRunner().invoke(cli, ["doctor", "--json", f"--local={place}"])
         lines = json.loads(result.stdout)
@@ -137,9 +137,7 @@ def test_doctor_finds_damage_old_data_and_an_unusable_directory(place: Path) -> 
     for file in store_in(place).glob("cache.db*"):
         file.write_bytes(file.read_bytes().replace(value, bytes(100)))
     assert problems() == (0, ["a damaged database was set aside"])
-    (LocalDirectory(place).path / "data").mkdir()
-    assert "older tiercluster" in problems()[1][0]
-    assert "older tiercluster" in command("status", "--local", place)[1]
+    assert "was set aside" in command("status", "--local", place)[1]
     LocalDirectory(place).path.chmod(0o755)
     code, [text] = problems()
     assert (code, "accessible to other users" in text) == (1, True)

@@ -22,14 +22,6 @@ if TYPE_CHECKING:
 TIMEOUT_S = 10.0  # a call may wait for other processes, on a machine that is busy computing
 MAX_ENTRY_BYTES = 2**20  # a larger value is always a file; for smaller ones see `thresholds`
 
-_NO_TIERS = "a local cache has no memory tiers. Leave it out, or run `tiercluster start` for tiers"
-_ADVICE = {
-    "hot": _NO_TIERS,
-    "warm": _NO_TIERS,
-    "cold": "pass size= to limit the space on disk",
-    "linger": "a local cache has no process that could linger. Leave it out",
-}
-
 
 class ClientOptions(TypedDict, total=False):
     """The arguments of `Client` that a local client has, too."""
@@ -95,9 +87,7 @@ def async_local(
 
 def _arguments(store: EmbeddedStore, options: ClientOptions) -> dict[str, Any]:
     if unknown := options.keys() - ClientOptions.__annotations__.keys():
-        name = min(unknown)
-        advice = f": {_ADVICE[name]}" if name in _ADVICE else ""
-        raise TypeError(f"a local client takes no argument {name!r}{advice}")
+        raise TypeError(f"a local client takes no argument {min(unknown)!r}")
     return {"nodes": LocalBackend(store), "timeout": TIMEOUT_S, **options}
 
 

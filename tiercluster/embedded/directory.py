@@ -52,7 +52,6 @@ MARKER_PAUSE_S: Final = 0.005
 NAME: Final = "cache.db"
 STORE: Final = "store"
 DAMAGED: Final = "damaged"
-OLD_DATA: Final = "data"  # the folder of the node that earlier versions started
 
 _log = logging.getLogger("tiercluster")
 
@@ -179,7 +178,7 @@ class Folders:
 
         The folder ``files`` is skipped, since no link is followed there.
         """
-        skipped = self.files, self._top / COPIES, self._top / OLD_DATA, self._top / DAMAGED
+        skipped = self.files, self._top / COPIES, self._top / DAMAGED
         for path in ways_out(self._top, skipped):
             if not is_hard_link(path):
                 cut_off(path)
@@ -256,8 +255,6 @@ class Folders:
         new.rename(self.store)
         sync_directory(self._top)
         self.keep_reserve(0)
-        if advice := _about_old_data(self.directory):
-            _log.warning("local() begins with an empty cache: %s", advice)
 
     def set_aside(self, why: object) -> None:
         """Move a damaged store to ``damaged/``, and log a warning. This needs the lock."""
@@ -320,17 +317,3 @@ def free_bytes(folder: Path) -> int:
     """Return the space left on the folder's disk; plenty if its file system does not tell."""
     usage = shutil.disk_usage(folder)
     return usage.free if usage.total else 2**60
-
-
-def leftovers(directory: LocalDirectory) -> list[str]:
-    """Describe what takes space in the directory, but is no part of the cache."""
-    found = [_about_old_data(directory)]
-    if os.path.lexists(aside := directory.name / DAMAGED):
-        found.append(f"a damaged database was set aside; to free its space, remove {aside}")
-    return list(filter(None, found))
-
-
-def _about_old_data(directory: LocalDirectory) -> str:
-    if not os.path.lexists(old := directory.name / OLD_DATA):
-        return ""
-    return f"the cache of an older tiercluster is not used; to free its space, remove {old}"

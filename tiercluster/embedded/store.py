@@ -24,7 +24,7 @@ from tiercluster.values.serialization import COSTLY_S, IN_SECTIONS, Large, Metad
 from . import entries, eviction, value_files
 from .connection import EmbeddedConnection, Size
 from .database import Database
-from .directory import free_bytes, leftovers
+from .directory import DAMAGED, free_bytes
 from .engine import Engine
 from .entries import Transaction, end_of
 from .transfers import FileDownload, FileUpload
@@ -183,8 +183,10 @@ class EmbeddedStore(Store):
         while last is not None:
             last = yield from on_database(partial(entries.verify, last))
 
-    def leftovers(self) -> list[str]:
-        return leftovers(self.directory)
+    def damaged_copy(self) -> Path | None:
+        """Return the folder of a damaged database that was set aside, if there is one."""
+        aside = self.directory.name / DAMAGED
+        return aside if os.path.lexists(aside) else None
 
 
 class _Cursor:

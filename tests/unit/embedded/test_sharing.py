@@ -124,11 +124,9 @@ def test_the_timeout_of_a_signal_handler_is_no_failure_of_the_disk(place: Path) 
         engine.engine_of(place).read(interrupted, 1)
 
 
-def test_what_needs_a_node_is_refused_with_advice(cache: Client, place: Path) -> None:
+def test_what_needs_a_node_is_refused(cache: Client) -> None:
     with pytest.raises(NeedsCluster):
         cache.tiers()
-    with pytest.raises(TypeError, match="pass size="):
-        tiercluster.local(place, cold="1GiB")
 
 
 @pytest.mark.parametrize("name", ["sqlite3.connect", "time.time"])
@@ -154,19 +152,6 @@ def test_a_call_within_a_call_is_refused(cache: Client, place: Path) -> None:
     with pytest.raises(Unavailable, match="signal handler"):
         engine.engine_of(place).write(lambda _: cache.set("key", 1), 1)
     assert cache.set("key", 2)
-
-
-def test_an_older_cache_is_left_alone_and_named_once(
-    place: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    (old := store_of(place).with_name("data")).mkdir(parents=True)
-    old.parent.chmod(0o700)
-    os.symlink("nowhere", old / "link")
-    for _ in range(2):
-        tiercluster.local(place, on_error="raise").close()
-    (warning,) = caplog.messages
-    assert f"to free its space, remove {old}" in warning
-    assert (old / "link").is_symlink()
 
 
 @pytest.mark.parametrize(

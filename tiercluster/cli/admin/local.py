@@ -47,8 +47,8 @@ def status(ctx: click.Context, timeout: float, as_json: bool) -> None:
         click.echo(f"entries: {usage.entries:,}")
         click.echo(f"files of large values: {usage.files:,}")
         click.echo(f"processes, including this one: {usage.processes}")
-    for text in store.leftovers():
-        print_note(f"note: {text}")
+    if aside := store.damaged_copy():
+        print_note(f"note: a damaged database was set aside; to free its space, remove {aside}")
 
 
 @click.command()
@@ -84,9 +84,9 @@ def _diagnose(ctx: click.Context, timeout_s: float) -> Iterator[Diagnosis]:
         yield Diagnosis(WARN, "space", _space(usage), advice)
     else:
         yield Diagnosis(OK, "space", _space(usage))
-    for text in store.leftovers():
-        found, _, advice = text.partition("; ")
-        yield Diagnosis(WARN, "leftovers", found, advice)
+    if aside := store.damaged_copy():
+        advice = f"to free its space, remove {aside}"
+        yield Diagnosis(WARN, "leftovers", "a damaged database was set aside", advice)
 
 
 def _space(usage: Usage) -> str:
