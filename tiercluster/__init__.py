@@ -11,8 +11,8 @@ if TYPE_CHECKING:
     from tiercluster.calls.results import Item, Placement, Stats, TierStatus
     from tiercluster.client.archives.exports import Exported, export_archive
     from tiercluster.client.archives.imports import Imported, import_archive
-    from tiercluster.client.async_client import AsyncClient, AsyncLock
-    from tiercluster.client.client import Client, Lock
+    from tiercluster.client.async_client import AsyncClient
+    from tiercluster.client.client import Client
     from tiercluster.client.files import AsyncFile
     from tiercluster.client.functions import AsyncCachedFunction, CachedFunction
     from tiercluster.client.local import async_local, local
@@ -30,7 +30,6 @@ __all__ = [
     "AsyncCachedFunction",
     "AsyncClient",
     "AsyncFile",
-    "AsyncLock",
     "CachedFunction",
     "CachedResult",
     "Client",
@@ -40,7 +39,6 @@ __all__ = [
     "FunctionStats",
     "Imported",
     "Item",
-    "Lock",
     "Placement",
     "Serializer",
     "Stats",
@@ -62,7 +60,6 @@ _HOMES = {
     "AsyncCachedFunction": "client.functions",
     "AsyncClient": "client.async_client",
     "AsyncFile": "client.files",
-    "AsyncLock": "client.async_client",
     "CachedFunction": "client.functions",
     "CachedResult": "memoize.catalog.reports",
     "Client": "client.client",
@@ -73,7 +70,6 @@ _HOMES = {
     "FunctionStats": "memoize.catalog.reports",
     "Imported": "client.archives.imports",
     "Item": "calls.results",
-    "Lock": "client.client",
     "Placement": "calls.results",
     "Serializer": "values.serialization",
     "Stats": "calls.results",

@@ -11,7 +11,6 @@ __all__ = [
     "DeadlineExceeded",
     "DiskCacheError",
     "InvalidKey",
-    "LockLost",
     "NeedsCluster",
     "NoQuorum",
     "NotRemembered",
@@ -45,13 +44,12 @@ class NotRemembered(Unavailable):
     """An invalidation failed, and the client cannot queue it for a retry.
 
     The queue is full, or the client is closed. This is raised even with ``on_error="miss"``,
-    because the old value could otherwise reappear unnoticed. For the release of a lock it is only
-    counted, in `Stats`.
+    because the old value could otherwise reappear unnoticed.
     """
 
 
 class DeadlineExceeded(TierclusterError, TimeoutError):
-    """The call's ``timeout``, or the ``wait`` for a lock, ran out.
+    """The call's ``timeout`` ran out.
 
     A write may or may not have been applied.
     """
@@ -119,10 +117,6 @@ class AccessDenied(TierclusterError):
     This is raised even with ``on_error="miss"``. A cached function that may read but not write
     does not raise it: it computes a missing result without storing it.
     """
-
-
-class LockLost(TierclusterError):
-    """A lock expired inside its ``with`` block, so another client may have acquired it."""
 
 
 class DiskCacheError(TierclusterError):

@@ -1,4 +1,4 @@
-"""Locks, cached functions and invalidations, from processes, threads and tasks, under faults.
+"""Cached functions and invalidations, from processes, threads and tasks, under faults.
 
 Run it with ``./dev pytest -m slow -s tests/chaos/test_contenders.py``.
 """
@@ -74,13 +74,13 @@ def faults(cluster: ClusterUnderTest, node: str) -> None:
 
 
 @pytest.mark.slow
-def test_locks_cached_results_and_deletes_stay_correct_through_faults(tmp_path: Path) -> None:
+def test_cached_results_and_deletes_stay_correct_through_faults(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path) as cluster:
         cluster.wait_until_stable()
         with contending(cluster) as history:
             for node in cluster.ids:
                 faults(cluster, node)
-    seen = {name: len(getattr(history, name)) for name in ("holds", "results", "readings")}
+    seen = {name: len(getattr(history, name)) for name in ("results", "readings")}
     found = {checker.__name__: checker(history) for checker in CHECKERS}
     report("contenders", **seen, **{name: len(some) for name, some in found.items()})
     assert {name: some[:3] for name, some in found.items() if some} == {}

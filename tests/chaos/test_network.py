@@ -44,7 +44,6 @@ def test_no_fault_makes_anything_old_visible(name: str, seed: int, tmp_path: Pat
         errors=verdict["errors"],
         longest_s=verdict["longest_s"],
         back_s=outcome["back_s"],
-        holds=verdict["holds"],
         violations=outcome["violations"],
         seconds=outcome["seconds"],
     )

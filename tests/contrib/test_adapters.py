@@ -99,17 +99,9 @@ def test_a_key_function_that_hides_the_key_has_no_patterns(django_cache: Any) ->
         cache.delete_pattern("*")
 
 
-def test_a_django_lock_has_one_holder(django_cache: Any) -> None:
-    cache = django_cache()
-    with cache.lock("import"):
-        assert not cache.lock("import", blocking_timeout=0).acquire()
-    assert cache.lock("import", blocking_timeout=0).acquire()
-
-
 def test_the_tuning_arguments_of_django_redis_are_accepted(django_cache: Any) -> None:
     cache = django_cache()
-    with cache.lock("import", timeout=50, sleep=0.1):
-        cache.set("a", 1)
+    cache.set("a", 1)
     assert list(cache.iter_keys("*", itersize=100)) == ["a"]
     assert cache.delete_pattern("*", itersize=100) == 1
 

@@ -1,4 +1,4 @@
-"""A process whose threads and tasks take locks, call cached functions and invalidate.
+"""A process whose threads and tasks call cached functions and invalidate.
 
     python -m tests.harness.contenders ADDRESSES DIRECTORY NUMBER [FLAW]
 
@@ -27,21 +27,11 @@ from typing import Any, NamedTuple
 from tiercluster import AsyncClient, Client
 from tiercluster.errors import TierclusterError
 
-LOCKS, ITEMS, SESSIONS = 24, 2, 12
-TTLS_S = (0.2, 1.0, 8.0, 30.0)
-LONG_HOLD_S = 6.0
+ITEMS = 2
+SESSIONS = 12
 TIMEOUT_S = 0.4  # shorter than a freeze, so that calls fail
-FLAWS = ("private locks", "shared results", "no invalidation", "no delete")
+FLAWS = ("shared results", "no invalidation", "no delete")
 SHAPES = ((1, 2), [1, 2], {"a": 1, "b": 2}, {"b": 2, "a": 1}, 1, 1.0, True)
-
-
-class Hold(NamedTuple):
-    """A time in which the holder of a lock may rely on it."""
-
-    lock: str
-    since: float
-    until: float
-    fence: int
 
 
 class Change(NamedTuple):
@@ -72,7 +62,6 @@ class Reading(NamedTuple):
 
 @dataclass(slots=True)
 class History:
-    holds: list[Hold] = field(default_factory=list)
     changes: list[Change] = field(default_factory=list)
     results: list[Result] = field(default_factory=list)
     readings: list[Reading] = field(default_factory=list)
@@ -80,7 +69,6 @@ class History:
 
     def add(self, printed: str) -> None:
         other = json.loads(printed)
-        self.holds += map(Hold._make, other["holds"])
         self.changes += map(Change._make, other["changes"])
         self.results += map(Result._make, other["results"])
         self.readings += map(Reading._make, other["readings"])
@@ -88,16 +76,6 @@ class History:
 
 
 # --- the checkers -------------------------------------------------------------------------------
-
-
-def second_holders(history: History) -> list[tuple[Hold, Hold]]:
-    """Neighbours in time that overlap, or whose fences do not grow."""
-    holds = sorted(hold for hold in history.holds if hold.since < hold.until)
-    return [
-        (one, other)
-        for one, other in itertools.pairwise(holds)
-        if one.lock == other.lock and (other.since < one.until or other.fence <= one.fence)
-    ]
 
 
 def foreign_results(history: History) -> list[Result]:
@@ -119,7 +97,7 @@ def undone_deletes(history: History) -> list[Reading]:
     return [reading for reading in history.readings if reading.value < reading.least]
 
 
-CHECKERS = (second_holders, foreign_results, invalidated_results, undone_deletes)  # one to a flaw
+CHECKERS = (foreign_results, invalidated_results, undone_deletes)  # one to a flaw
 
 
 # --- the jobs -----------------------------------------------------------------------------------
@@ -167,39 +145,11 @@ class Contender:
         self._values = itertools.count(1)
 
     async def work(self, over: threading.Event) -> None:
-        jobs = [self._hold, self._call, self._change, self._log_out]
+        jobs = [self._call, self._change, self._log_out]
         while not over.is_set():
             with suppress(TierclusterError):
-                await self._random.choices(jobs, (2, 8, 2, 4))[0]()
+                await self._random.choices(jobs, (8, 2, 4))[0]()
             await asyncio.sleep(0.005)
-
-    async def keep(self, over: threading.Event) -> None:
-        """Hold locks for so long that their nodes are drained or killed meanwhile."""
-        while not over.is_set():
-            with suppress(TierclusterError):
-                await self._hold(is_long=True)
-            await asyncio.sleep(0.05)
-
-    async def _hold(self, is_long: bool = False) -> None:
-        name, ttl_s = f"lock{self._random.randrange(LOCKS)}", self._random.choice(TTLS_S)
-        lock = self._strict.lock(name + self._name * (self._flaw == "private locks"), ttl_s)
-        until = monotonic() + ttl_s
-        if not await _done(lock.acquire(blocking=False)):
-            return
-        since, fence = monotonic(), lock.fence
-        try:
-            for _ in range(self._random.choice((1, 1, 1, 2, 12))):
-                await asyncio.sleep(0.1 * self._random.random())
-                ttl_s = self._random.choice(TTLS_S[-2:] if is_long else TTLS_S)
-                asked_until = monotonic() + ttl_s
-                until = min(until, asked_until)  # if its outcome is unknown
-                if not await _done(lock.extend(ttl_s)):
-                    break  # what was promised before holds all the same
-                until = asked_until
-            await asyncio.sleep(is_long * LONG_HOLD_S * self._random.random())
-        finally:
-            self.history.holds.append(Hold(name, since, min(until, monotonic()), fence))
-            await _done(lock.release())
 
     def _pick(self) -> tuple[str, int, object, str]:
         """A call, and the name of its result among those of this kind of client."""
@@ -263,7 +213,6 @@ async def _contend(addresses: str, directory: Path, number: int, flaw: str) -> l
                 asyncio.to_thread(end),
                 *(asyncio.to_thread(asyncio.run, one.work(over)) for one in threads),
                 *(one.work(over) for one in tasks),
-                *(one.keep(over) for one in tasks),
             )
     return threads + tasks
 

@@ -15,10 +15,9 @@ from tiercluster.cluster.protocol.messages import Delete, Peek, Peeked, Status
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.operations import MapOp, build_request, read_reply
 from tiercluster.errors import DeadlineExceeded
-from tiercluster.node.peers.locks import is_lock
 from tiercluster.store.operations import Operation
 from tiercluster.store.steps import Compute, Pause, Procedure, Step
-from tiercluster.values.keys import Space
+from tiercluster.values.keys import LOCKS_MARK, Space
 
 from .memory_cluster import MemoryCluster, joined
 
@@ -79,7 +78,7 @@ class Memory:
 
     @property
     def locks(self) -> dict[bytes, Entry]:
-        return {key: entry for key, entry in self.entries.items() if is_lock(key)}
+        return {key: entry for key, entry in self.entries.items() if key.startswith(LOCKS_MARK, 1)}
 
     def evict(self, *keys: bytes) -> None:
         for key in keys:

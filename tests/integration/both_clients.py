@@ -8,7 +8,6 @@ from collections.abc import Callable
 from typing import Any
 
 from tiercluster import AsyncClient
-from tiercluster.client.async_client import AsyncLock
 
 Make = Callable[..., Any]
 
@@ -30,7 +29,7 @@ class Blocking:
                 return iter(self._loop.run_until_complete(_listed(result)))
             if inspect.isawaitable(result):
                 result = self._loop.run_until_complete(_awaited(result))
-            if isinstance(result, AsyncClient | AsyncLock):
+            if isinstance(result, AsyncClient):
                 return Blocking(self._loop, result)
             return result
 

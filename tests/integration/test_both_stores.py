@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
 import tiercluster
+from tests.harness.locks import take_lock
 from tiercluster import Client
 from tiercluster.errors import TierclusterError
 from tiercluster.testing import Cluster
@@ -35,7 +36,6 @@ class Side:
     def __init__(self, cache: Client) -> None:
         self.cache = cache
         self.versions: dict[Any, int] = {}
-        self.locks = [cache.lock("lock", ttl=3600) for _ in range(2)]
         runs = count()
 
         @cache.cached(untracked=["*"], tags=["x"])
@@ -134,15 +134,9 @@ class BothStores(RuleBasedStateMachine):
     def invalidate_tag(self, tag: str) -> None:
         self.call("invalidate_tag", tag)
 
-    @rule(holder=st.sampled_from([0, 1]), extends=st.booleans())
-    def lock(self, holder: int, extends: bool) -> None:
-        def act(side: Side) -> object:
-            lock = side.locks[holder]
-            if extends:
-                return lock.extend(), lock.locked()
-            return lock.release() if lock.fence else lock.acquire(blocking=False)
-
-        self.same(act)
+    @rule(name=st.sampled_from("ab"))
+    def lock(self, name: str) -> None:
+        self.same(lambda side: take_lock(side.cache, name))
 
     @rule(number=st.integers(0, 2), name=st.sampled_from(["__call__", "invalidate", "refresh"]))
     def cached(self, number: int, name: str) -> None:

@@ -196,11 +196,6 @@ def replicate() -> Forms:
     return [(wire.Replicate("n2", "", "", 1, 1, *changes, b"", 0), bytes(6000 * count))]
 
 
-def locks() -> Forms:
-    keys, ones = tuple(b"\6\0lock:" + key[20:] for key in PEERS_KEYS), (1,) * MAX_KEYS
-    return plain(wire.Locks("n2", "", 1, 0, SLOTS, SLOTS, SLOTS, SLOTS, keys, ones, ones, ones))
-
-
 def move_parts() -> Forms:
     """The largest part is written and read through the shard."""
     part = Part(random.randbytes(ID_BYTES), 0, 0, PART_PIECES * MIB, KEYS[0])
@@ -268,8 +263,6 @@ REQUESTS: dict[Kind, Callable[[], Forms]] = {
     Kind.REPLICATE: replicate,
     Kind.BACKFILL: lambda: plain(wire.StartBackfill("n2", "", "", SLOTS * 9)),
     Kind.REPLICA_VERSIONS: lambda: plain(wire.ReplicaVersions(SLOTS * 9, 0, 0)),
-    Kind.LOCKS_QUERY: lambda: plain(wire.LocksQuery(0)),
-    Kind.LOCKS_REPORT: locks,
 }
 
 

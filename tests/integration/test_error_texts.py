@@ -120,7 +120,7 @@ def test_a_swallowed_error_says_where_the_others_are_counted(
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
 def test_a_call_with_wrong_arguments_names_no_internal_class(kind: Any) -> None:
     client = kind()
-    for one in (client, client.lock("a"), client.cached()(len)):
+    for one in (client, client.cached()(len)):
         for name in [name for name in dir(one) if name[0] != "_"]:
             if inspect.ismethod(method := getattr(one, name)):
                 owner = method.__qualname__.removeprefix("Async").partition(".")[0]

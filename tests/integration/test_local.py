@@ -24,6 +24,7 @@ from click.testing import CliRunner
 
 import tiercluster
 from tests.harness.local_caches import command, local, program, said, store_in, wait_until
+from tests.harness.locks import take_lock
 from tests.harness.mounts import Ext4Disk, new_place
 from tests.harness.pages import BLOCK, asserting
 from tests.harness.persistence import persistence
@@ -502,12 +503,12 @@ def test_living_clients_go_on_when_the_directory_is_removed(place: Path) -> None
 
 @slow
 def test_a_lock_keeps_other_processes_out(place: Path) -> None:
-    code = "with tiercluster.local(place).lock('job', ttl=600):\n    input('held\\n')"
+    code = "tiercluster.local(place).get_or_set('job', lambda: input('held\\n'), lock=True)"
     with program(code, place) as holder, local(place) as rival:
         assert said(holder) == "held"
-        assert not rival.lock("job").acquire(timeout=0.1)
+        assert not take_lock(rival, "job")
         holder.communicate("\n", WAIT_TIMEOUT_S)
-        assert rival.lock("job").acquire(timeout=0.1)
+        assert take_lock(rival, "job")
 
 
 def test_a_new_size_applies_to_a_cache_in_use_and_keeps_its_values(place: Path) -> None:

@@ -22,6 +22,7 @@ import zmq
 from redis.cache import CacheConfig
 
 from tests.harness.cluster import ClusterUnderTest, wait_until
+from tests.harness.locks import take_lock
 from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.records import put_record
 from tiercluster import Client
@@ -147,7 +148,7 @@ WRITES = (
     lambda cache: cache.touch("k", 0),
     lambda cache: cache.delete("k"),
     lambda cache: cache.invalidate_tag("t"),
-    lambda cache: cache.lock("l").acquire(),
+    lambda cache: take_lock(cache, "l"),
     lambda cache: cache.cached(square).clear(),
     lambda cache: cache.clear(),
 )
@@ -299,22 +300,18 @@ def test_open_connections_follow_a_change(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_revocation_ends_a_channel_and_a_lock(tmp_path: Path) -> None:
-    with Cluster(tmp_path, 1) as cluster, cluster.of("web", "ci") as web:
-        with cluster.of("ci", "ci") as ci:
-            lock = ci.lock("door", ttl=86_400, wait=WAIT_TIMEOUT_S)
-            assert lock.acquire()
-            with (
-                patch.object(transfer, "connect", Mock(side_effect=EOFError)) as asked,
-                suppress(EOFError),
-            ):
-                ci.set("k", LARGE)
+def test_revocation_ends_a_channel(tmp_path: Path) -> None:
+    with Cluster(tmp_path, 1) as cluster:
+        with (
+            cluster.of("ci", "ci") as ci,
+            patch.object(transfer, "connect", Mock(side_effect=EOFError)) as asked,
+            suppress(EOFError),
+        ):
+            ci.set("k", LARGE)
         with connect(*asked.call_args.args[:2], Timeouts(WAIT_TIMEOUT_S)) as channel:
             shutil.rmtree(cluster.keys / "clients" / "ci")
             cluster.reload()
             wait_until(partial(is_cut, channel), "the channel is cut", timeout_s=PIECE_S / 2)
-        with web.lock("door", wait=WAIT_TIMEOUT_S) as second:
-            assert second.fence > lock.fence > 0
 
 
 def test_an_open_redis_connection_and_its_tracking_follow_a_change(cluster: Cluster) -> None:

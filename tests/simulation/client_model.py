@@ -92,12 +92,6 @@ class SimClient:
         self._collect()
         self._sleep()
 
-    def cancel(self, call: Call) -> None:
-        """Stop waiting for a call; what it has sent may still arrive."""
-        [running] = [running for running in self._running if running.call is call]
-        self._running.remove(running)
-        self.session.end(running.attempt)
-
     def _collect(self) -> None:
         """End the calls that are done."""
         ended = [running for running in self._running if running.attempt.is_done]

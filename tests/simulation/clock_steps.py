@@ -1,7 +1,7 @@
 """Steps of the nodes' wall clocks, and reboots of their machines (decision 0054).
 
 The usual checkers judge these worlds. Only a reboot is granted anything: with a step it may end
-TTLs early on that machine, and it may take a lock from a holder that is silent.
+TTLs early on that machine.
 """
 
 from __future__ import annotations

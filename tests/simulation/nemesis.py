@@ -471,8 +471,7 @@ class Nemesis:
         has_disks = all(
             member.handed_over or member.tier(Tier.COLD).is_readable for member in tier_map.members
         )
-        is_calm = all(node.serves_on and node.is_serving for node in self._nodes)
-        if are_up and has_disks and (is_calm or not self._plan.has_locks):
+        if are_up and has_disks:
             self.is_restarting = True
             parts = self._loop, self._nodes, self._operators, self._checkers.excuses
             self._go_on(FullStop(*parts, self._loop.random).run())

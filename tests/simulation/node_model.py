@@ -64,7 +64,6 @@ class SimNode:
         self.direct_port = 0  # that it offers to clients
         self.channels = ""  # one of `plan.CHANNELS`
         self.has_hash_secret = False
-        self.has_saved_always = True  # in its clean stops
         self.is_up = False
         self.is_running = False
         self.disk = Disk(evicted=checkers.excuses.evicted)
@@ -262,7 +261,6 @@ class SimNode:
     def ended(self) -> None:
         """The process is done with its clean stop."""
         self._loop.note(self.name, f"has stopped, marker {self.disk.marker}")
-        self.has_saved_always &= self.disk.marker is not None
         assert self.control is not None
         self.refusal = self.control.loop.finish.refusal if self.control.loop.finish else ""
         self._save(self.clock())

@@ -70,7 +70,6 @@ OF_ONE_NODE = ("crash", "pause", "isolate", "stop", "cut_client", "kill")
 OF_A_BUSY_HOST = tuple(fault for fault in FAULTS if fault[0] in ("crash", "kill", "stop"))
 ALL_STOP = (*FAULTS, ("stop_all", 10))
 PLANNED = (("drain", 10), ("roll", 10), ("restart_all", 3))
-PLANNED_FOR_ALL = (*PLANNED, ("restart_all", 7))
 # scenarios that take thousands of worlds to arise by chance
 RARE = tuple((name, 10) for name in ("alone", "doubt", "ousted", "lopsided", "lopsided_twice"))
 # the methods of `trials.Trials` among which a world chooses
@@ -172,7 +171,6 @@ class Plan:
     stock: int = 120  # the users' keys
     largest_bytes: int = 900  # of the users' values
     disk_bytes_per_s: float = math.inf
-    has_locks: bool = False  # clients take, extend and release locks (`lockers`)
     has_claims: bool = False  # clients fill and invalidate keys as cached functions do (`claimers`)
     has_large_values: bool = False  # clients write and read values in parts (`large_users`)
     evicts_large_values: bool = False  # the disks are too small for them
@@ -539,27 +537,6 @@ def claims_plan(plan: Plan) -> Plan:
     return replace(rough, has_claims=True, replicas=plan.replicas, uses_wire=True, call_every_s=0.3)
 
 
-def locks_plan(plan: Plan) -> Plan:
-    """Clients use locks, and little else. Worlds with odd seeds have planned work only."""
-    random = Random(f"locks' plan {plan.seed}")
-    plan = replace(
-        rough_plan(plan.seed),
-        has_locks=True,
-        nodes=random.choice((1, 2, 3, 3, 3, 4)),
-        replicas=plan.replicas,
-        uses_wire=plan.uses_wire,
-        call_every_s=1.0,
-        fault_every_s=random.choice((0.5, 1.5)),
-        is_starved=False,
-        late=0,
-        ends_partitioned=False,
-    )
-    if plan.seed % 2 == 0:
-        return replace(plan, faults=(*ALL_STOP, ("kill_all", 4)))
-    late = int(plan.nodes == 4)
-    return replace(plan, faults=PLANNED_FOR_ALL, late=late, spikes=0.0, lags=0.0)
-
-
 def large_plan(plan: Plan) -> Plan:
     """Clients write and read large values, in eight kinds of worlds by turns. In a third of them
     channels do not reach some of the nodes."""
@@ -610,7 +587,7 @@ def _for_large_values(kind: int, plan: Plan, random: Random) -> Plan:
 
 def clocks_plan(plan: Plan) -> Plan:
     """Wall clocks are stepped, while nodes run and between their processes. By turns: nodes crash
-    again and again; the cluster is stopped by the book; all faults and stops; clients use locks.
+    again and again; the cluster is stopped by the book; all faults and stops; all nodes are killed.
     In every other four of these worlds, machines also reboot."""
     seed = plan.seed
     match seed % 4:
@@ -623,7 +600,7 @@ def clocks_plan(plan: Plan) -> Plan:
         case 2:
             plan = replace(rough_plan(seed), faults=ALL_STOP, touches=True, rough_s=5.0)
         case _:
-            plan = replace(locks_plan(plan_of(seed // 8 + 1)), seed=seed)
+            plan = replace(rough_plan(seed), faults=(*ALL_STOP, ("kill_all", 4)), rough_s=5.0)
     return replace(plan, has_clock_steps=True, has_reboots=seed % 8 >= 4)
 
 

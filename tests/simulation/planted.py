@@ -36,14 +36,12 @@ from .copies import OLDER
 from .misses import COMPLETE, LOST
 from .planted_absences import ABSENCE_BUGS
 from .planted_checks import CHECK_BUGS, NO_MIN_EPOCHS, SAME_VERSIONS
-from .planted_clocks import CLOCK_BUGS
 from .planted_copies import COPY_BUGS
 from .planted_directories import DIRECTORY_BUGS
 from .planted_domains import DOMAIN_BUGS
 from .planted_grantors import GRANTOR_BUGS
 from .planted_large import LARGE_BUGS
 from .planted_ledgers import LEDGER_BUGS
-from .planted_locks import LOCK_BUGS
 from .planted_losses import LOSS_BUGS
 from .planted_precious import PRECIOUS_BUGS
 from .planted_probes import PROBE_BUGS
@@ -165,7 +163,6 @@ BUGS: dict[str, Bug] = (
     | CHECK_BUGS
     | LOSS_BUGS
     | PROBE_BUGS
-    | LOCK_BUGS
     | LARGE_BUGS
     | LEDGER_BUGS
     | DOMAIN_BUGS
@@ -175,7 +172,6 @@ BUGS: dict[str, Bug] = (
     | RETURN_BUGS
     | ABSENCE_BUGS
     | STOP_BUGS
-    | CLOCK_BUGS
     | VOTER_BUGS
     | GRANTOR_BUGS
     | {

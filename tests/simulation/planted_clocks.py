@@ -7,9 +7,7 @@ from typing import Any
 from tiercluster.node.common import wall_clock
 from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.node.control.lifecycle import Lifecycle
-from tiercluster.node.peers import locks
 
-from .lockers import ONE
 from .misses import COMPLETE, LOST
 from .plan import numbered_keys
 from .planting import EXPIRED, WELL, Bug, only, set_to, wrapped
@@ -23,7 +21,6 @@ WITH_TTLS = ALONE | {
     "counts": 0.0,
     "rough_s": 15.0,
 }
-WITH_LOCKS = ALONE | {"faults": (("restart_all", 1),), "fault_every_s": 1.5, "rough_s": 20.0}
 REBOOTS = {"has_reboots": True}
 
 
@@ -59,12 +56,5 @@ CLOCK_BUGS = {
         only(EXPIRED),
         has_stops=True,
         changes=WITH_TTLS | REBOOTS,
-    ),
-    "locks are not doubted after a reboot": Bug(
-        set_to(locks, "_with_doubt", lambda report: report),
-        0,
-        only(ONE),
-        has_locks=True,
-        changes=WITH_LOCKS | REBOOTS,
     ),
 }

@@ -25,7 +25,6 @@ from .plan import (
     full_plan,
     idle_plan,
     large_plan,
-    locks_plan,
     moves_plan,
     numbered_keys,
     plan_of,
@@ -118,7 +117,6 @@ class Bug(NamedTuple):
     clients: int = 3
     has_users: bool = False  # and operators who work by the book, in place of all of the above
     is_idle: bool = False  # also in place of all of the above
-    has_locks: bool = False  # likewise
     has_large_values: bool = False  # likewise
     has_domains: bool = False  # likewise
     has_returns: bool = False  # likewise
@@ -152,8 +150,6 @@ class Bug(NamedTuple):
             return returns_plan(plan_of(seed))
         if self.has_large_values:
             return large_plan(plan_of(seed))
-        if self.has_locks:
-            return locks_plan(plan_of(seed))
         if self.is_idle:
             return idle_plan(plan_of(seed))
         if self.has_users:

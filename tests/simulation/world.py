@@ -44,7 +44,6 @@ from .idle import IdleCluster
 from .internals import ledger_work, replica_changes_s
 from .large_users import LargeUsers, scaled_down
 from .ledger_checkers import judge_settled
-from .lockers import Lockers, short_leases
 from .loop import Loop
 from .lost_domain import lose_domain
 from .nemesis import Nemesis
@@ -194,7 +193,7 @@ class World:
             workload = Workload(self.loop, self.plan, self.clients, self.checkers)
             users = self._users()
             rota = Rota(self.loop, self.plan, self.nodes, operators, self.checkers.excuses)
-            lockers, large_users = self._lockers(), self._large_users()
+            large_users = self._large_users()
             claimers = self._claimers()
             if self.plan.has_clock_steps:
                 ClockSteps(self.loop, self.plan, self.nodes, self.checkers.promises)
@@ -222,8 +221,6 @@ class World:
                 quotas.finish()
             if users is not None:
                 users.read_all()
-            if lockers is not None:
-                lockers.finish()
             if large_users is not None:
                 large_users.finish()
             if self.plan.has_clock_steps or self.plan.crashes or self.plan.absence:
@@ -272,8 +269,6 @@ class World:
             for module in (second_copies, intake) if self.plan.begins_full else ():
                 stack.enter_context(patch.object(module, "SHORT_OUTAGE_S", SHORT_OUTAGE_S))
             stack.enter_context(patch.object(claims, "chance", self.loop.random))
-            if self.plan.has_locks:
-                stack.enter_context(short_leases(self.loop))
             if self.plan.has_parts:
                 stack.enter_context(scaled_down(self.loop))
                 stack.enter_context(patch.object(store, "NO_ROOM_S", OVERRUN_S))
@@ -285,10 +280,6 @@ class World:
         if not self.plan.has_users:
             return None
         return Users(self.loop, self.plan, self.clients, self.nodes, self.checkers)
-
-    def _lockers(self) -> Lockers | None:
-        has_locks = self.plan.has_locks
-        return Lockers(self.loop, self.plan, self.clients, self.nodes) if has_locks else None
 
     def _claimers(self) -> Claimers | None:
         return Claimers(self.network, self.plan, self.clients) if self.plan.has_claims else None

@@ -15,7 +15,7 @@ import pytest
 from tests import ROOT
 from tests.harness.pages import DOCS, FOR_CONTRIBUTORS, USER_PAGES
 from tests.harness.process import python_output
-from tiercluster import Client, Lock, errors, local
+from tiercluster import Client, errors, local
 from tiercluster.client.admin import Admin
 from tiercluster.node.monitoring.health.findings import Runbook
 from tiercluster.testing.nodes import Nodes
@@ -171,11 +171,11 @@ def test_the_reference_has_every_adapter(site: dict[str, str]) -> None:
     assert sorted(adapters - _anchored(site)) == []
 
 
-@pytest.mark.parametrize("one", [Client, Lock, Admin, local], ids=lambda one: one.__name__)
+@pytest.mark.parametrize("one", [Client, Admin, local], ids=lambda one: one.__name__)
 def test_every_argument_is_described(one: Any) -> None:
     """The asyncio classes refer to these."""
     for call in [one, *(getattr(one, name) for name in _members(one))]:
-        if callable(call) and call is not Lock:  # only `Client.lock` makes one
+        if callable(call):
             assert inspect.signature(call).parameters.keys() - {"self"} <= _described(call), call
 
 

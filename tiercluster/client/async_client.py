@@ -6,12 +6,10 @@ import asyncio
 import inspect
 import logging
 import time
-import types
 from collections.abc import (
     AsyncIterator,
     Awaitable,
     Callable,
-    Coroutine,
     Iterable,
     Mapping,
     Sequence,
@@ -19,11 +17,10 @@ from collections.abc import (
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Never, ParamSpec, Protocol, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Never, ParamSpec, Self, TypeVar, cast, overload
 
 from tiercluster.calls import scans
 from tiercluster.calls.files import open_file
-from tiercluster.calls.locks import LockState, wait_s
 from tiercluster.calls.results import Item, Placement, Stats, TierStatus
 from tiercluster.common.event_loops import in_thread, take_turn
 from tiercluster.errors import TierclusterError
@@ -307,11 +304,7 @@ class AsyncClient(Handle[AsyncConnection]):
         """Delete all keys of this client's namespace. See `Client.clear`."""
         return await self._run_or_miss(catalog.delete_namespace(self._api), 0)
 
-    # --- locks and cached functions -------------------------------------------------------------
-
-    def lock(self, name: Key, ttl: TTL = 30, *, wait: float | None = None) -> AsyncLock:
-        """Return a cluster-wide lock, for use in an ``async with`` block. See `Client.lock`."""
-        return AsyncLock(self._run, LockState(self._api, name, ttl), name, wait)
+    # --- cached functions -----------------------------------------------------------------------
 
     @overload
     def cached(self, function: Callable[P, Awaitable[T]], /) -> AsyncCachedFunction[P, T]: ...
@@ -518,57 +511,3 @@ async def _deliver(callback: Callable[[Event], object], event: Event) -> None:
         await _awaited(callback(event))
     except Exception:  # noqa: BLE001 - the user's own error, logged
         _log.exception("an on_event callback failed")
-
-
-class AsyncRunProcedure(Protocol):
-    """An async callable that runs a generator of cache I/O steps, and returns its result."""
-
-    def __call__(self, procedure: Procedure[T], /) -> Coroutine[Any, Any, T]: ...
-
-
-class AsyncLock:
-    """A cluster-wide lock for ``async with``, returned by `AsyncClient.lock`. See `Lock`."""
-
-    def __init__(
-        self, run: AsyncRunProcedure, state: LockState, name: Key, wait: float | None
-    ) -> None:
-        self._run = run
-        self._state = state
-        self._name = name
-        self._wait = wait
-
-    def __repr__(self) -> str:
-        return f"AsyncLock({self._name!r}, fence={self.fence})"
-
-    @property
-    def fence(self) -> int:
-        """The fencing token of the last acquisition or extension, or 0 if the lock is not held."""
-        return self._state.version
-
-    async def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        """Acquire the lock. See `Lock.acquire`."""
-        return await self._run(self._state.acquire(wait_s(blocking, timeout, self._wait)))
-
-    async def release(self) -> bool:
-        """Release the lock. See `Lock.release`."""
-        return await self._run(self._state.release())
-
-    async def extend(self, ttl: TTL = None) -> bool:
-        """Restart the lock's time to live. See `Lock.extend`."""
-        return await self._run(self._state.extend(ttl))
-
-    async def locked(self) -> bool:
-        """Return whether any client holds the lock, or may still hold it after a node crash."""
-        return await self._run(self._state.locked())
-
-    async def __aenter__(self) -> Self:
-        await self._run(self._state.enter(self._wait, self._name))
-        return self
-
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: types.TracebackType | None,
-    ) -> None:
-        await self._run(self._state.leave(error, self._name))

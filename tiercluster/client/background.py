@@ -13,9 +13,8 @@ from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
 
-from tiercluster.calls.api import Swallowed
 from tiercluster.calls.gate import Gate
-from tiercluster.calls.holds import MAX_SLACK_S, QUICK_RELEASE_S, RENEW_S, ROUND_S, Holds
+from tiercluster.calls.holds import MAX_SLACK_S, RENEW_S, ROUND_S, Holds
 from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import OnDemand
@@ -34,6 +33,7 @@ AGAIN_S = 0.2  # between two retries of the failed deletes
 MIN_TIMEOUT_S = 1.0  # for a thousand deletes, however short the client's timeout is
 LAST_S = 2.0  # how long retries continue after the client or the program has ended
 POLL_S = 0.01  # between checks whether background work has finished
+LAST_ROUND_S = 0.5  # how long a closing client waits for the release of abandoned locks
 YIELD_S = 0.001  # long enough for another thread to take the interpreter
 REPORT_S = 2.0  # between two reports of hits
 LAST_REPORT_S = 1.0  # for the report when a client is closed, or the program ends
@@ -55,50 +55,39 @@ class LockKeeper:
     caller's event loop nor its turn among the calls.
     """
 
-    def __init__(self, backend: Backend, swallowed: Swallowed) -> None:
+    def __init__(self, backend: Backend, gate: Gate) -> None:
         self._backend = backend
-        self._gate = swallowed.gate
-        self.holds = Holds(self._wake, swallowed.note)
+        self._gate = gate
+        self.holds = Holds(self._wake)
         self._thread = OnDemand("tiercluster-locks")
         self._alarms = SimpleQueue[None]()
-        self._is_closed = self._has_ended = False
+        self._is_closed = False
 
     def stop_soon(self) -> None:
-        """Tell the thread to send its pending lock releases and end.
-
-        This does not wait, so a finalizer may call it.
-        """
+        """Let the thread end after a last round. Does not wait, so a finalizer may call it."""
         self._is_closed = True
         self._alarms.put(None)
 
     def close(self) -> None:
         self.stop_soon()
         if not self._gate.is_shut:
-            self._thread.join(2 * QUICK_RELEASE_S)
+            self._thread.join(LAST_ROUND_S)
 
-    def _wake(self, is_urgent: bool) -> None:
+    def _wake(self) -> None:
         if not self._thread.is_running:  # a running thread follows the tier map by itself
             self._backend.learn()
-        if is_urgent and self._alarms.empty():
-            self._alarms.put(None)
         try:
             self._thread.start(self._has_work, self._run)
         except RuntimeError as error:  # no more threads, or the interpreter is ending
-            _log.warning("locks cannot be renewed and may be lost if a node crashes: %s", error)
+            _log.warning("locks cannot be renewed, so values may be computed twice: %s", error)
 
     def _has_work(self) -> bool:
-        return bool(self.holds) and not self._has_ended
+        return bool(self.holds) and not self._is_closed
 
     def _run(self) -> None:
         with self._backend.connection() as connection:
-            carry_out = partial(_carry_out, connection)
-            while self.holds and not self._is_closed:
-                stall_s = self._rest()
-                if not self._is_closed:
-                    run(self.holds.tend(stall_s), carry_out)
-            if self._is_closed:
-                self._has_ended = True
-                run(self.holds.last_round(), carry_out)
+            while self._has_work():
+                run(self.holds.tend(self._rest()), partial(_carry_out, connection))
 
     def _rest(self) -> float:
         """Sleep until locks are due for renewal, then measure the wait for the GIL in seconds."""

@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, overl
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api
 from tiercluster.calls.files import open_file
-from tiercluster.calls.locks import LockState, wait_s
 from tiercluster.calls.results import Item, Placement, Stats, TierStatus
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.calls.batches import batch_caching
@@ -576,22 +575,7 @@ class Client(Handle[Connection]):
         """
         return self._run_or_miss(catalog.delete_namespace(self._api), 0)
 
-    # --- locks and cached functions -------------------------------------------------------------
-
-    def lock(self, name: Key, ttl: TTL = 30, *, wait: float | None = None) -> Lock:
-        """Return a cluster-wide lock, for use in a ``with`` block.
-
-        Args:
-            name: The name of the lock. Lock names do not collide with cache keys.
-            ttl: How long the lock is held unless it is released or extended, in seconds or as a
-                timedelta.
-            wait: Seconds to wait for the lock. 0 tries once, and None waits indefinitely. If the
-                wait runs out, entering the block raises `DeadlineExceeded`.
-
-        Raises:
-            ValueError: ``ttl`` is None, infinite, or less than 0.01 s.
-        """
-        return Lock(self._run, LockState(self._api, name, ttl), name, wait)
+    # --- cached functions -----------------------------------------------------------------------
 
     @overload
     def cached(  # type: ignore[overload-overlap]
@@ -845,82 +829,6 @@ class RunProcedure(Protocol):
     """A blocking callable that runs a generator of cache I/O steps, and returns its result."""
 
     def __call__(self, procedure: Procedure[T], /) -> T: ...
-
-
-class Lock:
-    """A cluster-wide lock, returned by `Client.lock`. Create one per thread.
-
-    The lock expires ``ttl`` seconds after it was acquired or last extended, even if its holder is
-    still working. If it expires inside a ``with`` block, leaving the block raises `LockLost`.
-
-    `fence` increases with every acquisition and extension, so a resource that checks it can reject
-    writes from an earlier holder. Cluster failures are raised even with ``on_error="miss"``.
-    """
-
-    def __init__(self, run: RunProcedure, state: LockState, name: Key, wait: float | None) -> None:
-        self._run = run
-        self._state = state
-        self._name = name
-        self._wait = wait
-
-    def __repr__(self) -> str:
-        return f"Lock({self._name!r}, fence={self.fence})"
-
-    @property
-    def fence(self) -> int:
-        """The fencing token of the last acquisition or extension, or 0 if the lock is not held."""
-        return self._state.version
-
-    def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        """Acquire the lock. The arguments are those of ``threading.Lock.acquire``.
-
-        Args:
-            blocking: Whether to wait for the lock. False tries once.
-            timeout: Seconds to wait. -1 uses the ``wait`` that the lock was created with.
-
-        Returns:
-            True if the lock was acquired.
-        """
-        return self._run(self._state.acquire(wait_s(blocking, timeout, self._wait)))
-
-    def release(self) -> bool:
-        """Release the lock.
-
-        If this call raises or is cancelled, the client keeps trying in the background. It is also
-        safe to call it again.
-
-        Returns:
-            False if the lock was not held, had already expired, or was lost.
-        """
-        return self._run(self._state.release())
-
-    def extend(self, ttl: TTL = None) -> bool:
-        """Restart the lock's time to live.
-
-        Args:
-            ttl: How long to hold the lock from now, in seconds or as a timedelta. None uses the
-                original TTL.
-
-        Returns:
-            False if the lock is no longer held.
-        """
-        return self._run(self._state.extend(ttl))
-
-    def locked(self) -> bool:
-        """Return whether any client holds the lock, or may still hold it after a node crash."""
-        return self._run(self._state.locked())
-
-    def __enter__(self) -> Self:
-        self._run(self._state.enter(self._wait, self._name))
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        self._run(self._state.leave(error, self._name))
 
 
 class CacheMapping(MutableMapping[str, Any]):

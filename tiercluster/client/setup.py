@@ -110,7 +110,7 @@ class Handle(StandsFor, Generic[C]):
         self._retrier = DeleteRetrier(options, self._backend)
         self._prober = Prober(options, self._backend)
         swallowed = Swallowed(self._retrier, self._prober)
-        self._keeper = LockKeeper(self._backend, swallowed)
+        self._keeper = LockKeeper(self._backend, swallowed.gate)
         self._hits = HitReporter(self._backend, self._prober, options.timeout)
         # Stop the threads even if the client is dropped without being closed.
         for thread in (self._keeper, self._retrier, self._prober, self._hits):

@@ -17,8 +17,6 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.crypto import salted_hmac
 
 from tiercluster import AsyncClient, Client
-from tiercluster.client.async_client import AsyncLock
-from tiercluster.client.client import Lock
 from tiercluster.client.setup import twin_of
 from tiercluster.common.threads import fork_lock
 
@@ -27,7 +25,6 @@ from .procedures import add, get_or_add, has, move, run, run_async
 from .settings import Location, client_arguments, connect, is_directory, without
 
 MAX_CLIENTS = 64  # different settings, of which most projects have one or two
-LOCK_S = 30.0
 NO_EFFECT = ("MAX_ENTRIES", "CULL_FREQUENCY")  # a cluster is limited in bytes
 
 
@@ -344,36 +341,6 @@ class TierclusterCache(BaseCache):
     def expire(self, key: Any, timeout: float, version: int | None = None) -> bool:
         """Make a key expire in ``timeout`` seconds, and return whether it exists."""
         return self.touch(key, timeout, version)
-
-    def lock(
-        self,
-        key: Any,
-        version: int | None = None,
-        timeout: float = LOCK_S,
-        blocking_timeout: float | None = None,
-        *,
-        sleep: float | None = None,
-    ) -> Lock:
-        """Return a cluster-wide lock, for use in a ``with`` block.
-
-        Args:
-            key: The name of the lock.
-            version: The key version, as elsewhere in Django's cache API.
-            timeout: Seconds after which the lock expires.
-            blocking_timeout: Seconds to wait for the lock. None waits indefinitely.
-            sleep: Ignored. It is accepted for compatibility with django-redis.
-        """
-        return self.client.lock(self._key(key, version), timeout, wait=blocking_timeout)
-
-    def alock(
-        self,
-        key: Any,
-        version: int | None = None,
-        timeout: float = LOCK_S,
-        blocking_timeout: float | None = None,
-    ) -> AsyncLock:
-        """Like `lock`, for use in an ``async with`` block."""
-        return self.aclient.lock(self._key(key, version), timeout, wait=blocking_timeout)
 
     def keys(self, pattern: str, version: int | None = None) -> list[str]:
         """Return a list of the keys that match a glob pattern. See `iter_keys`."""

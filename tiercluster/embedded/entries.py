@@ -12,7 +12,7 @@ from xxhash import xxh3_64_intdigest
 from tiercluster.store.operations import Attachment
 from tiercluster.store.parts import Manifest, manifest_in
 from tiercluster.store.ranking import BASE_COST, MAX_HITS, TOKEN_PRIORITY, counted_bytes, gain_of
-from tiercluster.values.keys import LOCKS_MARK, TAGS_MARK
+from tiercluster.values.keys import TAGS_MARK
 from tiercluster.values.limits import MAX_KEY_BYTES, MAX_NAMESPACE_BYTES, MAX_VALUE_BYTES
 from tiercluster.values.serialization import (
     COST,
@@ -315,13 +315,10 @@ class Transaction:
         state = self.state
         if is_claim(head.front, head.flags):
             return
-        if is_internal(head.key):
-            if is_internal(head.key, LOCKS_MARK):
-                return
-            if is_internal(head.key, TAGS_MARK):
-                state.tokens += 1
-                self._ranks.append((head.position, TOKEN_PRIORITY + state.tokens, 0, size_bytes, 0))
-                return
+        if is_internal(head.key, TAGS_MARK):
+            state.tokens += 1
+            self._ranks.append((head.position, TOKEN_PRIORITY + state.tokens, 0, size_bytes, 0))
+            return
         if head.file_bytes:
             cost_s = unseal(head.front).metadata.cost_s
         cost = (cost_s or COSTS_S[(head.flags & COST) >> COST_SHIFT]) / size_bytes

@@ -16,13 +16,11 @@ from typing import Final, Generic, TypeVar
 from tiercluster.errors import DeadlineExceeded, SerializationError
 from tiercluster.store.interface import Overloaded
 from tiercluster.store.operations import (
-    CLAIM,
     Counter,
     DeleteOp,
     GetOp,
     Incr,
     IncrOp,
-    LockOp,
     Mode,
     Operation,
     PeekOp,
@@ -40,7 +38,6 @@ from tiercluster.values.serialization import (
     MAX_INT,
     MIN_INT,
     PERSISTENT,
-    RAW,
     claim_placeholder,
     is_claim,
 )
@@ -95,10 +92,6 @@ def carry_out(engine: Engine, operation: Operation, wait_s: float) -> None:
                 operation.found[some] = engine.write(partial(_touch, operation, some), wait_s)
         case IncrOp():
             operation.counter = engine.write(partial(_incr, operation.fields), wait_s)
-        case LockOp():
-            operation.sends += 1
-            for some in _portions(operation):
-                operation.answers[some] = engine.write(partial(_lock, operation, some), wait_s)
         case EngineOp():
             operation.result = operation.work(engine, wait_s)
         case _:
@@ -274,33 +267,3 @@ def _incr(fields: Incr, change: Transaction) -> Counter:
         change.remove(old)
     version = change.add(fields.key, b"%d" % total, flags, expires)
     return Counter(found=True, integer=True, value=total, version=version)
-
-
-def _lock(request: LockOp, some: slice, change: Transaction) -> list[int]:
-    rows = zip(request.keys[some], request.claims[some], request.ttls[some], strict=True)
-    return [_lock_one(change, request.mode, *row) for row in rows]
-
-
-def _lock_one(change: Transaction, mode: Mode, key: bytes, claim: bytes, ttl_s: float) -> int:
-    """Take (ADD), extend (CAS), or renew or release (REPLACE) a client's lock.
-
-    ``claim`` identifies the client. Return the lock's fencing token, or 0 if the request is
-    refused.
-    """
-    holder, fence, _ = CLAIM.unpack(claim)
-    expires = change.expiry(ttl_s)
-    held = change.live((key,)).get(key)
-    if held is None:
-        return change.add(key, claim, RAW, expires) if mode is Mode.ADD else 0
-    if CLAIM.unpack(change.value_of(held))[0] != holder:
-        return 0
-    if mode is Mode.CAS:
-        if fence != held.version:
-            return 0
-        change.remove(held)
-        return change.add(key, claim, RAW, expires)
-    if mode is Mode.REPLACE and ttl_s <= 0:
-        change.remove(held)
-    elif mode is Mode.REPLACE and fence == held.version:  # else it was extended since
-        change.retime(held, max(expires, held.expires))
-    return held.version

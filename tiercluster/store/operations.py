@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from enum import IntEnum
 from functools import cached_property
-from struct import Struct
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, cast
 
 from tiercluster.errors import ProtocolError, SerializationError, TierclusterError
@@ -16,9 +15,6 @@ if TYPE_CHECKING:
     from tiercluster.cluster.protocol.routing import Router
 
 UNSTORED = -1  # as a version: the write's condition held, but no tier could store the value
-# After a crash has lost a slot's locks, the new owner grants none for this long.
-LOCK_GRACE_S = 10.0
-CLAIM = Struct(">qq?")  # the value of a lock: its holder, its version, whether to put it back
 
 
 class Mode(IntEnum):
@@ -100,7 +96,6 @@ class Operation:
     keys: Sequence[bytes] = ()
     until = float("inf")
     waived_s = 0.0  # the time that a slow link has added, which no timeout counts
-    is_punctual = False  # nothing postpones its deadline, because the caller relies on that
     is_transfer = False  # it moves a large value, which lifts the call's overall deadline
     calls: int = 1  # the number of user calls that it serves
     store_id: Hashable = None
@@ -295,36 +290,6 @@ class OnceStoreOp(StoreOp):
 
     is_repeatable = False
     is_set = False
-
-
-class LockOp(Operation):
-    """Takes, extends, renews or releases locks, each with its holder's identity and its TTL.
-
-    It does not count as a write: each request identifies the holder, so it may be sent to one owner
-    after the other.
-
-    Attributes:
-        answers: The version of each lock; 0 if it is not ours, None if no answer came.
-        sends: The number of requests that were made.
-    """
-
-    name = "STORE"
-
-    def __init__(
-        self,
-        mode: Mode,
-        keys: Sequence[bytes],
-        claims: Sequence[bytes],
-        ttls: Sequence[float],
-        expected: int = 0,
-    ) -> None:
-        self.mode = mode
-        self.keys = keys
-        self.claims = claims
-        self.ttls = ttls
-        self.expected = expected
-        self.answers: list[int | None] = [None] * len(keys)
-        self.sends = 0
 
 
 class _FlagsOp(Operation):

@@ -9,6 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from tests.cli.conftest import Ran
+from tests.harness.locks import take_lock
 from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
@@ -51,8 +52,8 @@ def used() -> Iterator[ServedCluster]:
         assert len(models.get("weights")) == LARGE
         square = plain.namespaced("functions").cached(key="square:{x}")(lambda x: x * x)
         assert [square(3), square(3), square(3)] == [9, 9, 9]
-        with plain.namespaced("jobs").lock("nightly", ttl=600):
-            yield cluster
+        assert take_lock(plain.namespaced("jobs"), "nightly")
+        yield cluster
 
 
 @pytest.mark.slow

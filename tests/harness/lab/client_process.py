@@ -11,11 +11,9 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from tests.harness.contenders import Hold
 from tests.harness.linearizability import INF, HistoryOp
 from tests.harness.promise import number_in, value_of
 from tiercluster import Client
@@ -26,7 +24,6 @@ from .records import Call, ClientHistory, ClientPlan
 BULK = 16  # keys of a bulk call
 FIRST_MAP_S = 20.0  # the time-out of calls before the work begins
 COUNTER_STEP = 1_000_000  # between the values at which counters start: no count reaches the next
-LOCK_S, HOLD_S = 2.0, 0.3  # a lock's time to live, and the longest time that it is kept
 
 
 class OwnKeys:
@@ -200,32 +197,6 @@ class SharedKeys:
         return out
 
 
-class Locks:
-    """One thread that takes locks, and records for how long it may rely on each."""
-
-    def __init__(self, plan: ClientPlan, client: Client) -> None:
-        self._names, self._client = plan.locks, client
-        self._rng = random.Random(f"{plan.seed}/{plan.name}/locks")
-        self._name = ""
-        self.holds: list[Hold] = []
-
-    def step(self) -> None:
-        # It mostly stays with a lock that it has got, or a cut-off client would only time out.
-        name = (
-            self._name if self._name and self._rng.random() < 0.8 else self._rng.choice(self._names)
-        )
-        self._name = ""
-        lock, asked_at = self._client.lock(name, ttl=LOCK_S), time.monotonic()
-        with suppress(TierclusterError):
-            if lock.acquire(blocking=False):
-                self._name = name
-                since = time.monotonic()
-                time.sleep(self._rng.uniform(0, HOLD_S))
-                until = min(time.monotonic(), asked_at + LOCK_S)
-                self.holds.append(Hold(name, since, until, lock.fence))
-                lock.release()
-
-
 class Host:
     """Runs the threads of this process. Any error other than the client's own fails it."""
 
@@ -238,8 +209,7 @@ class Host:
         first = int(plan.name[1:]) * 10
         self._own = [OwnKeys(plan, i, self._client, self._owners) for i in range(plan.threads)]
         self._shared = [SharedKeys(plan, i, self._client, first + i) for i in range(plan.threads)]
-        self._locks = [Locks(plan, self._client)] if plan.locks else []
-        workers = [*self._own, *self._shared, *self._locks]
+        workers = [*self._own, *self._shared]
         self._threads = [
             threading.Thread(target=self._work, args=(worker.step, i))
             for i, worker in enumerate(workers)
@@ -267,8 +237,6 @@ class Host:
         history = ClientHistory(self._plan.name, owners=self._owners)
         for own in self._own:
             history.calls += own.calls
-        for locks in self._locks:
-            history.holds += locks.holds
         for shared in self._shared:
             history.ops += shared.ops
             for error in shared.errors:

@@ -25,7 +25,7 @@ SHARED_KEYS, COUNTERS = 24, 16
 @dataclass(frozen=True, slots=True)
 class Load:
     """The clients' load. ``keys`` and ``threads`` are per client, which has that many threads for
-    its own keys and as many for the shared ones. ``locks``: how many the clients contend for.
+    its own keys and as many for the shared ones.
     ``has_client_on_both_sides``: one more client runs on the operator's host, which no cut
     affects."""
 
@@ -34,13 +34,12 @@ class Load:
     threads: int = 2
     pause_s: float = 0.008
     timeout_s: float = 0.5
-    locks: int = 0
     has_client_on_both_sides: bool = False
     sizes: tuple[tuple[str, str], ...] = (("hot", "8MiB"), ("warm", "8MiB"), ("cold", "64MiB"))
 
 
 LIGHT = Load()
-FOR_SPLITS = Load(locks=12, has_client_on_both_sides=True)
+FOR_SPLITS = Load(has_client_on_both_sides=True)
 # A node's memory tiers hold a tenth of this, so most of it is on disk, where a failed read is
 # noticed.
 ON_DISK = Load(
@@ -84,7 +83,6 @@ class Clients:
                 all_own=all_own,
                 shared=tuple(f"s{i}" for i in range(SHARED_KEYS)),
                 counters=tuple(f"n{i}" for i in range(COUNTERS)),
-                locks=tuple(f"l{i}" for i in range(load.locks)),
                 value_bytes=load.value_bytes,
                 threads=load.threads,
                 pause_s=load.pause_s,

@@ -74,7 +74,5 @@ def _play_on(stage: Stage, scenario: Scenario, seed: int) -> Outcome:
     broken += complaints(stage.cluster)
     cuts = [CutOff(away, since, until)]
     verdict = judge(histories, cuts)
-    if scenario.load.locks and not verdict.holds:
-        broken.append("no client got a lock")
     broken += [] if scenario.may_lose else verdict.missing
     return Outcome(scenario.name, seed, verdict, 0, back_s, 0.0, broken)

@@ -12,14 +12,13 @@ from typing import Any, NamedTuple
 
 import cbor2
 
-from tests.harness.contenders import Hold
 from tests.harness.linearizability import HistoryOp
 
 
 @dataclass(frozen=True, slots=True)
 class ClientPlan:
     """The plan of one client process. ``own`` are the keys it alone writes, ``all_own`` those of
-    all clients, which it reads; ``shared`` are written by all, and all contend for the ``locks``.
+    all clients, which it reads; ``shared`` are written by all.
     ``pause_s``: between the calls of
     one thread."""
 
@@ -32,7 +31,6 @@ class ClientPlan:
     all_own: tuple[str, ...]
     shared: tuple[str, ...]
     counters: tuple[str, ...]
-    locks: tuple[str, ...]
     value_bytes: int
     threads: int
     pause_s: float
@@ -44,7 +42,7 @@ class ClientPlan:
     @classmethod
     def load(cls, path: Path) -> ClientPlan:
         fields = cbor2.loads(path.read_bytes())
-        lists = ("own", "all_own", "shared", "counters", "locks")
+        lists = ("own", "all_own", "shared", "counters")
         return cls(**fields | {name: tuple(fields[name]) for name in lists})
 
 
@@ -68,7 +66,6 @@ class ClientHistory:
     name: str
     calls: list[Call] = field(default_factory=list)
     ops: list[HistoryOp] = field(default_factory=list)
-    holds: list[Hold] = field(default_factory=list)
     errors: dict[str, int] = field(default_factory=dict)
     owners: dict[str, str] = field(default_factory=dict)
 
@@ -83,8 +80,7 @@ class ClientHistory:
         fields: dict[str, Any] = cbor2.loads(path.read_bytes())
         ops = [HistoryOp(*_hashable(op)) for op in fields.pop("ops")]
         calls = [Call(*call) for call in fields.pop("calls")]
-        holds = [Hold(*hold) for hold in fields.pop("holds")]
-        return cls(**fields, calls=calls, ops=ops, holds=holds)
+        return cls(**fields, calls=calls, ops=ops)
 
 
 def _hashable(op: Sequence[Any]) -> list[Any]:

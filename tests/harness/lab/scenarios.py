@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from tiercluster.cluster.protocol.messages import LOCK_GRACE_S
-
 from . import addresses
 from . import disk_faults as disk
 from . import network_faults as net
@@ -16,14 +14,10 @@ from .network import BadLinks
 from .process_faults import HOUR_S
 from .stage import Scenario
 
-# The majority grants a cut-off node's locks only after that time. Until then, no fault of the
-# minority could show as a second holder.
-BEYOND_GRACE_S = LOCK_GRACE_S + 4.0
-
 SPLITS = (
-    Scenario("partition", net.one_alone, load=FOR_SPLITS, hold_s=BEYOND_GRACE_S),
-    Scenario("partition_unheard", net.unheard, load=FOR_SPLITS, hold_s=BEYOND_GRACE_S),
-    Scenario("partition_deaf", net.deaf, load=FOR_SPLITS, hold_s=BEYOND_GRACE_S),
+    Scenario("partition", net.one_alone, load=FOR_SPLITS),
+    Scenario("partition_unheard", net.unheard, load=FOR_SPLITS),
+    Scenario("partition_deaf", net.deaf, load=FOR_SPLITS),
     Scenario("flapping_link", net.flapping, load=FOR_SPLITS, hold_s=0.0),
     Scenario("leader_alone", net.leader_alone),
     Scenario("partition_one_pair", net.one_pair),

@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.contenders import Hold
 from tests.harness.linearizability import INF, HistoryOp
 from tests.harness.process import python_output
 
@@ -207,12 +206,6 @@ def test_the_cut_off_side_is_judged_like_any_other() -> None:
     writer = history("c1", call("w", 1, 0), call("w", 2, 1))
     split = CutOff(frozenset({"c1", "c2"}), 0.5, 3.0)
     assert judge([writer, history("c2", call("r", 1, 2))], [split]).stale == 1
-
-
-def test_two_clients_must_not_hold_one_lock_at_once() -> None:
-    first = ClientHistory("c1", holds=[Hold("l", 0.0, 2.0, 1)])
-    assert judge([first, ClientHistory("c2", holds=[Hold("l", 1.0, 3.0, 2)])]).violations == 1
-    assert judge([first, ClientHistory("c2", holds=[Hold("l", 2.5, 3.0, 2)])]).violations == 0
 
 
 def test_keys_with_several_writers_must_be_linearizable() -> None:

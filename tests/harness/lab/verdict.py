@@ -2,8 +2,7 @@
 
 Keys with one writer: a read that started after write k was acknowledged returns k or more, or
 misses; after an acknowledged delete, more than its number. Keys that all write: one order of all
-calls explains the answers (`tests.harness.linearizability`). Locks: no two holders overlap, and
-fences grow.
+calls explains the answers (`tests.harness.linearizability`).
 """
 
 from __future__ import annotations
@@ -13,7 +12,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
-from tests.harness.contenders import History, second_holders
 from tests.harness.figures import report
 from tests.harness.linearizability import TooConcurrent, check
 from tests.harness.promise import MAX_KEPT_BREACHES
@@ -55,15 +53,13 @@ class Verdict:
     invented: int = 0
     lost: int = 0
     clash: str = ""
-    holds: int = 0
-    second_holders: int = 0
     longest_s: float = 0.0
     examples: list[str] = field(default_factory=list)
     missing: list[str] = field(default_factory=list)
 
     @property
     def violations(self) -> int:
-        return self.stale + self.invented + self.second_holders + bool(self.clash)
+        return self.stale + self.invented + bool(self.clash)
 
     def report(self, scenario: str) -> None:
         report(
@@ -86,7 +82,6 @@ def judge(histories: Sequence[ClientHistory], cuts: Sequence[CutOff] = ()) -> Ve
         verdict.longest_s = max(verdict.longest_s, longest_window(history, cuts))
     _judge_own(histories, verdict)
     _judge_shared(histories, verdict)
-    _judge_locks(histories, verdict)
     return verdict
 
 
@@ -176,14 +171,6 @@ def _judge_shared(histories: Sequence[ClientHistory], verdict: Verdict) -> None:
         verdict.examples.append(str(error))
     if clash is not None:
         verdict.clash = f"{clash[0]}: " + "; ".join(map(str, clash[1][:MAX_KEPT_BREACHES]))
-
-
-def _judge_locks(histories: Sequence[ClientHistory], verdict: Verdict) -> None:
-    holds = [hold for history in histories for hold in history.holds]
-    verdict.holds = len(holds)
-    for first, second in second_holders(History(holds=holds)):
-        verdict.second_holders += 1
-        _example(verdict, f"{second} began during {first}, or has no higher fence")
 
 
 # --- how long it took ---------------------------------------------------------------------------

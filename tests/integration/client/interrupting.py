@@ -73,8 +73,7 @@ def use(client: Client, name: str) -> None:
     client.get("k")
     client.get_many(["k", "l"])
     client.get_or_set(name, lambda: [1], lock=True)
-    with client.lock(name):
-        client.delete("k")
+    client.delete("k")
 
 
 def use_twice(client: Client) -> None:

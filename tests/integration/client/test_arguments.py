@@ -15,14 +15,6 @@ NAN = float("nan")
 @pytest.mark.parametrize(
     ("call", "named"),
     [
-        (lambda c: c.lock("l", ttl=1e-9), "TTL"),
-        (lambda c: c.lock("l", ttl=None), "TTL"),
-        (lambda c: c.lock("l", ttl=NAN), "TTL"),
-        (lambda c: c.lock("l", ttl="soon"), "TTL"),
-        (lambda c: c.lock("l", wait=NAN).acquire(), "wait"),
-        (lambda c: c.lock("l", wait="long").acquire(), "wait"),
-        (lambda c: c.lock("l").acquire(timeout=NAN), "timeout"),
-        (lambda c: c.lock("l").extend(0), "TTL"),
         (lambda c: list(c.scan(limit=NAN)), "limit"),
         (lambda c: list(c.scan(limit="3")), "limit"),
         (lambda c: c.set("k", 1, ttl=NAN), "TTL"),

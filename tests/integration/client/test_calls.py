@@ -120,16 +120,6 @@ def test_more_keys_than_a_page_are_deleted_by_pattern(client: Any) -> None:
     assert len(list(client.scan())) == 1250
 
 
-def test_acquire_takes_the_arguments_of_threading_lock(client: Any) -> None:
-    first, second = client.lock("l"), client.lock("l")
-    assert first.acquire(True, 5) is True
-    assert second.acquire(False) is False
-    assert second.acquire(blocking=True, timeout=0.01) is False
-    for wrong in ((False, 1), (True, -2)):
-        with pytest.raises(ValueError):
-            second.acquire(*wrong)
-
-
 class Shop:
     """Has cached methods of both kinds; they count their calls."""
 

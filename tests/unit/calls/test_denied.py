@@ -8,7 +8,7 @@ from tiercluster.calls import holds
 from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import AccessDenied, Unavailable
-from tiercluster.store.operations import DeleteOp, LockOp, Operation
+from tiercluster.store.operations import DeleteOp, Operation, StoreOp, TouchOp
 from tiercluster.store.steps import run
 
 KEYS = LOST, KEPT = b"\1ak", b"\1bk"
@@ -19,19 +19,20 @@ class Node:
         self.denied, self.applied = denied, list[bytes]()
 
     def __call__(self, operation: Operation) -> None:
-        operation.sends, operation.until = 1, monotonic() + 60
+        operation.until = monotonic() + 60
         if self.denied in operation.keys:
             raise AccessDenied
         self.applied += operation.keys
-        if isinstance(operation, LockOp):
-            operation.answers = [1] * len(operation.keys)
+        if isinstance(operation, StoreOp):
+            operation.versions = [1] * len(operation.keys)
+        elif isinstance(operation, TouchOp):
+            operation.found = [True] * len(operation.keys)
 
 
-def test_the_other_locks_are_still_renewed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(holds, "RENEW_S", 0.0)
+def test_the_other_locks_are_still_renewed() -> None:
     held = holds.Holds()
     for key in KEYS:
-        run(holds.Hold(held, key).acquire(600), Node())
+        run(holds.Hold(held, key, 600, is_renewed=True).acquire(), Node())
     run(held.tend(), node := Node(LOST))
     assert node.applied == [KEPT]
 
@@ -39,7 +40,7 @@ def test_the_other_locks_are_still_renewed(monkeypatch: pytest.MonkeyPatch) -> N
 def test_a_denied_lock_needs_no_release() -> None:
     held = holds.Holds()
     with pytest.raises(AccessDenied):
-        run(holds.Hold(held, LOST).acquire(600), Node(LOST))
+        run(holds.Hold(held, LOST, 600, is_renewed=True).acquire(), Node(LOST))
     assert not held
 
 

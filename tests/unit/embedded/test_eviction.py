@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 import tiercluster
+from tests.harness.locks import take_lock
 from tiercluster import Client
 from tiercluster.embedded import directory, entries, eviction, transfers, value_files, verbs
 from tiercluster.embedded.engine import engine_of
@@ -41,8 +42,9 @@ def test_costly_tagged_and_much_read_values_outlast_cheap_ones(
     cache.set("read", os.urandom(size))
     for _ in range(20):
         cache.get("read")
-    with cache.lock("held", ttl=600):
-        flood(cache, size, times=4)
+    assert take_lock(cache, "held")
+    flood(cache, size, times=4)
+    assert not take_lock(cache, "held")
     assert set(cache.get_many(["cheap", "costly", "read"])) == {"costly", "read"}
     assert 0.75 * SIZE_BYTES < size_of(place) <= SIZE_BYTES
 

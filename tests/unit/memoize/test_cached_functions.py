@@ -20,7 +20,7 @@ from tiercluster.errors import Unavailable
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
 from tiercluster.memoize.calls.single_flight import SINGLE_FLIGHT_LOCK_S, get_or_set
 from tiercluster.memoize.keys.function_keys import FunctionKeys
-from tiercluster.store.operations import GetOp, LockOp, OnceStoreOp, StoreOp
+from tiercluster.store.operations import GetOp, OnceStoreOp, StoreOp
 from tiercluster.store.options import OnError
 from tiercluster.store.steps import Compute
 from tiercluster.values.keys import encode_key
@@ -146,7 +146,7 @@ def test_without_the_lock_the_old_result_is_returned(memory: Memory) -> None:
     report = Report(memory, stale_s=30.0)
     report()
     memory.now += TTL_S
-    memory.fails[LockOp] = Unavailable("the owner of the lock is away")
+    memory.fails[OnceStoreOp] = Unavailable("the owner of the lock is away")
     assert [report(), report.made] == [1, 1]
 
 

@@ -21,16 +21,16 @@ from tiercluster.memoize.catalog.catalog import ShortGetOp
 from tiercluster.store.operations import (
     DeleteOp,
     GetOp,
-    LockOp,
     OnceStoreOp,
     Operation,
     PeekOp,
     StoreOp,
+    TouchOp,
 )
 from tiercluster.store.steps import Compute, Pause, Procedure
 from tiercluster.values.serialization import COSTLY_S
 
-KINDS = (GetOp, ShortGetOp, PeekOp, StoreOp, OnceStoreOp, DeleteOp, LockOp)
+KINDS = (GetOp, ShortGetOp, PeekOp, StoreOp, OnceStoreOp, DeleteOp, TouchOp)
 TTL_S = 60.0
 
 

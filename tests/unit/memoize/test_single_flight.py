@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
+from asyncio import CancelledError
 from contextvars import copy_context
 from typing import Any
 
 import pytest
 
 from tests.harness.memory_node import Memory, Outcome, Takes, calls
+from tiercluster.calls import holds
 from tiercluster.calls.api import Api
-from tiercluster.calls.holds import MAX_SLACK_S, RENEW_S
-from tiercluster.cluster.protocol.messages import LOCK_GRACE_S
+from tiercluster.calls.holds import MAX_HOLD_S, MAX_SLACK_S, RENEW_S
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.memoize.calls.single_flight import (
-    MAX_SINGLE_FLIGHT_LOCK_S,
     RETRY_TIMEOUT_S,
     SINGLE_FLIGHT_LOCK_S,
     get_or_set,
 )
-from tiercluster.store.operations import GetOp, LockOp, StoreOp
+from tiercluster.store.operations import DeleteOp, GetOp, OnceStoreOp, StoreOp
 from tiercluster.store.steps import Compute, Pause, Procedure
 
 
@@ -30,7 +30,7 @@ def test_nothing_is_computed_under_a_lock_that_expired_before_its_grant_came(
     memory.carry_out(next(first))  # a miss
     add = first.send(None)
     memory.carry_out(add)
-    assert add.answers == [held.version for held in memory.locks.values()]
+    assert add.versions == [held.version for held in memory.locks.values()]
     memory.now += 0.55
     making = steps_until(Compute, memory, second)
     held = memory.locks
@@ -231,7 +231,7 @@ def test_nobody_waits_for_a_cluster_that_is_gone(
 
 def test_a_holder_that_could_not_begin_does_not_tell_all_others_to(memory: Memory) -> None:
     procedure = get_or_set(calls(), "k", lambda: "never", None, True)
-    memory.carry_out(steps_until(LockOp, memory, procedure))
+    memory.carry_out(steps_until(OnceStoreOp, memory, procedure))
     memory.fails[GetOp] = DeadlineExceeded("silent")
     with pytest.raises(DeadlineExceeded):
         memory.run(procedure)
@@ -253,7 +253,7 @@ def test_a_fixed_lock_is_not_prolonged(memory: Memory) -> None:
 
 def test_a_function_that_hangs_loses_its_lock_after_a_day(memory: Memory) -> None:
     _holder = holding(memory)
-    memory.now += MAX_SINGLE_FLIGHT_LOCK_S - 2 * SINGLE_FLIGHT_LOCK_S
+    memory.now += MAX_HOLD_S - 2 * SINGLE_FLIGHT_LOCK_S
     memory.run(keeper(memory.api, 1.5 * SINGLE_FLIGHT_LOCK_S))
     assert memory.locks
     memory.run(keeper(memory.api, 2 * SINGLE_FLIGHT_LOCK_S))
@@ -275,17 +275,20 @@ def test_a_lock_that_has_lapsed_is_taken_again_and_reported(memory: Memory) -> N
     assert memory.locks
     assert memory.run(holder, "made") == "made"
     assert not memory.locks
-    assert memory.api.swallowed.counts() == {"LockLost": 1}
+    assert memory.api.swallowed.counts() == {"TierclusterError": 1}
 
 
-def test_a_lapsed_holder_leaves_the_lock_of_its_successor_alone(memory: Memory) -> None:
+def test_a_lapsed_holder_does_not_release_the_lock_of_its_successor(memory: Memory) -> None:
     first = holding(memory)
     memory.now += SINGLE_FLIGHT_LOCK_S + 1.0
     steps_until(Compute, memory, _second := get_or_set(calls(), "k", lambda: "never", None, True))
-    held = memory.locks
+    [(name, held)] = memory.locks.items()
     memory.run(keeper(memory.api, 3 * RENEW_S))
-    memory.run(first, object())  # it cannot be cached, which only a holder may report
-    assert memory.locks == held != {}
+    memory.run(first, object())  # it cannot be cached, but the successor's value may be
+    assert memory.locks[name].version == held.version
+    ends = memory.locks[name].ends
+    [waiter] = memory.run_all(callers(1, Takes(0.0, "made")))
+    assert waiter.at >= ends
 
 
 @pytest.mark.parametrize(("stall_s", "slack_s"), [(0.0, 0.0), (1.0, 10.0), (1e4, MAX_SLACK_S)])
@@ -300,11 +303,61 @@ def test_a_thread_that_seldom_runs_asks_for_a_longer_lock(
     ]
 
 
-def test_the_lock_outlives_the_crash_of_its_owner(memory: Memory) -> None:
+def test_the_lock_is_taken_again_after_the_crash_of_the_only_node(memory: Memory) -> None:
     holder = holding(memory)
     memory.cluster.restart("n1")
     memory.cluster.turn()
-    memory.run(keeper(memory.api, 2 * LOCK_GRACE_S))
+    memory.run(keeper(memory.api, 2 * SINGLE_FLIGHT_LOCK_S))
     assert memory.locks
     assert memory.run(holder, "made") == "made"
-    assert not memory.api.swallowed.counts(), "it never lapsed"
+    assert not memory.locks
+
+
+def test_the_child_of_a_fork_does_not_renew_the_lock_of_its_parent(
+    memory: Memory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _holder = holding(memory)
+    held = memory.locks
+    monkeypatch.setattr(holds, "process", lambda: (0, 0))
+    memory.run(keeper(memory.api, RENEW_S))
+    assert memory.locks == held
+    assert not memory.api.holds
+
+
+# --- lost answers ---------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_free", [True, False])
+@pytest.mark.parametrize("error", [CancelledError, DeadlineExceeded])
+def test_a_lock_whose_grant_was_not_seen_is_released_if_it_is_ours(
+    memory: Memory, error: type[BaseException], is_free: bool
+) -> None:
+    _holder = None if is_free else holding(memory, 600.0)
+    held = memory.locks
+    procedure = get_or_set(api := calls(), "k", lambda: "never", None, 600.0)
+    memory.carry_out(steps_until(OnceStoreOp, memory, procedure))
+    with pytest.raises(error):
+        procedure.throw(error())
+    memory.run(keeper(api, RENEW_S))
+    assert memory.locks == held
+    assert not api.holds
+
+
+def test_a_failed_release_is_retried(memory: Memory) -> None:
+    memory.fails[DeleteOp] = DeadlineExceeded("silent")
+    assert memory.run(holding(memory, 600.0), "made") == "made"
+    memory.run(keeper(memory.api, RENEW_S))
+    assert memory.locks
+    memory.fails.clear()
+    memory.run(keeper(memory.api, RENEW_S))
+    assert not memory.locks
+
+
+def test_a_lock_that_is_regained_after_its_release_is_released_again(memory: Memory) -> None:
+    holder = holding(memory)
+    memory.evict(*memory.locks)
+    add = steps_until(OnceStoreOp, memory, renewal := memory.api.holds.tend())
+    memory.run(holder, "made")
+    memory.carry_out(add)
+    memory.run(renewal)
+    assert not memory.locks

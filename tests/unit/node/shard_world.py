@@ -43,7 +43,6 @@ from tiercluster.node.common.effects import (
     ToPeer,
 )
 from tiercluster.node.common.messages import ShardReport
-from tiercluster.node.peers.locks import is_about_locks
 from tiercluster.node.redis.changes import pack_words
 from tiercluster.node.settings import MiB, NodeSettings, TierSettings
 from tiercluster.node.shard.engine import ShardEngine
@@ -112,8 +111,7 @@ def handle(shard: ShardEngine, request: Request, origin: Origin, now: float) -> 
         return shard.verbs.get(request.fields, slots_of(keys_of(request)), origin, now)
     if isinstance(request.fields, Transact):
         return shard.transactions.handle(request, slots_of(keys_of(request)), origin, now)
-    verbs = shard.locks if is_about_locks(request.fields) else shard.verbs
-    return verbs.handle(request, slots_of(keys_of(request)), origin, now)
+    return shard.verbs.handle(request, slots_of(keys_of(request)), origin, now)
 
 
 def drain(shard: ShardEngine, now: float) -> list[Effect | InnerEffect | InvalidationBatch]:

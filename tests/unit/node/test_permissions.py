@@ -46,8 +46,6 @@ NODES = {
     Kind.REPLICA_VERSIONS,
     Kind.REPLICATE,
     Kind.BACKFILL,
-    Kind.LOCKS_QUERY,
-    Kind.LOCKS_REPORT,
     Kind.PEER_CLUSTER,
 }
 

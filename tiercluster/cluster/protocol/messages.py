@@ -16,8 +16,6 @@ from operator import itemgetter
 from typing import Annotated, Any, NamedTuple, TypeVar, dataclass_transform
 
 from tiercluster.common.codec import Form, Range, Size, Unsigned, nested, other_protocol, packed
-from tiercluster.store.operations import CLAIM as CLAIM
-from tiercluster.store.operations import LOCK_GRACE_S as LOCK_GRACE_S
 from tiercluster.store.operations import UNSTORED as UNSTORED
 from tiercluster.store.operations import Mode as Mode
 from tiercluster.store.operations import Place as Place
@@ -54,8 +52,6 @@ QUERY_SEQ = 0  # in place of the number of a `Replicate`
 NO_BODY = "the value of the refused request is no longer kept"  # see `Slow`
 MISS = -1  # in place of a value's size
 LEFT_OUT = -2
-EVER = 2**62  # infinity, as a map version or as a duration in ms
-IN_DOUBT = -1  # in place of the version of a lock during its LOCK_GRACE_S
 
 
 class WireError(ValueError):
@@ -1170,38 +1166,6 @@ class ClusterInfo(Fields, Result):
 
 
 @message
-class LocksQuery(Fields):
-    """Asks a node for its records of client locks, which must cover at least this hash slot."""
-
-    slot: Unsigned
-
-
-@message
-class Locks(Fields, Result):
-    """A node's records of the client locks in some hash slots, for the slots' next owners.
-
-    This answers a `LocksQuery`. A node that has lost slots, or stops, also sends it to all members.
-
-    ``version`` is the map version of the records, or EVER if the node has stopped. ``exact``,
-    ``through`` and ``clear_ms`` have one item per slot, and the later tuples one per lock.
-    """
-
-    node: str
-    incarnation: str
-    version: Unsigned
-    forgot: Unsigned
-    slots: Int32s = ()
-    exact: Int64s = ()
-    through: Int64s = ()
-    clear_ms: Int64s = ()
-    keys: ManyKeys = ()
-    versions: Int64s = ()
-    holders: Int64s = ()
-    left_ms: Int64s = ()
-    applications: Int64s = ()  # may be empty: all are TRUSTED
-
-
-@message
 class Replicate(Fields):
     """One message in the stream of an owner's writes to a replica.
 
@@ -1506,8 +1470,6 @@ class Kind(IntEnum):
     REPLICATE = 44, Replicate, Confirmed, Role.NODE, Route.ENGINE
     BACKFILL = 45, StartBackfill, Ack, Role.NODE, Route.ENGINE
     PEER_PACE = 46, Paced, Ack, Role.NODE, Route.HEARTBEATS
-    LOCKS_QUERY = 47, LocksQuery, Locks, Role.NODE, Route.ENGINE
-    LOCKS_REPORT = 48, Locks, Ack, Role.NODE, Route.ENGINE
     PEER_CLUSTER = 49, ClusterInfo, ClusterInfo, Role.NODE, Route.HEARTBEATS
     DROP_VALUES = 50, DropValues, Ack, Role.NODE, Route.ENGINE
     NOTE_READS = 51, NoteReads, Ack, Role.NODE, Route.ENGINE

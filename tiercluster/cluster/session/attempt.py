@@ -168,12 +168,10 @@ class Attempt:
         """Give the call more time before it resends or times out, if its connections are slow.
 
         ``pace`` has their latency and the time of their last progress, from which the timeout then
-        counts. The deadline stays fixed if the operation has ``is_punctual`` set.
+        counts.
         """
         self._slack_s = pace.slack_s
         self._quiet_at = pace.quiet_at
-        if self.operation.is_punctual:
-            return
         self._progress_at = max(self._progress_at, pace.progress_at)
         due = self._progress_at + self._timeout_s + pace.slack_s
         self.deadline = self.operation.until = max(self.deadline, due)

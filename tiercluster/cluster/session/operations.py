@@ -45,7 +45,6 @@ from tiercluster.store.operations import (
     DeleteOp,
     GetOp,
     IncrOp,
-    LockOp,
     Operation,
     PeekOp,
     StoreOp,
@@ -208,24 +207,6 @@ def _read_store(operation: StoreOp, subset: KeyIndices, reply: Reply) -> KeyIndi
     return ()
 
 
-def _build_lock(operation: LockOp, subset: KeyIndices) -> tuple[Fields, bytes]:
-    operation.sends += 1
-    keys = picked(operation.keys, subset)
-    claims = picked(operation.claims, subset)
-    sizes = tuple(map(len, claims))
-    ttls = picked(operation.ttls, subset)
-    expected = (operation.expected,) if operation.mode is _CAS else ()
-    return Store(operation.mode, keys, sizes, bytes(len(subset)), ttls, expected), b"".join(claims)
-
-
-def _read_lock(operation: LockOp, subset: KeyIndices, reply: Reply) -> KeyIndices:
-    assert isinstance(reply.fields, Stored)
-    check(len(reply.fields.versions) == len(subset), "versions of locks")
-    for i, version in zip(subset, reply.fields.versions, strict=True):
-        operation.answers[i] = version
-    return ()
-
-
 def _build_incr(operation: IncrOp, subset: KeyIndices) -> tuple[Fields, bytes]:
     return Incr(*operation.fields), b""
 
@@ -300,7 +281,6 @@ WIRE_FORMS = _WireForms(
         GetOp: WireForm(Kind.GET, _build_get, _read_get),
         PeekOp: WireForm(Kind.PEEK, _build_peek, _read_peek),
         StoreOp: WireForm(Kind.STORE, _build_store, _read_store),
-        LockOp: WireForm(Kind.STORE, _build_lock, _read_lock),
         DeleteOp: WireForm(Kind.DELETE, _build_delete, _read_flags),
         TouchOp: WireForm(Kind.TOUCH, _build_touch, _read_flags),
         IncrOp: WireForm(Kind.INCR, _build_incr, _read_incr),

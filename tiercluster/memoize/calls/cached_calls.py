@@ -71,11 +71,10 @@ from .single_flight import (
     Fate,
     Outcome,
     Turn,
-    failure_marker_name,
     first_read_deadline,
     load_missing,
+    mark_failure,
     single_flight_lock,
-    try_lock,
 )
 from .stepping_aside import ASYNC, Referee, note_download, payoff_of
 from .variants import Variants
@@ -429,7 +428,7 @@ class CachedCalls:
         hold, turn = lock.attempt(self._api, loader.encoded_key)
         encoded_key = self._api.space.encode_key(loader.call.key)
         try:
-            asked = hold.acquire(lock.ttl_s)
+            asked = hold.acquire()
             if not (yield from self._api.best_effort(asked, 0, "the cached value was returned")):
                 return Outcome(aged.value, Fate.FOUND)
             again = self._read_with_age(encoded_key, self._api.fetch)
@@ -445,10 +444,9 @@ class CachedCalls:
             hold.let_expire()
             # Without a failure marker, callers that miss after the result has expired would wait
             # for this lock, although nobody is computing.
-            if self._lock and hold.fence:
+            if self._lock:
                 with suppress(TierclusterError):
-                    failure = failure_marker_name(self._api, loader.encoded_key, hold.fence)
-                    yield from try_lock(failure, lock.ttl_s)
+                    yield from mark_failure(self._api, loader.encoded_key, hold, lock.ttl_s)
             raise
         except BaseException:  # cancelled: nothing is wrong with the function
             hold.give_up()

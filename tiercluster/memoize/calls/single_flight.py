@@ -1,8 +1,8 @@
 """Single flight: one caller computes a missing value while the others wait for it.
 
 Without it, all callers that miss the same key at the same time would run the function (a cache
-stampede). `get_or_set` and cached functions use it when they are given a ``lock``. The lock is kept
-in the cluster (`calls/holds.py`), so it works across processes and machines.
+stampede). `get_or_set` and cached functions use it when they are given a ``lock``. The lock is an
+entry in the cache (`calls/holds.py`), so it works across processes and machines.
 
     miss --> ask for the lock --granted--> read again; compute, store, release the lock
                ^     |
@@ -32,21 +32,18 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 from xxhash import xxh3_128_digest
 
 from tiercluster.calls.api import Api
-from tiercluster.calls.holds import Hold, RollingHold
+from tiercluster.calls.holds import MAX_HOLD_S, Hold
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import (
     AccessDenied,
     DeadlineExceeded,
-    LockLost,
     TierclusterError,
     Unavailable,
 )
-from tiercluster.store.operations import Mode, OnceStoreOp, PeekOp
+from tiercluster.store.operations import PeekOp
 from tiercluster.store.steps import Compute, Just, Pause, Procedure, with_deadline, with_one_timeout
 from tiercluster.values.keys import Key
-from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import (
-    RAW_FLAGS,
     TTL,
     Default,
     Metadata,
@@ -62,15 +59,14 @@ FAILED_MARK = b"f"  # prefix of the names of failure markers
 FAILED_S = 5.0  # lifetime of a failure marker; waiting callers poll every MAX_PAUSE_S
 SINGLE_FLIGHT_LOCK_S = 10.0  # with ``lock=True``, the lock ends this long after its last renewal
 MIN_SINGLE_FLIGHT_LOCK_S = 0.05  # a lock shorter than a round trip would be requested forever
-MAX_SINGLE_FLIGHT_LOCK_S = CLAIM_S  # no lock is held longer, renewed or not
 RETRY_TIMEOUT_S = 10.0  # how long a caller retries while the cluster fails; longer than a failover
 PATIENCE = 10.0  # a waiting caller retries for at most so many times as long as it has waited
 PAUSE_S = 0.02  # between a waiting caller's polls, at first; it grows to MAX_PAUSE_S
 MAX_PAUSE_S = 0.2
 STORE_RETRY_S = 0.5  # between a holder's tries to store its value
 LAPSED = (
-    f"a single-flight lock could not be renewed for {SINGLE_FLIGHT_LOCK_S:g} s. If the function "
-    "blocks other threads for that long, use a fixed duration: lock=SECONDS"
+    "a single-flight lock was lost. If the function blocks other threads for "
+    f"{SINGLE_FLIGHT_LOCK_S:g} s, use a fixed duration: lock=SECONDS"
 )
 
 # The locks of the functions that are running in this thread or task, outermost first.
@@ -127,7 +123,7 @@ class Turn:
         hold: Its latest attempt to get the lock, if any.
         is_exclusive: It holds the lock, and a second read under the lock still missed.
         relies_on: The encoded keys of the tokens and the claim without which the value cannot be
-            cached. A `RollingHold` keeps reading them, in case their node has not pinned them.
+            cached. Each renewal reads them, in case their node has not pinned them.
     """
 
     hold: Hold | None = None
@@ -189,7 +185,7 @@ class Turn:
         then be quicker, and at most RETRY_TIMEOUT_S. A lock of fixed duration gets no retries,
         and neither does a caller whose `Gate` is shut.
         """
-        is_awaited = self.is_exclusive and isinstance(self.hold, RollingHold)
+        is_awaited = self.is_exclusive and self.hold is not None and self.hold.is_renewed
         timeout_s = min(cost_s, RETRY_TIMEOUT_S) if is_awaited else 0.0
         until = inf
         while True:
@@ -209,24 +205,24 @@ class SingleFlightLock:
 
     Attributes:
         ttl_s: How long the lock lasts after it was granted or last renewed.
-        longest_s: How long it may be held in all. It is prolonged only if this exceeds ``ttl_s``.
+        is_renewed: Whether the lock is renewed for as long as the function runs.
     """
 
     ttl_s: float
-    longest_s: float
+    is_renewed: bool
+
+    @property
+    def longest_s(self) -> float:
+        """How long the lock may be held in all."""
+        return MAX_HOLD_S if self.is_renewed else self.ttl_s
 
     def attempt(self, api: Api, encoded_key: bytes) -> tuple[Hold, Turn]:
         """Return the `Hold` and the `Turn` for one attempt to lock a key. Nothing is sent yet."""
-        name = lock_name(api, encoded_key)
-        relies_on: list[bytes] = []
-        if self.longest_s > self.ttl_s:
-            hold: Hold = RollingHold(api.holds, name, self.longest_s, relies_on)
-        else:
-            hold = Hold(api.holds, name)
-        return hold, Turn(hold, relies_on=relies_on)
+        hold = Hold(api.holds, lock_name(api, encoded_key), self.ttl_s, is_renewed=self.is_renewed)
+        return hold, Turn(hold, relies_on=hold.relies_on)
 
 
-RENEWED_LOCK = SingleFlightLock(SINGLE_FLIGHT_LOCK_S, MAX_SINGLE_FLIGHT_LOCK_S)
+RENEWED_LOCK = SingleFlightLock(SINGLE_FLIGHT_LOCK_S, is_renewed=True)
 
 
 def get_or_set(
@@ -336,12 +332,12 @@ def lock_name(api: Api, encoded_key: bytes) -> bytes:
     return api.space.locks().prefix + SINGLE_FLIGHT_MARK + xxh3_128_digest(encoded_key)
 
 
-def failure_marker_name(api: Api, encoded_key: bytes, fence: int) -> bytes:
+def _failure_marker_name(api: Api, encoded_key: bytes, version: int) -> bytes:
     """Return the encoded key of the marker that says that a lock's holder stored no value.
 
-    The holder's ``fence`` keeps the marker from applying to later holders.
+    The lock's ``version`` keeps the marker from applying to later holders.
     """
-    return api.space.locks().prefix + FAILED_MARK + xxh3_128_digest(encoded_key) + b"%d" % fence
+    return api.space.locks().prefix + FAILED_MARK + xxh3_128_digest(encoded_key) + b"%d" % version
 
 
 class SingleFlight:
@@ -415,15 +411,12 @@ class SingleFlight:
         peek = PeekOp(
             (
                 name := lock_name(api, encoded_key),
-                failure_marker_name(api, encoded_key, self._lock_version),
+                _failure_marker_name(api, encoded_key, self._lock_version),
             )
         )
         yield peek
         self._lock_version = peek.versions[0]
-        is_ours = any(
-            hold.encoded_key == name and hold.fence == self._lock_version > 0
-            for hold in _enclosing_holds.get()
-        )
+        is_ours = any(hold.encoded_key == name and hold.is_held for hold in _enclosing_holds.get())
         if is_ours or peek.versions[1] > 0:
             self._wait_until = -inf
         return None
@@ -437,7 +430,7 @@ class SingleFlight:
         """
         outcome = None
         try:
-            if (yield from self._tolerating_outage(hold.acquire(self._lock.ttl_s))):
+            if (yield from self._tolerating_outage(hold.acquire())):
                 outcome = yield from self._load_under(hold, turn)
             return outcome
         finally:
@@ -451,11 +444,12 @@ class SingleFlight:
         cacheable.
 
         Without the second read, a value that the previous holder stored after our miss would be
-        computed again. None if the lock expired during that read.
+        computed again. None if a lock of fixed duration expired during that read.
         """
         try:
             found = yield from self._loader.read()
-            if found is not None or monotonic() >= hold.ends:
+            has_expired = not hold.is_renewed and monotonic() >= hold.asked_at + hold.ttl_s
+            if found is not None or has_expired:
                 yield from self._release(hold)
                 return None if found is None else Outcome(found.value, Fate.FOUND)
             turn = replace(turn, is_exclusive=True)
@@ -495,12 +489,13 @@ class SingleFlight:
         """
         end = monotonic() + self._api.options.timeout
         with suppress(TierclusterError):
-            if has_failed and hold.fence:
-                failure = failure_marker_name(self._api, self._encoded_key, hold.fence)
-                yield from with_deadline(end, try_lock(failure, FAILED_S))
-            was_ours = yield from with_deadline(end, hold.release())
-            if isinstance(hold, RollingHold) and (hold.has_lapsed or not was_ours):
-                self._api.swallowed.note(LockLost(LAPSED), "the value may have been computed twice")
+            if has_failed:
+                marking = mark_failure(self._api, self._encoded_key, hold, FAILED_S)
+                yield from with_deadline(end, marking)
+            yield from with_deadline(end, hold.release())
+            if hold.is_renewed and hold.has_lapsed:
+                lapse = TierclusterError(LAPSED)
+                self._api.swallowed.note(lapse, "the value may have been computed twice")
 
 
 def _stays_locked(hold: Hold, outcome: Outcome) -> bool:
@@ -509,20 +504,14 @@ def _stays_locked(hold: Hold, outcome: Outcome) -> bool:
     The lock then stays until `Turn.end`, or until it expires. If it were released earlier, a
     waiting caller would compute the value again.
     """
-    return outcome.fate is Fate.KEPT and isinstance(hold, RollingHold)
+    return outcome.fate is Fate.KEPT and hold.is_renewed
 
 
-def try_lock(name: bytes, lock_s: float) -> Procedure[int]:
-    """Ask once for a lock that is neither renewed nor released, such as a failure marker.
-
-    A node's crash may end the lock early.
-
-    Returns:
-        The lock's version, or 0 if another caller has the lock.
-    """
-    add = OnceStoreOp(Mode.ADD, (name,), (b"",), RAW_FLAGS, lock_s)
-    yield add
-    return add.versions[0]
+def mark_failure(api: Api, encoded_key: bytes, hold: Hold, ttl_s: float) -> Procedure[None]:
+    """Leave a failure marker, which tells the callers that wait for this holder to compute."""
+    if hold.version:
+        name = _failure_marker_name(api, encoded_key, hold.version)
+        yield from Hold(api.holds, name, ttl_s, is_renewed=False).acquire()
 
 
 def single_flight_lock(lock: bool | float | None) -> SingleFlightLock | None:
@@ -538,12 +527,8 @@ def single_flight_lock(lock: bool | float | None) -> SingleFlightLock | None:
         return None
     if lock is True:
         return RENEWED_LOCK
-    if (
-        not isinstance(lock, int | float)
-        or not MIN_SINGLE_FLIGHT_LOCK_S <= lock <= MAX_SINGLE_FLIGHT_LOCK_S
-    ):
+    if not isinstance(lock, int | float) or not MIN_SINGLE_FLIGHT_LOCK_S <= lock <= MAX_HOLD_S:
         raise ValueError(
-            f"lock must be True or {MIN_SINGLE_FLIGHT_LOCK_S:g} to "
-            f"{MAX_SINGLE_FLIGHT_LOCK_S:g} s, not {lock!r}"
+            f"lock must be True or {MIN_SINGLE_FLIGHT_LOCK_S:g} to {MAX_HOLD_S:g} s, not {lock!r}"
         )
-    return SingleFlightLock(float(lock), float(lock))
+    return SingleFlightLock(float(lock), is_renewed=False)

@@ -20,10 +20,6 @@ class Admitted:
     Args:
         credentials: The credentials that are accepted now, by public key.
         before: The credentials that were accepted until this reload.
-
-    Attributes:
-        replaced: The applications that have kept their name but none of their keys. Unlike a
-            rotation, that is a revocation.
     """
 
     def __init__(
@@ -35,11 +31,12 @@ class Admitted:
         }
         kept = {credential.application for key, credential in before.items() if key in credentials}
         known = {credential.application for credential in before.values()}
-        self.replaced = frozenset(known.intersection(self._rights) - kept - {TRUSTED})
+        # These have kept their name but none of their keys. Unlike a rotation, that revokes them.
+        self._replaced = frozenset(known.intersection(self._rights) - kept - {TRUSTED})
 
     def knows(self, application: int) -> bool:
         return application == TRUSTED or (
-            application in self._rights and application not in self.replaced
+            application in self._rights and application not in self._replaced
         )
 
     def may_write(self, application: int, key: bytes) -> bool:

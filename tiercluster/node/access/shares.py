@@ -31,10 +31,8 @@ def may_take(held: Mapping[int, int], application: int, limit: int, amount: int 
         limit: The total amount of the resource.
         amount: How much more the application wants.
     """
-    # Another application counts only with as much as it can take here:
-    # 1. It takes its share of the locks on each of two nodes.
-    # 2. One of them stops, and hands its locks to the other, which is then far above its limit.
-    # 3. Counted in full, those locks would leave nothing for anybody.
+    # Another application counts only with as much as it may take. It can hold more, for example
+    # after one large answer, and would then leave nothing for anybody.
     most = (FACTOR * limit + 1) // (FACTOR + 1)
     free = limit - amount
     for holder, count in held.items():

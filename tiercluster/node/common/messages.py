@@ -449,7 +449,7 @@ class UseKeys:
 
 @dataclass(frozen=True, slots=True)
 class UseCredentials:
-    """The credentials now valid, so the core can end the locks and transfers of revoked ones."""
+    """The credentials now valid, so the core can end the transfers of revoked ones."""
 
     admitted: Admitted
 

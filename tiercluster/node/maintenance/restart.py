@@ -1,4 +1,4 @@
-"""A restart: one process saves its entries and locks on disk, and the next one adopts them.
+"""A restart: one process saves its entries on disk, and the next one adopts them.
 
     Shutdown: sweeping --> moving --all moved, or the grace is over--> flushing --> closing --> over
     Startup:  OPENING --> SAVED, CRASHED or BARE --this process is in a running map--> DECIDED
@@ -54,7 +54,6 @@ from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.messages import ColdAwaited, ColdReady, StoreClosed
 from tiercluster.node.common.wall_clock import WallClock
-from tiercluster.node.peers.locks import LockRequests
 from tiercluster.node.peers.membership.slots import SlotOwnership
 from tiercluster.node.peers.replication.peering import Peering, stood_in_for
 from tiercluster.node.peers.replication.receiver import ReplicationReceiver
@@ -91,7 +90,6 @@ from .saved_index import (
     saved,
     unpacked,
     unreplicated_in,
-    with_locks,
 )
 
 SWEEP_A_TICK = 128  # slots swept for expired entries per tick
@@ -139,7 +137,6 @@ class Shutdown:
         queue: ColdQueue,
         sweep: ExpirySweep,
         token: str,
-        locks: LockRequests,
         wall: WallClock,
         startup: Startup,
         ledger: LedgerWriter,
@@ -151,7 +148,6 @@ class Shutdown:
         self._queue = queue
         self._sweep = sweep
         self._token = token
-        self._locks = locks
         self._wall = wall
         self._startup = startup
         self._ledger = ledger
@@ -362,14 +358,13 @@ class Shutdown:
         store = self._store
         holding = self.holding
         cold = store.tier_health.tiers[COLD]
-        locks = self._locks.saved(now, self._wall)
         found = self._startup.undecided
         # A store that is still opening would get an empty index, which disowns its ledger.
         if self._startup.is_opening or self._startup.has_crashed or self._ledger.has_stale_rows:
             return None, b""
         if found is not None and found.marker is not None and not cold.is_barred:
             # Stopped before the disk was adopted, so keep the previous process's index.
-            return found.marker, with_locks(found.index, locks)
+            return found.marker, found.index
         if not cold.is_readable:
             return None, b""
         on_disk = store.log.count + self._in_ledger
@@ -382,7 +377,7 @@ class Shutdown:
         marker = holding.incarnation or self._token, store.tier_health.generation(COLD)
         header = Header.of(store, holding.encode(), self._wall.stamp(now), self._unsettled)
         logs = [*map(plain_log, self._logs)]
-        header = header._replace(commits=self._ledger.commits_on_disk, locks=locks, logs=logs)
+        header = header._replace(commits=self._ledger.commits_on_disk, logs=logs)
         return marker, saved(store, header, self._unreplicated)
 
 
@@ -492,7 +487,6 @@ class Startup:
         view: MapView,
         store: EntryStore,
         queue: ColdQueue,
-        locks: LockRequests,
         wall: WallClock,
         outbox: Outbox,
         replication: tuple[ReplicaState, ReplicationSender, ReplicationReceiver, Peering],
@@ -504,7 +498,6 @@ class Startup:
         self._view = view
         self._store = store
         self._queue = queue
-        self._locks = locks
         self._wall = wall
         self._outbox = outbox
         self._replica_state, self._sender, self._receiver, self._peering = replication
@@ -650,10 +643,7 @@ class Startup:
         self.tick(now)
 
     def store_opened(self, answer: ColdOpened | ColdFailed, now: float) -> None:
-        """Process the result of opening the disk store, and tell the control worker what it has.
-
-        Saved locks are restored at once, even if the entries are discarded later.
-        """
+        """Process the result of opening the disk store, and tell the control worker what it has."""
         if isinstance(answer, ColdFailed):
             self._open_failed(answer.failure, now)
             return
@@ -670,8 +660,7 @@ class Startup:
         if ledger and answer.index:
             self._ledger.note_found(ledger)
         self.undecided = answer
-        if answer.index and (locks := header_in(answer.index).locks):
-            self._locks.restore(locks, now, self._wall)
+        if answer.index and answer.marker is not None:
             self.entries = holding_in(answer.index).entries
         # This takes seconds for millions of entries, so the join waits for it. Otherwise:
         # 1. The node joins, and its shard unpacks the index. It pings nobody meanwhile.

@@ -94,7 +94,6 @@ class Header(NamedTuple):
             when they were current (`Baseline`), and the keys known to have changed since.
         unsettled: By hash slot, the keys whose last change other nodes may lack (see `peering`).
         commits: After a clean stop, the bounds of the range in which the last commit lies.
-        locks: After a clean stop, the serialized locks.
         logs: After a clean stop, the logs of changes of the owned slots; see `plain_log`.
     """
 
@@ -107,7 +106,6 @@ class Header(NamedTuple):
     suspended: Mapping[int, tuple[Sequence[Any], PlainChanges]]
     unsettled: Mapping[int, PlainChanges]
     commits: Sequence[int] = (0, 0)
-    locks: bytes = b""
     logs: Sequence[Sequence[Any]] = ()
 
     @classmethod
@@ -217,17 +215,6 @@ def saved(store: EntryStore, header: Header, unreplicated: Unreplicated) -> byte
         for source, ops, clear in unreplicated
     ]
     return b"".join([header.encode(), _section(changes), _section(table), *columns])
-
-
-def with_locks(index: bytes, locks: bytes) -> bytes:
-    """Return a saved index with its serialized client locks replaced by ``locks``.
-
-    A node that stops before it has loaded the previous process's index saves that index again in
-    this way.
-    """
-    reader = _Reader(index)
-    header = reader.header()._replace(locks=locks)
-    return header.encode() + reader.rest
 
 
 def _section(plain: object) -> bytes:

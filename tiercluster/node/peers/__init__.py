@@ -1,1 +1,1 @@
-"""What a node agrees on with other members: leases, replicas and locks. Pure."""
+"""What a node agrees on with other members: leases and replicas. Pure."""

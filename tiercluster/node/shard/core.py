@@ -213,7 +213,6 @@ class ShardCore:
         if gap_s > self._stall_s:
             self._sender.stalled(now)
             self.engine.held_up(gap_s - self._stall_s)
-            self.engine.locks.table.held_up(now - gap_s, now)
 
     def _end_turn(self, now: float, turn: events.TurnEnded) -> None:
         """End an iteration of the event loop: run due timers, flush writes, and schedule the next.
@@ -235,16 +234,12 @@ class ShardCore:
 
     def _tick(self, now: float) -> None:
         """Run everything that is due: pings, expiries, reports, the shard's background work."""
-        if not self._gate.is_passable(now):
-            self.engine.locks.table.held_up(self._ticked_at, now)
         self._ticked_at = now
         if now >= self._pulse.due:
             self._pulse.beat(now)
             self._heartbeats.ping_due(now, self._pulse.due, self._is_fully_synced(now))
             self.engine.replica_reads.timeout_multiplier = self._lease.timeout_multiplier
             self._report_turn(now)
-            if self._ownership.is_handoff_complete:
-                self.engine.locks.table.handoff_completed(now)
             if now >= self._ownership.agreed_at:
                 self.engine.replica_state.dedup_window.owners_agreed(now)
             self._report_serving(now)
@@ -444,7 +439,6 @@ class ShardCore:
             case UseCredentials(admitted):
                 self._subscribers.keep_only(admitted)
                 self.engine.invalidations.keep_only(admitted)
-                self.engine.locks.table.keep_only(admitted)
                 self.engine.parts.keep_only(admitted, now)
             case RunProbe(tier):
                 self.engine.probes.probe(tier, now)
@@ -466,12 +460,10 @@ class ShardCore:
                 self._is_dismissed = True
 
     def _stop(self, grace_s: float, now: float) -> None:
-        """Stop serving, pass the locks to the other members, and begin to save the entries."""
+        """Stop serving, and begin to save the entries."""
         self._heartbeats.is_leaving = not self.view.map.is_stopped  # else nobody takes over
         self.engine.seal()
-        self._update_gate()  # shuts it, so no lock is granted after the report
-        self.engine.locks.table.stop(now)
-        self._heartbeats.broadcast(Kind.LOCKS_REPORT, self.engine.locks.table.report(now))
+        self._update_gate()
         self.engine.begin_stop(now, grace_s)
         self._heartbeats.ping_all(now, self._is_fully_synced(now))
 
@@ -511,14 +503,10 @@ class ShardCore:
         # 7. Update the copies, the visibility of entries, and the replication streams.
         self.engine.use_ownership(self._ownership.incarnation, changed, now)
         # 8. Near caches and watches rely on this node seeing every write of their keys, which a
-        #    change of slots ends. Locks of lost slots are reported to their new owners.
+        #    change of slots ends.
         if changed:
             self.engine.invalidations.drop_all()
             self.engine.verbs.watches.forget_all()
-            if self.engine.locks.table.use_map(self._ownership, now):
-                self._heartbeats.broadcast(Kind.LOCKS_REPORT, self.engine.locks.table.report(now))
-        for node, report in self.engine.locks.table.to_pass_on():
-            self._outbox.append(ToPeer(node, Kind.LOCKS_REPORT, report, b"", 0))
         # 9. Open or shut the gate by the seal and the incarnation, and push the map to the clients.
         self._update_gate()
         if new.version != old.version:

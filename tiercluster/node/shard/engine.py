@@ -22,8 +22,6 @@ from tiercluster.cluster.protocol.messages import (
     FindParts,
     HadCustody,
     HasFetched,
-    Locks,
-    LocksQuery,
     MovePart,
     NoteReads,
     OfferRows,
@@ -54,7 +52,6 @@ from tiercluster.node.failover.recovery import Recovery, Sized
 from tiercluster.node.failover.tier_health import TierHealth
 from tiercluster.node.maintenance.drain import Drains
 from tiercluster.node.maintenance.restart import LedgerHeaders, Shutdown, Startup
-from tiercluster.node.peers.locks import LockRequests
 from tiercluster.node.peers.replication.auditor import Auditor
 from tiercluster.node.peers.replication.backfill import Backfill
 from tiercluster.node.peers.replication.check import Checks
@@ -221,9 +218,8 @@ class ShardEngine:
             background=background,
         )
         self.auditor = Auditor(view, store, self.replica_state, peers)
-        self.locks = LockRequests(settings.id, view, store.directory, peers)
         self.denials = Denials()
-        self._census = Census(store, self._reads, self.locks.table)
+        self._census = Census(store, self._reads)
         replication = self.replica_state, sender, self.receiver, peering
         self._headers = LedgerHeaders(settings.id, store, peering, self.wall)
         self.ledger = LedgerWriter(
@@ -245,7 +241,6 @@ class ShardEngine:
             view=view,
             store=store,
             queue=queue,
-            locks=self.locks,
             wall=self.wall,
             outbox=outbox,
             replication=replication,
@@ -313,7 +308,6 @@ class ShardEngine:
             queue=queue,
             sweep=self.sweep,
             token=token,
-            locks=self.locks,
             wall=self.wall,
             startup=self.startup,
             ledger=self.ledger,
@@ -440,11 +434,6 @@ class ShardEngine:
                 return self.parts.handle(args, request.body, request.sender, origin, now)
             case Reclaim():
                 return Status.OK, self._reclaimer.poll(args.cursor, now), b""
-            case LocksQuery():
-                return Status.OK, self.locks.table.report(now, args.slot), b""
-            case Locks():
-                self.locks.table.receive(args, now)
-                return _ACK
             case UsageQuery() | TopKeysQuery():
                 usage = self._usage_for(args, now)
                 may_read = request.sender.may_read
@@ -581,7 +570,6 @@ class ShardEngine:
         self._versions.tick(now)
         self.sender.tick(now)
         self.auditor.tick(now)
-        self.locks.table.tick(now)
         self.sweep.tick(now)
         if not self.shutdown.is_begun:
             self._census.tick(now)
@@ -720,6 +708,4 @@ class ShardEngine:
             ("peer_requests_refused", self.peers.refused),
             ("near_invalidations", self.invalidations.count),
             ("near_told", self.invalidations.keys_invalidated),
-            ("locks", self.locks.table.count),
-            ("locks_refused_unknown", self.locks.table.refused),
         )

@@ -2,7 +2,7 @@
 
     arrived --its id is known--> the answer that was saved for it (`retries`)
             --the gate refuses it--> refused, and nothing has been applied
-            --> its verb (`entries/verbs.py`, `locks`) --needs a disk or a replica--> LateAnswer
+            --> its verb (`entries/verbs.py`) -----------needs a disk or a replica--> LateAnswer
                    |                                                                     |
                    v                                                                     |
                 answered <---------------------------------------------------------------'
@@ -60,7 +60,6 @@ from tiercluster.node.common.effects import (
     ToItself,
 )
 from tiercluster.node.common.map_view import MapView
-from tiercluster.node.peers.locks import is_about_locks
 from tiercluster.node.peers.membership.serving_lease import ServingLease
 from tiercluster.node.peers.membership.slots import SlotOwnership, SlotState
 from tiercluster.node.store.background import BackgroundBudget
@@ -203,8 +202,6 @@ class Requests:
             answer = self._verbs.get(fields, slots, origin, now)
         elif type(fields) is Transact:
             answer = self._engine.transactions.handle(request, slots, origin, now)
-        elif is_about_locks(fields):
-            answer = self._engine.locks.handle(request, slots, origin, now)
         else:
             answer = self._verbs.handle(request, slots, origin, now)
         if answer:
@@ -546,17 +543,14 @@ class Gate:
                 return _STALE
         return PASS
 
-    def is_passable(self, now: float) -> bool:
-        """Return whether this node accepts data requests now: it is ready, and has its lease."""
-        return self.open and now < self._lease.held_until
-
     def still_serves(self, slots: Sequence[int], version: int, now: float) -> bool:
         """Return whether this node serves these slots now, and has owned them since ``version``.
 
         A request that was admitted under that tier map version, and then had to wait, may then
         continue.
         """
-        return self.is_passable(now) and self._check_slots(slots, version) is PASS
+        is_serving = self.open and now < self._lease.held_until
+        return is_serving and self._check_slots(slots, version) is PASS
 
     def has_gained(self, slots: Sequence[int], version: int) -> bool:
         """Return whether this node gained any of these slots after the map of that version."""

@@ -27,7 +27,6 @@ from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.cluster.protocol.usage import MAX_NAMESPACES, MAX_REPORTED_KEYS, NodeUsage, Usage
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.failover.tier_health import NOT_LIVE
-from tiercluster.node.peers.locks import LockTable
 from tiercluster.node.store.entries.block_reads import BlockReads, Reading
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.store import EntryStore, Fetched, NeedsFetch
@@ -81,10 +80,9 @@ class Census:
         big: The keys and sizes of the largest values, from the last count with `Wish.KEYS`.
     """
 
-    def __init__(self, store: EntryStore, reads: BlockReads, locks: LockTable) -> None:
+    def __init__(self, store: EntryStore, reads: BlockReads) -> None:
         self._store = store
         self._reads = reads
-        self._locks = locks
         self._owned = b""  # the owned slots, for which `_count` and `_result` are valid
         self._count: _Count | None = None  # under way
         self._wish = Wish.NOTHING  # for the next count
@@ -108,7 +106,7 @@ class Census:
         Expired entries change the value with a short delay.
         """
         store = self._store
-        changes = store.directory.version, store.held, store.clears.count, self._locks.count
+        changes = store.directory.version, store.held, store.clears.count
         return (
             changes,
             store.is_loading,
@@ -143,11 +141,11 @@ class Census:
         Such counts are rate-limited. A count that has to read from disk finishes later.
         """
         self._follow_slots(now)
-        is_small = self._store.held + self._locks.count <= QUICK_ENTRIES
+        is_small = self._store.held <= QUICK_ENTRIES
         if is_small and now >= self._quick_at and self._is_outdated and not self.is_hurried:
             earliest = now - (QUICK_BURST - 1) * QUICK_PAUSE_S
             self._quick_at = max(self._quick_at, earliest) + QUICK_PAUSE_S
-            sources = self._store, self._reads, self._locks
+            sources = self._store, self._reads
             self._count = _Count(*sources, self._names, Wish.FIGURES, self._state, now)
             if self._count.step(now, QUICK_US):
                 self._finish(self._count)
@@ -165,7 +163,7 @@ class Census:
         self._follow_slots(now)
         may_begin = self._count is None and not self._store.is_loading
         if may_begin and (self._wish or (now >= self._due and self._is_outdated)):
-            sources = self._store, self._reads, self._locks
+            sources = self._store, self._reads
             self._count = _Count(*sources, self._names, self._wish, self._state, now)
             self._wish = Wish.NOTHING
             self._step_at = min(self._step_at, now + HURRIED_PAUSE_S)
@@ -244,7 +242,6 @@ class _Count:
         self,
         store: EntryStore,
         reads: BlockReads,
-        locks: LockTable,
         names: dict[int, bytes],
         wish: Wish,
         state: object,
@@ -255,7 +252,6 @@ class _Count:
         # The leases of writers and the catalog of cached functions are nobody's entries.
         self._uncounted = set(map(store.hashes.namespace_hash, SHARED))
         self._reads = reads
-        self._locks = locks
         self.names = names
         self.wish = wish
         self.state = state
@@ -290,7 +286,6 @@ class _Count:
             yield from self._count_packed(slot, self._packed.index)
             if self._store.ledger.count:
                 yield from self._count_packed(slot, self._store.ledger.index)
-            yield from self._count_locks(slot)
         # Not the OrderedDict's own view, which takes ten times as long.
         for value in list(dict.values(self._store.parts.values)):
             yield from self._count_parts(value)
@@ -362,12 +357,6 @@ class _Count:
                 if size_bytes > self._big_bytes and not is_internal(key):
                     self._note_big(_Candidate(size_bytes, key))
             yield KEY_US * len(keys) + ROW_US * len(sizes)
-
-    def _count_locks(self, slot: int) -> Steps:
-        for keys in _pieces(self._locks.keys(slot, self._now), PIECE // ROW_US):
-            for key in keys:
-                self._sum_of(key).add(1, len(key), 0, 1)
-            yield ROW_US * len(keys)
 
     def _count_parts(self, value: LargeValue) -> Steps:
         """Add the sizes of a large value's chunk files to its namespace's totals.

@@ -334,9 +334,9 @@ def test_a_store_without_keys_still_needs_a_time_to_live() -> None:
 
 @pytest.mark.parametrize("number", [-1, 2**63])
 def test_an_unsigned_field_refuses_negative_and_too_large_numbers(number: int) -> None:
-    assert decode_request(request_of([0], Kind.LOCKS_QUERY)[:1])
+    assert decode_request(request_of([b"", 0, 0], Kind.REPLICA_VERSIONS)[:1])
     with pytest.raises(WireError):
-        decode_request(request_of([number], Kind.LOCKS_QUERY)[:1])
+        decode_request(request_of([b"", 0, number], Kind.REPLICA_VERSIONS)[:1])
 
 
 def test_frames_above_the_limits_are_refused_before_they_are_read() -> None:

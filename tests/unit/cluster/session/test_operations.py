@@ -16,7 +16,6 @@ from tiercluster.store.operations import Operation
         (operations.GetOp, False, True),
         (operations.PeekOp, False, True),
         (ScanOp, False, True),
-        (operations.LockOp, False, True),
         (operations.StoreOp, True, True),
         (operations.DeleteOp, True, True),
         (operations.TouchOp, True, True),

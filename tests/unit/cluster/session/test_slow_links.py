@@ -80,14 +80,13 @@ def test_a_read_whose_answer_is_arriving_neither_ends_nor_is_repeated() -> None:
     assert read.operation.waived_s == pytest.approx(30.0)
 
 
-def test_a_far_member_gets_its_slack_unless_the_caller_relies_on_the_deadline() -> None:
-    world, punctual = World(slack_s=2.0), GetOp((b"\0k",))
-    punctual.is_punctual = True
-    calls = world.begin(GetOp((b"\0k",))), world.begin(punctual)
+def test_a_far_member_gets_its_slack() -> None:
+    world = World(slack_s=2.0)
+    call = world.begin(GetOp((b"\0k",)))
     world.passes(1.2)
-    assert [call.is_done for call in calls] == [False, True]
+    assert not call.is_done
     world.passes(2.0)
-    assert calls[0].is_done
+    assert call.is_done
 
 
 def test_a_small_write_on_a_lan_asks_for_nothing_special() -> None:

@@ -23,7 +23,6 @@ from zlib import crc32
 from tiercluster.cluster.protocol.messages import (
     Ack,
     ClusterInfo,
-    Fields,
     Kind,
     Paced,
     Ping,
@@ -214,10 +213,6 @@ class Heartbeats:
             self._ownership.confirm(view.node, view.incarnation, view.version, now)
 
     # --- outgoing -------------------------------------------------------------------------------
-
-    def broadcast(self, kind: Kind, fields: Fields) -> None:
-        for node in self._view.others_up:
-            self._outbox.append(ToPeer(node, kind, fields, b"", 0))
 
     def ping_all(self, now: float, is_fully_synced: bool = False) -> None:
         """Ping all UP members now, so that they learn of this node's handover or exit at once."""
