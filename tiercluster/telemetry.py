@@ -21,7 +21,7 @@ from tiercluster import __version__
 from tiercluster.calls.api import PLACES
 from tiercluster.client import async_client, client
 from tiercluster.cluster.protocol.routing import Router, slots_of
-from tiercluster.cluster.session.operations import MapOp
+from tiercluster.cluster.session.operations import MapOp, router_of
 from tiercluster.errors import TierclusterError, public_name
 from tiercluster.store.operations import GetOp, Operation, Place
 from tiercluster.store.steps import Step
@@ -94,7 +94,7 @@ def _answer_of(operation: Operation) -> dict[str, str | bool]:
     for a node or tier that is out of service.
     """
     attributes: dict[str, str | bool] = {}
-    router = operation.router
+    router = router_of(operation)
     if not operation.answered_by or router is None:
         return attributes
     if len(operation.keys) == 1 or router.sole_owner(operation.keys):

@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from tiercluster.cluster.session.event_loop import Loops
     from tiercluster.tiermap import Event
 
-    from .cluster import ClusterBackend
+    from .cluster import ClusterCalls
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -77,7 +77,7 @@ class AsyncClient(Handle[AsyncConnection]):
     _event_tasks: tuple[asyncio.Task[None], ...] = ()
 
     def _connect(self) -> AsyncConnection:
-        return self._backend.store.connect_async()
+        return self._store.connect_async()
 
     def _for_event_loops(self) -> Self:
         return self
@@ -415,11 +415,11 @@ class AsyncClient(Handle[AsyncConnection]):
 
     async def explain(self, key: Key) -> Placement:
         """Return which nodes and tiers are responsible for a key, and why. See `Client.explain`."""
-        return await self._run(self._backend.as_cluster("explain()").explain(self._api, key))
+        return await self._run(self._cluster_calls("explain()").explain(key))
 
     async def tiers(self) -> list[TierStatus]:
         """Return the status of every tier of every node."""
-        return await self._run(self._backend.as_cluster("tiers()").tiers(self._api))
+        return await self._run(self._cluster_calls("tiers()").tiers())
 
     async def stats(self) -> Stats:
         """Return the counters of this client, including those of its `namespaced` clients."""
@@ -431,13 +431,13 @@ class AsyncClient(Handle[AsyncConnection]):
         ``callback`` may be a function or a coroutine function. It runs in a task of the event loop.
         See `Client.on_event`.
         """
-        cluster = self._backend.as_cluster("on_event()")
+        cluster = self._cluster_calls("on_event()")
         since = await self._run(cluster.map_version())
         task = asyncio.create_task(self._follow(cluster, callback, since))
         self._event_tasks = (*self._event_tasks, task)
 
     async def _follow(
-        self, cluster: ClusterBackend, callback: Callable[[Event], object], since: int
+        self, cluster: ClusterCalls, callback: Callable[[Event], object], since: int
     ) -> None:
         seen = -1
         while True:

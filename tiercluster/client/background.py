@@ -21,13 +21,11 @@ from tiercluster.common.threads import OnDemand
 from tiercluster.errors import TierclusterError, Unavailable
 from tiercluster.memoize.catalog.hits import Hits
 from tiercluster.platforms.portable import system
-from tiercluster.store.interface import ClientClosed, Connection
+from tiercluster.store.interface import ClientClosed, Connection, Store
 from tiercluster.store.operations import Operation
 from tiercluster.store.options import Options
 from tiercluster.store.steps import Compute, Pause, Procedure, Step, run, with_deadline
 from tiercluster.values.keys import Space
-
-from .backend import Backend
 
 AGAIN_S = 0.2  # between two retries of the failed deletes
 MIN_TIMEOUT_S = 1.0  # for a thousand deletes, however short the client's timeout is
@@ -55,8 +53,8 @@ class LockKeeper:
     caller's event loop nor its turn among the calls.
     """
 
-    def __init__(self, backend: Backend, gate: Gate) -> None:
-        self._backend = backend
+    def __init__(self, store: Store, gate: Gate) -> None:
+        self._store = store
         self._gate = gate
         self.holds = Holds(self._wake)
         self._thread = OnDemand("tiercluster-locks")
@@ -75,7 +73,7 @@ class LockKeeper:
 
     def _wake(self) -> None:
         if not self._thread.is_running:  # a running thread follows the tier map by itself
-            self._backend.learn()
+            self._store.remember_members()
         try:
             self._thread.start(self._has_work, self._run)
         except RuntimeError as error:  # no more threads, or the interpreter is ending
@@ -85,7 +83,7 @@ class LockKeeper:
         return bool(self.holds) and not self._is_closed
 
     def _run(self) -> None:
-        with self._backend.connection() as connection:
+        with self._store.connect_in_background() as connection:
             while self._has_work():
                 run(self.holds.tend(self._rest()), partial(_carry_out, connection))
 
@@ -120,9 +118,9 @@ class DeleteRetrier(Unconfirmed):
     loop is blocked. The thread and its connections exist only while a delete is pending.
     """
 
-    def __init__(self, options: Options, backend: Backend) -> None:
+    def __init__(self, options: Options) -> None:
         super().__init__(remembers=options.swallows)
-        self._backend = backend
+        self._store = options.store
         self._timeout = max(options.timeout, MIN_TIMEOUT_S)
         self._thread = OnDemand("tiercluster-deletes")
         self._ends_at = math.inf
@@ -130,7 +128,7 @@ class DeleteRetrier(Unconfirmed):
 
     def retry_soon(self) -> None:
         _with_pending.add(self)
-        self._backend.learn()
+        self._store.remember_members()
         with suppress(RuntimeError):  # no thread can be started; the next call tries again
             self._thread.start(self._is_due, self._retry)
 
@@ -140,9 +138,9 @@ class DeleteRetrier(Unconfirmed):
     def _retry(self) -> None:
         while self._is_due():
             # When no member answers we begin anew, so that no state of a connection can last.
-            with self._backend.connection() as connection, suppress(TierclusterError):
+            with self._store.connect_in_background() as connection, suppress(TierclusterError):
                 while self._is_due():
-                    retries = self.retry_all(self._backend.store, self._timeout)
+                    retries = self.retry_all(self._store, self._timeout)
                     run(retries, partial(self._carry_out, connection))
                     self._rest()
             self._rest()
@@ -202,9 +200,9 @@ class Prober(Gate):
     Both exist only during an outage.
     """
 
-    def __init__(self, options: Options, backend: Backend) -> None:
+    def __init__(self, options: Options) -> None:
         super().__init__(options.timeout if options.computes else None)
-        self._backend = backend
+        self._store = options.store
         self._space = Space(options.namespace)
         self._timeout = max(options.timeout, MIN_TIMEOUT_S)
         self._thread = OnDemand("tiercluster-probe")
@@ -246,14 +244,12 @@ class Prober(Gate):
         if self._is_closed:
             return
         # Each probe begins anew, so that no state of a connection can outlast the outage.
-        with self._backend.connection() as connection:
+        with self._store.connect_in_background() as connection:
             run(self.recover(self._probe()), partial(self._carry_out, connection))
 
     def _probe(self) -> Procedure[Hashable]:
         until = monotonic() + self._timeout
-        store_id = yield from with_deadline(until, self._backend.store.probe(self._space))
-        self._backend.forget_outages()
-        return store_id
+        return (yield from with_deadline(until, self._store.probe(self._space)))
 
     def _carry_out(self, connection: Connection, step: Step) -> object:
         if self._is_closed:
@@ -271,20 +267,20 @@ class HitReporter(Hits):
     outage, nobody waits for the thread.
     """
 
-    def __init__(self, backend: Backend, gate: Gate, timeout_s: float) -> None:
+    def __init__(self, store: Store, gate: Gate, timeout_s: float) -> None:
         # A local cache keeps the usage records anyway, and a script that only hits must not wait
         # for a disk sync.
-        super().__init__(persists_uses=backend.store.directory is None)
+        super().__init__(persists_uses=store.directory is None)
         self.last_report_s = min(timeout_s, LAST_REPORT_S)
         self._gate = gate
-        self._backend = backend
+        self._store = store
         self._thread = OnDemand("tiercluster-hits")
         self._alarms = SimpleQueue[None]()
         self._is_closed = self._is_reporting = False
 
     def report_soon(self) -> None:
         _with_hits.add(self)
-        self._backend.learn()
+        self._store.remember_members()
         with suppress(RuntimeError):  # no thread can be started; they are reported at the end
             self._thread.start(lambda: bool(self.pending), self._run)
 
@@ -309,7 +305,7 @@ class HitReporter(Hits):
 
     def report_at_exit(self) -> None:
         if self.pending or self._is_reporting:
-            with self._backend.connection() as connection:
+            with self._store.connect_in_background() as connection:
                 run(self.report_all(self.last_report_s), partial(_carry_out, connection))
 
     def forget(self) -> None:
@@ -322,7 +318,7 @@ class HitReporter(Hits):
     def _run(self) -> None:
         if not self._rest():
             return
-        with self._backend.connection() as connection:
+        with self._store.connect_in_background() as connection:
             while self.pending:
                 self._is_reporting = True
                 run(self.report(ROUND_S), partial(_carry_out, connection))

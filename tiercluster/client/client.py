@@ -101,7 +101,7 @@ class Client(Handle[Connection]):
     _watcher: EventWatcher | None = None
 
     def _connect(self) -> Connection:
-        return self._backend.store.connect()
+        return self._store.connect()
 
     def _for_event_loops(self) -> Handle[AsyncConnection]:
         """Return an `AsyncClient` that shares this client's state.
@@ -764,7 +764,7 @@ class Client(Handle[Connection]):
         Raises:
             NeedsCluster: This is a client of `local`.
         """
-        return self._run(self._backend.as_cluster("explain()").explain(self._api, key))
+        return self._run(self._cluster_calls("explain()").explain(key))
 
     def tiers(self) -> list[TierStatus]:
         """Return the status of every tier of every node.
@@ -772,7 +772,7 @@ class Client(Handle[Connection]):
         Raises:
             NeedsCluster: This is a client of `local`.
         """
-        return self._run(self._backend.as_cluster("tiers()").tiers(self._api))
+        return self._run(self._cluster_calls("tiers()").tiers())
 
     def on_event(self, callback: Callable[[Event], object]) -> None:
         """Subscribe to changes of the tier map, such as failovers, until the client is closed.
@@ -784,8 +784,8 @@ class Client(Handle[Connection]):
             NeedsCluster: This is a client of `local`.
         """
         if self._watcher is None:
-            cluster = self._backend.as_cluster("on_event()")
-            self._watcher = self._run(cluster.watcher(self._connection, self._options.timeout))
+            cluster = self._cluster_calls("on_event()")
+            self._watcher = self._run(cluster.watcher(self._connection))
         self._watcher.add(callback)
 
     def stats(self) -> Stats:

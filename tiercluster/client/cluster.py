@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import logging
-import os
 import threading
 import time
-import weakref
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
-
-import zmq
+from typing import Any
 
 from tiercluster.calls.api import Api
 from tiercluster.calls.results import Placement, TierStatus
-from tiercluster.cluster.net.curve_keys import CurveKeys, line_of, load_client_keys
+from tiercluster.cluster.net.curve_keys import load_client_keys
 from tiercluster.cluster.protocol.codec import decode_plain
 from tiercluster.cluster.protocol.messages import (
     EventList,
@@ -27,13 +23,12 @@ from tiercluster.cluster.protocol.messages import (
     WireError,
 )
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
-from tiercluster.cluster.protocol.routing import Router, SlotRoute, holders
-from tiercluster.cluster.seeds import proxy_of, seeds_of
+from tiercluster.cluster.protocol.routing import SlotRoute, holders
+from tiercluster.cluster.seeds import seeds_of
 from tiercluster.cluster.session.operations import MapOp, NodeOp, fetch_map
 from tiercluster.cluster.session.session import Pool, Session
 from tiercluster.cluster.store import ClusterStore
 from tiercluster.common.clock import monotonic
-from tiercluster.common.credentials import credentials_in, is_line
 from tiercluster.errors import ProtocolError, TierclusterError, Unavailable
 from tiercluster.store.interface import Connection
 from tiercluster.store.key_slots import slot_of
@@ -43,105 +38,39 @@ from tiercluster.store.steps import Procedure, Step, run
 from tiercluster.tiermap import Event, Member, decode_event
 from tiercluster.values.keys import Key
 
-from .backend import Backend
 from .background import EVENTS_AGAIN_S, EVENTS_POLL_S
-from .setup import _FromEnvironment
-
-if TYPE_CHECKING:
-    from tiercluster.cluster.session.event_loop import Loops
 
 _log = logging.getLogger("tiercluster")
 _FIGURES = ("entries", "bytes", "capacity_bytes", "hits", "misses")
 
 
-class ClusterBackend(Backend):
-    """The `Backend` of a cluster. `Client` describes the arguments.
+def cluster_store(
+    nodes: str | Iterable[str],
+    proxy: str | None,
+    credentials: str,
+    timeout: float,
+    disk_cache: DiskCacheOptions | None,
+) -> ClusterStore:
+    """Check these arguments of `Client`, and return the store that they describe."""
+    seeds = seeds_of(nodes, proxy)
+    keys = load_client_keys(credentials) if credentials.strip() else None
+    return ClusterStore(seeds, check_timeout(timeout), keys, disk_cache)
 
-    Background threads are most needed when a node has failed, and that node may have been the only
-    seed. So their connections start from the newest known tier map. The client's own connections
-    are referenced only weakly.
-    """
 
-    store: ClusterStore
+class ClusterCalls:
+    """The calls about the cluster itself, as procedures. `Client` describes them."""
 
-    def __init__(
-        self,
-        nodes: str | Iterable[str],
-        proxy: str | None,
-        credentials: str,
-        timeout: float,
-        disk_cache: DiskCacheOptions | None,
-    ) -> None:
-        seeds = seeds_of(nodes, proxy)
-        keys = load_client_keys(credentials) if credentials.strip() else None
-        self.store = ClusterStore(seeds, check_timeout(timeout), keys, disk_cache)
-        self._router: Router | None = None
-        self._followed: list[weakref.ref[Pool | Loops]] = []
+    def __init__(self, api: Api) -> None:
+        self._api = api
 
-    def arguments(self) -> dict[str, Any]:
-        keys = self.store.keys
-        arguments = {
-            "nodes": tuple(self.store.seeds),
-            "credentials": keys and _credentials_for_copy(keys),
-        }
-        proxy = proxy_of(self.store.seeds)
-        return arguments | {"proxy": f"socks5://{proxy}"} if proxy else arguments
-
-    def stands_for(self) -> object:
-        return set(self.store.seeds)
-
-    def as_cluster(self, feature: str) -> ClusterBackend:
-        return self
-
-    # --- for background threads -------------------------------------------------------------------
-
-    def follow(self, connection: Any) -> None:
-        """Register a connection of the client as a source of the cluster's current members."""
-        self._followed = [*(ref for ref in self._followed if ref()), weakref.ref(connection)]
-
-    def learn(self) -> None:
-        """Save the newest cluster map that the client has, for its background threads.
-
-        The client may be garbage-collected before such a thread connects.
-        """
-        connections = filter(None, [followed() for followed in self._followed])
-        routers = [*filter(None, [connection.router for connection in connections])]
-        clusters = {router.tier_map.identity for router in routers}
-        known = self._router
-        if clusters and known is not None and known.tier_map.identity not in clusters:
-            self._router = None  # the cluster was recreated, so its versions have begun anew
-        self._keep(*routers)
-
-    def forget_outages(self) -> None:
-        """Mark the members as reachable, so that calls wait for them instead of failing early."""
-        for connection in filter(None, [followed() for followed in self._followed]):
-            for session in connection.sessions():
-                session.forget_outages()
-
-    def _keep(self, *routers: Router | None) -> None:
-        known = filter(None, (*routers, self._router))
-        self._router = max(known, key=lambda router: router.version, default=None)
-
-    @contextmanager
-    def connection(self) -> Iterator[Pool]:
-        self.learn()
-        pool = _BackgroundPool(self.store.seeds, self.store.keys, self._router)
-        try:
-            yield pool
-        finally:
-            self._keep(pool.router)
-            pool.close()
-
-    # --- calls about the cluster itself -----------------------------------------------------------
-
-    def explain(self, api: Api, key: Key) -> Procedure[Placement]:
-        slot = slot_of(api.space.encode_key(key))
+    def explain(self, key: Key) -> Procedure[Placement]:
+        slot = slot_of(self._api.space.encode_key(key))
         router = yield from fetch_map()
         members = map(router.tier_map.member, holders(router.tier_map)[slot])
         return placement(router.route(slot), [member for member in members if member])
 
-    def tiers(self, api: Api) -> Procedure[list[TierStatus]]:
-        until = api.end_of_call()
+    def tiers(self) -> Procedure[list[TierStatus]]:
+        until = self._api.end_of_call()
         router = yield from fetch_map(until)
         statuses: list[TierStatus] = []
         for member in router.tier_map.members:
@@ -173,36 +102,10 @@ class ClusterBackend(Backend):
     def events(self, since: int) -> Procedure[list[Event]]:
         return fetch_events(since)
 
-    def watcher(self, pool: Connection, timeout: float) -> Procedure[EventWatcher]:
+    def watcher(self, pool: Connection) -> Procedure[EventWatcher]:
         """Return a watcher that reports future changes of the cluster map through ``pool``."""
         assert isinstance(pool, Pool)
-        return EventWatcher(pool, (yield from self.map_version()), timeout)
-
-
-class _BackgroundPool(Pool):
-    def call(self, operation: Operation, timeout: float) -> None:
-        try:
-            super().call(operation, timeout)
-        except TierclusterError:  # some are OSErrors
-            raise
-        except (OSError, zmq.ZMQError) as error:  # also: out of file descriptors
-            _log.info("a request in the background: %s", error)
-            raise Unavailable(str(error)) from error
-
-
-def _credentials_for_copy(keys: CurveKeys) -> str | _FromEnvironment:
-    """Return what a pickled client needs to find its credentials.
-
-    A pickle may be stored, so it holds the keys themselves only if they are neither in a directory
-    nor in the environment.
-    """
-    if keys.directory:
-        return keys.directory
-    inherited = credentials_in(os.environ) or ""
-    with suppress(ValueError):  # a damaged line, which is not this client's
-        if is_line(inherited) and load_client_keys(inherited) == keys:
-            return _FromEnvironment()
-    return line_of(keys)
+        return EventWatcher(pool, (yield from self.map_version()), self._api.options.timeout)
 
 
 def fetch_events(since: int) -> Procedure[list[Event]]:

@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import os
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
-from tiercluster.calls.local_secret import LocalSecret
 from tiercluster.embedded.store import EmbeddedStore
-from tiercluster.store.options import Options
 from tiercluster.values.serialization import TTL, Serializer
 from tiercluster.values.signed import HmacKey
 
-from .backend import Backend
 from .client import Client
 from .setup import api_of, runner_of
 
@@ -20,7 +16,6 @@ if TYPE_CHECKING:
     from .async_client import AsyncClient
 
 TIMEOUT_S = 10.0  # a call may wait for other processes, on a machine that is busy computing
-MAX_ENTRY_BYTES = 2**20  # a larger value is always a file; for smaller ones see `thresholds`
 
 
 class ClientOptions(TypedDict, total=False):
@@ -88,17 +83,4 @@ def async_local(
 def _arguments(store: EmbeddedStore, options: ClientOptions) -> dict[str, Any]:
     if unknown := options.keys() - ClientOptions.__annotations__.keys():
         raise TypeError(f"a local client takes no argument {min(unknown)!r}")
-    return {"nodes": LocalBackend(store), "timeout": TIMEOUT_S, **options}
-
-
-class LocalBackend(Backend):
-    """Adapts a client to a cache in a local directory. Pickled clients refer to this name."""
-
-    store: EmbeddedStore
-
-    def __init__(self, store: EmbeddedStore) -> None:
-        self.store = store
-
-    def adapted(self, options: Options) -> Options:
-        secret = options.secret or LocalSecret(self.store.directory)
-        return replace(options, values=options.values.with_limit(MAX_ENTRY_BYTES), secret=secret)
+    return {"nodes": store, "timeout": TIMEOUT_S, **options}

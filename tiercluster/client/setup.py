@@ -1,6 +1,6 @@
 """What `Client` and `AsyncClient` share: checked options, a namespace, a connection and threads.
 
-Pickled clients name this module, `_unpickled`, `_Module` and `_FromEnvironment`.
+Pickled clients name this module, `_unpickled` and `_Module`.
 """
 
 from __future__ import annotations
@@ -12,12 +12,14 @@ from dataclasses import replace
 from functools import partial
 from importlib import import_module
 from types import ModuleType
-from typing import Any, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from tiercluster.calls.api import Api, Swallowed
+from tiercluster.calls.local_secret import LocalSecret
 from tiercluster.calls.public_names import shown_as
 from tiercluster.calls.results import Stats
 from tiercluster.common.credentials import credentials_in, hmac_key_in
+from tiercluster.errors import NeedsCluster
 from tiercluster.memoize.catalog.listings import Listing
 from tiercluster.memoize.catalog.reports import (
     FUNCTION_HEADINGS,
@@ -26,11 +28,12 @@ from tiercluster.memoize.catalog.reports import (
     summary_html,
 )
 from tiercluster.memoize.hashing.fingerprints import StandsFor
-from tiercluster.store.interface import AsyncConnection, Connection, Counts
+from tiercluster.store.interface import AsyncConnection, Connection, Counts, Store
 from tiercluster.store.operations import Patience
 from tiercluster.store.options import (
     DEFAULT_DISK_CACHE_SIZE,
     DEFAULT_NODES,
+    FromEnvironment,
     OnError,
     Options,
     arguments_of_environment,
@@ -43,12 +46,17 @@ from tiercluster.values.keys import Space, encode_namespace
 from tiercluster.values.serialization import TTL, Serializer, ValueCodec
 from tiercluster.values.signed import HmacKey, secret_of
 
-from .backend import Backend
 from .background import DeleteRetrier, HitReporter, LockKeeper, Prober
 from .sharing import Share, is_in_streamlit
 
+if TYPE_CHECKING:
+    from .cluster import ClusterCalls
+
 C = TypeVar("C", bound=Connection | AsyncConnection)
 H = TypeVar("H", bound="Handle[Any]")
+
+# In a local cache, a larger value is always a file; for smaller ones see `Store.file_threshold`.
+MAX_LOCAL_ENTRY_BYTES = 2**20
 
 # Whether plain calls wait for unreachable nodes. An error may end a job, so it is raised only after
 # the timeout that the user has allowed.
@@ -63,6 +71,7 @@ _PATIENCE = {
 class Handle(StandsFor, Generic[C]):
     """The common part of `Client` and `AsyncClient`. `Client` describes the arguments."""
 
+    _store: Store
     _connection: C
     _share: Share | None = None
 
@@ -84,15 +93,15 @@ class Handle(StandsFor, Generic[C]):
     ) -> None:
         on_disk = disk_cache_options(disk_cache, disk_cache_size)
         given = "" if credentials is None else os.fsdecode(credentials)
-        backend: Backend
-        if isinstance(nodes, Backend):
-            backend = nodes
+        cluster = None
+        if isinstance(nodes, Store):
+            self._store = nodes
         else:
-            from .cluster import ClusterBackend  # noqa: PLC0415 - `local` needs no sockets
+            from .cluster import cluster_store  # noqa: PLC0415 - `local` needs no sockets
 
-            backend = ClusterBackend(nodes, proxy, given, timeout, on_disk)
+            self._store = cluster = cluster_store(nodes, proxy, given, timeout, on_disk)
         options = make_options(
-            backend.store,
+            self._store,
             namespace=namespace,
             default_ttl=default_ttl,
             serializer=serializer,
@@ -102,22 +111,23 @@ class Handle(StandsFor, Generic[C]):
             persist=persist,
         )
         secret = secret_of(hmac_key, os.environ, hmac_key_in(given))
-        options = backend.adapted(replace(options, secret=secret))
-        self._backend: Backend = backend
+        values = options.values
+        if (directory := self._store.directory) is not None:
+            secret = secret or LocalSecret(directory)
+            values = values.with_limit(MAX_LOCAL_ENTRY_BYTES)
+        options = replace(options, values=values, secret=secret)
         self._connection = self._connect()
-        self._backend.follow(self._connection)
         self._loop_connections: list[AsyncConnection] = []  # see `Client._for_event_loops`
-        self._retrier = DeleteRetrier(options, self._backend)
-        self._prober = Prober(options, self._backend)
+        self._retrier = DeleteRetrier(options)
+        self._prober = Prober(options)
         swallowed = Swallowed(self._retrier, self._prober)
-        self._keeper = LockKeeper(self._backend, swallowed.gate)
-        self._hits = HitReporter(self._backend, self._prober, options.timeout)
+        self._keeper = LockKeeper(self._store, swallowed.gate)
+        self._hits = HitReporter(self._store, self._prober, options.timeout)
         # Stop the threads even if the client is dropped without being closed.
         for thread in (self._keeper, self._retrier, self._prober, self._hits):
             weakref.finalize(self._connection, thread.stop_soon).atexit = False
-        if on_disk is not None:
-            report = partial(swallowed.note, consequence="read from the cluster")
-            backend.as_cluster("disk_cache").store.on_disk_error = report
+        if cluster is not None and on_disk is not None:
+            cluster.on_disk_error = partial(swallowed.note, consequence="read from the cluster")
         self._setup(options, swallowed, options.namespace)
         self._owns_connection = True
         if is_in_streamlit():
@@ -131,10 +141,10 @@ class Handle(StandsFor, Generic[C]):
         if self._share is not None:
             return
         options = self._options
-        route = type(self), self._backend.store
+        route = type(self), self._store
         settings = route, options.timeout, options.on_error, options.disk_cache
         share = Share(settings, self.namespaced(""))
-        options = replace(options, store=share.lender._options.store)
+        options = replace(options, store=share.lender._store)
         self._borrow(share.lender, options, options.namespace)
         self._share = share
         self._owns_connection = True
@@ -159,7 +169,7 @@ class Handle(StandsFor, Generic[C]):
         options = self._options
         serializer = options.serializer
         arguments = {
-            **self._backend.arguments(),
+            **self._store.arguments(),
             "namespace": self.namespace,
             "default_ttl": options.default_ttl,
             "serializer": _Module(serializer) if isinstance(serializer, ModuleType) else serializer,
@@ -203,10 +213,7 @@ class Handle(StandsFor, Generic[C]):
         return cls(**defaults | arguments_of_environment(os.environ))
 
     def __repr__(self) -> str:
-        return f"{type(self).__name__}({self._location()!r}, namespace={self.namespace!r})"
-
-    def _location(self) -> str:
-        return self._backend.store.location
+        return f"{type(self).__name__}({self._store.location!r}, namespace={self.namespace!r})"
 
     def _repr_html_(self) -> str:
         """Return a summary for notebooks. This does no I/O, so it can neither wait nor fail."""
@@ -222,11 +229,11 @@ class Handle(StandsFor, Generic[C]):
             "misses": f"{stats.misses:,}",
             "errors": f"{stats.errors:,}",
         }
-        return summary_html(type(self).__name__, self._location(), facts)
+        return summary_html(type(self).__name__, self._store.location, facts)
 
     def _stands_for(self) -> object:
         """Return what to hash when a cached function receives this client, or closes over it."""
-        return self._backend.stands_for(), self.namespace
+        return self._store.stands_for(), self.namespace
 
     @property
     def namespace(self) -> str:
@@ -247,7 +254,7 @@ class Handle(StandsFor, Generic[C]):
         return other
 
     def _borrow(self, lender: Self, options: Options, namespace: bytes) -> None:
-        self._backend = lender._backend
+        self._store = lender._store
         self._keeper = lender._keeper
         self._hits = lender._hits
         self._loop_connections = lender._loop_connections
@@ -266,6 +273,17 @@ class Handle(StandsFor, Generic[C]):
     def _for_event_loops(self) -> Handle[AsyncConnection]:
         """Return the client on which this one's cached coroutine functions run."""
         raise NotImplementedError
+
+    def _cluster_calls(self, feature: str) -> ClusterCalls:
+        """Return the calls that only a cluster has, or raise NeedsCluster for ``feature``."""
+        if self._store.directory is not None:
+            raise NeedsCluster(
+                f"{feature} needs a cluster, and this is a local cache: run `tiercluster start`, "
+                "and use tiercluster.Client"
+            )
+        from .cluster import ClusterCalls  # noqa: PLC0415 - `local` needs no sockets
+
+        return ClusterCalls(self._api)
 
     def _close(self) -> Procedure[None]:
         if not self._owns_connection:
@@ -371,8 +389,6 @@ def twin_of(client: Handle[Any], kind: type[H], connection: object = None) -> H:
     # The shared threads stop when the original's connection is collected, so keep it alive.
     vars(twin).update(vars(client), _twin=client)
     twin._connection = connection or twin._connect()
-    if connection is None:
-        twin._backend.follow(twin._connection)
     return twin
 
 
@@ -396,14 +412,10 @@ class _Module:
         self.name = module.__name__
 
 
-class _FromEnvironment:
-    """A marker in a pickled client: read the credentials from ``TIERCLUSTER_CREDENTIALS``."""
-
-
 def _unpickled(kind: type[Handle[C]], arguments: dict[str, Any]) -> Handle[C]:
     if isinstance(serializer := arguments["serializer"], _Module):
         arguments = {**arguments, "serializer": import_module(serializer.name)}
-    if isinstance(arguments["credentials"], _FromEnvironment):
+    if isinstance(arguments["credentials"], FromEnvironment):
         arguments = {**arguments, "credentials": credentials_in(os.environ)}
     client = kind(**arguments)
     client._share_connections()

@@ -9,7 +9,13 @@ from copy import copy
 from tiercluster.cluster.protocol.messages import MAX_SCAN_PAGE, Count, Kind, Reclaim, UsageQuery
 from tiercluster.cluster.protocol.routing import POSITION_BITS, SLOTS, Router
 from tiercluster.cluster.protocol.usage import NodeUsage, decode_usage
-from tiercluster.cluster.session.operations import DeletePrefixOp, NodeOp, ScanOp, fetch_map
+from tiercluster.cluster.session.operations import (
+    DeletePrefixOp,
+    NodeOp,
+    ScanOp,
+    fetch_map,
+    router_of,
+)
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
 from tiercluster.store.interface import Namespaces
@@ -70,7 +76,7 @@ class SlotCursor:
         if len(self._cursors) > 1:
             return (yield from fetch_map())
         yield (peek := PeekOp((self._prefix,)))
-        return peek.router or (yield from fetch_map())
+        return router_of(peek) or (yield from fetch_map())
 
     def _advance(self, slots: set[int], cursor: int) -> None:
         """Record that the keys of these slots were listed up to ``cursor``; -1 means all keys."""

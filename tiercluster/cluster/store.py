@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable
-from contextlib import suppress
+import logging
+import os
+import weakref
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from math import inf
-from typing import Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from tiercluster.errors import AccessDenied, TierclusterError
+import zmq
+
+from tiercluster.common.credentials import credentials_in, is_line
+from tiercluster.errors import AccessDenied, TierclusterError, Unavailable
 from tiercluster.store import interface
 from tiercluster.store.interface import Commit, Namespaces, Store
 from tiercluster.store.key_slots import SLOTS, slot_of
 from tiercluster.store.operations import GetOp, Operation, PeekOp, Place, Use
-from tiercluster.store.options import DiskCacheOptions
+from tiercluster.store.options import DiskCacheOptions, FromEnvironment
 from tiercluster.store.parts import Manifest, Part
 from tiercluster.store.steps import Procedure, with_deadline
 from tiercluster.tiermap import NodeState, TierState
@@ -23,13 +29,18 @@ from . import scans
 from .large.download import Download
 from .large.transfer import Access, Transfer
 from .large.upload import Upload, store
-from .net.curve_keys import CurveKeys
+from .net.curve_keys import CurveKeys, line_of, load_client_keys
 from .protocol.messages import MAX_FOUND_PARTS, Hello, Kind
+from .protocol.routing import Router
 from .seeds import proxy_of
-from .session.operations import MapOp, NodeOp, fetch_map
+from .session.operations import MapOp, NodeOp, fetch_map, router_of
 from .session.session import Pool
 
+if TYPE_CHECKING:
+    from .session.event_loop import Loops
+
 T = TypeVar("T")
+C = TypeVar("C", bound="Pool | Loops")
 
 CLUSTER_FILE_BYTES: Final = 4 * 2**20  # above this, a file is quicker than an entry
 # Results that took this long to compute are persistent, since an fsync is cheap in comparison.
@@ -38,9 +49,14 @@ PROBE_KEYS: Final = SLOTS  # the number of candidates among which `probe` picks 
 CHECKED_PARTS: Final = 4  # how many parts of each large result a listing checks
 MAX_PAUSE_S = 3600.0  # between two writes to a file; a dead writer's parts stay this long
 
+_log = logging.getLogger("tiercluster")
+
 
 class ClusterStore(Store):
     """A cluster, as one client reaches it. `Store` describes the methods.
+
+    Background threads are most needed when a node has failed, and that node may have been the only
+    seed. So their connections start from the newest tier map that any connection has seen.
 
     Attributes:
         on_disk_error: Is told why the disk cache was not used.
@@ -60,6 +76,9 @@ class ClusterStore(Store):
         self.access = Access(timeout, is_proxied=bool(proxy_of(seeds)))
         self.on_disk_error: Callable[[TierclusterError], None] = lambda _: None
         self._disk_cache = disk_cache
+        self._router: Router | None = None  # with which a background connection starts
+        # Weak, because a client's threads end when its connection is garbage-collected.
+        self._connections: list[weakref.ref[Pool | Loops]] = []
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, ClusterStore) and (self.seeds, self.keys) == (
@@ -74,13 +93,63 @@ class ClusterStore(Store):
     def location(self) -> str:
         return ",".join(self.seeds)
 
+    def arguments(self) -> dict[str, Any]:
+        arguments = {
+            "nodes": tuple(self.seeds),
+            "credentials": self.keys and _credentials_for_copy(self.keys),
+        }
+        proxy = proxy_of(self.seeds)
+        return arguments | {"proxy": f"socks5://{proxy}"} if proxy else arguments
+
+    def stands_for(self) -> object:
+        return set(self.seeds)
+
+    # --- connections ----------------------------------------------------------------------------
+
     def connect(self) -> Pool:
-        return Pool(self.seeds, self.keys)
+        return self._register(Pool(self.seeds, self.keys))
 
     def connect_async(self) -> interface.AsyncConnection:
         from .session.event_loop import Loops  # noqa: PLC0415 - a blocking client needs no asyncio
 
-        return Loops(self.seeds, self.keys)
+        return self._register(Loops(self.seeds, self.keys))
+
+    def _register(self, connection: C) -> C:
+        self._connections = [*(ref for ref in self._connections if ref()), weakref.ref(connection)]
+        return connection
+
+    def _live_connections(self) -> list[Pool | Loops]:
+        return [connection for ref in self._connections if (connection := ref())]
+
+    @contextmanager
+    def connect_in_background(self) -> Iterator[Pool]:
+        self.remember_members()
+        pool = _BackgroundPool(self.seeds, self.keys, self._router)
+        try:
+            yield pool
+        finally:
+            self._keep_newest(pool.router)
+            pool.close()
+
+    def remember_members(self) -> None:
+        routers = [*filter(None, [connection.router for connection in self._live_connections()])]
+        clusters = {router.tier_map.identity for router in routers}
+        known = self._router
+        if clusters and known is not None and known.tier_map.identity not in clusters:
+            self._router = None  # the cluster was recreated, so its versions have begun anew
+        self._keep_newest(*routers)
+
+    def _keep_newest(self, *routers: Router | None) -> None:
+        known = filter(None, (*routers, self._router))
+        self._router = max(known, key=lambda router: router.version, default=None)
+
+    def _forget_outages(self) -> None:
+        """Mark the members as reachable, so that calls wait for them instead of failing early."""
+        for connection in self._live_connections():
+            for session in connection.sessions():
+                session.forget_outages()
+
+    # --- health and durability ------------------------------------------------------------------
 
     def probe(self, space: Space) -> Procedure[Hashable]:
         """Check that every owner answers a read, and return the cluster's identity.
@@ -94,7 +163,8 @@ class ClusterStore(Store):
         read = PeekOp([keys[indices[0]] for indices in by_owner.values()])
         with suppress(AccessDenied):  # that is an answer, and each call will get it
             yield read
-        return (read.router or router).tier_map.identity
+        self._forget_outages()
+        return (router_of(read) or router).tier_map.identity
 
     def ping(self, space: Space) -> Procedure[object]:
         return fetch_map()
@@ -110,9 +180,10 @@ class ClusterStore(Store):
         return names
 
     def is_degraded(self, read: GetOp) -> bool:
-        if (found := read.found(0)) is None or read.router is None:
+        router = router_of(read)
+        if (found := read.found(0)) is None or router is None:
             return False
-        preference = read.router.ring.preference(slot_of(read.keys[0]))
+        preference = router.ring.preference(slot_of(read.keys[0]))
         return found.place == Place.REMOTE or preference[:1] != (found.node,)
 
     def persists(self, cost_s: float, *, is_large: bool) -> bool:
@@ -160,7 +231,7 @@ class ClusterStore(Store):
         return Upload(self.access, key, metadata, MAX_PAUSE_S)
 
     def download(self, read: Operation, key: bytes, manifest: Manifest) -> interface.Download:
-        download = Download(self.access, read.router, key, manifest)
+        download = Download(self.access, router_of(read), key, manifest)
         if self._disk_cache is None:
             return download
         from .large.disk_cache import CopiedDownload  # noqa: PLC0415 - most clients never need it
@@ -170,7 +241,7 @@ class ClusterStore(Store):
     def incomplete(
         self, read: Operation, manifests: dict[bytes, Manifest], use: Use
     ) -> Procedure[set[bytes]]:
-        transfer = Transfer(self.access, read.router)
+        transfer = Transfer(self.access, router_of(read))
         if len(manifests) == 1:
             [(key, manifest)] = manifests.items()
             return set() if (yield from transfer.is_whole(key, manifest, use)) else {key}
@@ -185,3 +256,29 @@ class ClusterStore(Store):
             transfer.note_progress()
             missing |= yield from transfer.missing(parts[start : start + MAX_FOUND_PARTS], use)
         return {part.key for part in missing}
+
+
+class _BackgroundPool(Pool):
+    def call(self, operation: Operation, timeout: float) -> None:
+        try:
+            super().call(operation, timeout)
+        except TierclusterError:  # some are OSErrors
+            raise
+        except (OSError, zmq.ZMQError) as error:  # also: out of file descriptors
+            _log.info("a request in the background: %s", error)
+            raise Unavailable(str(error)) from error
+
+
+def _credentials_for_copy(keys: CurveKeys) -> str | FromEnvironment:
+    """Return what a pickled client needs to find its credentials.
+
+    A pickle may be stored, so it holds the keys themselves only if they are neither in a directory
+    nor in the environment.
+    """
+    if keys.directory:
+        return keys.directory
+    inherited = credentials_in(os.environ) or ""
+    with suppress(ValueError):  # a damaged line, which is not this client's
+        if is_line(inherited) and load_client_keys(inherited) == keys:
+            return FromEnvironment()
+    return line_of(keys)

@@ -10,9 +10,9 @@ All keys and prefixes here are encoded, and all errors are `TierclusterError`.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Hashable, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, closing, suppress
 from dataclasses import dataclass, fields
-from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, runtime_checkable
 
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
 from tiercluster.values.keys import Space
@@ -177,6 +177,7 @@ class Download(Protocol):
         """
 
 
+@runtime_checkable
 class Store(Protocol):
     """The place where a client's entries are: a cluster, or a local directory.
 
@@ -190,14 +191,38 @@ class Store(Protocol):
     def location(self) -> str:
         """The store's addresses or its directory, for display."""
 
+    def arguments(self) -> dict[str, Any]:
+        """Return the arguments of `Client` by which a pickled copy finds the store."""
+        return {"nodes": self, "credentials": None}
+
+    def stands_for(self) -> object:
+        """Return the value that identifies this store when a client is hashed into a cache key."""
+        return self.location
+
+    # --- connections ----------------------------------------------------------------------------
+
     def connect(self) -> Connection: ...
 
     def connect_async(self) -> AsyncConnection: ...
 
+    def connect_in_background(self) -> AbstractContextManager[Connection]:
+        """Open a connection for one of the client's background threads."""
+        return closing(self.connect())
+
+    def remember_members(self) -> None:
+        """Save the node addresses that the connections know now, for `connect_in_background`.
+
+        The client may be garbage-collected before its background thread connects.
+        """
+        return
+
+    # --- health and durability ------------------------------------------------------------------
+
     def probe(self, space: Space) -> Procedure[Hashable]:
         """Check that the whole store works, and return its identity; raise if any of it fails.
 
-        The identity changes when the store is replaced by a new one.
+        The identity changes when the store is replaced by a new one. After a success, no connection
+        fails early because of the past outage.
         """
 
     def ping(self, space: Space) -> Procedure[object]:

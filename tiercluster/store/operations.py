@@ -5,14 +5,11 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from enum import IntEnum
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, cast
+from typing import Any, ClassVar, Final, NamedTuple, cast
 
 from tiercluster.errors import ProtocolError, SerializationError, TierclusterError
 from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import COST, ENCODING, PERSISTENT, ValueCodec
-
-if TYPE_CHECKING:
-    from tiercluster.cluster.protocol.routing import Router
 
 UNSTORED = -1  # as a version: the write's condition held, but no tier could store the value
 
@@ -107,7 +104,7 @@ class Operation:
     ring_version = float("inf")  # if ``node`` is asked as an owner: the version of key placement
     path: Path = NEAR  # by which the last answer came
     answered_by: str = ""  # the node whose answer is being read
-    router: Router | None = None  # in use when the last answer came
+    router: object = None  # in use when the last answer came; see the cluster's `router_of`
 
     def note_answer_of(self, other: Operation) -> None:
         """Copy which store and node have answered from an operation that included this one."""

@@ -33,7 +33,7 @@ from tiercluster.cluster.protocol.messages import (
     Via,
 )
 from tiercluster.cluster.protocol.node_status import decode_status
-from tiercluster.cluster.session.operations import NodeOp, check
+from tiercluster.cluster.session.operations import NodeOp, check, router_of
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable, ValueTooLarge
 from tiercluster.store.interface import Commit, NotKept
@@ -258,7 +258,7 @@ class Upload:
             if not take.versions[0]:
                 raise NotKept(NO_DISK)
             self._disks = _Disks(take, self._access.disk_sizes)
-            self._transfer = Transfer(self._access, take.router)
+            self._transfer = Transfer(self._access, router_of(take))
             self._is_far = take.path.slack_s > 0
         yield from self._disks.require(size_bytes)
 
@@ -275,7 +275,7 @@ class Upload:
         self._renewed_at = monotonic()
         touch = TouchOp((self._lease,), lease_s)
         yield touch
-        self._transfer.use_router(touch.router)
+        self._transfer.use_router(router_of(touch))
         if not touch.found[0]:
             raise NotKept(GIVEN_UP)
 
@@ -453,13 +453,14 @@ class _Disks:
     """
 
     def __init__(self, first: Operation, known: DiskSizes) -> None:
-        assert first.router is not None
-        members = sorted(first.router.members, key=lambda member: member.id != first.answered_by)
-        self._known = known.under(first.router.tier_map)
+        router = router_of(first)
+        assert router is not None
+        members = sorted(router.members, key=lambda member: member.id != first.answered_by)
+        self._known = known.under(router.tier_map)
         sizes = self._known.copy()
         up = [member.id for member in members if member.state is NodeState.UP]
         self._unasked = [node for node in reversed(up) if node not in sizes]
-        self._copies = first.router.tier_map.copies
+        self._copies = router.tier_map.copies
         self._count = len(members)
         self._sizes = list(sizes.values())
 

@@ -49,7 +49,7 @@ from tiercluster.store.interface import Overloaded
 from tiercluster.store.operations import Operation
 from tiercluster.tiermap import Member, NodeState, Tier, TierMap
 
-from .operations import KeyIndices, MapOp, read_reply, split
+from .operations import KeyIndices, MapOp, read_reply, router_of, split
 
 MAX_SHED = 3  # SHED answers to one subcall, after which the call fails
 MAX_UNKNOWN = 2  # UNKNOWN_OUTCOME answers of one node to one subcall of a SET, after which it fails
@@ -407,7 +407,7 @@ class Attempt:
             # 4. We send a new request to the next owner, which has the copy from step 1.
             # It would count again, unless the new request names the first as its prior.
             subcall.doubt_node()
-            is_copied = subcall.may_be_copied(self.operation, self.operation.router)
+            is_copied = subcall.may_be_copied(self.operation, router_of(self.operation))
             if subcall.hopped and is_refused and is_copied:
                 self._name_prior(subcall)
         match status:

@@ -59,6 +59,11 @@ KeyIndices = tuple[int, ...]  # into the keys of an operation
 _CAS = Mode.CAS
 
 
+def router_of(operation: Operation) -> Router | None:
+    """Return the router that was in use when the operation's last answer came, if any came."""
+    return cast("Router | None", operation.router)
+
+
 class ClusterOp(Operation):
     """An operation that builds its own requests and reads its own replies.
 
@@ -66,6 +71,7 @@ class ClusterOp(Operation):
     """
 
     kind: ClassVar[Kind]
+    router: Router | None
 
     def __init_subclass__(cls) -> None:
         declared = vars(cls)
