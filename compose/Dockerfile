@@ -3,14 +3,12 @@
 # BASE is any image with Python 3.11 or newer and pip; PIP_FLAGS are for a build without network,
 # on a base that has the dependencies: "--no-index --no-deps --no-build-isolation" (and
 # "--break-system-packages" on one of a distribution).
-# EXTRAS="[lua]" adds Lua, for the scripts of Redis clients.
 ARG BASE=python:3.12-slim
 FROM ${BASE}
 ARG PIP_FLAGS=""
-ARG EXTRAS=""
 COPY pyproject.toml README.md /src/
 COPY tiercluster /src/tiercluster
-RUN python3 -m pip install --no-cache-dir ${PIP_FLAGS} "/src${EXTRAS}" \
+RUN python3 -m pip install --no-cache-dir ${PIP_FLAGS} /src \
     && python3 -c "import os; [(os.makedirs(d), os.chown(d, 10001, 10001)) for d in ('/data', '/credentials')]"
 USER 10001:10001
 ENV PYTHONUNBUFFERED=1 TIERCLUSTER_DATA=/data

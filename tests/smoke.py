@@ -12,7 +12,6 @@ import json
 import os
 import platform
 import re
-import socket
 import subprocess
 import sys
 import tempfile
@@ -25,7 +24,7 @@ from pathlib import Path
 SOURCE = Path(__file__).resolve().parents[1] / "tiercluster"
 PROGRAM = Path(sys.executable).with_name("tiercluster")
 WAIT_TIMEOUT_S = 60
-PORT = 13701  # of n1; `tiercluster dev` has HTTP 200 above it, and Redis 300
+PORT = 13701  # of n1; `tiercluster dev` has HTTP 200 above it
 
 
 def install_and_try(distribution: Path) -> None:
@@ -51,7 +50,6 @@ def try_installed() -> None:
     with cluster_of_three():
         for check in (
             values_survive_a_drain,
-            the_redis_port_counts_and_names_the_extra_for_lua,
             the_dashboard_is_served,
         ):
             check()
@@ -116,14 +114,6 @@ def values_survive_a_drain() -> None:
         states = {tier.ref: tier.state for tier in cache.tiers()}
         assert states["n2/hot"] == "DRAINED", states
         assert {key: cache.get(key) for key in values} == values
-
-
-def the_redis_port_counts_and_names_the_extra_for_lua() -> None:
-    with socket.create_connection(("127.0.0.1", PORT + 300), WAIT_TIMEOUT_S) as connection:
-        connection.sendall(b'INCRBY counter 42\r\nEVAL "return 1" 0\r\n')
-        with connection.makefile("rb") as answers:
-            assert (answer := answers.readline()) == b":42\r\n", answer
-            assert b"tiercluster[lua]" in (answer := answers.readline()), answer
 
 
 def the_dashboard_is_served() -> None:

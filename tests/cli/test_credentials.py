@@ -68,7 +68,6 @@ def test_dev_gives_its_nodes_the_credentials_of_the_flag_or_else_of_the_file(
     assert f"--credentials {Path.cwd() / 'ours' if flags else '/filed'}" in " ".join(
         made[0].arguments
     )
-    assert "--redis" not in made[0].arguments  # a node refuses one without a password
 
 
 def test_the_checks_of_a_configuration_see_the_credentials_of_the_flag(

@@ -123,7 +123,7 @@ OF_TEXT = [
     if isinstance(option, click.Option) and not option.is_flag
     if name != "check"  # its usage errors are for monitors: test_check.py
 ]
-MAY_BE_EMPTY = {"--namespace", "--into", "--http", "--redis"}  # none of it
+MAY_BE_EMPTY = {"--namespace", "--into", "--http"}  # none of it
 
 
 @pytest.mark.slow_after_first

@@ -99,16 +99,10 @@ ON_A_FULL_CLUSTER = _rows(
     "chaos/test_full_cluster.py::test_a_full_cluster_keeps_its_costly_and_much_read_values",
     *("healthy-disk_failure", "healthy-node_drain", "dead_disk-kill"),
 )
-TEN_BUDGETS = (
-    *_rows(
-        "integration/test_budgets.py::test_the_largest_request_stays_within_its_budget",
-        *("GET-direct", "STORE-zmq", "SCAN-zmq", "MOVE_PART-direct", "NEAR_LEASE-direct"),
-        *("REPLICATE-zmq", "TRANSACT-zmq"),
-    ),
-    *_rows(
-        "integration/test_budgets.py::test_the_largest_command_stays_within_its_budget",
-        *("MGET", "MSET", "EVAL"),
-    ),
+TEN_BUDGETS = _rows(
+    "integration/test_budgets.py::test_the_largest_request_stays_within_its_budget",
+    *("GET-direct", "GET-zmq", "STORE-direct", "STORE-zmq", "DELETE_PREFIX-direct", "SCAN-zmq"),
+    *("MOVE_PART-direct", "INSPECT-zmq", "REPLICATE-zmq", "TOP_KEYS-zmq"),
 )
 
 # These follow the merge gate in turn, so that a simulation never competes with real nodes.
@@ -183,8 +177,8 @@ WEEKLY = [
         workers=1,  # the suites install into one virtual environment
         timeout_s=LONG_S,
         subject=(
-            *("tiercluster/contrib/", "tiercluster/node/redis/", "tiercluster/values/"),
-            *("tiercluster/calls/", "tests/contrib/upstream/", "tests/redis_"),
+            *("tiercluster/contrib/", "tiercluster/values/"),
+            *("tiercluster/calls/", "tests/contrib/upstream/"),
         ),
     ),
     Stage(

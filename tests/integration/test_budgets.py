@@ -1,4 +1,4 @@
-"""The largest legal form of each request and Redis command: its work a turn, and its memory."""
+"""The largest legal form of each request: its work a turn, and its memory."""
 
 from __future__ import annotations
 
@@ -7,23 +7,19 @@ import re
 import socket
 import sys
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import wraps
 from pathlib import Path
-from typing import cast
 
 import pytest
 import zmq
 
 from tests import ROOT
-from tests.fuzz.doors import resp
 from tests.harness import measured_node, zmtp
 from tests.harness.budgets import ATTEMPTS
-from tests.harness.cluster import wait_until
+from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.figures import report
 from tests.harness.process import WAIT_TIMEOUT_S
-from tests.harness.redis_cluster import RedisClusterUnderTest
 from tiercluster.cluster.protocol import messages as wire
 from tiercluster.cluster.protocol.codec import decode_reply, encode_request
 from tiercluster.cluster.protocol.framing import FrameReader, joined
@@ -38,19 +34,8 @@ from tiercluster.cluster.protocol.messages import (
     Status,
 )
 from tiercluster.node.access.backpressure import MAX_UNREAD_REQUEST_BYTES
-from tiercluster.node.redis.changes import MAX_WORDS, pack_words
-from tiercluster.node.redis.resp import (
-    MAX_ARGUMENT_BYTES,
-    MAX_ARGUMENTS,
-    MAX_LINE_BYTES,
-    MAX_REQUEST_BYTES,
-)
-from tiercluster.node.redis.table import MAX_OPTIONS, MAX_OPTIONS_BYTES, TABLE
 from tiercluster.store.parts import ID_BYTES, PART_PIECES, Part, pieces
 from tiercluster.values.limits import MAX_KEY_BYTES, MAX_VALUE_BYTES
-from tiercluster.values.serialization import Encoding
-
-from .redis_port.examples import Wire
 
 MIB = 2**20
 TURN = 3.5  # times the reference work, so 50 ms on a core of an AMD EPYC; the aim is 1.4
@@ -60,110 +45,10 @@ SIZES = {"hot": "128MiB", "warm": "16MiB", "cold": "512MiB"}
 SMALL_KEYS = 400_000
 
 LONG = [b"%0*d" % (MAX_KEY_BYTES, number) for number in range(20_000)]
-# As many as a request may have, and as long as they may be together.
-MANY = [key[10 - MAX_REQUEST_BYTES // MAX_ARGUMENTS :] for key in LONG] * (MAX_ARGUMENTS // 20_000)
-KEY, VALUE = LONG[0], bytes(MAX_VALUE_BYTES)
-TAGGED = [b"{t}" + key[3:] for key in LONG[:MAX_REQUEST_KEYS]]
+VALUE = bytes(MAX_VALUE_BYTES)
 BIG = [b"big%d" % number for number in range(8)]
-JUNK = b"x" * MAX_ARGUMENT_BYTES
-# The first are slow to match, the others to compile.
-PATTERNS = [b"*" + b"?" * 510 + b"x*", b"*" + b"[0-9]" * 200 + b"x*", b"?*" * 512, b"[" * 1024]
-SLOW_TO_COMPILE = [b"return {%d," % number + b"function()end," * 1150 + b"}" for number in range(5)]
 
-# --- Redis commands: each is a list of commands, sent at once ------------------------------------
-
-Commands = list[list[bytes]]
-
-
-def one_key(name: bytes, *words: bytes) -> Commands:
-    return [[b"SET", KEY, VALUE[1:]], [name, KEY, *words]]
-
-
-def options(name: bytes, *words: bytes) -> Commands:
-    return [[name, *words, *[b"x" * 250] * (MAX_OPTIONS - len(words))]]
-
-
-def batch(*commands: list[bytes]) -> Commands:
-    return [[b"MULTI"], *commands, [b"EXEC"]]
-
-
-def scripts(name: bytes) -> Commands:
-    return [
-        *[[name, b"while true do end", b"1", KEY]] * 20,
-        *[[name, source, b"1", KEY] for source in SLOW_TO_COMPILE],
-        [name, b"return ARGV[1]", b"%d" % len(TAGGED), *TAGGED, VALUE],
-        [name, b"return 1", b"%d" % len(MANY[2:]), *MANY[2:]],
-        [name, b"return 1", b"1", *MANY[: MAX_WORDS - 9]],
-        [name, JUNK, b"0"],
-    ]
-
-
-def each(names: bytes, form: Callable[[bytes], Commands]) -> dict[bytes, Commands]:
-    return {name: form(name) for name in names.split()}
-
-
-COMMANDS: dict[bytes, Commands] = {
-    **each(b"GET STRLEN GETDEL TYPE TTL PTTL EXPIRETIME PEXPIRETIME PERSIST INCR DECR", one_key),
-    **each(b"INCRBY DECRBY INCRBYFLOAT APPEND", lambda name: one_key(name, b"1")),
-    **each(b"GETRANGE SUBSTR", lambda name: one_key(name, b"1", b"-1")),
-    **each(b"SETNX GETSET", lambda name: one_key(name, VALUE)),
-    **each(b"SETEX PSETEX SETRANGE", lambda name: one_key(name, b"99999", VALUE[99999:])),
-    **each(b"EXPIRE PEXPIRE EXPIREAT PEXPIREAT", lambda name: one_key(name, b"9" * 13, b"LT")),
-    b"SET": one_key(b"SET", VALUE, b"GET", b"KEEPTTL"),
-    b"MEMORY": [[b"SET", KEY, VALUE], [b"MEMORY", b"USAGE", KEY]],
-    b"RENAME": [[b"SET", TAGGED[0], VALUE], [b"RENAME", *TAGGED[:2]]],
-    b"GETEX": one_key(b"GETEX", b"EX", b"999"),
-    b"MSET": [
-        [b"MSET", *(word for key in LONG[:MAX_KEYS] for word in (key, bytes(5000)))],
-        [b"MSET", *(word for key in BIG[:7] for word in (key, VALUE))],
-        [b"MSET", *MANY],
-        [b"MSET", *(word for key in (BIG * 2)[:15] for word in (key, VALUE))],
-    ],
-    b"MGET": [
-        *[[b"MGET", *keys] for keys in (LONG, BIG, BIG * 2500, [b"json"] * 8, MANY)],
-        [b"MGET", *[*BIG[:7], *[b"none"] * 249] * 3],
-        [b"MGET", *MANY],
-        [b"MGET", *[b"k1"] * len(MANY)],
-    ],
-    **each(b"EXISTS DEL", lambda name: [[name, *LONG], [name, *MANY], [name, *MANY]]),
-    **each(b"TOUCH UNLINK", lambda name: [[name, *LONG]]),
-    b"SCAN": [[b"SCAN", b"0", b"MATCH", pattern, b"COUNT", b"9999"] for pattern in PATTERNS],
-    b"KEYS": [[b"KEYS", b"*"], [b"KEYS", b"0" * 9 + PATTERNS[0]]],
-    b"EXEC": [
-        *batch(*[[b"INCR", b"n"]] * wire.MAX_TRANSACTION_COMMANDS),
-        *batch(*[[b"SET", key, b"v", b"EX", b"999"] for key in TAGGED]),
-        *batch(*[[b"INCR", b"n"]] * 100_000),
-        *batch(*[[b"INCR", b"n%d" % number] for number in range(100_000)]),
-        *batch(*[[b"EVAL", source[:-1], b"1", KEY] for source in SLOW_TO_COMPILE] * 40),
-        *batch(*[[b"GET", BIG[0]]] * 100),
-        *batch(*[[b"APPEND", BIG[0], b""]] * 100),
-    ],
-    **each(b"EVAL EVAL_RO", scripts),
-    **each(
-        b"EVALSHA EVALSHA_RO", lambda name: [[name, JUNK, b"0"], [name, b"0" * 40, b"0", *MANY[2:]]]
-    ),
-    b"SCRIPT": [
-        *[[b"SCRIPT", b"LOAD", source] for source in SLOW_TO_COMPILE],
-        [b"SCRIPT", b"EXISTS", *[b"0" * 40] * (MAX_OPTIONS - 1)],
-    ],
-    b"WATCH": [[b"WATCH", *TAGGED], [b"WATCH", *LONG]],
-    b"UNWATCH": [[b"WATCH", *TAGGED], [b"UNWATCH"]],
-    b"MULTI": batch(*[[b"COMMAND"]] * 1000),
-    b"DISCARD": [[b"MULTI"], *[[b"SET", KEY, VALUE]] * 15, [b"DISCARD"]],
-    b"CONFIG": [[b"CONFIG", b"GET", *(b"%d" % n + PATTERNS[n % 4][2:] for n in range(60))]],
-    b"COMMAND": [[b"COMMAND"]] * 500 + [[b"COMMAND", b"INFO", *[b"get"] * (MAX_OPTIONS - 1)]],
-    b"CLUSTER": [[b"CLUSTER", part] for part in (b"SLOTS", b"SHARDS", b"NODES")] * 100,
-    b"CLIENT": [[b"HELLO", b"3"], [b"CLIENT", b"TRACKING", b"ON"], [b"MGET", *LONG]],
-    **each(b"INFO AUTH QUIT", options),
-    b"HELLO": options(b"HELLO", b"2"),
-    b"PING": [[b"PING", bytes(MAX_OPTIONS_BYTES)]],
-    **each(b"ECHO SELECT", lambda name: [[name, JUNK]]),
-    **each(b"TIME RESET READONLY READWRITE", lambda name: [[name]] * 20_000),
-    **each(b"DBSIZE FLUSHDB FLUSHALL", lambda name: [[name]]),
-}
-
-# --- requests of our own protocol: each is a list of fields with their bodies ---------------------
-
+# Requests: their fields, and their bodies.
 Forms = list[tuple[Fields, bytes]]
 KEYS = tuple(b"\0" + key for key in LONG[:MAX_REQUEST_KEYS])
 OFFERED, WORTHS = KEYS[: wire.MAX_OFFERED_ROWS], (0x80E0,) * wire.MAX_OFFERED_ROWS
@@ -181,13 +66,6 @@ def plain(*forms: Fields) -> Forms:
 def store(keys: tuple[bytes, ...], size: int) -> tuple[Fields, bytes]:
     count = len(keys)
     return wire.Store(0, keys, (size,) * count, b"\1" * count, (None,)), bytes(size * count)
-
-
-def transact(name: bytes, *words: bytes) -> Forms:
-    keys, count = tuple(b"\0" + key for key in TAGGED), wire.MAX_TRANSACTION_COMMANDS
-    commands = [[b"\0", name, TAGGED[at % len(keys)], *words] for at in range(count)]
-    body = pack_words([word for command in commands for word in command])
-    return [(wire.Transact(keys, tuple(map(len, commands)), 2), body)]
 
 
 def replicate() -> Forms:
@@ -238,8 +116,6 @@ REQUESTS: dict[Kind, Callable[[], Forms]] = {
     Kind.WANT_ROWS: lambda: plain(wire.WantRows("n2", OFFERED)),
     Kind.TOUCH: lambda: plain(wire.Touch(KEYS, 9999.0), wire.Touch(BIG_KEYS * 125, 9999.0)),
     Kind.INCR: lambda: plain(wire.Incr(BIG_KEYS[0], 1, 0, None)),
-    Kind.TRANSACT: lambda: transact(b"SET", bytes(9000), b"EX", b"999"),
-    Kind.TRANSACT_READ: lambda: transact(b"PTTL"),
     Kind.SCAN: lambda: plain(wire.Scan(b"\0", 0, 2**62), wire.Scan(b"\0", 1, 2**62)),
     Kind.STORE: lambda: [
         store(KEYS, MAX_VALUE_BYTES // len(KEYS)),
@@ -266,9 +142,8 @@ REQUESTS: dict[Kind, Callable[[], Forms]] = {
 }
 
 
-def test_every_kind_and_command_has_a_largest_form() -> None:
+def test_every_kind_has_a_largest_form() -> None:
     assert REQUESTS.keys() == KINDS.keys()
-    assert COMMANDS.keys() == TABLE.keys()
     for form in REQUESTS.values():
         assert form()
 
@@ -289,7 +164,7 @@ class FullNode(ExitStack):
         env = {measured_node.VARIABLE: str(directory / "turns"), "PYTHONPATH": str(ROOT)}
         program = (sys.executable, "-m", measured_node.__name__)
         self.cluster = self.enter_context(
-            RedisClusterUnderTest(directory, nodes=1, sizes=SIZES, env=env, program=program)
+            ClusterUnderTest(directory, nodes=1, sizes=SIZES, env=env, program=program)
         )
         self._longest = measured_node.mapped(directory / "turns")
         self._process = Path(f"/proc/{self.cluster.processes['n1'].pid}")
@@ -308,10 +183,6 @@ class FullNode(ExitStack):
                     client.set_many({f"k{n}": rng.randbytes(300) for n in range(at, at + 2000)})
             client.set_many(dict.fromkeys(LONG, b"v"))
             client.set_many(dict.fromkeys(BIG, VALUE))
-        text = b'"%b"' % (b"\\u00e9" * (MAX_VALUE_BYTES // 6 - 1))
-        fields = wire.Store(0, (b"\0json",), (len(text),), bytes((Encoding.JSON,)), (None,))
-        with self.connected("zmq") as ask:
-            assert ask(Kind.STORE, fields, text).status is Status.OK
 
     @contextmanager
     def connected(self, port: str) -> Iterator[Callable[[Kind, Fields, bytes], Reply]]:
@@ -395,7 +266,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FullNode]:
 
 
 def best_of_attempts(test: Callable[..., None]) -> Callable[..., None]:
-    """Repeat a test whose turn was too long. It gets a new node, which has compiled nothing yet."""
+    """Repeat a test whose turn was too long. It gets a new node."""
 
     @wraps(test)
     def repeated(node: FullNode, **parameters: object) -> None:
@@ -445,17 +316,14 @@ def test_a_message_of_a_million_frames_is_thrown_away_over_many_turns(node: Full
 @pytest.mark.linux
 @best_of_attempts
 def test_one_huge_hash_tag_is_scanned_and_deleted_within_the_budget(node: FullNode) -> None:
-    keys, redis = [f"{{tag}}{n}" for n in range(200_000)], Wire(node.cluster.redis_port())
-    redis.socket.settimeout(WAIT_TIMEOUT_S)
+    keys = [f"{{tag}}{n}" for n in range(200_000)]
     with (
         node.within_budget("tag", "direct"),
         node.cluster.client() as client,
-        closing(redis.socket),
     ):
         for at in range(0, len(keys), 5000):
             client.set_many(dict.fromkeys(keys[at : at + 5000], b""))
-        redis.socket.sendall(resp(b"KEYS", b"{tag}*"))
-        assert len(cast(list[bytes], redis.receive())) == len(keys)
+        assert len(list(client.scan("{tag}"))) == len(keys)
         assert client.delete_prefix("{tag}") == len(keys)
 
 
@@ -467,55 +335,3 @@ def test_an_endless_message_closes_its_connection(node: FullNode) -> None:
         connection.settimeout(WAIT_TIMEOUT_S)
         with pytest.raises(ConnectionError):
             any(map(connection.sendall, [frame] * (2 * MAX_UNREAD_REQUEST_BYTES // len(frame))))
-
-
-@pytest.mark.alone
-@pytest.mark.linux
-@pytest.mark.parametrize("name", TABLE, ids=bytes.decode)
-@best_of_attempts
-def test_the_largest_command_stays_within_its_budget(node: FullNode, name: bytes) -> None:
-    commands, client = COMMANDS[name], Wire(node.cluster.redis_port())
-    client.socket.settimeout(WAIT_TIMEOUT_S)
-    with (
-        closing(client.socket),
-        node.within_budget(name.decode(), "redis", TURN + COPY * (name == b"MGET")),
-        ThreadPoolExecutor() as pool,
-    ):
-        sent = pool.submit(client.socket.sendall, b"".join([resp(*words) for words in commands]))
-        for _ in commands:
-            answer = client.receive()
-            assert not re.search(
-                "Protocol|too many|wrong number",
-                str(answer)[:99] if isinstance(answer, Exception) else "",
-            )
-        sent.result()
-
-
-@pytest.mark.alone
-@pytest.mark.linux
-@best_of_attempts
-def test_the_longest_inline_commands_stay_within_the_budget(node: FullNode) -> None:
-    client, count = Wire(node.cluster.redis_port()), MAX_LINE_BYTES // 2 - 10
-    with closing(client.socket), node.within_budget("inline", "redis"):
-        for words in (b"a " * count, b'"%b"' % (rb"\n" * count), b"\v" * 2 * count + b"a"):
-            client.socket.sendall(b"EXISTS %b\r\n" % words)
-            assert "Protocol" not in str(client.receive())
-
-
-@pytest.mark.alone
-@pytest.mark.linux
-@best_of_attempts
-def test_pipelines_that_are_never_read_stay_within_the_budget(node: FullNode) -> None:
-    def flood(client: Wire) -> None:
-        client.socket.settimeout(3)
-        with suppress(OSError):  # it is hung up on, or has to wait
-            for _ in range(1000):
-                client.socket.sendall(resp(b"ECHO", bytes(MIB)))
-
-    port = node.cluster.redis_port()
-    *floods, other = clients = [Wire(port) for _ in range(5)]
-    with ExitStack() as stack, node.within_budget("unread", "redis"), ThreadPoolExecutor(4) as pool:
-        for client in clients:
-            stack.enter_context(client.socket)
-        list(pool.map(flood, floods))
-        assert other.ask("PING") == b"PONG"

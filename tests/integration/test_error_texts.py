@@ -71,7 +71,7 @@ def test_a_member_that_is_too_busy_to_greet_is_waited_for() -> None:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
         assert what_get_raises(address, timeout=1) == (
             f"no response in time from {address}: the node may be busy or unreachable, or this "
-            "may be its Redis or HTTP port instead of its client port"
+            "may be its HTTP port instead of its client port"
         )
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
 
 import pytest
@@ -25,19 +24,6 @@ def run(module: str, *arguments: str) -> None:
 @pytest.mark.parametrize("name", NAMES)
 def test_a_framework_passes_its_own_tests_on_our_adapter(name: str) -> None:
     run("tests.contrib.upstream", name)
-
-
-def test_redis_py_passes_its_own_tests_on_the_redis_port() -> None:
-    run("tests.redis_suite")
-
-
-@pytest.mark.alone  # the programs keep their default timeouts, such as the 5 s of redis-py
-def test_programs_for_redis_work_as_documented() -> None:
-    command = [sys.executable, "-m", "tests.redis_programs"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S)
-    if "install these first" in done.stderr:
-        pytest.skip(done.stderr.splitlines()[-1])
-    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.skipif(sys.version_info >= (3, 13), reason="the oldest libraries have no wheels")

@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-import redis
 
 from tests import ROOT
 from tests.harness.cluster import ClusterUnderTest
 from tests.harness.pages import BLOCK, ROW, python_of
 from tests.harness.process import WAIT_TIMEOUT_S, environment
-from tests.harness.redis_cluster import RedisClusterUnderTest
 
 pytestmark = pytest.mark.slow
 
@@ -61,12 +58,3 @@ def test_the_examples_of_the_frameworks_page_run(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path, nodes=1) as cluster:
         code = code.replace("127.0.0.1:7701", cluster.addresses)
         run_script(tmp_path, code.replace('"timeout": 0.5', f'"timeout": {WAIT_TIMEOUT_S}'))
-
-
-def test_the_commands_of_the_redis_page_store_a_key_and_delete_it(tmp_path: Path) -> None:
-    commands = re.findall(r"^redis-cli (.+)", (ROOT / "docs/redis.md").read_text(), re.MULTILINE)
-    with (
-        RedisClusterUnderTest(tmp_path, nodes=1) as cluster,
-        redis.Redis(port=cluster.redis_port(), socket_timeout=WAIT_TIMEOUT_S) as client,
-    ):
-        assert [client.execute_command(*shlex.split(one)) for one in commands] == [True, 1]

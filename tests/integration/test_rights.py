@@ -17,9 +17,7 @@ from unittest.mock import Mock, patch
 from urllib.request import urlopen
 
 import pytest
-import redis
 import zmq
-from redis.cache import CacheConfig
 
 from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.locks import take_lock
@@ -49,13 +47,10 @@ TWINS = "web0319997", "ci0157876"
 
 
 class Cluster(ClusterUnderTest):
-    serves_redis = True
-
     def __init__(self, directory: Path, nodes: int) -> None:
         self.keys = directory / "keys"
-        (directory / "password").write_text("word")
-        flags, env = [f"--redis-secrets={directory}"], {"TIERCLUSTER_CREDENTIALS": str(self.keys)}
-        super().__init__(directory, nodes=nodes, flags=flags, env=env)
+        env = {"TIERCLUSTER_CREDENTIALS": str(self.keys)}
+        super().__init__(directory, nodes=nodes, env=env)
         self.keygen("--client=web", "--client=job")
         self.keygen("--client=ci", "--read=team", "--write=ci*")
 
@@ -104,7 +99,7 @@ def squares(numbers: list[int]) -> list[tuple[int, bytes]]:
 
 
 def is_denied(call: Any, *args: Any) -> bool:
-    with suppress(AccessDenied, redis.exceptions.NoPermissionError):
+    with suppress(AccessDenied):
         call(*args)
         return False
     return True
@@ -312,21 +307,6 @@ def test_revocation_ends_a_channel(tmp_path: Path) -> None:
             shutil.rmtree(cluster.keys / "clients" / "ci")
             cluster.reload()
             wait_until(partial(is_cut, channel), "the channel is cut", timeout_s=PIECE_S / 2)
-
-
-def test_an_open_redis_connection_and_its_tracking_follow_a_change(cluster: Cluster) -> None:
-    options: Any = {"port": cluster.ports["n1"].redis, "password": "word", "protocol": 3}
-    with redis.Redis("127.0.0.1", cache_config=CacheConfig(), **options) as client:
-        client.mset(dict.fromkeys(keys := "abcdefgh", 1))  # of all owners
-        assert all(map(client.get, keys))
-        (cluster.directory / "rights").write_text('write = ["redis-db1"]')
-        cluster.reload()
-        wait_until(lambda: all(is_denied(client.get, key) for key in keys), "the right is gone")
-    with redis.Redis("127.0.0.1", db=1, **options) as client:
-        assert client.evalsha(client.script_load("return redis.call('incr', KEYS[1])"), 1, "a") == 1
-        assert list(client.info("keyspace")) in ([], ["db1"])
-        assert client.flushdb()
-    cluster.wait_logged(event="prefix_delete_requested", credential="(redis)")
 
 
 def test_a_change_of_the_map_is_logged_with_its_credential(cluster: Cluster) -> None:

@@ -117,12 +117,8 @@ def test_a_cluster_needs_no_pytest_and_is_launched_before_the_client_is_imported
 
 
 @pytest.mark.parametrize("run", range(2))
-def test_no_test_sees_the_keys_of_another(
-    tiercluster_client: Client, tiercluster_redis_url: str, tiercluster_node: Cluster, run: int
-) -> None:
-    with tiercluster_node.client() as database_0:
-        assert tiercluster_client.add("first", run)
-        assert database_0.add("first", run)
+def test_no_test_sees_the_keys_of_another(tiercluster_client: Client, run: int) -> None:
+    assert tiercluster_client.add("first", run)
 
 
 @pytest.mark.slow

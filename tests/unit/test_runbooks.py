@@ -17,7 +17,6 @@ ELSEWHERE = {
     "Credentials and certificates": [
         "integration/test_new_node.py::test_a_new_key_is_asked_for_on_both_sides",
         "chaos/test_rotation.py::test_all_keys_are_rotated",
-        "integration/redis_port/test_cluster.py::test_a_new_certificate_and_password_are_used",
     ],
     "Nodes are too far apart": ["chaos/test_slow_links.py::test_doctor_names_a_node_that_is_too"],
     "Start a cluster": ["integration/test_secrets.py::test_no_secret_is_shown_by_a_running"],

@@ -221,7 +221,6 @@ class ClusterStore(Store):
     # --- large values ---------------------------------------------------------------------------
 
     def file_threshold(self, *, is_result: bool) -> float:
-        # Other values may be read by the Redis port, which could not read a file.
         return CLUSTER_FILE_BYTES if is_result and not self.access.uploads.has_stalled else inf
 
     def store_large(self, key: bytes, value: Large, commit: Commit) -> Procedure[int]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tiercluster.common.addresses import is_wildcard, split
+from tiercluster.common.addresses import is_wildcard
 from tiercluster.common.units import check_tier_size
 from tiercluster.tiermap import (
     DEFAULT_REPLICAS,
@@ -136,9 +136,6 @@ class NodeSettings:
     raft: str = "127.0.0.1:7801"
     http: str = ""  # host:port; empty: no HTTP
     http_shows_names: bool = False  # of namespaces and functions, although applications have rights
-    redis: str = ""  # host:port for Redis clients; empty: off
-    redis_secrets: Path | None = None  # directory with the password and the certificate
-    redis_cluster_enabled: bool = True  # what INFO says; some cluster clients insist on it
     data: Path = Path("tiercluster-data")
     shards: str = ""  # member processes on this machine: a number or "auto"; empty: this one only
     cold_dirs: tuple[Path, ...] = ()  # the disks; empty: below `data`
@@ -154,7 +151,6 @@ class NodeSettings:
     allow_faults: bool = False
     # For how long a member must serve before the autopilot gives it a vote.
     stable_s: float = field(default=5.0, metadata=NOT_CONFIGURABLE)
-    scripts: bool = True  # run the Lua scripts of Redis clients
     insecure: bool = False  # allow non-loopback addresses without keys
     credentials: Path | None = None  # directory created by `tiercluster keygen`
     max_unavailable: float = 1 / 3
@@ -170,9 +166,8 @@ class NodeSettings:
     recovery: RecoverySettings = field(default_factory=RecoverySettings)
     detector: DetectorSettings = field(default_factory=DetectorSettings)
     slowness: SlownessSettings = field(default_factory=SlownessSettings)
-    # Under a supervisor: the id of the machine's first member, and where all its nodes listen.
+    # Under a supervisor: the id of the machine's first member.
     shard_of: str = field(default="", metadata=NOT_CONFIGURABLE)
-    shared_redis: str = field(default="", metadata=NOT_CONFIGURABLE)
     # The machine's weight and disk space, as a multiple of this node's.
     shares: int = field(default=1, metadata=NOT_CONFIGURABLE)
 
@@ -190,14 +185,6 @@ class NodeSettings:
     def cold_directory(self) -> Path:
         """The directory of this member's cold tier. Each member uses exactly one disk."""
         return self.cold_dirs[0] / self.id if self.cold_dirs else self.data / "cold"
-
-    @property
-    def redis_port(self) -> int:
-        """The port at the advertised host for Redis Cluster clients; 0: none."""
-        if not self.redis:
-            return 0
-        port = split(self.redis)[1] + split(self.address)[1] - split(self.listen)[1]
-        return port if 0 < port < 2**16 else 0
 
     @property
     def address(self) -> str:

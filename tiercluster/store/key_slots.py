@@ -7,11 +7,9 @@ from collections.abc import Sequence
 from functools import cache
 from itertools import product, repeat
 
-from tiercluster.values.keys import DATABASE_MARK, DATABASES
-
 SLOTS = 1024
 SLOT_MASK = SLOTS - 1
-NEIGHBOURS = 4  # bits: 16 neighbours of Redis Cluster's 16,384 hash slots form one slot here
+_DROPPED_BITS = 4  # the lowest bits of the CRC, which do not count towards the slot
 _BRACE = ord("{")  # searching bytes for an int is five times as fast as for a bytes object
 _ENDING_CHARS = 3  # the fewest with which `_endings` reaches all slots
 
@@ -20,22 +18,18 @@ def slot_of(key: bytes) -> int:
     """Return the slot of an encoded key, from 0 to SLOTS - 1, the same in every process.
 
     It is the CRC16 of the key, or of the text in its first braces, as in Redis Cluster: keys with
-    the same ``{tag}`` share a slot. The zero byte before a key without a namespace does not change
-    the CRC, and the namespace of a Redis database is left out: cluster clients hash only the key.
+    the same ``{tag}`` share a slot.
     """
-    if key.startswith(DATABASE_MARK, 1) and key.startswith(DATABASES):
-        key = b"\0" + key[1 + key[0] :]
-    return crc_hqx(_tag_of(key) if _BRACE in key else key, 0) >> NEIGHBOURS & SLOT_MASK
+    return crc_hqx(_tag_of(key) if _BRACE in key else key, 0) >> _DROPPED_BITS & SLOT_MASK
 
 
 def slots_of(keys: Sequence[bytes]) -> list[int]:
     """Return the slot of each key, faster than by calling `slot_of` for each."""
     if len(keys) == 1:
         return [slot_of(keys[0])]
-    joined = b"".join(keys)
-    if _BRACE in joined or DATABASE_MARK in joined:
+    if _BRACE in b"".join(keys):
         return list(map(slot_of, keys))
-    return [crc >> NEIGHBOURS & SLOT_MASK for crc in map(crc_hqx, keys, repeat(0))]
+    return [crc >> _DROPPED_BITS & SLOT_MASK for crc in map(crc_hqx, keys, repeat(0))]
 
 
 def slots_with(prefix: bytes) -> range:
@@ -50,7 +44,7 @@ def tag_in_slot(start: str, slot: int) -> str:
 
     A CRC is linear, so an ending changes the slot of every text by the same bits.
     """
-    with_zeros = crc_hqx(start.encode() + bytes(_ENDING_CHARS), 0) >> NEIGHBOURS & SLOT_MASK
+    with_zeros = crc_hqx(start.encode() + bytes(_ENDING_CHARS), 0) >> _DROPPED_BITS & SLOT_MASK
     return start + _endings()[with_zeros ^ slot]
 
 
@@ -58,7 +52,7 @@ def tag_in_slot(start: str, slot: int) -> str:
 def _endings() -> dict[int, str]:
     """Return, for each slot, a text of _ENDING_CHARS characters that hashes to that slot."""
     endings = map("".join, product("0123456789abcdef", repeat=_ENDING_CHARS))
-    return {crc_hqx(ending.encode(), 0) >> NEIGHBOURS & SLOT_MASK: ending for ending in endings}
+    return {crc_hqx(ending.encode(), 0) >> _DROPPED_BITS & SLOT_MASK: ending for ending in endings}
 
 
 def _tag_of(key: bytes) -> bytes:

@@ -55,16 +55,6 @@ class Path(NamedTuple):
 NEAR: Final = Path()
 
 
-class UnixTime(float):
-    """An absolute expiry time, passed as the ``ttl`` of a `StoreOp` or a `TouchOp`.
-
-    Only the key's owner can convert it to an exact TTL, since only the owner knows when the write
-    is applied.
-    """
-
-    __slots__ = ()
-
-
 class Patience(IntEnum):
     """Whether a call waits until its deadline for unreachable nodes, which may be restarting."""
 
@@ -362,7 +352,7 @@ class PeekOp(Operation):
 
     Attributes:
         versions: The version of each entry, or 0 if it is absent.
-        ttls: The seconds left, or Unix times with ``is_at``; None for no expiry.
+        ttls: The seconds left; None for no expiry.
         heads: With ``with_heads``, the tags and the manifest of each value; see `head_of`.
         sizes: With ``with_heads``, the bytes of each entry as it was written, or 0 if the store
             would have to read the entry to tell.
@@ -370,11 +360,8 @@ class PeekOp(Operation):
 
     name = "PEEK"
 
-    def __init__(
-        self, keys: Sequence[bytes], is_at: bool = False, *, with_heads: bool = False
-    ) -> None:
+    def __init__(self, keys: Sequence[bytes], *, with_heads: bool = False) -> None:
         self.keys = keys
-        self.is_at = is_at
         self.with_heads = with_heads
         self.heads = [b""] * len(keys)
         self.sizes = [0] * len(keys)

@@ -12,7 +12,6 @@ if TYPE_CHECKING:
         tiercluster_client,
         tiercluster_cluster,
         tiercluster_node,
-        tiercluster_redis_url,
         tiercluster_url,
     )
     from .processes import ClusterError
@@ -24,7 +23,6 @@ __all__ = [
     "tiercluster_client",
     "tiercluster_cluster",
     "tiercluster_node",
-    "tiercluster_redis_url",
     "tiercluster_url",
 ]
 

@@ -112,10 +112,6 @@ class Cluster(Nodes):
         """Return one node's ``HOST:PORT``."""
         return f"{self.host(node)}:{self.ports[self._known(node)].client}"
 
-    def redis_url(self, node: str = "n1") -> str:
-        """Return the ``redis://`` URL at which a node serves Redis clients."""
-        return f"redis://{self.host(node)}:{self.ports[self._known(node)].redis}"
-
     def dashboard_url(self, node: str = "n1") -> str:
         """Return the URL of a node's dashboard. Its metrics are at ``/metrics`` below it."""
         return f"http://{self.host(node)}:{self.ports[self._known(node)].http}"

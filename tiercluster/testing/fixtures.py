@@ -37,7 +37,8 @@ def tiercluster_url(tiercluster_node: Cluster) -> Iterator[str]:
 
     namespace = f"test-{os.urandom(6).hex()}"
     yield f"tier://{tiercluster_node.addresses}/{namespace}?timeout={TIMEOUT_S:g}"
-    _clear(tiercluster_node, namespace)
+    with tiercluster_node.client(namespace=namespace) as client:
+        client.clear()
 
 
 @pytest.fixture
@@ -63,20 +64,7 @@ def tiercluster_async_client(tiercluster_url: str) -> Iterator[AsyncClient]:
 
 
 @pytest.fixture
-def tiercluster_redis_url(tiercluster_node: Cluster) -> Iterator[str]:
-    """Provide the ``redis://`` URL of the shared node. Database 0 is emptied around the test."""
-    _clear(tiercluster_node, "")
-    yield tiercluster_node.redis_url()
-    _clear(tiercluster_node, "")
-
-
-@pytest.fixture
 def tiercluster_cluster() -> Iterator[Cluster]:
     """Provide a healthy `Cluster` of three nodes for this test only, which may break it."""
     with testing.Cluster(3) as cluster:
         yield cluster
-
-
-def _clear(node: Cluster, namespace: str) -> None:
-    with node.client(namespace=namespace) as client:
-        client.clear()

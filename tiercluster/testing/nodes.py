@@ -15,19 +15,18 @@ from tiercluster.common.ports import HOST, reserved_ports
 from .processes import Process, environment, spawn, wait_ready
 
 PROGRAM = python_command("-m", "tiercluster")
-PORTS_EACH = 4
+PORTS_EACH = 3
 ALONE = {"TIERCLUSTER_DISCOVERY_WAIT_S": "0"}  # no other cluster has a member at a reserved port
 SMALL = {"TIERCLUSTER_COLD": "256MiB"}  # unless a flag says otherwise, whatever space is free
 
 
 @dataclass(frozen=True, slots=True)
 class NodePorts:
-    """The ports of a test node. ``redis`` is 0 if the node serves no Redis clients."""
+    """The ports of a test node."""
 
     client: int
     raft: int
     http: int
-    redis: int = 0
 
 
 class Nodes:
@@ -51,10 +50,7 @@ class Nodes:
         self.ports = self._choose_ports(self.ids)
 
     def _choose_ports(self, nodes: Sequence[str]) -> dict[str, NodePorts]:
-        """Reserve free ports for each node.
-
-        Every Redis port has the same offset from its client port, as Redis Cluster clients need.
-        """
+        """Reserve free ports for each node."""
         first = self._reserved.enter_context(reserved_ports(range(PORTS_EACH * len(nodes))))
         starts = {node: first + PORTS_EACH * i for i, node in enumerate(nodes)}
         return {node: NodePorts(*range(at, at + PORTS_EACH)) for node, at in starts.items()}
@@ -77,7 +73,6 @@ class Nodes:
             *("--listen", f"{host}:{mine.client}"),
             *("--raft", f"{host}:{mine.raft}"),
             *("--http", f"{host}:{mine.http}"),
-            *(("--redis", f"{host}:{mine.redis}") if mine.redis else ()),
             *("--data", str(self.data(node))),
             *self._joining(node, list(self.ports)),
             *self._flags,

@@ -30,7 +30,6 @@ from .types import (
     Namespace,
     NodeId,
     NodeIds,
-    Port,
     Reason,
     Secret,
     Share,
@@ -91,7 +90,6 @@ class NodeJoined(CommandHeader):
     voters: Voters = ()
     host: DomainName = ""
     zone: DomainName = ""
-    redis_port: Port = 0
     has_crashed: bool = False
     complete_in: Count = 0
     hash_secret: Secret = field(default=b"", repr=False)

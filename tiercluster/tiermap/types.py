@@ -108,7 +108,6 @@ DomainName = Annotated[str, check_domain_name]  # of a host or a zone
 StateName = Annotated[str, Size(16)]
 Address = Annotated[str, Size(MAX_ADDRESS_BYTES)]
 Reason = Annotated[str, Size(MAX_REASON_BYTES)]
-Port = Annotated[int, Range(0, 2**16 - 1)]
 Count = Annotated[int, Range(0, MAX_COUNT)]
 Replicas = Annotated[int, Range(0, MAX_REPLICAS)]
 WallTime = Annotated[float, Range(-MAX_COUNT, MAX_COUNT)]  # seconds
@@ -383,7 +382,6 @@ class Member:
     catching_up: NodeIds = ()  # owners whose writes it missed while out of sync, and still lacks
     host: DomainName = ""  # its machine; if empty, the member shares no machine
     zone: DomainName = ""  # the hosts that may fail together with its own; empty: not known
-    redis_port: Port = 0  # for Redis Cluster clients, at the host of ``address``; 0: none
     stopping: bool = False  # it is UP, and was asked to stop
     disk_of: Name = ""  # the incarnation whose closed disk is still valid (`ClusterStop`)
     grants_leases: bool = False  # on etcd: it is one of `TierMap.grantors`

@@ -26,12 +26,6 @@ CATALOG = b"\0functions"  # the namespace of `memoize/catalog/catalog.py`
 UPLOADS = b"\0uploads"  # the namespace of the upload leases in `store/parts.py`
 MAX_USER_NAMESPACE_BYTES = MAX_NAMESPACE_BYTES - len(LOCKS_MARK)
 
-# The encoded prefixes of the databases that Redis clients SELECT. Database 0 has no namespace.
-DATABASE_MARK = b"redis-db"
-DATABASES = tuple(namespaced_key(DATABASE_MARK + b"%d" % n if n else b"", b"") for n in range(16))
-# The prefix of the sources from SCRIPT LOAD, which are stored by digest.
-SCRIPTS = namespaced_key(b"redis-scripts", b"")
-
 _VARIANT_DIGITS = [b"%d" % variant for variant in range(MAX_VARIANTS)]
 _AFTER_GROUP = slice(-51, -49)  # in a key that ends with {ARGUMENTS}:VERSION:INPUTS
 

@@ -250,8 +250,6 @@ def test_a_wrong_setting_is_a_finding(run: Run, tmp_path: Path) -> None:
         ('credentials = "nowhere"', "credentials", "cannot read"),
         ('credentials = "keys"\nid = "n9"', "credentials", "n9.key_secret"),
         ('credentials = "keys"\npeers = "n2=127.0.0.1:2,n9=127.0.0.1:9"', "credentials", "n9.key"),
-        ('credentials = "keys"\nredis = "127.0.0.1:3"', "Redis secrets", "bypass"),
-        ('redis = "127.0.0.1:3"\nredis_secrets = "keys"', "Redis secrets", "password"),
         ('map = "etcd://10.0.0.1:1/app"', "etcd secrets", "not encrypted"),
         ('map = "etcd://127.0.0.1:1/app"\nmap_secrets = "keys"', "etcd secrets", "ca.crt"),
         ('data = "damaged"', "shards", "is corrupt"),

@@ -34,7 +34,6 @@ def test_names_and_ports_are_those_of_the_contract() -> None:
     assert [p.id for p in (n1, n2, n3)] == ["n1", "n2", "n3"]
     assert n2.listen == "127.0.0.1:7702"
     assert n2.http == "127.0.0.1:7902"
-    assert n2.redis == "127.0.0.1:8002"
     assert n2.data == Path("/d/n2")
     arguments = " ".join(n2.arguments)
     assert "--raft 127.0.0.1:7802" in arguments
@@ -117,8 +116,8 @@ def test_addresses_are_distinct_for_any_number_of_nodes() -> None:
     for count in (1, 3, dev.MAX_NODES):
         made = plans(count, 7701, Path("/d"))
         used = [word for p in made for word in p.arguments if word.startswith("127.0.0.1:")]
-        mine = [where for p in made for where in (p.listen, p.http, p.redis)]
-        assert len(set(mine)) == 3 * count
+        mine = [where for p in made for where in (p.listen, p.http)]
+        assert len(set(mine)) == 2 * count
         assert set(mine) <= set(used)
 
 
@@ -277,9 +276,8 @@ def test_dev_says_ready_reports_a_death_and_stops_on_sigterm(
     monkeypatch.setattr(dev, "print_note", listen)
     assert dev.run(plans(2, 7701, tmp_path), is_kept=True) == 0
     out = capfd.readouterr().out
-    redis = "127.0.0.1:8001,127.0.0.1:8002"
     cluster = "127.0.0.1:7701,127.0.0.1:7702"
-    assert out == f"ready nodes=n1,n2 cluster={cluster} redis={redis} data={tmp_path}\n"
+    assert out == f"ready nodes=n1,n2 cluster={cluster} data={tmp_path}\n"
     assert any(t.startswith("n1 was killed by signal 9; the others keep running") for t in told)
     assert told[told.index("stopping; a second ctrl-c discards unsaved entries") + 1 :] == [
         "n1 was killed by signal 9 and saved nothing",
@@ -302,7 +300,7 @@ def test_a_port_in_use_is_reported_before_any_node_starts(monkeypatch: pytest.Mo
 
 def test_nodes_with_shards_have_room_for_their_ports() -> None:
     n1, n2 = plans(2, 7701, Path("/d"), ["--shards", str(dev.MAX_SHARDS)])
-    assert (n2.listen, n2.redis) == ("127.0.0.1:7711", "127.0.0.1:8011")
+    assert (n2.listen, n2.http) == ("127.0.0.1:7711", "127.0.0.1:7911")
     assert "--peer n2=127.0.0.1:7811" in n1.command
 
 

@@ -33,7 +33,6 @@ def test_the_first_member_is_the_node_and_the_others_follow_it_at_the_next_ports
         listen="[::]:7701",
         advertise="a.example:9000",
         direct="[::]:7601",
-        redis="[::]:6379",
         peers=["n2=b.example:7801"],
     ).nodes.values()
     assert (first.id, first.data, first.cold_directory) == ("n1", Path("/d"), Path("/d/cold"))
@@ -41,7 +40,6 @@ def test_the_first_member_is_the_node_and_the_others_follow_it_at_the_next_ports
     assert (third.id, third.key_name, third.host) == ("n1.2", "n1", first.host)
     assert (third.listen, third.address) == ("[::]:7703", "a.example:9002")
     assert (third.direct, third.join) == ("[::]:7603", "[::1]:7701")
-    assert (first.redis, third.redis, third.shared_redis) == ("[::]:6380", "[::]:6382", "[::]:6379")
 
 
 def test_shards_show_the_cluster_over_http_only_if_their_machine_does() -> None:
@@ -139,7 +137,6 @@ def test_usable_cores_are_those_of_the_affinity_within_every_quota(
         ({"shards": 4, "weight": MIN_WEIGHT}, "too small for this many shards"),
         ({"shards": 2, "id": "n" * 63}, "shorten --id"),
         ({"shards": 4, "http": "0.0.0.0:7704"}, "listen uses ports 7701 to 7704, but http"),
-        ({"shards": 4, "redis": "127.0.0.1:7697"}, "redis uses ports 7697 to 7701"),
         ({"shards": 4, "listen": "127.0.0.1:65534"}, "choose a lower one"),
     ],
 )

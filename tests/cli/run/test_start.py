@@ -43,7 +43,7 @@ def test_ready_is_one_line_with_id_and_addresses(run: Run, started: list[NodeSet
     ran = run("start", "--id", "n2", "--listen", "127.0.0.1:7702", "--http", "127.0.0.1:7902")
     line = (
         "ready id=n2 listen=127.0.0.1:7702 advertise=127.0.0.1:7702 raft=127.0.0.1:7802 "
-        "http=127.0.0.1:7902 redis=-\n"
+        "http=127.0.0.1:7902\n"
     )
     assert (ran.code, ran.out, ran.err) == (0, line, "")
 
@@ -59,9 +59,7 @@ def test_the_host_is_the_name_of_the_machine_unless_it_is_given(
 
 def test_a_non_voter_has_no_raft_address(run: Run, started: list[NodeSettings]) -> None:
     out = run("start", "--id", "n9", "--join", "127.0.0.1:7701").out
-    assert (
-        out == "ready id=n9 listen=127.0.0.1:7701 advertise=127.0.0.1:7701 raft=- http=- redis=-\n"
-    )
+    assert out == "ready id=n9 listen=127.0.0.1:7701 advertise=127.0.0.1:7701 raft=- http=-\n"
 
 
 def test_a_promoted_non_voter_shows_its_raft_address(

@@ -16,7 +16,6 @@ from tiercluster.cluster.protocol.messages import (
     Reply,
     Request,
     Status,
-    Transact,
     Values,
 )
 from tiercluster.cluster.protocol.routing import slot_of
@@ -189,8 +188,7 @@ class Cluster:
         self._rid += 1
         kind: Kind = KINDS[type(fields).__name__]
         request = Request(kind, self._rid, self.map.version, 0, CLIENT, False, fields, body)
-        keys = fields.keys if isinstance(fields, Transact) else ()
-        origin = Origin(CLIENT, self._rid, kind, self.now + 10, keys=keys)
+        origin = Origin(CLIENT, self._rid, kind, self.now + 10)
         if answered := handle(self[node].shard, request, origin, self.now):
             self.answers[self._rid] = answered
         self.run()

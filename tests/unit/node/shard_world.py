@@ -25,7 +25,6 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     Store,
     Stored,
-    Transact,
     Values,
     Via,
 )
@@ -43,7 +42,6 @@ from tiercluster.node.common.effects import (
     ToPeer,
 )
 from tiercluster.node.common.messages import ShardReport
-from tiercluster.node.redis.changes import pack_words
 from tiercluster.node.settings import MiB, NodeSettings, TierSettings
 from tiercluster.node.shard.engine import ShardEngine
 from tiercluster.node.shard.near_cache import InvalidationBatch
@@ -73,7 +71,6 @@ KINDS = {
     "Incr": Kind.INCR,
     "Touch": Kind.TOUCH,
     "Peek": Kind.PEEK,
-    "Transact": Kind.TRANSACT,
     "Scan": Kind.SCAN,
     "DeletePrefix": Kind.DELETE_PREFIX,
     "FindParts": Kind.FIND_PARTS,
@@ -109,8 +106,6 @@ def handle(shard: ShardEngine, request: Request, origin: Origin, now: float) -> 
         return shard.handle(request, origin, now)
     if isinstance(request.fields, Get):
         return shard.verbs.get(request.fields, slots_of(keys_of(request)), origin, now)
-    if isinstance(request.fields, Transact):
-        return shard.transactions.handle(request, slots_of(keys_of(request)), origin, now)
     return shard.verbs.handle(request, slots_of(keys_of(request)), origin, now)
 
 
@@ -267,8 +262,7 @@ class World:
         kind = kind or KINDS[type(fields).__name__]
         request = Request(kind, self.rid, self.map.version, 0, CLIENT, False, fields, body)
         request = replace(request, sender=self.sender)
-        keys = fields.keys if isinstance(fields, Transact) else ()
-        origin = Origin(b"me", self.rid, kind, deadline, keys=keys)
+        origin = Origin(b"me", self.rid, kind, deadline)
         answered = handle(self.shard, request, origin, self.now)
         if answered is not None:
             self.answers[self.rid] = answered
@@ -369,16 +363,6 @@ def alone() -> World:
 
 def counter(world: World, name: str) -> int:
     return dict(world.shard.counters())[name]
-
-
-def transaction(
-    *commands: str | list[bytes], stamps: tuple[int, ...] = ()
-) -> tuple[Transact, bytes]:
-    """Fields and body, for commands of one key each."""
-    requests = [one.encode().split() if isinstance(one, str) else one for one in commands]
-    keys = tuple(dict.fromkeys(b"\0" + request[1] for request in requests))
-    body = pack_words([word for request in requests for word in (b"\0", *request)])
-    return Transact(keys, tuple(1 + len(request) for request in requests), 2, stamps), body
 
 
 def put(name: bytes, value: bytes = b"v", mode: Mode = Mode.SET, *version: int) -> Store:

@@ -37,8 +37,6 @@ NODES = {
     Kind.WANT_ROWS,
     Kind.HAD_CUSTODY,
     Kind.HAS_FETCHED,
-    Kind.TRANSACT,
-    Kind.TRANSACT_READ,
     Kind.PEER_PING,
     Kind.PEER_PACE,
     Kind.REPLICA_GET,

@@ -143,9 +143,6 @@ class EmptyInbox(Inbox[MainMessage]):
 class Waited:
     inbox: EmptyInbox
 
-    def renew_redis_secrets(self) -> None:
-        """There are none."""
-
 
 @pytest.mark.parametrize(("took_s", "pause_s"), [(0.002, 60.0), (0.013, 65.0), (0.2, 1000.0)])
 def test_pages_are_returned_less_often_the_longer_that_takes(

@@ -22,7 +22,6 @@ from tiercluster.errors import ProtocolError, TierclusterError
 from tiercluster.node.monitoring.health.findings import RULES, FindingKind, Level, Runbook, findings
 from tiercluster.node.monitoring.health.machines import machines
 from tiercluster.node.monitoring.health.view import View
-from tiercluster.node.monitoring.unknown_commands import TOOLS
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.etcd_gateway import EtcdPlace, Gateway
 from tiercluster.node.workers.resources import raise_limit
@@ -241,9 +240,6 @@ def diagnose_cluster(view: View, events: Sequence[Event], now: float) -> Iterato
         level = FAIL if finding.level >= Level.FAILURE else WARN
         yield Diagnosis(level, check, finding.text, finding.advice, finding.see or "")
     yield from (Diagnosis(OK, check, text) for check, text in well.items())
-    if calls := view.unknown_commands.get(TOOLS):
-        text = f"unsupported monitoring commands or typos were rejected (calls: {calls})"
-        yield Diagnosis(OK, "Redis tools", text)
     yield from _earlier_losses(view, events, now)
     yield _clock(events, now)
 

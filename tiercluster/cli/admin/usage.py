@@ -63,8 +63,8 @@ def namespaces(ctx: click.Context, limit: int, timeout: float, as_json: bool) ->
 
     Each entry is counted once, regardless of its tier and number of replicas. Sizes include keys
     and values before compression. Hits and misses are counted since each node started. Keys without
-    a namespace, such as those in Redis database 0, are listed under (default). A namespace with a
-    quota also shows its limit, how much of it is used, and the evictions and refusals it caused.
+    a namespace are listed under (default). A namespace with a quota also shows its limit, how much
+    of it is used, and the evictions and refusals it caused.
 
     A note on stderr tells you if the figures are sampled, or incomplete because a node is down.
 

@@ -291,7 +291,6 @@ _READ_BY_NAME: dict[str, Callable[[Any], Any]] = {
     "direct": read_address_or_none,
     "raft": read_address_or_none,
     "http": read_address_or_none,
-    "redis": read_address_or_none,
     "join": read_addresses,
     "shards": read_shards,
     "cold_dir": read_paths,
@@ -501,7 +500,6 @@ def _conflicts(settings: NodeSettings) -> Iterable[str]:
         "direct": settings.direct,
         "raft": settings.raft,
         "http": settings.http,
-        "redis": settings.redis,
     }
     used: dict[str, str] = {}
     for name, where in ports.items():
@@ -557,16 +555,6 @@ def open_to_etcd(settings: NodeSettings) -> list[str]:
     return [where for where in endpoints if not addresses.is_loopback(addresses.split(where)[0])]
 
 
-def open_to_redis_clients(settings: NodeSettings) -> str:
-    """Return why the Redis port is unsafe without a password; empty if the port is safe."""
-    if not settings.redis or settings.insecure or settings.redis_secrets is not None:
-        return ""
-    if settings.credentials is not None:
-        return "would let anyone bypass the credentials"
-    is_local = addresses.is_loopback(addresses.split(settings.redis)[0])
-    return "" if is_local else "can be reached from other machines"
-
-
 def _field(value: Any, path: tuple[str, ...]) -> Any:
     for name in path:
         value = getattr(value, name)
@@ -620,11 +608,6 @@ def check(ctx: click.Context, file: Path, as_json: bool) -> None:
         print_json({name: {"value": value, "origin": origin} for name, value, origin in rows})
     else:
         print_table(("setting", "value", "origin"), [(n, _shown(v), o) for n, v, o in rows])
-    why = open_to_redis_clients(effective.settings)
-    if why:
-        print_note(
-            f"note: redis {effective.settings.redis} {why}: start will require --redis-secrets"
-        )
     for where in exposed(effective.settings):
         print_note(f"note: {where} is open to the network: start will require credentials")
 

@@ -52,8 +52,7 @@ SHARD_PORTS = 10  # between two nodes with shards, whatever their number
 READY_S = 60.0
 RAFT_OFFSET = 100
 HTTP_OFFSET = 200
-REDIS_OFFSET = 300
-OFFSETS = 0, RAFT_OFFSET, HTTP_OFFSET, REDIS_OFFSET
+OFFSETS = 0, RAFT_OFFSET, HTTP_OFFSET
 STOP_S = 15.0  # for a clean stop of temporary data; then the process is killed
 WATCH_S = 1.0  # between looks at nodes that are not our children
 LOG = "log"
@@ -72,7 +71,6 @@ class NodePlan:
     id: str
     listen: str
     http: str
-    redis: str
     data: Path
     arguments: tuple[str, ...]
 
@@ -328,12 +326,9 @@ def _plan(
     i: int, votes: bool, voters: range, port: int, data: Path, extra: Sequence[str]
 ) -> NodePlan:
     node = f"n{i + 1}"
-    offsets = (0, HTTP_OFFSET, REDIS_OFFSET)
     step = SHARD_PORTS if "--shards" in extra else 1
-    listen, http, redis = (f"{HOST}:{port + offset + step * i}" for offset in offsets)
-    redis = "" if "--credentials" in extra else redis  # it would let anyone bypass them
+    listen, http = (f"{HOST}:{port + offset + step * i}" for offset in (0, HTTP_OFFSET))
     arguments = ["--id", node, "--listen", listen, "--http", http]
-    arguments += ["--redis", redis] if redis else []
     arguments += ["--data", str(data / node)]
     if votes:
         arguments += ["--raft", f"{HOST}:{port + RAFT_OFFSET + step * i}"]
@@ -343,7 +338,7 @@ def _plan(
                 arguments += ["--peer", f"n{other + 1}={HOST}:{raft}"]
     else:
         arguments += ["--join", f"{HOST}:{port}"]
-    return NodePlan(node, listen, http, redis, data / node, (*arguments, UNTIL_EOF, *extra))
+    return NodePlan(node, listen, http, data / node, (*arguments, UNTIL_EOF, *extra))
 
 
 @click.command()
@@ -368,11 +363,10 @@ def _plan(
 )
 @click.option(
     "--port",
-    type=click.IntRange(0, 65535 - REDIS_OFFSET - MAX_NODES),
+    type=click.IntRange(0, 65535 - HTTP_OFFSET - MAX_NODES),
     default=7701,
     show_default=True,
-    help="Port of the first node; Raft is at +100, HTTP at +200, Redis at +300. "
-    "0 chooses free ports.",
+    help="Port of the first node; Raft is at +100, HTTP at +200. 0 chooses free ports.",
 )
 @click.option(
     "--data",
@@ -410,10 +404,10 @@ def dev(
 ) -> None:
     """Run a local cluster for development, with one process per node. Ctrl-C stops it.
 
-    Node i is named ni and listens on PORT+i-1 (clients), PORT+99+i (Raft), PORT+199+i (HTTP) and
-    PORT+299+i (Redis clients). Its files and log are in DIR/ni. The first five nodes are voters
-    (three, with three or four hosts) and the rest are non-voters. If TIERCLUSTER_CREDENTIALS is
-    set, the nodes use those credentials and open no Redis port.
+    Node i is named ni and listens on PORT+i-1 (clients), PORT+99+i (Raft) and PORT+199+i (HTTP).
+    Its files and log are in DIR/ni. The first five nodes are voters (three, with three or four
+    hosts) and the rest are non-voters. If TIERCLUSTER_CREDENTIALS is set, the nodes use those
+    credentials.
 
     If a node dies, it is reported and the others keep running. Try kill -9 on one node, or on all
     nodes of a host or zone.
@@ -564,7 +558,7 @@ def _events(lines: Iterator[str]) -> Iterator[dict[str, Any]]:
 def _run_until_stopped(nodes: Nodes, cluster: Sequence[NodePlan], is_kept: bool) -> None:
     for plan in cluster:
         pid = nodes.start(plan)
-        where = f"listen={plan.listen} http={plan.http} redis={plan.redis or 'off'}"
+        where = f"listen={plan.listen} http={plan.http}"
         print_note(f"{plan.id} pid={pid} {plan.domains}{where} log={plan.log}")
     if nodes.wait_until_ready(cluster, READY_S):
         if is_kept:
@@ -590,13 +584,12 @@ def _next_command(listen: str) -> str:
 def _ready_line(cluster: Sequence[NodePlan]) -> str:
     ids = ",".join(p.id for p in cluster)
     addresses = ",".join(p.listen for p in cluster)
-    redis = ",".join(p.redis for p in cluster if p.redis) or "off"
-    return f"ready nodes={ids} cluster={addresses} redis={redis} data={cluster[0].data.parent}"
+    return f"ready nodes={ids} cluster={addresses} data={cluster[0].data.parent}"
 
 
 def _check_ports(cluster: Sequence[NodePlan]) -> None:
     for plan in cluster:
-        for where in filter(None, (plan.listen, plan.http, plan.redis)):
+        for where in (plan.listen, plan.http):
             problem = port_problem(where)
             if problem:
                 raise Stop(Code.FAILED, f"{where}: {problem} Try another --port")

@@ -3,9 +3,8 @@
     node 0    ID      the ports        DATA             the vote, if there is one
     node k    ID.k    the ports + k    DATA/shards/k    non-voter
 
-The Redis address is shared, so node k has a port of its own at + 1 + k. A `Record` in the data
-directory keeps each node on its disk, and lists the left-over nodes: those that are no longer
-wanted because --shards was lowered, but must still hand over their keys.
+A `Record` in the data directory keeps each node on its disk, and lists the left-over nodes: those
+that are no longer wanted because --shards was lowered, but must still hand over their keys.
 """
 
 from __future__ import annotations
@@ -169,8 +168,6 @@ def _placed(settings: NodeSettings, number: int, disk: str) -> NodeSettings:
         shard_of=settings.id,
         cold_dirs=(Path(disk),) if disk else (),
         http=NODE_HTTP if settings.http else "",
-        redis=_above(settings.redis, 1 + number),
-        shared_redis=settings.redis,
     )
     if not number:
         return first
@@ -227,7 +224,7 @@ def _left_over(node: NodeSettings, shares: int) -> NodeSettings:
         replace(tier, capacity_bytes=max(MiB, tier.capacity_bytes // shares))
         for tier in (node.hot, node.warm, node.cold)
     )
-    return replace(node, hot=hot, warm=warm, cold=cold, weight=MIN_WEIGHT, shared_redis="")
+    return replace(node, hot=hot, warm=warm, cold=cold, weight=MIN_WEIGHT)
 
 
 def local_address(settings: NodeSettings) -> str:
@@ -253,7 +250,6 @@ def _check_ports(settings: NodeSettings, count: int) -> None:
         ("direct", settings.direct, count),
         ("raft", settings.raft if settings.has_vote else "", 1),
         ("http", settings.http, 1),
-        ("redis", settings.redis, count + 1),
     )
     spans = [(name, *addresses.split(where), size) for name, where, size in wanted if where]
     spans.sort(key=lambda span: span[2])

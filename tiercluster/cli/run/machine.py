@@ -287,7 +287,7 @@ class Machine:
 
         for number in (signal.SIGTERM, signal.SIGINT, END_OF_INPUT):
             signal.signal(number, stop)
-        if self._settings.credentials or self._settings.redis_secrets or self._systemd.is_present:
+        if self._settings.credentials or self._systemd.is_present:
             signal.signal(signal.SIGHUP, pass_on)
         accept_reloads()
 

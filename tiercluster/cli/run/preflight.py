@@ -13,7 +13,7 @@ from tiercluster.cli.exit_codes import Code, Stop
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.process import StartError, WrongSettings, start_errors
 
-from .config import exposed, open_to_etcd, open_to_redis_clients
+from .config import exposed, open_to_etcd
 from .foreign_disks import foreign_disks
 from .machine import read_layout
 
@@ -81,10 +81,6 @@ def _unprotected(settings: NodeSettings) -> Iterator[Problem]:
             text = f"the connection to etcd at {endpoints} is not encrypted"
             advice = "add `--map-secrets DIR`, with the file ca.crt"
             yield Problem("etcd secrets", Code.REFUSED, text, f"{advice} {_OR_INSECURE}")
-    if why := open_to_redis_clients(settings):
-        text = f"redis {settings.redis} {why}"
-        advice = "add `--redis-secrets DIR`, with the files password, tls.crt and tls.key"
-        yield Problem("Redis secrets", Code.REFUSED, text, f"{advice} {_OR_INSECURE}")
 
 
 def nodes_of(settings: NodeSettings) -> list[NodeSettings]:
@@ -102,10 +98,10 @@ def ports(settings: NodeSettings) -> list[Port]:
         wanted = {
             "listen": node.listen,
             "http": node.http,
-            "redis": node.redis,
             "direct": node.direct,
+            "raft": node.raft if node.has_vote else "",
         }
-        for name, where in (wanted | {"raft": node.raft if node.has_vote else ""}).items():
+        for name, where in wanted.items():
             if where and not where.endswith(":0"):  # any free port
                 found.setdefault(where, Port(name, where, node.id if node.shard_of else ""))
     return list(found.values())

@@ -31,11 +31,11 @@ def _flags(params: dict[str, Any]) -> dict[str, Any]:
     """Return the flags that the user has passed, by setting name.
 
     An empty value, as from an unset variable, is rejected: an empty --join would start a separate
-    cluster. Only --http "" and --redis "" are valid, and turn those ports off.
+    cluster. Only --http "" is valid, and turns that port off.
     """
     given = {name: value for name, value in params.items() if value not in (None, ())}
     for name, value in given.items():
-        if value == "" and name not in ("http", "redis"):
+        if value == "" and name != "http":
             raise click.BadParameter("must not be empty.", param_hint=f"--{name.replace('_', '-')}")
     return {_SETTING_OF.get(name, name): value for name, value in given.items()}
 
@@ -128,14 +128,6 @@ def _flags(params: dict[str, Any]) -> dict[str, Any]:
     help="Address for the dashboard, /metrics, /healthz and /readyz. [default: off]",
 )
 @click.option(
-    "--redis", metavar="HOST:PORT", help="Address to listen on for Redis clients. [default: off]"
-)
-@click.option(
-    "--redis-secrets",
-    metavar="DIR",
-    help="Directory with the files for the Redis port: password, tls.crt, tls.key.",
-)
-@click.option(
     "--host",
     metavar="NAME",
     help="Name of this machine; replicas are spread across hosts. [default: the hostname]",
@@ -159,11 +151,6 @@ def _flags(params: dict[str, Any]) -> dict[str, Any]:
     "--insecure", is_flag=True, default=None, help="Allow remote access without credentials."
 )
 @click.option("--allow-faults", is_flag=True, default=None, help="Allow `fault inject`.")
-@click.option(
-    "--scripts/--no-scripts",
-    default=None,
-    help="Allow Redis clients to run Lua scripts; needs the `lua` extra. [default: on]",
-)
 @click.option("--until-eof", is_flag=True, help="Stop when standard input is closed.")
 @click.pass_context
 def start(ctx: click.Context, /, file: Path | None, until_eof: bool, **params: Any) -> None:
@@ -175,8 +162,8 @@ def start(ctx: click.Context, /, file: Path | None, until_eof: bool, **params: A
     ID and its addresses.
 
     With --shards, this process supervises that many members, named ID, ID.1, ID.2 and so on. Shard
-    k uses the configured ports plus k. All shards share one HTTP port and one Redis address. If you
-    restart with a different number of shards, the values are redistributed.
+    k uses the configured ports plus k. All shards share one HTTP port. If you restart with a
+    different number of shards, the values are redistributed.
 
     \b
     Example:
@@ -225,7 +212,7 @@ def ready_line(settings: NodeSettings, is_voter: bool) -> str:
     raft = settings.raft if is_voter else "-"
     return (
         f"ready id={settings.id} listen={settings.listen} advertise={settings.address} raft={raft} "
-        f"http={settings.http or '-'} redis={settings.redis or '-'}"
+        f"http={settings.http or '-'}"
     )
 
 

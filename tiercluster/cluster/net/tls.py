@@ -1,4 +1,4 @@
-"""TLS on a TCP connection: for the direct connection at both ends, and for the Redis port.
+"""TLS on a TCP connection, for both ends of the direct connection.
 
 OpenSSL works on buffers here, not on the socket as in `ssl.SSLSocket`. That one takes three system
 calls for every 16 KiB, and a single read goes on for as long as the peer sends records without

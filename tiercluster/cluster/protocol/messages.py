@@ -41,9 +41,6 @@ MAX_INSPECTED_BYTES = 1024  # enough for a manifest with all its tags
 MAX_FOUND_PARTS = 256  # in one FindParts or DropValues
 MAX_OFFERED_ROWS = 256  # persistent entries in one message between nodes
 MAX_SCAN_PAGE = 1000
-MAX_TRANSACTION_COMMANDS = 1000
-MAX_TRANSACTION_BYTES = 16 * 2**20  # of its commands; of the values that it writes; of its answers
-MAX_KEPT_ANSWER_BYTES = 1024  # of a transaction; the retry of one with a longer answer is "unknown"
 CLIENT_ID_BYTES = 8
 TRUSTED = 0  # in place of an application: a node, the operator, or anybody without credentials
 PRIOR_S = 8.0  # a call that began longer ago than this cannot use `Request.prior`
@@ -72,9 +69,8 @@ class OpKind(IntEnum):
     PUT = 0
     DROP = 1
     TOUCH = 2
-    ANSWER = 3  # changes nothing: the value is the answer to the transaction that it ends
-    COPY = 4  # a PUT of an entry that the owner has had before; a full disk may decline it
-    RESENT = 5  # a PUT that not every node has confirmed; the replica may have it already
+    COPY = 3  # a PUT of an entry that the owner has had before; a full disk may decline it
+    RESENT = 4  # a PUT that not every node has confirmed; the replica may have it already
 
 
 _LAST_OP_KIND = max(OpKind)
@@ -439,26 +435,6 @@ class Peeked(Result):
 
 
 @message
-class Transacted(Result):
-    """The result of a Redis transaction. If its commands have run, the body has their answers.
-
-    Attributes:
-        is_aborted: No command has run, because a watched key has changed.
-        stamps: The current change stamps of the watched keys, for an aborted request without
-            commands.
-        error: The Redis error with which the transaction was abandoned, if any.
-        hits: The number of keys that GET and MGET have found.
-        misses: The number of keys that they have not found.
-    """
-
-    is_aborted: bool = False
-    stamps: Int64s = ()
-    error: str = ""
-    hits: Unsigned = 0
-    misses: Unsigned = 0
-
-
-@message
 class Page(Result):
     """One page of a scan's keys, and the cursor of the next page, which is -1 at the end."""
 
@@ -722,7 +698,6 @@ class Store(Fields):
     Attributes:
         ttls: One TTL for all keys, or one per key; None for no expiry.
         versions: The expected version of each key; only for CAS.
-        is_at: ``ttls`` are Unix times, by the wall clock of the keys' owner.
     """
 
     mode: Annotated[int, Range(0, len(Mode) - 1)]
@@ -731,7 +706,6 @@ class Store(Fields):
     flags: bytes
     ttls: Ttls
     versions: Int64s = ()
-    is_at: bool = False
     attached_keys: Keys = ()
     attached_values: Annotated[tuple[bytes, ...], Size(MAX_REQUEST_KEYS)] = ()
     attached_ttls: Ttls = ()
@@ -782,13 +756,11 @@ class Touch(Fields):
 
     Attributes:
         ttls: If given, a TTL for each key, which replaces ``ttl``.
-        is_at: The TTLs are absolute Unix times, by the wall clock of the keys' owner.
     """
 
     keys: Keys
     ttl: Ttl | None
     ttls: Ttls = ()
-    is_at: bool = False
 
     def check(self, body_bytes: int) -> None:
         if len(self.ttls) not in (0, len(self.keys)):
@@ -796,40 +768,15 @@ class Touch(Fields):
 
 
 @message
-class Transact(Fields):
-    """A request to run Redis commands atomically on keys of one slot.
-
-    The body has the commands' names and arguments (`node.redis.changes`).
-
-    Attributes:
-        counts: How many of the body's strings belong to each command.
-        protocol: The version of RESP for the answers.
-        stamps: The change stamps that the first keys had at WATCH (`node.entries.watches`). The
-            commands run only if those are still current.
-    """
-
-    keys: Keys
-    counts: Annotated[tuple[Int32, ...], packed("i", MAX_TRANSACTION_COMMANDS)]
-    protocol: Annotated[int, Range(2, 3)]
-    stamps: Int64s = ()
-
-    def check(self, body_bytes: int) -> None:
-        if body_bytes > MAX_TRANSACTION_BYTES:
-            raise WireError(f"a transaction has at most {MAX_TRANSACTION_BYTES} bytes")
-
-
-@message
 class Peek(Fields):
     """A request for the metadata of some keys, without their values.
 
     Attributes:
-        is_at: Return the expiry times as Unix times instead of remaining seconds.
         with_heads: Also return each entry's tags and, for a large value, the description of its
             files.
     """
 
     keys: Keys
-    is_at: bool = False
     with_heads: bool = False
 
 
@@ -1444,8 +1391,6 @@ class Kind(IntEnum):
     DELETE_PREFIX = 8, DeletePrefix, Count, Role.CLIENT, Route.WRITE_ALL
     WATCH_GET = 9, WatchGet, Watched, Role.CLIENT, Route.NEAR_CACHE
     INSPECT = 10, Inspect, Values, Role.NODE, Route.READ
-    TRANSACT = 11, Transact, Transacted, Role.NODE, Route.WRITE
-    TRANSACT_READ = 12, Transact, Transacted, Role.NODE, Route.READ
     FIND_PARTS = 13, FindParts, PartStates, Role.CLIENT, Route.ENGINE
     MOVE_PART = 14, MovePart, PartMoved, Role.CLIENT, Route.ENGINE
     RETIRE = 16, Retire, Flags, Role.NODE, Route.WRITE
@@ -1552,7 +1497,6 @@ class Request:
         prior: The id of an earlier request for the same SET, or other write of one key, which a
             node may have applied. It is sent in place of ``retry``, together with ``began_ms``.
         began_ms: No later than when the first such request was sent.
-        words: Never sent. The body of a `Transact`, if the node has unpacked it already.
         sender: Never sent. The node fills it in for the kinds that need it
             (`node/access/check.py`).
     """
@@ -1568,7 +1512,6 @@ class Request:
     prior: int = 0
     began_ms: int = 0
     slow: Slow | None = None
-    words: Sequence[bytes] | None = None
     sender: Sender = UNBOUND
 
 

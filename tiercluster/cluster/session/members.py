@@ -742,7 +742,7 @@ class Members:
             )
         return DeadlineExceeded(
             f"no response in time from {', '.join(self.links)}: the node may be busy or "
-            "unreachable, or this may be its Redis or HTTP port instead of its client port"
+            "unreachable, or this may be its HTTP port instead of its client port"
             + ("" if self._is_all_loopback() else f". If it is in another network, {REMEDIES}")
         )
 

@@ -49,7 +49,6 @@ from tiercluster.store.operations import (
     PeekOp,
     StoreOp,
     TouchOp,
-    UnixTime,
 )
 from tiercluster.store.steps import Procedure
 from tiercluster.values.limits import MAX_VALUE_BYTES
@@ -193,11 +192,10 @@ def _build_store(operation: StoreOp, subset: KeyIndices) -> tuple[Fields, bytes]
     )
     ttls = picked(operation.ttls, subset) if operation.ttls else (operation.ttl,)
     sizes = tuple(map(len, datas))
-    is_at = type(operation.ttl) is UnixTime
     attached = (
         zip(*picked(operation.attachments, subset), strict=True) if operation.attachments else ()
     )
-    fields = Store(operation.mode, keys, sizes, flags, ttls, expected, is_at, *attached)
+    fields = Store(operation.mode, keys, sizes, flags, ttls, expected, *attached)
     return fields, datas[0] if len(datas) == 1 else b"".join(datas)
 
 
@@ -225,7 +223,7 @@ def _read_incr(operation: IncrOp, subset: KeyIndices, reply: Reply) -> KeyIndice
 
 
 def _build_peek(operation: PeekOp, subset: KeyIndices) -> tuple[Fields, bytes]:
-    return Peek(picked(operation.keys, subset), operation.is_at, operation.with_heads), b""
+    return Peek(picked(operation.keys, subset), operation.with_heads), b""
 
 
 def _read_peek(operation: PeekOp, subset: KeyIndices, reply: Reply) -> KeyIndices:
@@ -252,9 +250,7 @@ def _build_delete(operation: DeleteOp, subset: KeyIndices) -> tuple[Fields, byte
 
 def _build_touch(operation: TouchOp, subset: KeyIndices) -> tuple[Fields, bytes]:
     ttls = picked(operation.ttls, subset) if operation.ttls else ()
-    return Touch(
-        picked(operation.keys, subset), operation.ttl, ttls, type(operation.ttl) is UnixTime
-    ), b""
+    return Touch(picked(operation.keys, subset), operation.ttl, ttls), b""
 
 
 def _read_flags(operation: DeleteOp | TouchOp, subset: KeyIndices, reply: Reply) -> KeyIndices:

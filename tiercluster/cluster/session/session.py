@@ -8,7 +8,7 @@ A blocking call reads from the top of this file downwards:
         Session.pump          otherwise: drives an `Attempt`, which retries and reroutes
 
 A session has the links of one thread or event loop (`Members`). `pump` never waits, so a caller may
-wait on the sockets in its own way: `SharedSession` does, and so do `event_loop` and the Redis port.
+wait on the sockets in its own way: `SharedSession` does, and so does `event_loop`.
 """
 
 from __future__ import annotations

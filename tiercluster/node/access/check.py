@@ -70,7 +70,7 @@ def _need_to_move(move: MovePart) -> Need:
     return _WRITE if move.is_write else _READ, (part.key,)
 
 
-# Every kind that an application or the Redis port may send.
+# Every kind that an application may send.
 NEEDS: dict[Kind, Callable[[Any], Need]] = {
     **dict.fromkeys((*kinds_for(Route.READ), Kind.WATCH_GET), lambda read: (_READ, read.keys)),
     **dict.fromkeys(kinds_for(Route.WRITE), lambda write: (_WRITE, write.keys)),
@@ -235,7 +235,7 @@ def bind(sender: Credential, request: Request) -> Request:
     client = _own_id(sender, request.client)
     r = request  # copied field by field, because `replace` takes five times as long
     head = r.kind, r.rid, r.map_version, r.deadline_ms, client, r.retry
-    return Request(*head, fields, r.body, r.prior, r.began_ms, r.slow, r.words, sender.as_sender)
+    return Request(*head, fields, r.body, r.prior, r.began_ms, r.slow, sender.as_sender)
 
 
 def without_denied_claims(sender: Credential, request: Request) -> Request:

@@ -1,4 +1,4 @@
-"""A node's secrets: its CURVE keys, the tokens that stand for them, and those of its Redis port.
+"""A node's secrets: its CURVE keys, and the tokens that stand for them.
 
 The directory of keys, which `tiercluster keygen` makes:
 
@@ -12,12 +12,6 @@ folders may hold ``next/`` and ``old/`` with files of the same names, for a key 
 public keys are accepted only beside the current one that they were made for, so deleting or
 replacing that revokes all three.
 A node itself uses only its current keys.
-
-The directory of the Redis port, with the names that Kubernetes gives to the files of a TLS secret:
-
-    password                        one line; Redis clients give it with AUTH
-    rights                          optional: the namespaces that they may read and write
-    tls.crt, tls.key                the certificate with its chain, and its key, in PEM
 """
 
 from __future__ import annotations
@@ -25,10 +19,8 @@ from __future__ import annotations
 import hmac
 import os
 import re
-import ssl
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from tiercluster.cluster.net.curve_keys import (
@@ -46,10 +38,9 @@ from tiercluster.cluster.net.curve_keys import (
     server_keys,
 )
 from tiercluster.cluster.protocol.messages import Role
-from tiercluster.values.keys import SCRIPTS, namespace_of
 from tiercluster.values.labels import printable
 
-from .check import ANYBODY, Credential
+from .check import Credential
 from .rights import UNRESTRICTED, Rights, format_rights, parse_rights
 
 NODES = "nodes"
@@ -168,23 +159,17 @@ def rights_in(file: Path) -> Rights:
     Raises:
         ValueError: The file is unreadable, or its rights are invalid.
     """
-    with _reading_rights(file):
+    try:
         _, *section = _RIGHTS_SECTION.split(file.read_bytes(), 1)
         return parse_rights(section[0]) if section else UNRESTRICTED
+    except (OSError, ValueError, RecursionError) as error:
+        raise ValueError(f"cannot use the rights in {file}: {error}") from None
 
 
 def with_rights(text: bytes, rights: Rights) -> bytes:
     """Return the text of a public key's file, with its rights section replaced."""
     key = _RIGHTS_SECTION.split(text, 1)[0].rstrip() + b"\n"
     return key + b"rights\n" + format_rights(rights) if rights.is_restricted else key
-
-
-@contextmanager
-def _reading_rights(file: Path) -> Iterator[None]:
-    try:
-        yield
-    except (OSError, ValueError, RecursionError) as error:
-        raise ValueError(f"cannot use the rights in {file}: {error}") from None
 
 
 def application_folders(directory: Path) -> list[Path]:
@@ -242,80 +227,3 @@ class Tokens:
         """Verify a token and return its public key; empty if this process did not issue it."""
         public = token[:KEY_CHARACTERS]
         return public if hmac.compare_digest(token, self.issue(public)) else b""
-
-
-# --- the Redis port -------------------------------------------------------------------------------
-
-PASSWORD = "password"
-CERTIFICATE = "tls.crt"
-KEY = "tls.key"
-RIGHTS = "rights"
-MAX_PASSWORD_BYTES = 4096
-
-Stamp = tuple[tuple[int, int], ...]  # of each file: when it changed, and its size
-
-
-@dataclass(frozen=True, slots=True)
-class RedisSecrets:
-    """The Redis port's password, TLS context (None: unencrypted) and rights."""
-
-    password: bytes = field(default=b"", repr=False)
-    tls: ssl.SSLContext | None = None
-    credential: Credential = ANYBODY
-
-
-def load_redis_secrets(directory: Path, *, needs_tls: bool) -> RedisSecrets:
-    """Load the Redis port's password, rights and certificate.
-
-    Args:
-        directory: The directory that the module's docstring describes.
-        needs_tls: Whether a missing certificate is an error.
-
-    Raises:
-        ValueError: A file is missing or unusable. The message never quotes a file's content.
-    """
-    password = _password(directory / PASSWORD)
-    credential = _redis_credential(directory / RIGHTS)
-    certificate = directory / CERTIFICATE
-    key = directory / KEY
-    if not needs_tls and not certificate.exists():
-        return RedisSecrets(password, None, credential)
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
-    try:
-        # With an empty password, an encrypted key fails instead of prompting at the terminal.
-        context.load_cert_chain(certificate, key, password="")
-    except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
-        why = error.strerror if isinstance(error, FileNotFoundError) else "not a key pair in PEM"
-        raise ValueError(f"cannot use {certificate} with {key}: {why}") from None
-    return RedisSecrets(password, context, credential)
-
-
-def _redis_credential(file: Path) -> Credential:
-    """Build the credential of all Redis clients from the optional file of rights.
-
-    The credential has the role of a node, because the port itself makes the requests. It may always
-    write the namespace of script sources, whatever databases the clients may use.
-    """
-    with _reading_rights(file):
-        given = parse_rights(file.read_bytes()) if os.path.lexists(file) else UNRESTRICTED
-        rights = Rights(given.read, (*given.write, namespace_of(SCRIPTS).decode()))
-    return Credential("(redis)", Role.NODE, rights)
-
-
-def stamp(directory: Path) -> Stamp:
-    """Return the modification times and sizes of the Redis secrets, to detect changes."""
-    files = [directory / name for name in (PASSWORD, CERTIFICATE, KEY, RIGHTS)]
-    found = [file.stat() for file in files if file.exists()]
-    return tuple((stat.st_mtime_ns, stat.st_size) for stat in found)
-
-
-def _password(file: Path) -> bytes:
-    try:
-        with file.open("rb") as stream:
-            password = stream.read(MAX_PASSWORD_BYTES + 1).rstrip(b"\r\n")
-    except OSError as error:
-        raise ValueError(f"cannot read {file}: {error.strerror}") from None
-    if not 0 < len(password) <= MAX_PASSWORD_BYTES:
-        raise ValueError(f"{file} must contain a password of 1 to {MAX_PASSWORD_BYTES} bytes")
-    return password

@@ -14,15 +14,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from tiercluster.cluster.protocol.messages import Fields, Kind, Refusal, Reply, Result, Status
+from tiercluster.cluster.protocol.messages import Fields, Kind, Reply, Result, Status
 from tiercluster.tiermap import TierMap
 
 from .cold_messages import ColdCommand
 from .messages import ShardReport
 
 Answer = tuple[Status, Result, bytes]  # the last is the body
-# For the retry of a transaction whose answer is too long to remember, or was a failure.
-NOT_KEPT: Answer = Status.UNKNOWN_OUTCOME, Refusal("its response was lost"), b""
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from tiercluster.cluster.protocol.messages import ClusterInfo, Request, Result, Status
 from tiercluster.cluster.protocol.usage import NodeUsage
 from tiercluster.node.access.admitted import Admitted
-from tiercluster.node.access.security import NodeKeys, RedisSecrets
+from tiercluster.node.access.security import NodeKeys
 from tiercluster.tiermap import Loss, TierMap
 from tiercluster.tiermap.types import TIERS, Evidence, MapState, Tier
 
@@ -459,18 +459,10 @@ class KeysNotRenewed:
     """Tells the shard that reloading the security keys was refused, so the old ones stay in use."""
 
 
-@dataclass(frozen=True, slots=True)
-class UseRedisSecrets:
-    """Use these reloaded secrets for new connections to the Redis port."""
-
-    secrets: RedisSecrets
-
-
 ShardOrder = (
     UseKeys
     | UseCredentials
     | KeysNotRenewed
-    | UseRedisSecrets
     | UseMap
     | Withhold
     | RunProbe

@@ -1,16 +1,13 @@
 """The wall clock as the shard knows it: a steady offset from the monotonic clock.
 
-Entries expire by the monotonic clock. The offset only translates: for expiry times that outlive a
-reboot, and for those that a Redis client gives or asks for as Unix times (decision 0054).
+Entries expire by the monotonic clock. The offset only translates times that outlive a reboot
+(decision 0054).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
-
-Times = tuple[float | None, ...]  # seconds; None: never
 
 MAX_DOWNTIME_S = 366 * 86_400.0  # assumed if no clock can tell how long a node was stopped
 
@@ -38,10 +35,8 @@ class WallClock:
 
     def adjust(self, wall: float, earliest: float, latest: float) -> None:
         """Correct the offset by a wall clock reading taken between two monotonic times."""
-        # The offset moves only as far as the reading proves it wrong. Were it taken anew each time:
-        # 1. A client sets an expiry time, which is translated with the true offset.
-        # 2. A busy host holds up this thread for 5 ms between its readings of the two clocks.
-        # 3. The client asks for the expiry time, and is told one that is 5 ms off.
+        # The offset moves only as far as the reading proves it wrong, because a busy host may hold
+        # up this thread between its readings of the two clocks.
         self.offset_s = min(max(self.offset_s, wall - latest), wall - earliest)
 
     def stamp(self, now: float) -> Stamp:
@@ -62,13 +57,3 @@ class WallClock:
         if downtime_s < 0.0:  # the wall clock was set back, so any TTL may have ended meanwhile
             downtime_s = MAX_DOWNTIME_S
         return now - downtime_s - stamp.monotonic
-
-    def ttls(self, unix_times: Iterable[float | None], now: float) -> Times:
-        return _shifted(unix_times, -self.offset_s - now)
-
-    def unix_times(self, ttls: Iterable[float | None], now: float) -> Times:
-        return _shifted(ttls, self.offset_s + now)
-
-
-def _shifted(times: Iterable[float | None], by_s: float) -> Times:
-    return tuple([None if time is None else time + by_s for time in times])

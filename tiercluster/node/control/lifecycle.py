@@ -415,7 +415,6 @@ class Lifecycle:
             voters=() if tier_map.raft_voters else settings.voters,
             host=settings.host,
             zone=settings.zone,
-            redis_port=settings.redis_port,
             hash_secret=b"" if tier_map.founded else self._hash_secret,
             declines_vote=not settings.vote,
         )

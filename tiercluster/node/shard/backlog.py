@@ -4,33 +4,26 @@ Sixteen requests of 2,000 keys take a second. A ping behind them would get this 
 And a read of thirty bytes can have an answer of megabytes, which must not be built while earlier
 ones are still here. To the protocol the delay looks like a slow network: deadline, lease and
 owner are checked afterwards.
-
-A transaction cannot be cut into steps, but its body can be unpacked beforehand. For a large one
-that is a turn's work, so it always waits here.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
-from dataclasses import replace
 
-from tiercluster.cluster.protocol.messages import Kind, Request, Transact, WireError
-from tiercluster.node.redis.changes import unpack_words
+from tiercluster.cluster.protocol.messages import Kind, Request
 
 from .requests import DATA, WHOLE_NODE, keys_of
 
 TURN_S = 0.01  # after this much of a turn, bulk requests wait
 BULK_KEYS = 64  # a request with more is a bulk request
 BULK_BYTES = 2**18  # and so is one with a larger body
-PACKED_BYTES = 2**20  # a transaction with more is unpacked in one turn, and run in the next
 # The limit on the memory of queued bulk requests. Beyond it, a new one is served at once.
 MAX_BYTES = 256 * 2**20
 MAX_HELD_BYTES = 64 * 2**20  # of reads that wait for their client; above it, they are refused
 KEY_BYTES = 100  # memory overhead of a decoded key
 REQUEST_BYTES = 500  # memory overhead of a request
 _READS = frozenset({Kind.GET, Kind.WATCH_GET, Kind.REPLICA_GET, Kind.PEEK, Kind.INSPECT, Kind.SCAN})
-_READS |= {Kind.TRANSACT_READ}
 _OF_CLIENTS = DATA | {Kind.WATCH_GET}
 
 
@@ -96,22 +89,16 @@ class Backlog:
         until = self._clock() + TURN_S
         free = [identity for identity in self.held if not self._is_clogged(identity)]
         while (self.waiting or free) and self._clock() < until:
-            if self.waiting and not self._serve_oldest():
-                return
+            if self.waiting:
+                self._serve_oldest()
             if free and self._serve_held(identity := free.pop(0)):
                 free.append(identity)
 
-    def _serve_oldest(self) -> bool:
-        """Serve the oldest bulk request. Return False if this turn could only unpack its body."""
-        name, request = next(iter(self.waiting.items()))
-        if needs_unpacking(request):
-            self.waiting[name] = _unpacked(request)
-            return False
-        del self.waiting[name]
+    def _serve_oldest(self) -> None:
+        name, request = self.waiting.popitem(last=False)
         self._size_bytes -= _size_of(request)
         if not self.holds(name[0], request):
             self._serve(name[0], request, self._clock())
-        return True
 
     def _serve_held(self, identity: bytes) -> bool:
         """Serve a connection's oldest deferred read, unless it has too many unread responses.
@@ -130,22 +117,9 @@ class Backlog:
         return bool(reads)
 
 
-def needs_unpacking(request: Request) -> bool:
-    is_large = len(request.body) > PACKED_BYTES
-    return is_large and type(request.fields) is Transact and request.words is None
-
-
-def _unpacked(request: Request) -> Request:
-    try:
-        return replace(request, words=unpack_words(request.body))
-    except WireError:  # the core will refuse it
-        return replace(request, words=())
-
-
 def _is_bulk(request: Request) -> bool:
     return request.kind in _OF_CLIENTS and (
         request.kind in WHOLE_NODE
-        or type(request.fields) is Transact  # a short script may run for long
         or len(keys_of(request)) > BULK_KEYS
         or len(request.body) > BULK_BYTES
     )

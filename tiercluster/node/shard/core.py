@@ -116,7 +116,6 @@ class ShardCore:
         self._background = engine.background
         self._gate = gate = Gate(view, ownership, lease)
         self.reports = StatusReports(settings, token, view, now)
-        engine.transactions.count_in(self.reports.counters)
         self._replies = replies = Replies(view, outbox, engine.background)
         self._subscribers = Subscribers(view, replies)
         self._heartbeats = Heartbeats(
@@ -502,11 +501,10 @@ class ShardCore:
         self.engine.startup.adopt_or_wipe(self._ownership, now)
         # 7. Update the copies, the visibility of entries, and the replication streams.
         self.engine.use_ownership(self._ownership.incarnation, changed, now)
-        # 8. Near caches and watches rely on this node seeing every write of their keys, which a
+        # 8. Near caches rely on this node seeing every write of their keys, which a
         #    change of slots ends.
         if changed:
             self.engine.invalidations.drop_all()
-            self.engine.verbs.watches.forget_all()
         # 9. Open or shut the gate by the seal and the incarnation, and push the map to the clients.
         self._update_gate()
         if new.version != old.version:

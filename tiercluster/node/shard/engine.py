@@ -64,7 +64,6 @@ from tiercluster.node.peers.replication.replica_state import ReplicaState
 from tiercluster.node.peers.replication.returns import Returns
 from tiercluster.node.peers.replication.sender import ReplicationSender
 from tiercluster.node.peers.replication.visits import Visits
-from tiercluster.node.redis.owner import Transactions
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.background import BackgroundBudget
 from tiercluster.node.store.entries.block_reads import BlockReads
@@ -145,10 +144,6 @@ class ShardEngine:
             purge=self._purge,
             replication=sender,
             outbox=outbox,
-            wall=self.wall,
-        )
-        self.transactions = Transactions(
-            settings, store, lookup, self.verbs, self.tiering, self.wall
         )
         self._versions = Versions(store, queue)
         self._checks = Checks(store, self._versions, sender, peers, outbox)
@@ -371,10 +366,9 @@ class ShardEngine:
             self._returns.use_map()
         logs = self._peering.use_map(now)
         self.sender.use_map(tier_map, incarnation, replica_state.table, now, logs)
-        # The uncommitted suffix: first drop what is hidden or torn, then send what is left in the
+        # The uncommitted suffix: first drop what is hidden, then send what is left in the
         # slots that are now ours. What remains of previous owners after that is divergent.
         self.receiver.use_min_epochs()
-        self.receiver.forget_torn()
         self.sender.send_uncommitted()
         self.receiver.use_owners(now)
         self.receiver.release_unchecked(now)

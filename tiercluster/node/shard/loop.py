@@ -3,7 +3,7 @@
     1. the control worker's orders, and the answers of the cold process
     2. the replies of peers            up to REPLY_TURN from each, for TURN_S together
     3. requests on the client port     up to REQUEST_TURN, for TURN_S
-    4. the direct port, the Redis port each for its own time slice
+    4. the direct port                 for its own time slice
     5. the backlog                     for TURN_S
     6. the core's timers, and what it has gathered to send
 
@@ -43,7 +43,7 @@ from tiercluster.node.access.check import (
 from tiercluster.node.common.cold_messages import ColdAnswer
 from tiercluster.node.common.messages import ShardOrder
 
-from .backlog import TURN_S, Backlog, needs_unpacking
+from .backlog import TURN_S, Backlog
 from .core import ShardCore
 from .events import Event, Intercepted, PeerReplied, Requested, Started, TurnBegan, TurnEnded
 
@@ -64,7 +64,7 @@ class ShardShell(Protocol):
         """Return all messages that the control worker and the cold process have sent."""
 
     def serve_tcp(self, now: float) -> None:
-        """Serve pending requests on the direct TCP port and the Redis port, for a limited time."""
+        """Serve pending requests on the direct TCP port, for a limited time."""
 
     def do_chores(self, now: float) -> None:
         """Do the periodic housekeeping of the I/O layer. This is called about every CHORES_S."""
@@ -98,7 +98,7 @@ class ShardLoop:
         self._unread = unread
         self._clock = clock
         self._wall_clock = wall_clock
-        self._backlog = Backlog(self.serve, clock, shell.is_clogged, self._shed)
+        self._backlog = Backlog(self._serve_deferred, clock, shell.is_clogged, self._shed)
         self._bulk_until = 0.0  # later in this turn, bulk requests go to the backlog
         self._is_behind = False  # the client port ran out of time in the last turn
         self._is_tick_pending = False  # the last turn was long, and the core's timers are due
@@ -130,8 +130,8 @@ class ShardLoop:
         backlog = self._backlog
         now = self._clock()
         # Without `_is_behind` no backlog would form:
-        # 1. Twenty connections each send a script that runs for long. Then a ping arrives.
-        # 2. A turn serves the first script, as it has time. After that it has none to read more.
+        # 1. Twenty connections each send a bulk request. Then a ping arrives.
+        # 2. A turn serves the first request, as it has time. After that it has none to read more.
         # 3. So does every later turn, and the ping waits for all twenty.
         has_no_time = backlog.waiting or self._is_behind or self._is_tick_pending
         self._bulk_until = 0.0 if has_no_time else now + TURN_S
@@ -223,7 +223,7 @@ class ShardLoop:
                 request = bind(sender, request)
             else:
                 request = without_denied_claims(sender, request)
-        is_late = now >= self._bulk_until or needs_unpacking(request)
+        is_late = now >= self._bulk_until
         may_wait = is_late or self._unread.size_bytes or self._backlog.held
         if may_wait and has_room and self._defer(identity, request, is_late):
             return
@@ -232,17 +232,15 @@ class ShardLoop:
     def _defer(self, identity: bytes, request: Request, is_late: bool) -> bool:
         """Queue a bulk request, or a slow client's read, for later if it should not run now.
 
-        A bulk request is queued only if ``is_late``: this loop iteration has no time left for it,
-        or its body has yet to be unpacked. Return False if the caller has to serve the request at
-        once.
+        A bulk request is queued only if ``is_late``: this loop iteration has no time left for it.
+        Return False if the caller has to serve the request at once.
         """
         backlog = self._backlog
         if (self._unread.size_bytes or backlog.held) and backlog.holds(identity, request):
             return True
         return is_late and backlog.takes(identity, request)
 
-    def serve(self, identity: bytes, request: Request, now: float) -> None:
-        """Handle a request that was deferred earlier, or that comes from the Redis port."""
+    def _serve_deferred(self, identity: bytes, request: Request, now: float) -> None:
         self._step(Requested(identity, request), now)
 
     def _shed(self, identity: bytes, request: Request) -> None:

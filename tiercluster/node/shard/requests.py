@@ -21,7 +21,6 @@ from dataclasses import dataclass, replace
 
 from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
-    MAX_KEPT_ANSWER_BYTES,
     MISS,
     NO_BODY,
     REPEATABLE_WRITES,
@@ -39,14 +38,12 @@ from tiercluster.cluster.protocol.messages import (
     Slow,
     Status,
     Stored,
-    Transact,
     Values,
     WatchGet,
     kinds_for,
 )
 from tiercluster.cluster.protocol.routing import slot_of, slots_of
 from tiercluster.node.common.effects import (
-    NOT_KEPT,
     Answer,
     FromItself,
     InnerEffect,
@@ -78,7 +75,7 @@ _ITSELF = b"\0itself"  # in place of a connection; compared by identity
 _NOT_KNOWN = "the keys have another owner"
 _UNSEEN = "this node has not seen all writes of the key since the first attempt"
 _REFUSED_BEFORE = SavedAnswer(Status.RETRY, Refusal("a duplicate of this request was refused"), b"")
-_MAY_ADD = Kind.STORE, Kind.INCR, Kind.TRANSACT
+_MAY_ADD = Kind.STORE, Kind.INCR
 _OVER_QUOTA = "the namespace is above its quota, and is written faster than it can be evicted"
 _SERVED = int(SlotState.SERVED)
 
@@ -200,8 +197,6 @@ class Requests:
         if type(fields) is Get:
             origin.claims = fields.claims
             answer = self._verbs.get(fields, slots, origin, now)
-        elif type(fields) is Transact:
-            answer = self._engine.transactions.handle(request, slots, origin, now)
         else:
             answer = self._verbs.handle(request, slots, origin, now)
         if answer:
@@ -443,14 +438,9 @@ class Requests:
     ) -> None:
         """Send the final answer. A write's answer is also saved, and sent to a waiting retry."""
         if origin.client:
-            is_one_slot = len(origin.keys) == 1 or (origin.kind is Kind.TRANSACT and origin.keys)
-            slot = slot_of(origin.keys[0]) if is_one_slot else -1
-            kept = answered = SavedAnswer(
-                status, fields, body, slot, self._engine.replica_state.epoch
-            )
-            if len(body) > MAX_KEPT_ANSWER_BYTES:  # a few would displace those of all other writes
-                kept = SavedAnswer(*NOT_KEPT, slot, answered.epoch)
-            self.retries.answers.finish(origin.client, origin.rid, kept)
+            slot = slot_of(origin.keys[0]) if len(origin.keys) == 1 else -1
+            answered = SavedAnswer(status, fields, body, slot, self._engine.replica_state.epoch)
+            self.retries.answers.finish(origin.client, origin.rid, answered)
             again = self._again.pop((origin.client, origin.rid), None) if self._again else None
             if again is not None and again.identity != origin.identity:
                 self._say(again, answered, now)

@@ -7,7 +7,6 @@ near caches that have the old value get an invalidation.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager
 from itertools import groupby
 from struct import Struct, iter_unpack
 from typing import NamedTuple, Protocol
@@ -45,7 +44,7 @@ def idempotency_key_of(origin: Origin, now: float) -> bytes:
     """
     if origin.prior or (len(origin.keys) > 1 and origin.kind is Kind.STORE):
         rid = (origin.prior or origin.rid) | _BY_KEY
-    elif len(origin.keys) == 1 or origin.kind is Kind.TRANSACT:
+    elif len(origin.keys) == 1:
         rid = origin.rid | (_COUNTED if origin.kind is _INCR else 0)
     else:
         return NO_IDEMPOTENCY_KEY
@@ -128,11 +127,6 @@ class Replication(Protocol):
     ) -> None: ...
 
     def touch(self, slot: int, key: bytes, version: int, expires: float) -> None: ...
-
-    def answered(self, slot: int, key: bytes, idempotency_key: bytes, body: bytes) -> None: ...
-
-    # The changes made within this context reach a replica atomically.
-    def together(self, slot: int) -> AbstractContextManager[None]: ...
 
     def clear(self, prefix: bytes, slots: Sequence[int], version: int) -> None: ...
     # Whether a replica can store an entry that this node cannot.

@@ -84,8 +84,7 @@ class ClientPort:
         router.router_mandatory = True  # else it drops an answer to a full queue in silence
         router.copy_threshold = 0
         self.listener = Listener(router, settings.listen)
-        tcp_ports = 2 if settings.redis else 1
-        self.connections = Connections(router, client_places(tcp_ports))
+        self.connections = Connections(router, client_places())
         self._identities: dict[int, bytes] = {}  # by descriptor, so that old ones are replaced
         self.unread_answers = UnreadAnswers(
             self._identities, self._drop, self._application_of, _is_sending

@@ -32,19 +32,14 @@ from tiercluster.cluster.protocol.messages import (
     Welcome,
 )
 from tiercluster.cluster.protocol.node_status import decode_status
-from tiercluster.common.addresses import is_loopback, split
 from tiercluster.common.clock import monotonic
 from tiercluster.common.formats import check_formats, record_formats
 from tiercluster.errors import TierclusterError
 from tiercluster.node.access.security import (
     NodeKeys,
-    RedisSecrets,
-    Stamp,
     load_node_keys,
-    load_redis_secrets,
-    stamp,
 )
-from tiercluster.node.common.messages import KeysNotRenewed, LendDisk, UseKeys, UseRedisSecrets
+from tiercluster.node.common.messages import KeysNotRenewed, LendDisk, UseKeys
 from tiercluster.node.control.actions import StatusesHeard
 from tiercluster.node.control.identity import DataFound, Start, plan_start
 from tiercluster.node.control.map_source import Consensus
@@ -173,9 +168,7 @@ def wait_for_end(node: Node) -> None:
                 return
             case MainMessage.RENEW_KEYS:
                 node.renew_keys()
-                node.renew_redis_secrets()
             case None:
-                node.renew_redis_secrets()
                 pause_s = max(RETURN_S, RETURN_TIMES * return_free_pages())
 
 
@@ -196,11 +189,7 @@ def _handle_signals(node: Node, settings: NodeSettings, supervisor: Supervisor) 
         if not node.inbox:
             node.inbox.tell(MainMessage.RENEW_KEYS)
 
-    if (
-        settings.credentials is not None
-        or settings.redis_secrets is not None
-        or supervisor.is_present
-    ):
+    if settings.credentials is not None or supervisor.is_present:
         signal.signal(signal.SIGHUP, renew)
 
 
@@ -238,8 +227,6 @@ class Node:
             save=self._saver.save,
         )
         self._shard = ShardWorker(settings, token, self.control.report, keys)
-        self._redis_stamp: Stamp = ()
-        self.renew_redis_secrets(is_first=True)
         self._http = None
         if settings.http:
             from .http import HttpServer  # noqa: PLC0415 - slow to import, and few members have one
@@ -256,8 +243,8 @@ class Node:
         except zmq.ZMQError as error:
             raise StartError(f"cannot listen on {self._settings.listen}: {error}") from error
         except OSError as error:
-            where = " or ".join(filter(None, (self._settings.direct, self._settings.redis)))
-            raise StartError(f"cannot listen on {where or 'a free port'}: {error}") from error
+            where = self._settings.direct or "a free port"
+            raise StartError(f"cannot listen on {where}: {error}") from error
         self._shard.start()
         self._saver.start()
         self.control.consensus.start()
@@ -301,32 +288,6 @@ class Node:
             admins=len(keys.admins),
             clients=len(keys.clients),
         )
-
-    def renew_redis_secrets(self, is_first: bool = False) -> None:
-        """Reload the password and the certificate of the Redis port if their files have changed.
-
-        If they are unusable, log an error and keep the old ones.
-
-        Raises:
-            WrongSettings: They are unusable at the node's start (``is_first``).
-        """
-        settings = self._settings
-        if not settings.redis or settings.redis_secrets is None:
-            return
-        try:
-            found = stamp(settings.redis_secrets)
-            if found == self._redis_stamp and not is_first:
-                return
-            secrets = _read_redis_secrets(settings, settings.redis_secrets)
-        except (OSError, ValueError) as error:
-            if is_first:
-                raise WrongSettings(f"--redis-secrets: {error}") from error
-            log.error("redis_secrets_not_renewed", error=str(error))
-            return
-        self._redis_stamp = found
-        self._shard.orders.tell(UseRedisSecrets(secrets))
-        if not is_first:
-            log.info("redis_secrets_renewed")
 
     @property
     def http_address(self) -> str:
@@ -476,16 +437,6 @@ def start_errors(settings: NodeSettings) -> Iterator[tuple[str, StartError]]:
             load_secrets(settings.map_secrets)
     except ValueError as error:
         yield "etcd secrets", WrongSettings(f"--map-secrets: {error}")
-    try:
-        if settings.redis and settings.redis_secrets is not None:
-            _read_redis_secrets(settings, settings.redis_secrets)
-    except (OSError, ValueError) as error:
-        yield "Redis secrets", WrongSettings(f"--redis-secrets: {error}")
-
-
-def _read_redis_secrets(settings: NodeSettings, directory: Path) -> RedisSecrets:
-    needs_tls = not is_loopback(split(settings.redis)[0]) and not settings.insecure
-    return load_redis_secrets(directory, needs_tls=needs_tls)
 
 
 def _read_keys(settings: NodeSettings) -> NodeKeys | None:

@@ -25,18 +25,14 @@ def raise_limit() -> None:
     raise_open_file_limit(MAX_DESCRIPTORS)
 
 
-def client_places(tcp_ports: int = 0) -> Places:
-    """Return the connection limit of the client port.
-
-    Args:
-        tcp_ports: The number of other ports that share the process's file descriptors.
-    """
-    limit = _limit() - tcp_ports * tcp_places()
+def client_places() -> Places:
+    """Return the connection limit of the client port, which leaves room for the direct port."""
+    limit = _limit() - tcp_places()
     return Places(max(limit - SPARE_DESCRIPTORS, limit // 2), SURPLUS)
 
 
 def tcp_places() -> int:
-    """Return how many connections each plain TCP port (native or Redis) may have open at once."""
+    """Return how many connections the direct port may have open at once."""
     return _limit() // 4
 
 

@@ -27,7 +27,7 @@ from tiercluster.node.access.audit import AuditLog
 from tiercluster.node.access.backpressure import CLOGGED_BYTES
 from tiercluster.node.access.check import AccessCheck, Credential
 from tiercluster.node.access.rights import Rights
-from tiercluster.node.access.security import NodeKeys, RedisSecrets
+from tiercluster.node.access.security import NodeKeys
 from tiercluster.node.common.cold_messages import ColdAnswer
 from tiercluster.node.common.messages import (
     KeysNotRenewed,
@@ -36,9 +36,7 @@ from tiercluster.node.common.messages import (
     ShardStopped,
     UseCredentials,
     UseKeys,
-    UseRedisSecrets,
 )
-from tiercluster.node.redis.lua_runtime import load_lua
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.shard.core import ShardCore, drive
 from tiercluster.node.shard.events import ChannelArrived
@@ -54,7 +52,6 @@ from .inbox import Inbox
 from .memory_watch import MemoryWatch
 from .peer_links import PeerLinks
 from .poller import Poller
-from .redis_port import RedisSockets
 from .resources import tcp_places
 
 SOCKETS = 4 * MAX_MEMBERS  # a link has several while it reconnects; ZeroMQ's default is 1,023
@@ -117,21 +114,6 @@ class ShardWorker:
         self._direct.tcp.on_channel = lambda *args: step(ChannelArrived(*args), monotonic())
         self._direct_port = 0  # its number
         self._offered_port = 0  # the same, or 0 while it is not offered
-        self._redis: RedisSockets | None = None
-        self._redis_due = math.inf
-        if settings.scripts:  # even without a Redis port: a script runs at the owner of its keys
-            load_lua()
-        if settings.redis:
-            self._redis = RedisSockets(
-                settings=settings,
-                context=self._context,
-                poller=poller,
-                serve=loop.serve,
-                keys=keys,
-                counters=counters,
-                limit=tcp_places(),
-            )
-            self._redis.port.server.access = access
         if keys is not None:
             self._use_rights(keys.restrictions)
             self._report_keys(keys)
@@ -148,10 +130,6 @@ class ShardWorker:
         )
         self._offer(self._direct_port)
         self._offer_channels()
-        if self._redis is not None:
-            self._redis.tcp.listen(settings.redis)
-            if settings.shared_redis:
-                self._redis.tcp.listen(settings.shared_redis, is_shared=True)
 
     def start(self) -> None:
         self._thread.start()
@@ -176,7 +154,6 @@ class ShardWorker:
         core = self._core
         loop = self._loop
         cold = self._cold
-        redis = self._redis
         direct = self._direct.tcp
         orders = self.orders.fileno()
         links = self._peers.receivers.keys()
@@ -185,9 +162,7 @@ class ShardWorker:
         memory = MemoryWatch(core.engine.store, resident_bytes, return_holes, monotonic)
         loop.start(boot_id(), is_cold_starting=True)
         while not core.is_stopped:
-            due = self._redis_due = redis.due if redis is not None else math.inf
-            if direct.due < due:
-                due = direct.due
+            due = direct.due
             if memory.due < due:
                 due = memory.due
             self._ready = ready = self._poller.wait(loop.pause_s(due))
@@ -224,8 +199,6 @@ class ShardWorker:
 
     def _close(self) -> None:
         self._audit.tick(math.inf)
-        if self._redis is not None:
-            self._redis.close()
         self._direct.tcp.close()
         self._peers.close()
         self._clients.close()
@@ -237,8 +210,8 @@ class ShardWorker:
     def worker_messages(self) -> Iterator[ShardOrder | ColdAnswer]:
         """Yield the waiting messages from the node's other threads and from its disk I/O process.
 
-        Messages with reloaded security keys or Redis secrets are applied to the ports here, and are
-        not passed on as they are.
+        Messages with reloaded security keys are applied to the ports here, and are not passed on as
+        they are.
         """
         if self.orders.fileno() in self._ready:
             self._poller.has_used_zmq = True
@@ -249,8 +222,6 @@ class ShardWorker:
                         yield self._admit(keys)
                     case KeysNotRenewed():
                         self._core.reports.counters["credentials_not_reloaded"] = 1
-                    case UseRedisSecrets(secrets):
-                        self._use_redis_secrets(secrets)
                     case _:
                         yield order
         if self._cold.descriptor in self._ready:
@@ -263,8 +234,6 @@ class ShardWorker:
         self._direct.use_keys(keys)
         self._offer_channels()
         self._peers.use_keys(keys)
-        if self._redis is not None:
-            self._redis.use_keys(keys)
         self._use_rights(keys.restrictions)
         self._report_keys(keys)
 
@@ -284,12 +253,6 @@ class ShardWorker:
             engine.invalidations.drop_all()
             engine.store.trusts_hashes = not any(r.can_invent_names for r in restrictions.values())
 
-    def _use_redis_secrets(self, secrets: RedisSecrets) -> None:
-        assert self._redis is not None
-        if secrets.credential != self._redis.port.server.credential:
-            self._core.engine.invalidations.drop_all()  # for CLIENT TRACKING, as above
-        self._redis.use_secrets(secrets)
-
     def _report_keys(self, keys: NodeKeys) -> None:
         counters = self._core.reports.counters
         counters["old_credentials"] = len(keys.old_folders)
@@ -297,13 +260,10 @@ class ShardWorker:
 
     def serve_tcp(self, now: float) -> None:
         ready = self._ready
-        direct = self._direct
-        redis = self._redis
+        direct = self._direct.tcp
         others = len(ready) - (self._clients.socket in ready)
-        if others or now >= direct.tcp.due:
-            others -= direct.tcp.turn(ready, now)
-        if redis is not None and (others or now >= self._redis_due):
-            redis.turn(ready, monotonic())
+        if others or now >= direct.due:
+            direct.turn(ready, now)
 
     def do_chores(self, now: float) -> None:
         self._poller.has_used_zmq = True  # rebinding a port also uses its socket
@@ -319,8 +279,6 @@ class ShardWorker:
     # --- the core's `Outbound` --------------------------------------------------------------------
 
     def reply(self, identity: bytes, reply: Reply) -> bool:
-        if not identity:  # the Redis port; ZeroMQ identities are never empty
-            return self._redis is not None and self._redis.port.reply_received(reply)
         if len(identity) == ID_BYTES:
             return self._direct.reply(identity, encode_reply(reply))
         if reply.kind is _HELLO and type(reply.fields) is Welcome:
@@ -341,5 +299,3 @@ class ShardWorker:
     def link_peers(self, tier_map: TierMap) -> None:
         self._poller.has_used_zmq = True
         self._peers.use_map(tier_map)
-        if self._redis is not None:
-            self._redis.port.use_map(tier_map)

@@ -195,7 +195,6 @@ def _newcomer(command: NodeJoined) -> Member:
         reason="joined",
         host=command.host,
         zone=command.zone,
-        redis_port=command.redis_port,
         declines_vote=command.declines_vote,
     )
 
@@ -220,7 +219,6 @@ def _rejoined(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:
         weight=command.weight,
         host=command.host,
         zone=command.zone,
-        redis_port=command.redis_port,
         declines_vote=command.declines_vote,
         state=NodeState.UP,
         incarnation=command.incarnation,

@@ -147,12 +147,6 @@ def retirements(draw: st.DrawFn) -> tuple[wire.Retire, bytes]:
 
 
 @st.composite
-def transactions(draw: st.DrawFn) -> tuple[wire.Transact, bytes]:
-    plain = draw(messages(wire.Transact))
-    return replace(plain, protocol=draw(st.sampled_from([2, 3]))), draw(st.binary(max_size=9))
-
-
-@st.composite
 def with_worths(draw: st.DrawFn, kind: Kind) -> tuple[wire.Fields, bytes]:
     plain = draw(messages(KINDS[kind].request))
     worths = st.tuples(*[st.integers(0, 0xFFFF)] * len(plain.keys))
@@ -165,7 +159,6 @@ def requests(draw: st.DrawFn) -> Request:
     whole = {Kind.STORE: stores(), Kind.REPLICATE: replicates(), Kind.TOUCH: touches()}
     whole[Kind.GET] = gets()
     whole[Kind.RETIRE] = retirements()
-    whole |= dict.fromkeys((Kind.TRANSACT, Kind.TRANSACT_READ), transactions())
     whole |= {offer: with_worths(offer) for offer in (Kind.NOTE_READS, Kind.OFFER_ROWS)}
     others = st.tuples(messages(KINDS[kind].request), st.binary(max_size=9))
     fields, body = draw(whole.get(kind, others))

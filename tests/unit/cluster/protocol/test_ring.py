@@ -22,7 +22,7 @@ def test_the_slots_of_known_keys_never_change() -> None:
     assert [slot_of(key) for key in (b"", b"\x00user:1", b"\x01auser:2")] == [0, 673, 365]
 
 
-def test_slots_are_neighbouring_slots_of_redis_cluster() -> None:
+def test_a_slot_comes_from_the_crc16_of_the_key_or_of_its_tag() -> None:
     """CRC16 of 123456789 is 0x31C3; hash tags as the specification of Redis Cluster has them."""
     assert slot_of(b"\x00" + b"123456789") == 0x31C3 >> 4 & 1023
     same = (b"{user1000}.following", b"{user1000}.followers", b"user1000")
@@ -31,12 +31,6 @@ def test_slots_are_neighbouring_slots_of_redis_cluster() -> None:
         crc_hqx(b"foo{}{bar}", 0) >> 4 & 1023,
         crc_hqx(b"{bar", 0) >> 4 & 1023,
     ]
-
-
-@pytest.mark.parametrize("database", [b"redis-db1", b"redis-db15"])
-def test_a_key_has_the_same_slot_in_every_redis_database(database: bytes) -> None:
-    for keys in (["a", "b", "redis-db1"], ["{a}b", "{}a"]):
-        assert slots_of(Space(database).encode_keys(keys)) == slots_of(Space(b"").encode_keys(keys))
 
 
 def test_braces_in_a_namespace_are_no_tag() -> None:

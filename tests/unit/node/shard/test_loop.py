@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
@@ -18,12 +17,10 @@ from tiercluster.cluster.protocol.messages import (
     Probe,
     Request,
     Status,
-    Transact,
 )
 from tiercluster.node.access.backpressure import RECEIPT_BYTES, UnreadAnswers
 from tiercluster.node.common.messages import ShardOrder, StopServing
-from tiercluster.node.redis.changes import pack_words
-from tiercluster.node.shard.backlog import BULK_KEYS, PACKED_BYTES, TURN_S
+from tiercluster.node.shard.backlog import BULK_KEYS, TURN_S
 from tiercluster.node.shard.events import (
     Event,
     Intercepted,
@@ -33,6 +30,8 @@ from tiercluster.node.shard.events import (
     TurnEnded,
 )
 from tiercluster.node.shard.loop import CHORES_S, REPLY_TURN, REQUEST_TURN, UNREAD_POLL_S, ShardLoop
+
+BULK = Get((b"k",) * (BULK_KEYS + 1))
 
 
 def request(kind: Kind = Kind.GET, fields: Fields | None = None, rid: int = 1) -> Request:
@@ -118,19 +117,17 @@ def test_the_timers_of_the_shell_do_not_depend_on_those_of_the_core(world: World
 
 
 def test_bulk_requests_wait_behind_small_ones_once_a_backlog_has_formed(world: World) -> None:
-    keys = Get((b"k",) * (BULK_KEYS + 1))
     world.now += TURN_S  # the turn's time is spent
-    world.loop.request_received(b"c", request(fields=keys, rid=1))
+    world.loop.request_received(b"c", request(fields=BULK, rid=1))
     assert world.loop.pause_s(math.inf) == 0
-    world.requests += [request(fields=keys, rid=2), request(rid=3)]
+    world.requests += [request(fields=BULK, rid=2), request(rid=3)]
     world.turn()
     assert [event.request.rid for event in world.events if type(event) is Requested] == [3, 1, 2]
 
 
-def test_a_ping_does_not_wait_for_all_the_long_scripts_before_it(world: World) -> None:
-    script = Transact((b"k",), (), 2)
+def test_a_ping_does_not_wait_for_all_the_bulk_requests_before_it(world: World) -> None:
     world.step_s = 4 * TURN_S
-    world.requests += [request(Kind.TRANSACT, script, rid) for rid in range(1, 11)]
+    world.requests += [request(Kind.GET, BULK, rid) for rid in range(1, 11)]
     world.requests.append(request(Kind.PEER_PING, rid=11))
     assert world.turn() == [Requested]
     world.turn()
@@ -139,22 +136,10 @@ def test_a_ping_does_not_wait_for_all_the_long_scripts_before_it(world: World) -
 
 def test_long_requests_and_due_timers_take_turns(world: World) -> None:
     world.step_s, world.core.due = 2 * TURN_S, 0.0
-    world.requests += [request(Kind.TRANSACT, Transact((b"k",), (), 2), rid) for rid in (1, 2)]
+    world.requests += [request(Kind.GET, BULK, rid) for rid in (1, 2)]
     turns = [(Requested in world.turn(), world.events[-1]) for _ in range(3)]
     long, short = (True, TurnEnded(False, is_long=True)), (False, TurnEnded(False))
     assert turns == [long, short, long]
-
-
-@pytest.mark.parametrize("words", [[bytes(PACKED_BYTES)], ()], ids=["valid", "malformed"])
-def test_a_large_transaction_is_unpacked_in_a_turn_of_its_own(
-    world: World, words: list[bytes]
-) -> None:
-    body = pack_words(words) if words else b"x" * 2 * PACKED_BYTES
-    large = replace(request(Kind.TRANSACT, Transact((b"k",), (1,), 2)), body=body)
-    world.requests.append(large)
-    assert (world.turn(), world.loop.pause_s(math.inf)) == ([], 0)
-    world.turn()
-    assert world.events == [Requested(b"c", replace(large, words=words))]
 
 
 def test_a_read_waits_until_its_client_has_read_earlier_answers(world: World) -> None:

@@ -31,7 +31,6 @@ WALL_CLOCK = {
     "node/workers/control.py",
     "node/workers/http.py",
     "node/workers/shard.py",
-    "node/workers/redis_port.py",
     "node/workers/raft_learner.py",
     "node/workers/raft_worker.py",
     "cli/lab/demo/show.py",

@@ -105,7 +105,7 @@ def test_the_next_holder_of_a_routing_id_gets_no_late_answer(
 def test_at_a_full_port_the_application_with_most_connections_gives_way(
     stack: ExitStack, monkeypatch: pytest.MonkeyPatch, speaks: bool
 ) -> None:
-    monkeypatch.setattr(client_port, "client_places", lambda _: Places(3, surplus=9))
+    monkeypatch.setattr(client_port, "client_places", lambda: Places(3, surplus=9))
     world = World(stack)
     connections = world.port.connections
 

@@ -24,7 +24,6 @@ from tiercluster.cluster.protocol.node_status import (
 )
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.common.units import short_size, short_time
-from tiercluster.node.monitoring.unknown_commands import TOOLS
 from tiercluster.tiermap import (
     ON_ETCD,
     AdminState,
@@ -99,7 +98,6 @@ class FindingKind(StrEnum):
     VOTERS_TOGETHER = auto()
     FEW_VOTERS = auto()
     UNEVEN_DOMAINS = auto()
-    UNKNOWN_COMMANDS = auto()
 
 
 class Runbook(StrEnum):
@@ -191,7 +189,6 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.VOTERS_TOGETHER: Rule(Level.NOTE, "domains", Runbook.DOMAINS, is_awaited=False),
     FindingKind.FEW_VOTERS: Rule(Level.NOTE, "voters", Runbook.DOMAINS, is_awaited=False),
     FindingKind.UNEVEN_DOMAINS: Rule(Level.NOTE, "domains", Runbook.DOMAINS, is_awaited=False),
-    FindingKind.UNKNOWN_COMMANDS: Rule(Level.NOTE, "Redis clients", None, is_awaited=False),
 }
 # The loss of one host or zone would end the quorum, or lose values.
 SINGLE_POINTS = (FindingKind.COPIES_TOGETHER, FindingKind.VOTERS_TOGETHER, FindingKind.FEW_VOTERS)
@@ -261,7 +258,6 @@ def findings(view: View) -> list[Finding]:
     found += _of_strangers(view)
     found += _of_domains(view.map)
     found += _of_few_voters(view)
-    found += _of_unknown_commands(view)
     for member in view.map.present:
         found += _of_member(view, member)
     members = {member.id: member for member in view.map.members}
@@ -509,20 +505,6 @@ def _of_few_voters(view: View) -> Iterator[Finding]:
         )
         advice += "give each its own --host"
     yield Finding(FindingKind.FEW_VOTERS, "", text, advice)
-
-
-def _of_unknown_commands(view: View) -> Iterator[Finding]:
-    advice = (
-        "find the application: it may be hiding the errors and caching nothing, or keeping stale "
-        "values. See docs/redis.md for the supported commands"
-    )
-    for feature, calls in view.unknown_commands.items():
-        if feature != TOOLS:
-            text = (
-                f"Redis clients tried to use {feature}, which this cache does not support (calls: "
-                f"{calls})"
-            )
-            yield Finding(FindingKind.UNKNOWN_COMMANDS, "", text, advice)
 
 
 def _of_raft_members(view: View) -> Iterator[Finding]:

@@ -10,7 +10,6 @@ from tiercluster.cluster.protocol.node_status import NodeStatus, TierReport
 from tiercluster.common.units import short_size, short_time
 from tiercluster.node.common.latency import Pace
 from tiercluster.node.common.messages import ConsensusReport, ServingChanged, ShardStats
-from tiercluster.node.monitoring.unknown_commands import by_feature, tried
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import TIERS, Tier, TierMap, has_working_disk
 
@@ -70,14 +69,6 @@ class View:
     def absent(self) -> list[str]:
         """The ids of the configured voters that have never joined."""
         return [node for node, _ in self.map.raft_voters if self.map.member(node) is None]
-
-    @property
-    def unknown_commands(self) -> dict[str, str]:
-        """The calls of unsupported Redis commands since the nodes started, grouped by feature.
-
-        An example is ``{"hashes": "HGET 12, HSET 3"}``.
-        """
-        return by_feature(tried(status.counters for status in self.statuses.values()))
 
     def tier(self, node: str, tier: Tier) -> TierReport:
         """Return the node's report on one of its tiers; all zeros if the node did not answer."""

@@ -13,7 +13,6 @@ from prometheus_client.registry import Collector
 from tiercluster import __version__
 from tiercluster.cluster.protocol.usage import NodeUsage
 from tiercluster.node.failover.slow_tiers import WORK
-from tiercluster.node.monitoring import unknown_commands
 from tiercluster.node.monitoring.health.findings import IDLE, FindingKind
 from tiercluster.node.monitoring.health.view import WAITS, BackfillStatus
 from tiercluster.node.monitoring.node_view import NodeView
@@ -270,14 +269,6 @@ def _counters(view: NodeView, own: Counter[str]) -> Iterator[Metric]:
         "tiercluster_node_events", "Events on this node, by kind", labels=("kind",)
     )
     for name, value in (*view.stats.counters, *view.counters, *own.items()):
-        if name not in _LEVELS and not name.startswith(unknown_commands.COUNTER):
+        if name not in _LEVELS:
             events.add_metric((name,), value)
     yield events
-    unknown = CounterMetricFamily(
-        "tiercluster_redis_unknown_commands",
-        "Calls of unsupported Redis commands",
-        labels=("command",),
-    )
-    for name, value in unknown_commands.tried([dict(view.stats.counters)]).items():
-        unknown.add_metric((name,), value)
-    yield unknown

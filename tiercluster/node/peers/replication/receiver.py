@@ -39,11 +39,10 @@ from tiercluster.cluster.protocol.messages import (
     StartBackfill,
     Status,
     Stored,
-    Transacted,
 )
 from tiercluster.cluster.protocol.routing import SLOTS, holders, ring_of, serving_nodes, slots_of
 from tiercluster.node.common.blocks import Record
-from tiercluster.node.common.effects import NOT_KEPT, Answer, Outbox, Remembered, ToPeer
+from tiercluster.node.common.effects import Answer, Outbox, Remembered, ToPeer
 from tiercluster.node.common.invariants import InvariantError, require
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.store.background import BackgroundBudget, work_of
@@ -78,7 +77,7 @@ RESTART_S = 90.0  # how long a member is expected back after a clean stop
 BACKFILLED_S = 900.0  # the same, for a member that has rejoined and is backfilling
 UNCHECKED_S = 900.0  # without a step of any backfill; then unchecked entries are given up
 
-_PUT, _DROP, _TOUCH, _ANSWER, _COPY, _RESENT = map(int, OpKind)
+_PUT, _DROP, _TOUCH, _COPY, _RESENT = map(int, OpKind)
 _CHANGES = _PUT, _DROP, _TOUCH, _RESENT
 _BEHIND = "this node has not applied that map yet"
 _OLD_MAP = "the slot assignment has changed since this was sent"
@@ -177,23 +176,6 @@ class ReplicationReceiver:
             self._uncommitted.pop(
                 {slot for slot, was in enumerate(before) if was != self._min_epochs[slot]}
             )
-
-    def forget_torn(self) -> None:
-        """Keep half of a transaction from being served after two changes of owner.
-
-        A dead owner's last transaction may have reached this replica but not the next owner, which
-        then overwrites some of its keys here. If that owner also goes before it has resynchronized
-        the hash slot, this method deletes the remaining writes that it never had (see
-        `uncommitted_suffix`).
-        """
-        # 1. A transaction writes x and y. It reaches us but not the other replica B, which takes
-        #    over.
-        # 2. B writes x, or its backfill brings us the earlier x. B dies before its y arrives.
-        # 3. We take over, and would answer with B's x and the transaction's y.
-        if slots := self._uncommitted.slots_left_torn(self._source_of_slot()):
-            # The divergent writes replaced acknowledged entries, which the slots now lack.
-            self._store.completeness.lose(slots & self._uncommitted.slots_of_divergent_writes())
-            self._forget_divergent_writes(slots)
 
     def _source_of_slot(self) -> Callable[[int], str]:
         """Return a function from a hash slot to its owner's membership id, or "" for no owner.
@@ -412,8 +394,6 @@ class ReplicationReceiver:
 
         Forget the earlier changes that, according to the message, have reached all replicas.
         """
-        if self._store.completeness.incomplete:
-            self._uncommitted.tear(message.incarnation, ops)
         lag = message.lag
         due = lag.due if lag and message.seq <= lag.seq else 0
         self._uncommitted.add(message.incarnation, message.position, ops, clear, due)
@@ -490,10 +470,6 @@ class ReplicationReceiver:
     ) -> None:
         """Rebuild the owner's answer to a replicated write, and save it in case of a retry."""
         client, rid, left_s, is_incr = read_idempotency_key(idempotency_key)
-        if kind == _ANSWER:
-            answer = (OK, Transacted(), value) if value else NOT_KEPT
-            self._outbox.append(Remembered(client, rid, left_s, answer, slot))
-            return
         fields: Result
         if kind == _DROP:
             fields = Flags((bool(flags),))

@@ -7,9 +7,7 @@ removes such a key from the answers (`ReplicationSender.watch`), and the owner a
 A replica may also have a divergent write (`uncommitted_suffix`): an earlier owner's write that this
 owner never saw. If the owner merely passed it on to a reader, the older value could return later,
 from the owner's disk or from another replica. So the replica marks it DIVERGENT, and the owner
-writes it as its own. One that may be part of a transaction is marked PARTIAL and counts as a miss,
-because the owner has earlier values of the other keys. An owner that is new to the slot has no such
-values, and adopts those writes too.
+writes it as its own.
 """
 
 from __future__ import annotations
@@ -46,7 +44,7 @@ from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.entries.verbs import Gathering
 from tiercluster.node.store.entries.walk import END, PAGE, Listing, Walk
 from tiercluster.node.store.tables.key_hashes import WORD_BITS, KeyHashes
-from tiercluster.node.store.tiers.entry import DIVERGENT, NEVER, PARTIAL, REMOTE
+from tiercluster.node.store.tiers.entry import DIVERGENT, NEVER, REMOTE
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.serialization import head_of
 
@@ -117,7 +115,6 @@ class ReplicaReads:
         ]
         waiting = len(batches)
         sent_at = now
-        refused = list[bytes]()
 
         def finish(node: str, asked: list[bytes], reply: Reply | None, now: float) -> None:
             nonlocal waiting
@@ -130,19 +127,14 @@ class ReplicaReads:
             for key, outcome in zip(asked, found, strict=True):
                 if outcome is None or key not in entries:
                     continue
-                if isinstance(outcome, Found) and outcome.place in (DIVERGENT, PARTIAL):
-                    if outcome.place == DIVERGENT or self._state.was_never_complete(slot_of(key)):
-                        self._adopt(key, outcome, now)
-                    else:
-                        refused.append(key)
+                if isinstance(outcome, Found) and outcome.place == DIVERGENT:
+                    self._adopt(key, outcome, now)
                 elif not isinstance(entries[key], Found):
                     entries[key] = (
                         outcome._replace(place=REMOTE) if isinstance(outcome, Found) else outcome
                     )
             waiting -= 1
             if not waiting:
-                lost = (k for k in refused if k in entries and not isinstance(entries[k], Found))
-                self._state.count_lost(map(slot_of, lost))
                 then(now)
 
         # An answer is only as new as the question:
@@ -333,7 +325,6 @@ class ReplicaAnswers:
         slots = slots_of(asked.keys)
         count = len(asked.keys)
         divergent_writes = [*map(self._uncommitted.is_divergent, asked.keys)]
-        in_doubt = self._uncommitted.slots_in_doubt(slots)
 
         def answer(outcomes: list[Outcome], now: float) -> Answer:
             if not self._may_answer(slots, request.map_version):
@@ -342,8 +333,7 @@ class ReplicaAnswers:
             gathering = Gathering(meta=True, sizes=sizes, flags=[0] * count, values=[b""] * count)
             for index, outcome in enumerate(outcomes):
                 if isinstance(outcome, Found) and divergent_writes[index]:
-                    place = PARTIAL if slots[index] in in_doubt else DIVERGENT
-                    gathering.fill(index, outcome._replace(place=place))
+                    gathering.fill(index, outcome._replace(place=DIVERGENT))
                 elif isinstance(outcome, Found):
                     value = head_of(outcome.value, outcome.flags) if asked.heads else outcome.value
                     gathering.fill(index, outcome._replace(value=value))

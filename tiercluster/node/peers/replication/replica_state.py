@@ -441,18 +441,8 @@ class ReplicaState:
             self._completeness.complete_alone((slot,))
         else:
             self._completeness.lose((slot,))
-            self._completeness.never_complete.add(slot)
 
     # --- what the node knows of earlier writes --------------------------------------------------
-
-    def was_never_complete(self, slot: int) -> bool:
-        """Return whether this node has lacked entries of the slot ever since it gained the slot.
-
-        If so, this node as the owner has no earlier values to mix with a transaction that had
-        reached only a replica. It may therefore take over that transaction's writes (see
-        `replica_reads`).
-        """
-        return slot in self._completeness.never_complete
 
     def note_time(self, now: float) -> None:
         """Record the time of a change of the epoch, or of the hash slots' owners and replicas.

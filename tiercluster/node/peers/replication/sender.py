@@ -18,12 +18,10 @@ suffixes. A *clear* is a prefix delete.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Container, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Container, Iterable, Sequence
 from functools import partial
-from itertools import groupby, repeat
+from itertools import repeat
 from math import inf
-from operator import attrgetter
 
 from tiercluster.cluster.protocol.messages import (
     Confirmed,
@@ -65,8 +63,7 @@ SETTLE_S = 0.1
 # How much one replica may have and another lack. Above it, writes are shed.
 MAX_UNREPLICATED_BYTES = 64 * 2**20
 
-_PUT, _DROP, _TOUCH, _ANSWER, _COPY, _RESENT = map(int, OpKind)
-_slot_of = attrgetter("slot")
+_PUT, _DROP, _TOUCH, _COPY, _RESENT = map(int, OpKind)
 # An owner's questions to this node as its replica. Our own streams do not concern their answers.
 _OF_OWNERS = frozenset((Kind.REPLICA_GET, Kind.REPLICA_KEYS, Kind.REPLICA_VERSIONS))
 _op = partial(tuple.__new__, Op)  # half the time of a named tuple's own constructor
@@ -217,10 +214,8 @@ class ReplicationSender:
         clears, ops = self.uncommitted.pop(self.owned.replicas)
         for clear in clears:
             self.clear(*clear)
-        for slot, slot_ops in groupby(sorted(ops, key=_slot_of), _slot_of):
-            with self.together(slot):  # they may be of one transaction
-                for op in slot_ops:
-                    self._queue(op._replace(kind=_RESENT) if op.kind == _PUT else op)
+        for op in ops:
+            self._queue(op._replace(kind=_RESENT) if op.kind == _PUT else op)
 
     def unreplicated(self) -> list[Change]:
         """Return the changes that may not have reached every copy, to be saved at a clean stop."""
@@ -341,7 +336,7 @@ class ReplicationSender:
         Each key maps to whether it exists after its last change. `ReplicaReads.keys` corrects the
         replicas' listings with the result.
         """
-        ops = (op for message in self._unconfirmed() for op in message.ops if op.kind != _ANSWER)
+        ops = (op for message in self._unconfirmed() for op in message.ops)
         return {op.key: op.kind != _DROP and op.expires > now for op in ops if op.slot in slots}
 
     def unconfirmed_clears(self) -> tuple[bytes, ...]:
@@ -387,7 +382,7 @@ class ReplicationSender:
             changes.append(
                 (tuple(op for op in message.ops if op.version in versions), message.clear)
             )
-        keys = [op.key for ops, _ in changes for op in ops if op.kind != _ANSWER]
+        keys = [op.key for ops, _ in changes for op in ops]
         clears = [clear for _, clear in changes if clear]
         awaited = {barrier.stream.node for barrier in self._barriers.raised if barrier.due}
         for node, stream in self._streams.items():
@@ -559,28 +554,6 @@ class ReplicationSender:
     def touch(self, slot: int, key: bytes, version: int, expires: float) -> None:
         """Replicate a new expiry for this version of the key's value."""
         self._queue(_op((_TOUCH, slot, key, version, 0, expires, b"", NO_IDEMPOTENCY_KEY)))
-
-    def answered(self, slot: int, key: bytes, idempotency_key: bytes, body: bytes) -> None:
-        """Replicate the answer to a transaction, so that the next owner can answer its retry.
-
-        An empty ``body`` says that the answer is not kept.
-        """
-        self._queue(_op((_ANSWER, slot, key, 0, 0, NEVER, body, idempotency_key)))
-
-    @contextmanager
-    def together(self, slot: int) -> Iterator[None]:
-        """Put all changes queued within this context into one message to each replica of the slot.
-
-        A replica applies a message in one step, so it never takes over with only some of them.
-        """
-        replicas = self.owned.replicas.get(slot, ())
-        streams = [self._streams[node] for node in replicas]
-        for stream in streams:
-            stream.message(self.now)
-            stream.is_pinned = True
-        yield
-        for stream in streams:
-            stream.is_pinned = False
 
     def _queue(self, op: Op, nodes: Sequence[str] = ()) -> None:
         """Queue a change for ``nodes``, by default all replicas of the change's slot.

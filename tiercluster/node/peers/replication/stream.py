@@ -43,10 +43,6 @@ from .lag import OwnLag, ReplicaLag
 
 MESSAGE_OPS = 1000
 MESSAGE_BYTES = 2**20  # of values; a larger value goes alone
-# Changes that belong together stay in one message, up to these limits. They leave room for the
-# largest transaction in a message that is nearly full, and fit the limits of the wire.
-PINNED_OPS = 3000
-PINNED_BYTES = 32 * 2**20
 MAX_BYTES = 32 * 2**20  # unconfirmed, per stream; above it writes are shed
 MAX_OPS = 200_000
 QUERY_S = 0.1  # of silence before a query
@@ -182,7 +178,6 @@ class Stream:
 
     - ``seq``: the number of the newest message.
     - ``position``: the sender's count of queued bytes, as of its last flush.
-    - ``is_pinned``: the open message may exceed the usual limits, to keep a transaction together.
     - ``copied_in``: the number of the newest message with copies of a backfill.
     - ``rests_until``: until when the replica has asked its backfill to pause, for its clients.
     - ``own_lag``, ``replica_lag``: what the ledgers at the two ends lack of the messages (`lag`).
@@ -197,7 +192,6 @@ class Stream:
         "epoch",
         "copied_in",
         "rests_until",
-        "is_pinned",
         "is_unsettled",
         "own_lag",
         "replica_lag",
@@ -220,7 +214,7 @@ class Stream:
         self.open: Message | None = None
         self.copied_in = 0
         self.rests_until = -NEVER
-        self.is_pinned = self.is_unsettled = False
+        self.is_unsettled = False
         self.own_lag = OwnLag()
         self.replica_lag = ReplicaLag()
         self.unconfirmed: deque[Message] = deque()
@@ -249,15 +243,11 @@ class Stream:
         """Return the message to add changes to, opening one if the last is full or was flushed."""
         if not self.unconfirmed:
             self.waiting_since = now
-        if self.open is None or (self.open.is_closed and not self._stays_open(self.open)):
+        if self.open is None or self.open.is_closed:
             self.seq += 1
             self.open = Message(self.seq, self.position)
             self.unconfirmed.append(self.open)
         return self.open
-
-    def _stays_open(self, message: Message) -> bool:
-        """Whether a full message must take more changes, to keep a transaction together."""
-        return self.is_pinned and len(message.ops) < PINNED_OPS and message.size < PINNED_BYTES
 
     def put(self, op: Op, now: float) -> None:
         """Queue one change."""

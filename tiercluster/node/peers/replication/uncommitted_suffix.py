@@ -16,16 +16,11 @@ If w has reached only C, no client was told of it, but C differs from its new ow
 is a *divergent write*. C requests a backfill, which overwrites these keys, and then removes those
 that the backfill did not bring. If B cannot read its own copy meanwhile, and gets a divergent write
 from C, it adopts that write as its own (`replica_reads`).
-
-The divergent writes of a transaction must not be served mixed with B's values. Once B changes their
-slot, the slot is *torn*, and if B goes before the backfill has ended, C removes them all. C must
-not do so sooner: B may be new to the slot, and C may have the only copy. To know which slots may
-hold a transaction, the suffix keeps each slot's last answer to one, and treats it like a change.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict, deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass, field
 from itertools import chain
@@ -35,7 +30,7 @@ from tiercluster.cluster.protocol.messages import OpKind
 
 from .stream import Clear, Op
 
-_PUT, _DROP, _TOUCH, _ANSWER, _COPY, _RESENT = map(int, OpKind)
+_PUT, _DROP, _TOUCH, _COPY, _RESENT = map(int, OpKind)
 
 
 @dataclass(slots=True, eq=False)
@@ -45,7 +40,7 @@ class _Changeset:
     Attributes:
         source: The incarnation of the owner that sent the message.
         position: All replicas have the changes once that owner reports this position as replicated.
-        keys: The changed keys. The answer to a transaction is listed by its slot.
+        keys: The changed keys.
         clear: The message's prefix delete, if any.
         due: The commit of the owner's ledger that includes the changes; 0 if that ledger has no
             older values of the keys.
@@ -53,7 +48,7 @@ class _Changeset:
 
     source: str
     position: int
-    keys: list[bytes | int] = field(default_factory=list)
+    keys: list[bytes] = field(default_factory=list)
     clear: Clear | None = None
     due: int = 0
 
@@ -69,10 +64,9 @@ class UncommittedSuffix:
     """
 
     def __init__(self) -> None:
-        # Changes by key, answers by slot. A change without a changeset is divergent.
-        self._ops: dict[bytes | int, tuple[Op, _Changeset | None]] = {}
+        # A change without a changeset is divergent.
+        self._ops: dict[bytes, tuple[Op, _Changeset | None]] = {}
         self._changesets = defaultdict[str, deque[_Changeset]](deque)  # by source, oldest first
-        self._torn: dict[int, str] = {}  # by slot: the source that has changed it
 
     def __bool__(self) -> bool:
         return bool(self._ops or self._changesets)
@@ -93,30 +87,28 @@ class UncommittedSuffix:
         changeset = _Changeset(source, position, clear=clear, due=due)
         self._changesets[source].append(changeset)
         for op in ops:
-            key = op.slot if op.kind == _ANSWER else op.key
-            self._ops[key] = self._after(op), changeset
-            changeset.keys.append(key)
+            self._ops[op.key] = self._after(op), changeset
+            changeset.keys.append(op.key)
         if clear:
             prefix = clear[0]
             slots = set(clear[1])
             version = clear[2]
             for key, (op, op_changeset) in self._ops.items():
-                is_under = op.kind != _ANSWER and op.key.startswith(prefix)
-                if is_under and op.slot in slots and op.version <= version:
+                if op.key.startswith(prefix) and op.slot in slots and op.version <= version:
                     self._ops[key] = op._replace(kind=_DROP, flags=0, value=b""), op_changeset
 
     def _after(self, op: Op) -> Op:
         """Return the change to remember for a key, given its remembered change and a new one.
 
         A change of expiry (a touch) is merged into the remembered value instead of replacing it.
-        The response to a transaction is kept without its body. Copied and resent values become
-        plain puts, because they too may carry a write that another replica lacks.
+        Copied and resent values become plain puts, because they too may carry a write that another
+        replica lacks.
         """
         if op.kind == _TOUCH and op.key in self._ops:
             return self._ops[op.key][0]._replace(expires=op.expires)
         if op.kind in (_COPY, _RESENT):
             return op._replace(kind=_PUT)
-        return op._replace(value=b"") if op.kind == _ANSWER else op
+        return op
 
     def mark_replicated(self, source: str, position: int, durable: float = inf) -> None:
         """Forget the changes that an owner sent up to ``position``, since all replicas have them.
@@ -201,63 +193,16 @@ class UncommittedSuffix:
             (origin.source if origin else "", (op,), None) for op, origin in self._ops.values()
         ]
 
-    def is_divergent(self, key: bytes | int) -> bool:
-        """Return whether a key's last change is a previous owner's, which the new owner may lack.
-
-        Given a slot number instead of a key, answer for the slot's last transaction.
-        """
+    def is_divergent(self, key: bytes) -> bool:
+        """Whether a key's last change is a previous owner's, which the new owner may lack."""
         return key in self._ops and self._ops[key][1] is None
-
-    def slots_in_doubt(self, slots: Iterable[int]) -> set[int]:
-        """Return the hash slots that may contain a transaction which the new owner never received.
-
-        Taking over a single write from such a slot could expose half of the transaction. The result
-        has those ``slots`` in which several writes may belong to it, and all slots that `tear` has
-        marked.
-        """
-        marked = set(filter(self.is_divergent, slots))
-        divergent_writes = (
-            (op for op, changeset in self._ops.values() if not changeset) if marked else ()
-        )
-        counts = Counter(op.slot for op in divergent_writes if op.kind != _ANSWER)
-        return {slot for slot in marked if counts[slot] > 1} | self._torn.keys()
-
-    def tear(self, source: str, ops: Iterable[Op]) -> None:
-        """Mark the slots that may now mix a previous owner's transaction with the new one's values.
-
-        Such a *torn* hash slot must never be served. A slot becomes torn when the new owner,
-        ``source``, changes it with ``ops`` while it may contain a transaction that this owner never
-        received (`slots_in_doubt`). A put that only repeats a remembered one does not count.
-        """
-        slots = {op.slot for op in ops if not self._has(op)}
-        self._torn |= dict.fromkeys(slots & self.slots_in_doubt(slots), source)
-
-    def slots_left_torn(self, source_of: Callable[[int], str]) -> set[int]:
-        """Return the hash slots in which a departed owner has partly overwritten a transaction.
-
-        That owner never received the transaction, and left before it had resynchronized this
-        replica. The caller must delete the transaction's remaining writes, so that half of it is
-        never served.
-        """
-        return {slot for slot, source in self._torn.items() if source != source_of(slot)}
-
-    def _has(self, op: Op) -> bool:
-        """Whether this is a put of the very version that is remembered for its key."""
-        if op.key not in self._ops:
-            return False
-        known, _ = self._ops[op.key]
-        return op.kind in (_PUT, _COPY, _RESENT) and known.kind == _PUT and op[1:4] == known[1:4]
 
     def slots_of_divergent_writes(self) -> set[int]:
         return {op.slot for op, changeset in self._ops.values() if not changeset}
 
     def pop_divergent_writes(self, slots: Container[int]) -> list[Op]:
-        """Remove and return previous owners' writes in these slots that the new owner may lack.
-
-        Also clear the marks that `tear` has set on the slots.
-        """
-        self._torn = {slot: source for slot, source in self._torn.items() if slot not in slots}
+        """Remove and return the divergent writes in these slots."""
         keys = [
             key for key, (op, changeset) in self._ops.items() if not changeset and op.slot in slots
         ]
-        return [op for op, _ in map(self._ops.pop, keys) if op.kind != _ANSWER]
+        return [op for op, _ in map(self._ops.pop, keys)]

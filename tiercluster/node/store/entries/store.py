@@ -861,8 +861,6 @@ class Completeness:
         self.filled_first: set[int] = set()
         self.visited: set[int] = set()
         self._written_off: set[int] = set()
-        # The slots that have not been complete since this node began to keep them.
-        self.never_complete: set[int] = set()
         self.ticket = 0
 
     def lose(self, slots: Iterable[int], place: int = GONE) -> None:
@@ -976,7 +974,6 @@ class Completeness:
                 self.incomplete.remove(slot)
                 self.postponed.pop(slot, None)
                 self._written_off.discard(slot)
-                self.never_complete.discard(slot)
                 for losses in self._losses.values():
                     losses.pop(slot, None)
             if ticket is None or min(newest, self.backfillable.get(slot, 0)) <= ticket:

@@ -8,14 +8,13 @@ retries, and holds the answer back until the replicas have the change.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from itertools import accumulate, compress
 
 from tiercluster.cluster.protocol.codec import values_of
 from tiercluster.cluster.protocol.messages import (
     LEFT_OUT,
     MAX_INSPECTED_BYTES,
-    MAX_KEPT_ANSWER_BYTES,
     MAX_READ_BYTES,
     MISS,
     OK,
@@ -35,7 +34,6 @@ from tiercluster.cluster.protocol.messages import (
     Pressure,
     Refusal,
     Request,
-    Result,
     Retire,
     Scan,
     Status,
@@ -47,7 +45,6 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import SLOTS, slots_of
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.effects import Answer, Origin, Outbox
-from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.node.store.changes import (
     NO_IDEMPOTENCY_KEY,
     Batch,
@@ -78,7 +75,6 @@ from .store import LATER, EntryStore, Found, Keys, Unknown
 from .sweep import Purge
 from .tiering import Tiering
 from .walk import END, PAGE, Listing, Walk
-from .watches import Watches
 
 NOT_STORED = 0  # in place of a version
 LAST = -1  # in place of the next cursor
@@ -115,7 +111,6 @@ class Verbs:
         hits: The number of hits, by place (HOT, WARM, COLD, REMOTE).
         misses: The number of keys answered without a value.
         reads: Hits and misses by namespace.
-        watches: The keys that Redis clients WATCH.
     """
 
     def __init__(
@@ -127,7 +122,6 @@ class Verbs:
         purge: Purge,
         replication: Replication,
         outbox: Outbox,
-        wall: WallClock,
     ) -> None:
         self._store = store
         self._change_log = store.change_log
@@ -137,9 +131,7 @@ class Verbs:
         self._purge = purge
         self._replication = replication
         self._outbox = outbox
-        self._wall = wall
         self._counting: dict[int, Mark] = {}  # the newest marks, by version
-        self.watches = Watches(store.directory.next_version)
         self.hits = [0, 0, 0, 0]
         self.reads = ReadCounts()
         self.misses = self._cold_bytes = self._stored = self._not_stored = self._deleted = 0
@@ -210,15 +202,6 @@ class Verbs:
                 self.reads.note(args.keys, sizes)
                 encodings = bytes(flags).translate(TO_ENCODINGS)
                 return OK, Values(tuple(sizes), encodings), b"".join(values)
-            # Keys of one slot are read at one moment, so all are looked up again after a wait:
-            # 1. We find {t}x = 1 in hot, and wait for the disk because of {t}y.
-            # 2. A transaction sets both to 2.
-            # 3. We find {t}y = 2, and would answer with half of that transaction.
-            if 0 < misses < count == slots.count(slots[0]):
-                self.hits[HOT] -= count - misses
-                sizes = [MISS] * count
-                flags = [0] * count
-                values = [b""] * count
         return self._gather(Gathering(args.meta, sizes, flags, values), args, slots, origin, now)
 
     def _gather(
@@ -302,8 +285,6 @@ class Verbs:
             versions = tuple(entry.version for entry in found)
             flags = bytes(entry.flags for entry in found)
             ttls = tuple(seconds_left(entry.expires, now) for entry in found)
-            if args.is_at:
-                ttls = self._wall.unix_times(ttls, now)
             heads = (
                 tuple(head_of(entry.value, entry.flags) for entry in found)
                 if args.with_heads
@@ -435,7 +416,7 @@ class Verbs:
     def _batch_of(self, args: Store, slots: Sequence[int], body: bytes, now: float) -> Batch:
         """Return the entries of a STORE request as a batch, with new versions."""
         count = len(slots)
-        ttls = self._wall.ttls(args.ttls, now) if args.is_at else args.ttls
+        ttls = args.ttls
         versions = self._store.directory.next_versions(count)
         values = values_of(body, args.sizes)
         if len(ttls) == 1:  # for all keys
@@ -518,8 +499,6 @@ class Verbs:
         The ``idempotency_key`` is None if there are no replicas.
         """
         count = len(batch.keys)
-        if self.watches.stamps:
-            self.watches.changed(batch.keys)
         if self._change_log.slots:
             self._change_log.note_keys(batch.keys, batch.slots)
         if self._tiering.put_in_hot(batch):
@@ -656,8 +635,6 @@ class Verbs:
 
         def change(found: list[Found | None], now: float) -> Answer:
             ttls = args.ttls or (args.ttl,) * len(keys)
-            if args.is_at:
-                ttls = self._wall.ttls(ttls, now)
             for (key, slot), entry, ttl in zip(keys, found, ttls, strict=True):
                 expires = expires_at(ttl, now)
                 if entry is None or expires <= now:
@@ -669,7 +646,6 @@ class Verbs:
         return self._change(keys, change, origin, now)
 
     def _retime(self, key: bytes, slot: int, version: int, expires: float) -> None:
-        self.watches.changed((key,))
         self._store.invalidation.invalidate(key, slot)
         self._store.retime(key, slot, expires)
         self._change_log.note_keys((key,), (slot,))
@@ -700,95 +676,6 @@ class Verbs:
         if self.is_disk_behind(slots):
             return DISK_BEHIND
         return self._change(keys, change, origin, now, heads=False)
-
-    # --- TRANSACT: for `redis/owner.py` -----------------------------------------------------------
-
-    def note_reads(self, read: Mapping[bytes, Found | None], slot: int, now: float) -> None:
-        """Count a Redis transaction's reads as hits and misses, as a GET would.
-
-        Call this before `commit`, because it may move the values that were read to the hot tier.
-        """
-        max_promoted = self._tiering.promoted + MAX_PROMOTED
-        for key, found in read.items():
-            self._note_read(key, slot, found, max_promoted, now)
-        self.reads.note([*read], [len(entry.value) if entry else MISS for entry in read.values()])
-
-    def send_again(self, entries: Mapping[bytes, Found | None], slot: int) -> None:
-        """Overwrite the replicas' copies with these entries. None deletes the key."""
-        with self._replication.together(slot):
-            for key, entry in entries.items():
-                if entry is None:
-                    self._remove(key, slot)
-                else:
-                    copy = Batch.of(entry.record(key), slot, entry.expires)
-                    self._replication.put_all(copy, NO_IDEMPOTENCY_KEY)
-
-    def commit(
-        self,
-        changes: Mapping[bytes, Found | None],
-        absent: Sequence[bytes],
-        slot: int,
-        answer: Answer,
-        failures: tuple[Result, Result],
-        origin: Origin,
-        now: float,
-    ) -> Answer | None:
-        """Apply and replicate the changes of a Redis transaction as one unit.
-
-        Args:
-            changes: The new entry of each changed key, or None to delete it, from a `View`.
-            absent: The other keys that the transaction found absent.
-            slot: The slot of all these keys.
-            answer: The answer on success.
-            failures: Two other answers. The first is given if no tier takes one of the values; then
-                all keys that were to change are removed. The second is given if a disk took a value
-                and then failed; by then others may have read or changed the other keys.
-            origin: Where a late answer goes.
-            now: The monotonic time.
-
-        Returns:
-            The answer, or None if it will be put into the outbox later.
-        """
-        if not (changes or absent):
-            return answer
-        new = [(key, entry) for key, entry in changes.items() if entry and entry.place == GONE]
-        batch = Batch(
-            [slot] * len(new),
-            [key for key, _ in new],
-            self._store.directory.next_versions(len(new)),
-            [entry.flags for _, entry in new],
-            [entry.expires for _, entry in new],
-            [entry.value for _, entry in new],
-        )
-        replication = self._replication
-        body = answer[2]
-        self.watches.changed(changes)
-        with replication.together(slot):
-            places = (
-                self._put(batch, NO_IDEMPOTENCY_KEY if replication.is_on else None, now)
-                if new
-                else []
-            )
-            # The old values cannot be put back: they are overwritten, and no tier may take them.
-            if GONE in places:
-                changes = dict.fromkeys(changes)
-                places = [GONE] * len(places)
-                body = b""
-            for key, entry in [*changes.items(), *dict.fromkeys(absent).items()]:
-                if entry is None:
-                    self._remove(key, slot)
-                elif entry.place != GONE:
-                    self._retime(key, slot, entry.version, entry.expires)
-            kept = body if len(body) <= MAX_KEPT_ANSWER_BYTES else b""
-            replication.answered(slot, origin.keys[0], idempotency_key_of(origin, now), kept)
-        self._deleted += list(changes.values()).count(None)
-        self._tiering.make_room(now)
-
-        def whole(versions: Sequence[int]) -> Answer:
-            not_stored, lost = failures
-            return answer if all(versions) else (OK, not_stored if GONE in places else lost, b"")
-
-        return self._answer_after_disks(batch, places, whole, origin, now)
 
     # --- INCR -------------------------------------------------------------------------------------
 

@@ -19,7 +19,6 @@ EXPECTED = -2  # in `Completeness`: the entries that another holder has announce
 # In a replica's answer: an earlier owner's write that the present one may never have seen.
 # A replica reads only its own tiers, so the number of REMOTE is free there.
 DIVERGENT = REMOTE
-PARTIAL = DIVERGENT + 1  # a divergent write that may be only some of a transaction
 
 
 class Entry(NamedTuple):

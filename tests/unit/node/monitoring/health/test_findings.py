@@ -158,8 +158,6 @@ CASES: list[tuple[View, str, bool]] = [
     (view(says={"counters": {"scrub_hurries": 1}}), "lacks_copies n2", True),
     (view(says={"counters": {"values_unreachable": 1}}), "unreachable n2", False),
     (view(says={"counters": {"parts_to_copy": 1}}), "lacks_copies n2", True),
-    (view(says={"counters": {"redis_unknown:HSET": 1}}), "unknown_commands", False),
-    (view(says={"counters": {"redis_unknown:SLOWLOG": 1, "redis_unknown:(other)": 1}}), "", False),
     (view({"raft": ""}, voters_since=8), "voters_growing", True),
     (view({"raft": ""}, voters_since=8, autopilot=AUTOPILOT_OFF), "few_voters", False),
     (view(hosts="h1 h1 h1"), "copies_together, voters_together", False),

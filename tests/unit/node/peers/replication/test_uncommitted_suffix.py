@@ -8,7 +8,7 @@ from itertools import product
 import pytest
 
 from tests.unit.node.engines_world import Cluster
-from tests.unit.node.shard_world import CLIENT, handle, key, put, transaction
+from tests.unit.node.shard_world import key, put
 from tiercluster.cluster.protocol.messages import (
     Delete,
     DeletePrefix,
@@ -16,19 +16,12 @@ from tiercluster.cluster.protocol.messages import (
     Get,
     Kind,
     Peek,
-    Request,
     Status,
     Touch,
-    Transact,
 )
 from tiercluster.cluster.protocol.routing import ring_of, slot_of
-from tiercluster.node.common.effects import Origin
-from tiercluster.node.peers.replication import sender, stream
+from tiercluster.node.peers.replication import sender
 from tiercluster.node.peers.replication.replica_state import CopyEvent
-from tiercluster.node.redis import owner
-from tiercluster.node.redis.changes import pack_words
-from tiercluster.node.store.tables.key_hashes import KeyHashes
-from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.tiermap import MapState, NodeState, Tier
 
 CHANGES = ("set", "delete", "touch", "prefix", "set, touch", "set, prefix", "prefix, set")
@@ -100,18 +93,13 @@ def test_a_key_that_the_new_owner_never_got_is_forgotten() -> None:
     assert entry(cluster, "n3", name) is None
 
 
-def with_pair() -> tuple[Cluster, list[bytes], dict[bytes, bytes]]:
-    """Two keys of one slot, in the order of a backfill, and their replicated values."""
+def with_pair() -> tuple[Cluster, list[bytes]]:
+    """Two keys of one slot, with replicated values."""
     cluster = Cluster(replicas=3)
     tags = ([key(f"{{{tag}}}{end}") for end in "ab"] for tag in range(100))
     pair = next(pair for pair in tags if cluster.holders(pair[0]) == ("n1", "n2", "n3"))
-    pair.sort(key=KeyHashes().position_of)
-    return cluster, pair, cluster.fill([*pair, *cluster.keys_of("n1", "n2", "n3")], 10)
-
-
-def transact(cluster: Cluster, pair: list[bytes], first: str = "SET {} both") -> None:
-    commands = first.format(pair[0][1:].decode()), f"SET {pair[1][1:].decode()} both"
-    cluster.send("n1", *transaction(*commands))
+    cluster.fill([*pair, *cluster.keys_of("n1", "n2", "n3")], 10)
+    return cluster, pair
 
 
 def dies_and_nobody_backfills(cluster: Cluster) -> None:
@@ -120,52 +108,10 @@ def dies_and_nobody_backfills(cluster: Cluster) -> None:
     cluster.change("n1", state=NodeState.DOWN)
 
 
-@pytest.mark.slow_after_first
-@pytest.mark.parametrize("goes_on", [False, True])
-@pytest.mark.parametrize("first", ["SET {} both", "DEL {}"])
-def test_a_backfill_that_is_cut_short_leaves_no_half_of_a_transaction(
-    first: str, goes_on: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(stream, "MESSAGE_OPS", 1)
-    cluster, pair, earlier = with_pair()
-    cluster.holds = lambda message: message.node == "n2"
-    transact(cluster, pair, first)
-    cluster.held.clear()
-    cluster.holds = lambda message: pair[1] in getattr(message.fields, "keys", ())
-    cluster.change("n1", state=NodeState.DOWN)
-    cluster.run_until_stable()
-    assert entry(cluster, "n3", pair[0]) == (earlier[pair[0]], NEVER)
-    if goes_on:
-        cluster.release()
-        cluster.run_until_stable()
-        assert cluster.lacking(earlier) == []
-    else:
-        dies(cluster, "n2")
-        assert entry(cluster, "n3", pair[1]) is None
-
-
-@pytest.mark.slow_after_first
-@pytest.mark.parametrize("changes", ["set", "delete", "touch"])
-@pytest.mark.parametrize("first", ["SET {} both", "DEL {}", "EXPIRE {} 9"])
-@pytest.mark.parametrize("lacks", ["n2", "n3", "nobody"])
-def test_a_replica_keeps_a_transaction_beside_a_later_write_only_if_its_new_owner_has_it(
-    lacks: str, first: str, changes: str
-) -> None:
-    cluster, pair, _ = with_pair()
-    cluster.holds = lambda message: message.node == lacks
-    transact(cluster, pair, first)
-    dies_and_nobody_backfills(cluster)
-    change(cluster, pair[0], changes, at="n2")
-    assert entry(cluster, "n3", pair[1]) == (b"both", NEVER)  # it may be the only copy
-    dies(cluster, "n2")
-    assert entry(cluster, "n3", pair[1]) == (None if lacks == "n2" else (b"both", NEVER))
-    if lacks == "n2":
-        assert cluster["n3"].shard.store.completeness.lacks_for_good(slot_of(pair[1]))
-
-
-def test_an_owner_that_is_new_to_a_slot_gets_the_last_transaction_from_its_replica() -> None:
-    cluster, pair, _ = with_pair()
-    transact(cluster, pair)
+def test_an_owner_that_is_new_to_a_slot_gets_the_last_writes_from_its_replica() -> None:
+    cluster, pair = with_pair()
+    for name in pair:
+        cluster.send("n1", put(name, b"both"), b"both")
     shard = cluster["n2"].shard
     shard.replica_state.epoch += 1
     # No short history of maps makes an owner of a node that has just begun its copy anew.
@@ -176,68 +122,15 @@ def test_an_owner_that_is_new_to_a_slot_gets_the_last_transaction_from_its_repli
     assert cluster.ask("n2", Get(tuple(pair)))[2] == b"new" + b"both"
 
 
-@pytest.mark.parametrize("is_transaction", [True, False])
-def test_a_new_owner_whose_tier_fails_adopts_no_half_of_a_transaction(is_transaction: bool) -> None:
-    cluster, pair, _ = with_pair()
+def test_a_new_owner_whose_tier_fails_adopts_the_writes_that_only_its_replica_got() -> None:
+    cluster, pair = with_pair()
     cluster.holds = lambda message: message.node == "n2"
-    if is_transaction:
-        transact(cluster, pair)
-    else:
-        for name in pair:
-            change(cluster, name, "set")
+    for name in pair:
+        change(cluster, name, "set")
     dies_and_nobody_backfills(cluster)
     cluster.fail("n2", Tier.HOT)
-    assert cluster.answers[cluster.send("n2", Get((pair[0],)))][2] == (
-        b"" if is_transaction else b"new"
-    )
-    assert cluster["n2"].shard.replica_state.slots_lost == is_transaction
-
-
-@pytest.mark.parametrize("is_new", [False, True])
-def test_the_retry_of_an_exec_that_is_aborted_removes_its_first_attempt(is_new: bool) -> None:
-    cluster = Cluster(replicas=3)
-    name, other = cluster.keys_of("n1", "n2", "n3", count=2)
-    cluster.fill([other] if is_new else [name, other], 10)
-    expected = entry(cluster, "n2", name)
-    cluster.holds = lambda message: message.node == "n2"
-    change(cluster, name, "set")
-    cluster.held.clear()
-    cluster.holds = lambda message: message.kind is Kind.BACKFILL
-    cluster.change("n1", state=NodeState.DOWN)
-    assert retry_of_exec(cluster, name) is Status.OK
-    assert entry(cluster, "n3", name) == expected
-
-
-def retry_of_exec(cluster: Cluster, name: bytes) -> Status:
-    """At n2, where the key is not watched."""
-    fields, body = Transact((name,), (), 2, stamps=(1,)), pack_words([])
-    retry = Request(Kind.TRANSACT, 99, cluster.map.version, 0, CLIENT, False, fields, body)
-    origin = Origin(CLIENT, 99, Kind.TRANSACT, cluster.now + 10, is_in_doubt=True, client=CLIENT)
-    at_once = handle(cluster["n2"].shard, retry, origin, cluster.now)
-    cluster.run()
-    return (at_once or cluster.answers[99])[0]
-
-
-@pytest.mark.slow
-def test_the_retry_of_an_exec_sends_the_replicas_the_whole_of_a_value_on_disk() -> None:
-    cluster = Cluster(replicas=3)
-    (name,) = cluster.keys_of("n1", "n2", "n3")
-    cluster.fail("n2", Tier.HOT)
-    cluster.fail("n2", Tier.WARM)
-    values = cluster.fill([name])
-    cluster.tick(1.0, 15)
-    cluster.change("n1", state=NodeState.DOWN)
-    assert retry_of_exec(cluster, name) is Status.OK
-    assert entry(cluster, "n3", name) == (values[name], NEVER)
-
-
-def test_the_retry_of_an_exec_is_in_doubt_if_it_would_send_more_than_a_transaction_may(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(owner, "MAX_TRANSACTION_BYTES", 10)
-    cluster, name = three()
-    cluster.change("n1", state=NodeState.DOWN)
-    assert retry_of_exec(cluster, name) is Status.UNKNOWN_OUTCOME
+    assert cluster.answers[cluster.send("n2", Get((pair[0],)))][2] == b"new"
+    assert not cluster["n2"].shard.replica_state.slots_lost
 
 
 @pytest.mark.parametrize("read", [Get, Peek])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.node.shard_world import key, transaction
+from tests.unit.node.shard_world import key
 from tiercluster.cluster.protocol.messages import (
     Delete,
     DeletePrefix,
@@ -34,7 +34,6 @@ CHANGES = {
     "touch": ((Touch((K,), 0.9),), None),
     "prefix": ((DeletePrefix(K, 0),), None),
     "namespace": ((DeletePrefix(K[:1], 0),), None),
-    "transaction": (transaction("DEL k"), None),
 }
 BLIND = "set", "set-not-persistent", "prefix", "namespace"  # these need not read the entry
 

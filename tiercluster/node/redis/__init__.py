@@ -1,1 +1,0 @@
-"""The Redis front end: translates the Redis protocol and commands to our own requests."""
