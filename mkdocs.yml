@@ -129,7 +129,7 @@ nav:
           - Command line: cli.md
           - Configuration: configuration.md
           - Limits: limits.md
-          - Redis compatibility: redis.md
+          - Gateway for other languages: gateway.md
           - Benchmarks: benchmarks.md
   - Explanation:
       - Consistency guarantees: consistency.md

@@ -35,7 +35,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from servers import READY_S, cluster_of, free_port, server, start_command
+from servers import READY_S, cluster_of, free_port, server
 
 KEYS = 2000
 BULK = 100
@@ -44,9 +44,8 @@ VERBS = ("get", "set", "get 100", "set 100")
 OURS = "tiercluster"
 REDIS = "redis-py"
 MEMCACHED = "pymemcache"
-PORT = "redis-py, us"  # Redis's client at our Redis port
-PROGRAMS = {REDIS: "redis-server", MEMCACHED: "memcached", PORT: sys.executable}
-MODULES = {REDIS: "redis", MEMCACHED: "pymemcache", PORT: "redis"}
+PROGRAMS = {REDIS: "redis-server", MEMCACHED: "memcached"}
+MODULES = {REDIS: "redis", MEMCACHED: "pymemcache"}
 INSTALL = "apt-get install redis-server memcached && pip install 'redis[hiredis]' pymemcache"
 
 Call = Callable[[list[str]], Any]
@@ -77,30 +76,18 @@ class Figure:
 
 
 def redis_subject(stack: ExitStack, directory: Path, cpu: int | None, count: int) -> Subject:
+    import redis
+
     port = free_port()
     command = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--save", ""]
     stack.enter_context(
         server([*command, "--appendonly", "no", "--dir", str(directory)], port, cpu)
     )
-    return _redis_client(stack, REDIS, port)
-
-
-def port_subject(stack: ExitStack, directory: Path, cpu: int | None, count: int) -> Subject:
-    port = free_port()
-    redis_port = free_port()
-    command = start_command(directory / "port", port)
-    stack.enter_context(server([*command, "--redis", f"127.0.0.1:{redis_port}"], redis_port, cpu))
-    return _redis_client(stack, PORT, redis_port)
-
-
-def _redis_client(stack: ExitStack, name: str, port: int) -> Subject:
-    import redis
-
     client = redis.Redis(port=port)
     stack.callback(client.close)
     value = os.urandom(VALUE_BYTES)
     return Subject(
-        name,
+        REDIS,
         port,
         {
             "get": lambda keys: client.get(keys[0]),
@@ -172,7 +159,6 @@ def wait_for_members(client: Any, count: int) -> None:
 MAKERS = {
     REDIS: redis_subject,
     MEMCACHED: memcached_subject,
-    PORT: port_subject,
     OURS: our_subject,
 }
 
@@ -186,11 +172,7 @@ def available(servers: int) -> list[str]:
     ]
     if missing:
         print(f"not here: {', '.join(missing)}; to compare with all: {INSTALL}", file=sys.stderr)
-    return [
-        name
-        for name in MAKERS
-        if name not in missing and (servers == 1 or name not in (REDIS, PORT))
-    ]
+    return [name for name in MAKERS if name not in missing and (servers == 1 or name != REDIS)]
 
 
 # --- measuring ----------------------------------------------------------------------------------
@@ -290,23 +272,12 @@ def ratios(figures: list[Figure]) -> dict[str, dict[str, float]]:
     return found
 
 
-def beside_redis(found: dict[str, dict[str, float]]) -> dict[str, float]:
-    """For each verb: how much longer redis-py takes at our port than at Redis."""
-    return {
-        verb: round(peers[PORT] / peers[REDIS], 2)
-        for verb, peers in found.items()
-        if PORT in peers and REDIS in peers
-    }
-
-
 def table(figures: list[Figure], found: dict[str, dict[str, float]]) -> str:
     rows = ["call       client        p50 us    p99 us   its p50 / ours"]
     for f in sorted(figures, key=lambda f: (VERBS.index(f.verb), f.subject)):
         ratio = found[f.verb].get(f.subject)
         shown = f"{ratio:.2f}" if ratio is not None else ""
         rows.append(f"{f.verb:10} {f.subject:12} {f.p50_us:8.1f}  {f.p99_us:8.1f}   {shown:>14}")
-    for verb, ratio in beside_redis(found).items():
-        rows.append(f"redis-py, {verb}: our port / Redis: {ratio:.2f}")
     return "\n".join(rows)
 
 
@@ -363,7 +334,7 @@ def main() -> None:
         ]
         document = {"placement": asked.placement, "servers": asked.servers}
         document |= {"rounds": asked.rounds, "figures": rows}
-        document |= {"ratios": found, "beside_redis": beside_redis(found)}
+        document |= {"ratios": found}
         print(json.dumps(document, indent=2))
     else:
         what = f"{asked.servers} server(s) each, placement {asked.placement}, {asked.rounds} rounds"

@@ -140,19 +140,16 @@ def split_cpus(stack: ExitStack) -> int | None:
 
 def pinned_rows(stack: ExitStack, directory: Path) -> Iterator[Row]:
     cpu = split_cpus(stack)
-    redis, port, ours = (
-        make(stack, directory, cpu, 1) for make in (redis_subject, peers.port_subject, our_subject)
-    )
-    for subject in (redis, port, ours):
+    redis = redis_subject(stack, directory, cpu, 1)
+    ours = our_subject(stack, directory, cpu, 1)
+    for subject in (redis, ours):
         peers.fill(subject)
-    for name, subject, verb, aim in (
-        ("GET by redis-py at our port, beside Redis", port, "get", 1.7),
-        ("SET by redis-py at our port, beside Redis", port, "set", 1.7),
-        ("`Client.get`, beside redis-py with Redis", ours, "get", 1.7),
-        ("`get_many` of 100, beside MGET", ours, "get 100", 1.3),
-        ("`set_many` of 100, beside MSET", ours, "set 100", 1.3),
+    for name, verb, aim in (
+        ("`Client.get`, beside redis-py with Redis", "get", 1.7),
+        ("`get_many` of 100, beside MGET", "get 100", 1.3),
+        ("`set_many` of 100, beside MSET", "set 100", 1.3),
     ):
-        yield Row(name, of_verb(redis, verb), of_verb(subject, verb), aim)
+        yield Row(name, of_verb(redis, verb), of_verb(ours, verb), aim)
     memcached = peers.memcached_subject(stack, directory, cpu, 3)
     cluster = our_subject(stack, directory / "cluster", cpu, 3)
     name = "`set_many` of 100 with a replica, beside three memcached without"

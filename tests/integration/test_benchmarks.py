@@ -38,7 +38,6 @@ SHORT: dict[str, tuple[str, ...]] = {
     "repair": ("--size", "20MB", "--seconds", "1"),
     "returning_node": ("--node", "10MB"),
     "rights": ("--rounds", "2"),
-    "scripts": (),
     "shards": ("--rounds", "1", "--requests", "200"),
     "size_shifts": ("small-large", "--hot", "8", "--warm", "4", "--settle", "1"),
     "speed": ("--rounds", "2"),

@@ -22,7 +22,7 @@ EMPTY_HELLO = b"\x01\0\0\0"
 
 
 def shake_hands(peer: socket.socket, stream: TlsStream, log: Path) -> bytes:
-    """In TLS 1.2, as the Redis port allows. Returns the keys: RFC 5246, 6.3."""
+    """In TLS 1.2, in which alerts are easy to provoke. Returns the keys: RFC 5246, 6.3."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.maximum_version, context.keylog_filename = ssl.TLSVersion.TLSv1_2, str(log)
