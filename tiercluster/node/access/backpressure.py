@@ -18,24 +18,19 @@ from .shares import may_take
 
 SLOW_S = 30.0  # time for a client to read an answer, or to authenticate
 
-# --- TCP: the direct port and the Redis port ------------------------------------------------------
+# --- TCP: the direct port -------------------------------------------------------------------------
 
 PORT_TURN_S = 0.004  # after this much of a turn, a port begins no more work
 MAX_OUTPUT_BYTES = 2**20  # above it, no more requests of the connection begin
 MAX_JOINED_BYTES = 2 * LARGE_BYTES  # copying so much output costs less than a second send
-MAX_HELD_BYTES = 256 * 2**20  # of requests, batches and unsent answers, of all clients of a port
+MAX_HELD_BYTES = 256 * 2**20  # of requests and unsent answers, of all clients together
 FAIR_BYTES = 2**18  # a client that holds less causes no other to be dropped
-# Input that is read before its requests can begin; see `ConnectionLimits.may_read`.
-AHEAD_BYTES = 32 * 2**20  # while all clients of the port hold less
-MAX_AHEAD_BYTES = 192 * 2**20  # while one that does not read its answers holds less
-STUCK_S = 0.5  # a client that has accepted no output for so long does not read its answers
 
 # A stranger has connected with TLS, and has not identified itself yet.
 STRANGER_READ_BYTES = 2048  # at once
-MAX_STRANGERS = 256  # at the direct port, like all below; one more takes the place of the oldest
+MAX_STRANGERS = 256  # one more takes the place of the oldest
 MAX_STRANGER_READS = 16  # of one connection; a client needs two or three
 STRANGER_SHARE = 0.1  # of the shard's time, for all of them together
-ONLY_WAY_SHARE = 0.5  # the same at the Redis port, if it has a password
 MIN_STEP_S = 0.0002  # counted for any step, so that a flood cannot replace all strangers at once
 
 
@@ -73,22 +68,16 @@ class Output:
             self.size_bytes += len(piece)
         self.is_full = self.size_bytes > MAX_OUTPUT_BYTES
 
-    def take(self) -> bytes:
-        """Remove and return the oldest bytes, at most MAX_OUTPUT_BYTES."""
-        if self.is_full:
-            return b"".join(self._take_some(MAX_OUTPUT_BYTES))
-        taken = b"".join(self._pieces)
-        self._pieces = []
-        self.size_bytes = 0
-        return taken
-
-    def take_view(self) -> bytes | memoryview:
-        """Remove and return the oldest bytes like `take`, but avoid copying large pieces.
+    def take(self) -> bytes | memoryview:
+        """Remove and return the oldest bytes, at most MAX_OUTPUT_BYTES.
 
         Above MAX_JOINED_BYTES, only the beginning of a large piece is copied.
         """
         if self.size_bytes <= MAX_JOINED_BYTES:
-            return self.take()
+            taken = b"".join(self._pieces)
+            self._pieces = []
+            self.size_bytes = 0
+            return taken
         some = self._take_some(min(max(len(self._pieces[0]), LARGE_BYTES), MAX_OUTPUT_BYTES))
         return some[0] if len(some) == 1 else b"".join(some)
 
@@ -129,10 +118,6 @@ class ConnectionProtocol(Protocol):
         """Whether more input may be read, because no request is waiting to start."""
 
     @property
-    def reads_ahead(self) -> bool:
-        """Whether the protocol accepts input even while earlier requests wait."""
-
-    @property
     def is_paused(self) -> bool:
         """Whether a received request is held back until `resume` is called.
 
@@ -151,7 +136,7 @@ class ConnectionProtocol(Protocol):
     def data_received(self, data: bytes) -> None:
         """Accept input, and start the requests that it completes.
 
-        This is called only while `wants_input` or `reads_ahead` is true.
+        This is called only while `wants_input` is true.
         """
 
     def eof_received(self) -> None:
@@ -160,14 +145,8 @@ class ConnectionProtocol(Protocol):
     def resume(self) -> None:
         """Start as many waiting requests as possible."""
 
-    def take_output(self) -> bytes | memoryview:
-        """Remove and return the next bytes to send."""
-
     def connection_lost(self) -> None:
-        """Drop the input and the output of a connection that has closed.
-
-        Writes in progress still run to completion. `held_bytes` counts them, and is 0 after that.
-        """
+        """Drop the input and the output of a connection that has closed."""
 
 
 class Connection:
@@ -178,10 +157,9 @@ class Connection:
         unsent: Bytes taken from the output that the socket has not accepted yet.
         counted_bytes: The connection's memory at the last count.
         progress_at: When the client connected or, once authenticated, last accepted output.
-        is_stuck: The client has accepted no output for STUCK_S. Input then counts as progress.
     """
 
-    __slots__ = ("application", "counted_bytes", "is_stuck", "progress_at", "protocol", "unsent")
+    __slots__ = ("application", "counted_bytes", "progress_at", "protocol", "unsent")
 
     protocol: ConnectionProtocol
 
@@ -190,7 +168,6 @@ class Connection:
         self.unsent: bytes | memoryview = b""
         self.counted_bytes = 0
         self.progress_at = now
-        self.is_stuck = False
 
     @property
     def unsent_bytes(self) -> int:
@@ -206,16 +183,7 @@ class Connection:
             self.unsent = memoryview(output)[count:]
         else:
             self.unsent = b""
-            self.is_stuck = False
         if count and self.protocol.is_identified:
-            self.progress_at = now
-
-    def received(self, now: float) -> None:
-        """Record incoming bytes, which count as progress if the client is not reading answers.
-
-        A client may take any time to send a pipeline before it reads the answers.
-        """
-        if self.is_stuck:
             self.progress_at = now
 
 
@@ -225,8 +193,6 @@ C = TypeVar("C", bound=Connection)
 class ConnectionLimits(Generic[C]):
     """Enforces the memory limit and the timeouts on the connections of one TCP port.
 
-    Memory that a closed connection still holds counts against the limit too.
-
     Args:
         drop: Called with a connection and a reason; must close the connection and call `remove`.
     """
@@ -234,7 +200,6 @@ class ConnectionLimits(Generic[C]):
     def __init__(self, drop: Callable[[C, str], None]) -> None:
         self._drop = drop
         self._open: dict[C, None] = {}  # oldest first
-        self._closed: list[C] = []  # those that held memory when they were last counted
         self._held_bytes = 0
 
     def __len__(self) -> int:
@@ -249,37 +214,12 @@ class ConnectionLimits(Generic[C]):
     def remove(self, connection: C) -> None:
         del self._open[connection]
         connection.unsent = b""
-        if self._recount(connection, connection.protocol.held_bytes):
-            self._closed.append(connection)
+        self._recount(connection, 0)
 
     def _recount(self, connection: C, held_bytes: int) -> int:
         self._held_bytes += held_bytes - connection.counted_bytes
         connection.counted_bytes = held_bytes
         return held_bytes
-
-    def _recount_closed(self) -> None:
-        self._closed = [
-            connection
-            for connection in self._closed
-            if self._recount(connection, connection.protocol.held_bytes)
-        ]
-
-    def may_read(self, connection: C) -> bool:
-        """Return whether to read more from the connection, as of the last `count_memory`."""
-        protocol = connection.protocol
-        if protocol.wants_input and not protocol.output.is_full:
-            return True
-        if not (protocol.reads_ahead and protocol.is_identified):
-            return False
-        # To make a client wait whose answers are stuck would be a deadlock:
-        # 1. It sends a long pipeline, and reads nothing until all of that is sent.
-        # 2. The answers fill the socket's buffers, so no more requests begin.
-        # 3. The requests fill the buffers of the other direction, and both sides wait.
-        # A client that does read can wait. Its input would take the room that its answers need.
-        if connection.is_stuck:
-            return connection.counted_bytes < MAX_AHEAD_BYTES
-        # What a client's system has not delivered when it hangs up is lost, so take it early.
-        return self._held_bytes < AHEAD_BYTES
 
     def count_memory(self, connection: C) -> None:
         """Update the connection's memory count, and enforce the port's MAX_HELD_BYTES.
@@ -290,7 +230,6 @@ class ConnectionLimits(Generic[C]):
         held = self._recount(connection, connection.protocol.held_bytes + connection.unsent_bytes)
         if held <= FAIR_BYTES or self._held_bytes <= MAX_HELD_BYTES:
             return
-        self._recount_closed()
         for worst in self._worst_first():
             if self._held_bytes <= MAX_HELD_BYTES or connection not in self._open:
                 return
@@ -314,25 +253,8 @@ class ConnectionLimits(Generic[C]):
             reverse=True,
         )
 
-    def mark_stuck(self, now: float) -> list[C]:
-        """Mark and return the connections that have newly gone STUCK_S without accepting output."""
-        waiting = [
-            candidate
-            for candidate in self._open
-            if candidate.unsent and candidate.protocol.is_identified
-        ]
-        stuck = [
-            candidate
-            for candidate in waiting
-            if not candidate.is_stuck and now > candidate.progress_at + STUCK_S
-        ]
-        for connection in stuck:
-            connection.is_stuck = True
-        return stuck
-
     def drop_slow(self, now: float) -> None:
         """Drop the clients that do not read their answers, or do not authenticate."""
-        self._recount_closed()
         for connection in self:
             is_identified = connection.protocol.is_identified
             if is_identified and not connection.unsent_bytes:
@@ -346,28 +268,21 @@ class Strangers(Generic[C]):
 
     Otherwise a flood of handshakes could starve the shard.
 
-    Args:
-        is_only_way: The port's clients have no other port to fall back on. They get more time, and
-            neither their number nor their reads are limited.
-
     Attributes:
         due: The time before which the port neither accepts nor serves such a connection.
     """
 
-    def __init__(self, *, is_only_way: bool = False) -> None:
-        self._is_only_way = is_only_way
+    def __init__(self) -> None:
         self._reads: dict[C, int] = {}  # oldest first
         self.due = 0.0
 
     @property
     def is_full(self) -> bool:
-        return len(self._reads) >= MAX_STRANGERS and not self._is_only_way
+        return len(self._reads) >= MAX_STRANGERS
 
     @property
     def oldest(self) -> C | None:
-        while (first := next(iter(self._reads), None)) and first.protocol.is_identified:
-            self.remove(first)  # a request that had to wait has identified it
-        return first
+        return next(iter(self._reads), None)
 
     def add(self, connection: C) -> None:
         self._reads[connection] = 0
@@ -377,8 +292,8 @@ class Strangers(Generic[C]):
 
     def may_read(self, connection: C) -> bool:
         """Count a read from an unauthenticated connection; False above MAX_STRANGER_READS."""
-        reads = self._reads[connection] = self._reads.get(connection, 0) + 1  # also after a RESET
-        return reads <= MAX_STRANGER_READS or self._is_only_way
+        self._reads[connection] += 1
+        return self._reads[connection] <= MAX_STRANGER_READS
 
     def spend(self, seconds: float, now: float) -> None:
         """Charge time spent on an unauthenticated connection, which postpones serving the next.
@@ -386,8 +301,8 @@ class Strangers(Generic[C]):
         Such connections get a fixed fraction of the thread's time. At most PORT_TURN_S of unused
         time is saved up.
         """
-        share = ONLY_WAY_SHARE if self._is_only_way else STRANGER_SHARE
-        self.due = max(self.due, now - PORT_TURN_S / share) + max(seconds, MIN_STEP_S) / share
+        earliest = now - PORT_TURN_S / STRANGER_SHARE
+        self.due = max(self.due, earliest) + max(seconds, MIN_STEP_S) / STRANGER_SHARE
 
 
 # --- ZeroMQ: the client port ----------------------------------------------------------------------

@@ -66,9 +66,7 @@ class DirectPort:
         self._places = Counter[int]()  # by application: the connections that have shown a token
         self._time_slice = time_slice = TimeSlice(monotonic)
         strangers = Strangers[TcpClient]() if keys else None
-        self.tcp = TcpPort(
-            "direct", poller, time_slice, limit, self._accepted, counters, strangers=strangers
-        )
+        self.tcp = TcpPort(poller, time_slice, limit, self._accepted, counters, strangers)
         self._connections: dict[bytes, tuple[_DirectProtocol, TcpClient]] = {}  # by identity
         self._last_id = 0
         self._server_key: KeyPair | None = None  # None: there are no keys
@@ -210,10 +208,8 @@ class _DirectProtocol:
         self._waiting: deque[list[bytes]] = deque()  # requests that have been read
         self.held_bytes = 0
         self.output = Output()
-        self.take_output = self.output.take_view
         self.is_serving = self.is_identified = self.is_finished = self.is_paused = False
         self.wants_input = True
-        self.reads_ahead = False
 
     def data_received(self, data: bytes) -> None:
         if self.sender is None:

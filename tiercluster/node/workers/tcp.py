@@ -1,4 +1,4 @@
-"""TCP connections on the poller of the shard's loop: accepting, reading and writing.
+"""The direct port's connections on the poller of the shard's loop: accepting, reading and writing.
 
 Each connection has a `ConnectionProtocol`, which turns its input into output. Those with work to do
 wait in one queue, and a turn serves as many as its time slice allows. *Strangers*, which have not
@@ -60,14 +60,12 @@ class TcpClient(Connection):
         "is_broken",
         "is_closed",
         "is_new",
-        "port",
         "socket",
         "stream",
     )
 
     def __init__(self, port: TcpPort, connection: socket.socket, address: str, now: float) -> None:
         super().__init__(now)
-        self.port = port
         self.socket = connection
         self.stream = Stream(connection) if port.tls is None else TlsStream(connection, port.tls)
         self.address = address
@@ -81,6 +79,12 @@ class TcpClient(Connection):
             return False
         protocol = self.protocol
         return protocol.wants_input and not (protocol.output.size_bytes or protocol.held_bytes)
+
+    def may_read(self) -> bool:
+        """Return whether the connection is open, and has room for more requests and answers."""
+        if self.stream.is_over or self.is_closed:
+            return False
+        return self.protocol.wants_input and not self.protocol.output.is_full
 
     def read(self) -> None:
         """Read what has arrived on the socket, and pass it to the connection's protocol."""
@@ -106,7 +110,7 @@ class TcpClient(Connection):
         """Send the next chunk of the output."""
         protocol = self.protocol
         for _ in range(SENDS):
-            output = self.unsent or protocol.take_output()
+            output = self.unsent or protocol.output.take()
             if not output:
                 break
             try:
@@ -130,43 +134,37 @@ class TcpPort:
 
     def __init__(
         self,
-        name: str,
         poller: Poller,
         time_slice: TimeSlice,
         limit: int,
         make_protocol: Callable[[TcpClient], ConnectionProtocol],
         counters: Counter[str],
-        refusal: bytes = b"",
-        strangers: Strangers[TcpClient] | None = None,
+        strangers: Strangers[TcpClient] | None,
     ) -> None:
         """Create a port that does not listen yet.
 
         Args:
-            name: The prefix of its log events and counters.
             poller: The poller with which its sockets are registered.
             time_slice: Limits the time of one turn.
             limit: The maximum number of connections.
             make_protocol: Creates the protocol for a new connection.
             counters: Where refused and dropped clients are counted.
-            refusal: What clients over the limit are sent before they are disconnected.
             strangers: If given, the limits for unauthenticated clients. The oldest of those is
                 disconnected when a new client needs room.
         """
-        self._name = name
         self._limit = limit
         self._make_protocol = make_protocol
         self._counters = counters
-        self._refusal = refusal
         self._poller = poller
         self._clients = ConnectionLimits[TcpClient](self._drop_for)
         # The queue of connections with work to do, oldest first, each with its ready events.
         self._line: dict[TcpClient, int] = {}
         self._strangers = strangers
-        # The queue of unauthenticated connections with work to do. None stands for the listeners.
+        # The queue of unauthenticated connections with work to do. None stands for the listener.
         self._lobby: dict[TcpClient | None, None] = {}
         self._time_slice = time_slice
         self._chores_at = 0.0
-        self._listeners: list[socket.socket] = []
+        self._listener: socket.socket | None = None
         self._is_accept_paused = False  # until the next chores
         self.tls: ssl.SSLContext | None = None  # for new connections
         # Gets the number of a channel's ticket, and its socket, which is closed here afterwards.
@@ -178,31 +176,28 @@ class TcpPort:
         """Return the number of open connections."""
         return len(self._clients)
 
-    def listen(self, address: str, port: int | None = None, *, is_shared: bool = False) -> int:
+    def listen(self, address: str, port: int | None = None) -> int:
         """Listen on an address, and return the number of the port.
 
         Args:
             address: HOST:PORT.
             port: Overrides the port in ``address``; 0 picks a free one.
-            is_shared: Share the port with other processes, among which Linux spreads the clients.
 
         Raises:
             OSError: The address cannot be bound.
         """
-        self._listeners.append(_listener(address, port, is_shared))
+        self._listener = _listener(address, port)
         self._watch_listener(READ)
-        return int(self._listeners[-1].getsockname()[1])
+        return int(self._listener.getsockname()[1])
 
     # --- turns ----------------------------------------------------------------------------------
 
-    def turn(self, ready: Mapping[object, int], now: float) -> int:
-        """Handle new input and due timers. Return how many of the ready sockets were served."""
+    def turn(self, ready: Mapping[object, int], now: float) -> None:
+        """Handle new input and due timers."""
         self._now = now
-        served = 0
         line = self._line
         for client, events in ready.items():
-            if type(client) is TcpClient and client.port is self:
-                served += 1
+            if type(client) is TcpClient:
                 if self._strangers is None or client.protocol.is_identified:
                     line[client] = events
                 elif not client.is_closed:
@@ -215,7 +210,6 @@ class TcpPort:
                 if not line or not self._time_slice.has_time():
                     break
         if self in ready:
-            served += 1
             if self._strangers is None:
                 self._accept(ACCEPTS)
             else:
@@ -225,7 +219,6 @@ class TcpPort:
             self._do_chores(now)
         due = self._serve_lobby(now) if self._lobby else self._chores_at
         self.due = 0.0 if line else due
-        return served
 
     def _serve_lobby(self, now: float) -> float:
         """Serve unauthenticated clients while their time budget lasts; return when to continue.
@@ -258,11 +251,10 @@ class TcpPort:
             return
         if client.protocol.is_paused:
             client.protocol.resume()
-        if events & client.events & READ and self._may_read(client):
+        if events & client.events & READ and client.may_read():
             if client.is_new and not self._is_for_us(client):
                 return
             client.read()
-            client.received(self._now)
         self.flush(client)
 
     def _is_for_us(self, client: TcpClient) -> bool:
@@ -285,14 +277,9 @@ class TcpPort:
             self.drop(client)
         return not client.is_closed
 
-    def _may_read(self, client: TcpClient) -> bool:
-        return not (client.stream.is_over or client.is_closed) and self._clients.may_read(client)
-
     def _do_chores(self, now: float) -> None:
         self._chores_at = now + CHORES_S
         self._clients.drop_slow(now)
-        for client in self._clients.mark_stuck(now):
-            self.flush(client)
         if self._is_accept_paused:
             self._is_accept_paused = False
             self._watch_listener(READ)
@@ -300,29 +287,24 @@ class TcpPort:
     # --- connections ----------------------------------------------------------------------------
 
     def _watch_listener(self, events: int) -> None:
-        for listener in self._listeners:
-            self._poller.watch(listener.fileno(), events, self)
+        if self._listener is not None:
+            self._poller.watch(self._listener.fileno(), events, self)
 
     def _accept(self, most: int) -> None:
-        for listener in self._listeners:
-            self._accept_at(listener, most)
-
-    def _accept_at(self, listener: socket.socket, most: int) -> None:
+        assert self._listener is not None
         for _ in range(most):
             try:
-                connection, where = listener.accept()
+                connection, where = self._listener.accept()
             except BlockingIOError:
                 return
             except OSError as error:  # most likely out of file descriptors
-                log.warning(f"{self._name}_client_not_accepted", error=str(error))
+                log.warning("direct_client_not_accepted", error=str(error))
                 self._watch_listener(0)
                 self._is_accept_paused = True
                 return
             self._make_room()
             if len(self._clients) >= self._limit:
-                self._counters[f"{self._name}_clients_refused"] += 1
-                with contextlib.suppress(OSError):
-                    connection.send(self._refusal)
+                self._counters["direct_clients_refused"] += 1
                 connection.close()
                 continue
             connection.setblocking(False)  # noqa: FBT003 - positional only
@@ -365,7 +347,7 @@ class TcpPort:
         if protocol.is_paused and has_room and not client.unsent:
             self._line.setdefault(client, 0)
             self.due = 0.0
-        self._watch(client, self._may_read(client))
+        self._watch(client, client.may_read())
         self._clients.count_memory(client)
 
     def _watch(self, client: TcpClient, may_read: bool) -> None:
@@ -375,11 +357,11 @@ class TcpPort:
             self._poller.watch(client.socket.fileno(), wanted, client)
 
     def _drop_for(self, client: TcpClient, reason: str) -> None:
-        self._counters[f"{self._name}_clients_dropped"] += 1
-        self._counters[f"{self._name}_clients_dropped_{reason}"] += 1
+        self._counters["direct_clients_dropped"] += 1
+        self._counters[f"direct_clients_dropped_{reason}"] += 1
         if self._strangers is None or client.protocol.is_identified:  # strangers are only counted
             log.warning(
-                f"{self._name}_client_dropped",
+                "direct_client_dropped",
                 address=client.address,
                 reason=reason,
                 held_bytes=client.counted_bytes,
@@ -403,16 +385,16 @@ class TcpPort:
         for client in self._clients:
             self.drop(client)
         self._watch_listener(0)
-        while self._listeners:
-            self._listeners.pop().close()
+        if self._listener is not None:
+            self._listener.close()
+            self._listener = None
 
 
-def _listener(address: str, port: int | None, is_shared: bool) -> socket.socket:
+def _listener(address: str, port: int | None) -> socket.socket:
     family, where = resolve(address)
     listener = socket.socket(family, socket.SOCK_STREAM)
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, is_shared)
         listener.bind(where if port is None else (where[0], port, *where[2:]))
         listener.listen(BACKLOG)
         listener.setblocking(False)  # noqa: FBT003 - positional only

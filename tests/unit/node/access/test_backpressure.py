@@ -3,27 +3,23 @@
 from __future__ import annotations
 
 from random import Random
-from typing import cast
 from unittest.mock import Mock
 
 import pytest
 
 from tiercluster.node.access import backpressure
 from tiercluster.node.access.backpressure import (
-    AHEAD_BYTES,
     CLOGGED_BYTES,
     CROWDED_BYTES,
     CROWDED_SLOW_S,
     FAIR_BYTES,
     HEARTBEAT_BYTES_PER_S,
-    MAX_AHEAD_BYTES,
     MAX_HELD_BYTES,
     MAX_JOINED_BYTES,
     MAX_UNREAD_ANSWER_BYTES,
     MAX_UNREAD_REQUEST_BYTES,
     RECEIPT_BYTES,
     SLOW_S,
-    STUCK_S,
     Connection,
     ConnectionLimits,
     Output,
@@ -36,11 +32,9 @@ class TcpWorld:
     def __init__(self) -> None:
         self.limits = ConnectionLimits[Connection](self._drop)
         self.dropped: list[tuple[Connection, str]] = []
-        self.running_bytes = 0  # what a connection still holds after it is dropped
 
     def _drop(self, connection: Connection, reason: str) -> None:
         self.dropped.append((connection, reason))
-        cast(Mock, connection.protocol).held_bytes = self.running_bytes
         self.limits.remove(connection)
 
     def connect(
@@ -60,7 +54,7 @@ class TcpWorld:
 def test_answers_do_not_extend_the_time_to_authenticate(is_identified: bool) -> None:
     world = TcpWorld()
     connection = world.connect(is_identified=is_identified)
-    connection.sent(b"-NOAUTH\r\n", 9, SLOW_S - 1)
+    connection.sent(b"a refusal", 9, SLOW_S - 1)
     world.limits.drop_slow(SLOW_S + 1)
     assert world.dropped == ([] if is_identified else [(connection, "unknown")])
 
@@ -68,7 +62,7 @@ def test_answers_do_not_extend_the_time_to_authenticate(is_identified: bool) -> 
 def test_the_answer_to_a_bulk_get_of_small_values_leaves_in_one_send() -> None:
     output, pieces = Output(), (b"header", bytes(100 * 1024))
     output.add(pieces)
-    assert output.take_view() == b"".join(pieces)
+    assert output.take() == b"".join(pieces)
 
 
 @pytest.mark.parametrize(
@@ -78,20 +72,9 @@ def test_output_is_joined_only_up_to_the_limit(excess: int, copied: list[bool]) 
     output, header = Output(), b"header"
     value = Random(0).randbytes(MAX_JOINED_BYTES - len(header) + excess)
     output.add((header, value))
-    sends = list(iter(output.take_view, b""))
+    sends = list(iter(output.take, b""))
     assert b"".join(sends) == header + value
     assert [memoryview(one).obj is not value for one in sends] == copied
-
-
-def test_what_a_dropped_connection_still_holds_counts_until_it_is_freed() -> None:
-    world, half = TcpWorld(), MAX_HELD_BYTES // 2
-    world.running_bytes = half
-    first = world.connect(held_bytes=MAX_HELD_BYTES + 1)
-    world.running_bytes = 0
-    second = world.connect(held_bytes=half + 1)
-    cast(Mock, first.protocol).held_bytes = 0
-    world.connect(held_bytes=MAX_HELD_BYTES)
-    assert world.dropped == [(first, "memory"), (second, "memory")]
 
 
 def test_a_client_is_dropped_once_it_has_read_nothing_for_long() -> None:
@@ -110,37 +93,6 @@ def test_unidentified_clients_are_dropped_for_memory_first_and_modest_ones_never
     unidentified = world.connect(is_identified=False, held_bytes=FAIR_BYTES + 1)
     largest = world.connect(held_bytes=MAX_HELD_BYTES)
     assert world.dropped == [(unidentified, "memory"), (largest, "memory")]
-
-
-@pytest.mark.parametrize(
-    ("is_identified", "is_stuck", "own_bytes", "others_bytes", "may_read"),
-    [
-        (True, False, 0, AHEAD_BYTES - 1, True),
-        (True, False, 0, AHEAD_BYTES, False),
-        (True, True, MAX_AHEAD_BYTES - 1, AHEAD_BYTES, True),
-        (True, True, MAX_AHEAD_BYTES, 0, False),
-        (False, False, 0, 0, False),
-        (False, True, 0, 0, False),
-    ],
-)
-def test_input_is_read_ahead_only_within_limits_and_never_that_of_a_stranger(
-    is_identified: bool, is_stuck: bool, own_bytes: int, others_bytes: int, may_read: bool
-) -> None:
-    world = TcpWorld()
-    world.connect(held_bytes=others_bytes)
-    connection = world.connect(is_identified=is_identified, held_bytes=own_bytes)
-    cast(Mock, connection.protocol).wants_input, connection.unsent = False, b"+"
-    world.limits.mark_stuck(STUCK_S + 0.1 * is_stuck)
-    assert world.limits.may_read(connection) is may_read
-
-
-def test_a_client_that_reads_again_has_to_wait_again() -> None:
-    world = TcpWorld()
-    connection = world.connect(held_bytes=AHEAD_BYTES)
-    cast(Mock, connection.protocol).wants_input, connection.unsent = False, b"+"
-    assert world.limits.mark_stuck(1.0) == [connection]
-    connection.sent(b"+", 1, 1.0)
-    assert not world.limits.may_read(connection)
 
 
 def test_only_large_answers_are_refused_when_too_many_are_unread() -> None:

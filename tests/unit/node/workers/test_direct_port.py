@@ -10,6 +10,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
+from tests.harness.direct_node import soon
 from tiercluster.cluster.protocol.framing import FrameReader, joined
 from tiercluster.cluster.protocol.messages import Role
 from tiercluster.common.clock import monotonic
@@ -60,6 +61,14 @@ def test_requests_wait_until_the_answers_before_them_are_read(world: World) -> N
         world.turns(1)
         while select.select([connection], [], [], 0)[0]:
             answers += len(reader.feed(connection.recv(MIB)))
+
+
+def test_requests_behind_unread_answers_are_served_after_a_hang_up(world: World) -> None:
+    with world.ask(*[MIB] * 40):
+        world.turns(50)
+        assert len(world.served) < 40
+    soon(lambda: world.turns(1) or not len(world.port.tcp))
+    assert len(world.served) == 40
 
 
 def test_connections_take_turns_when_time_is_short(
