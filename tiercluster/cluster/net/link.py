@@ -518,11 +518,6 @@ class Link:
 
     # --- for those who wait -----------------------------------------------------------------------
 
-    def pollables(self) -> list[Socket | int]:
-        """Return the sockets to register with a `zmq.Poller`, in the form that it reports."""
-        direct = [self.direct.socket.fileno()] if self.direct is not None else []
-        return [self.socket, self.monitor, *direct]
-
     def descriptors(self) -> list[int]:
         """Return the file descriptors to poll for reading. ZeroMQ's are edge-triggered."""
         direct = [self.direct.socket.fileno()] if self.direct is not None else []

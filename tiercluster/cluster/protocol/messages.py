@@ -987,11 +987,9 @@ class UsageQuery(Fields):
 
     Attributes:
         recount: Also begin a new count. Poll without this flag until the count is over.
-        if_quick: Count before answering, if that takes only a few milliseconds.
     """
 
     recount: bool = False
-    if_quick: bool = False
 
 
 @message

@@ -192,21 +192,6 @@ class Attempt:
         self.rids.append(sent.rid)
         return subcall
 
-    def follow_up(self, node: str, member: Member | None, rid: int, sent_at: float) -> None:
-        """Record, before the first step, that the whole operation was already sent to a node.
-
-        That node may have applied the request before its key moved.
-
-        Args:
-            node: The id of that node.
-            member: The node's record in the map.
-            rid: The id of the earlier request.
-            sent_at: When that request was sent.
-        """
-        if len(self.operation.keys) == 1 or self.operation.is_set:
-            self.subcalls[0].follow_up(node, member, rid, sent_at)
-            self.subcalls[0].set_horizon(self.deadline)
-
     # --- what to send -----------------------------------------------------------------------------
 
     def step(self, now: float, router: Router | None, reach: Reach) -> list[Subcall]:
@@ -720,12 +705,6 @@ class Subcall:
     def doubt_node(self) -> None:
         """Record that the node may have applied the request, regardless of later answers."""
         self._doubt = (self.node or "", self._incarnation, self._cold)
-
-    def follow_up(self, node: str, member: Member | None, rid: int, sent_at: float) -> None:
-        self.note_incarnation(member)
-        self._doubt = (node, self._incarnation, self._cold)
-        self.prior = rid
-        self.began = sent_at
 
     def may_be_copied(self, operation: Operation, router: Router | None) -> bool:
         """Return whether the request may have been replicated or handed over to another node.

@@ -209,9 +209,9 @@ class Members:
         keys = renewed(self._keys)
         if keys is not self._keys:
             self._trusted_at = now + OLD_KEYS_S
-            self.use_keys(keys)
+            self._use_keys(keys)
 
-    def use_keys(self, keys: CurveKeys) -> None:
+    def _use_keys(self, keys: CurveKeys) -> None:
         self._keys = keys
         self.has_changed = True
         for link in self:

@@ -66,19 +66,17 @@ def router_of(operation: Operation) -> Router | None:
 class ClusterOp(Operation):
     """An operation that builds its own requests and reads its own replies.
 
-    ``is_write`` and ``is_repeatable`` follow from ``kind``, unless the subclass sets them.
+    ``is_write`` and ``is_repeatable`` follow from ``kind``.
     """
 
     kind: ClassVar[Kind]
     router: Router | None
 
     def __init_subclass__(cls) -> None:
-        declared = vars(cls)
-        if "kind" in declared:
+        if "kind" in vars(cls):
             cls.name = cls.kind.name
-            cls.is_write = declared.get("is_write", cls.kind in WRITES)
-            is_repeatable = not cls.is_write or cls.kind in REPEATABLE_WRITES
-            cls.is_repeatable = declared.get("is_repeatable", is_repeatable)
+            cls.is_write = cls.kind in WRITES
+            cls.is_repeatable = not cls.is_write or cls.kind in REPEATABLE_WRITES
 
     def build_request(self, subset: KeyIndices) -> tuple[Fields, bytes]:
         raise NotImplementedError
@@ -332,9 +330,7 @@ class NodeOp(ClusterOp):
 class ScanOp(NodeOp):
     """One page of one member's keys."""
 
-    def __init__(
-        self, node: str, prefix: bytes, cursor: int, limit: int, to_delete: bool = False
-    ) -> None:
+    def __init__(self, node: str, prefix: bytes, cursor: int, limit: int, to_delete: bool) -> None:
         super().__init__(Kind.SCAN, node, Scan(prefix, cursor, limit, to_delete))
         self.to_delete = to_delete
 

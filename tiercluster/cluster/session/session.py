@@ -820,10 +820,6 @@ class Session:
         """Let calls wait for members again that are known to be back. Any thread may call this."""
         self._outages.current.clear()
 
-    def use_keys(self, keys: CurveKeys) -> None:
-        """Reconnect with these keys; pending requests are resent."""
-        self.members.use_keys(keys)
-
     def close(self) -> None:
         self.is_closed = True
         self.members.close()

@@ -104,7 +104,7 @@ class Remembered:
     client: bytes
     rid: int
     left_s: float
-    answered: Answer
+    fields: Result
     slot: int
 
 

@@ -609,8 +609,6 @@ class ShardEngine:
         has_keys = isinstance(query, TopKeysQuery)
         if query.recount:
             self._census.recount(Wish.KEYS if has_keys else Wish.FIGURES)
-        if isinstance(query, UsageQuery) and query.if_quick and not self.shutdown.is_begun:
-            self._census.count_if_quick(now)
         if not has_keys:
             return self.usage(now)
         return replace(self.usage(now), hot=self.verbs.reads.hot_keys(now), big=self._census.big)

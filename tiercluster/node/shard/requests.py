@@ -74,7 +74,7 @@ _NOBODY = bytes(CLIENT_ID_BYTES)  # the client id in a peer's request
 _ITSELF = b"\0itself"  # in place of a connection; compared by identity
 _NOT_KNOWN = "the keys have another owner"
 _UNSEEN = "this node has not seen all writes of the key since the first attempt"
-_REFUSED_BEFORE = SavedAnswer(Status.RETRY, Refusal("a duplicate of this request was refused"), b"")
+_REFUSED_BEFORE = SavedAnswer(Status.RETRY, Refusal("a duplicate of this request was refused"))
 _MAY_ADD = Kind.STORE, Kind.INCR
 _OVER_QUOTA = "the namespace is above its quota, and is written faster than it can be evicted"
 _SERVED = int(SlotState.SERVED)
@@ -239,10 +239,10 @@ class Requests:
                 request.sender.application,
             )
             origin.client = request.client
-            self._answer(origin, (earlier.status, earlier.fields, earlier.body), now)
+            self._answer(origin, (earlier.status, earlier.fields, b""), now)
 
     def _say(self, origin: Origin, known: SavedAnswer, now: float) -> None:
-        self._replies.send(origin, known.status, known.fields, known.body, now)
+        self._replies.send(origin, known.status, known.fields, b"", now)
 
     def _turn_down(
         self, origin: Origin, request: Request, status: Status, text: str, now: float
@@ -254,7 +254,7 @@ class Requests:
         # 3. By now we serve. If we applied both the copy and the new request, it would count twice.
         if request.kind in WRITES:
             is_known = status is not Status.UNKNOWN_OUTCOME
-            answer = _REFUSED_BEFORE if is_known else SavedAnswer(status, Refusal(text), b"")
+            answer = _REFUSED_BEFORE if is_known else SavedAnswer(status, Refusal(text))
             self.retries.answers.begin(
                 request.client,
                 request.rid,
@@ -366,7 +366,7 @@ class Requests:
             case Release(origin):
                 self._replies.refuse(origin, Status.RETRY, _NOT_KNOWN, now)
             case Remembered():
-                saved = SavedAnswer(*effect.answered, effect.slot, epoch)
+                saved = SavedAnswer(Status.OK, effect.fields, effect.slot, epoch)
                 self.retries.answers.begin(
                     effect.client, effect.rid, now + effect.left_s, now, saved, REPLICATED
                 )
@@ -439,7 +439,7 @@ class Requests:
         """Send the final answer. A write's answer is also saved, and sent to a waiting retry."""
         if origin.client:
             slot = slot_of(origin.keys[0]) if len(origin.keys) == 1 else -1
-            answered = SavedAnswer(status, fields, body, slot, self._engine.replica_state.epoch)
+            answered = SavedAnswer(status, fields, slot, self._engine.replica_state.epoch)
             self.retries.answers.finish(origin.client, origin.rid, answered)
             again = self._again.pop((origin.client, origin.rid), None) if self._again else None
             if again is not None and again.identity != origin.identity:

@@ -54,7 +54,6 @@ from .engine import ShardEngine
 LIMIT = 65_536
 # The most keys in the saved responses of each table, which take 8 MB.
 KEYS_LIMIT = 1_000_000
-KEY_BYTES = 8  # so many bytes of an answer's body count as a key
 LONG_S = 10.0  # writes with a later deadline are kept separately
 MAX_SET_KEYS = 1_000_000  # 16 MB
 RUN_KEYS = 40  # the memory overhead of a run, in keys
@@ -68,19 +67,18 @@ class SavedAnswer:
     """The answer to a write, kept for its retry.
 
     Attributes:
-        slot: The slot of a write to a single slot; otherwise -1.
+        slot: The slot of a write of a single key; otherwise -1.
         epoch: The storage epoch in which the answer was recorded.
     """
 
     status: Status
     fields: Result
-    body: bytes
     slot: int = -1
     epoch: int = 0
 
 
 _TOO_NEW = SavedAnswer(
-    Status.UNKNOWN_OUTCOME, Refusal("this node took the key over too recently to know"), b""
+    Status.UNKNOWN_OUTCOME, Refusal("this node took the key over too recently to know")
 )
 _Write = tuple[float, SavedAnswer | None, float, int, int]
 
@@ -119,8 +117,7 @@ class _Writes:
                 keys = len(fields.found)
             elif type(fields) is Stored and (keys := len(fields.versions)) > 1:
                 fields = Stored(_compact(fields.versions))
-                answer = SavedAnswer(answer.status, fields, answer.body, answer.slot, answer.epoch)
-            keys += len(answer.body) // KEY_BYTES
+                answer = SavedAnswer(answer.status, fields, answer.slot, answer.epoch)
         self._keys += (
             keys - by_idempotency_key[idempotency_key][3]
             if idempotency_key in by_idempotency_key

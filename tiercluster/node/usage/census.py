@@ -48,10 +48,6 @@ STEP_US = 2000  # in one turn
 KEY_US = 1
 ROW_US = 5
 SUMMED_US = 0.06
-QUICK_ENTRIES = 2000  # so few are counted within the request, if it asks for that
-QUICK_US = 20_000
-QUICK_BURST = 8  # quick counts in a row; after that, one in each QUICK_PAUSE_S
-QUICK_PAUSE_S = 0.5
 PIECE = 1000  # keys that are looked at together
 HURRIED_PAUSE_S = 0.008  # between two steps while a caller waits for the count
 PAUSE_S = 0.1  # between two steps otherwise
@@ -88,7 +84,6 @@ class Census:
         self._wish = Wish.NOTHING  # for the next count
         self._step_at = 0.0  # the earliest time for the next step of `_count`
         self._due = 0.0  # the earliest time for the next routine count
-        self._quick_at = -inf  # the earliest time for the next quick count
         self._names: dict[int, bytes] = {}  # namespaces by hash, kept to save disk reads
         self._result: NodeUsage | None = None
         self._counted_at = 0.0
@@ -135,21 +130,6 @@ class Census:
         age_s = 0.0 if self._counted_state == self._state else now - self._counted_at
         return replace(self._result, age_s=age_s, is_counting=self.is_hurried)
 
-    def count_if_quick(self, now: float) -> None:
-        """Recount the entries by namespace right now, if the node has few and they have changed.
-
-        Such counts are rate-limited. A count that has to read from disk finishes later.
-        """
-        self._follow_slots(now)
-        is_small = self._store.held <= QUICK_ENTRIES
-        if is_small and now >= self._quick_at and self._is_outdated and not self.is_hurried:
-            earliest = now - (QUICK_BURST - 1) * QUICK_PAUSE_S
-            self._quick_at = max(self._quick_at, earliest) + QUICK_PAUSE_S
-            sources = self._store, self._reads
-            self._count = _Count(*sources, self._names, Wish.FIGURES, self._state, now)
-            if self._count.step(now, QUICK_US):
-                self._finish(self._count)
-
     def _follow_slots(self, now: float) -> None:
         if self._owned != self._store.directory.owned:
             self._owned = self._store.directory.owned
@@ -169,7 +149,7 @@ class Census:
             self._step_at = min(self._step_at, now + HURRIED_PAUSE_S)
         if self._count and now >= self._step_at:
             self._step_at = now + (HURRIED_PAUSE_S if self._count.wish else PAUSE_S)
-            if self._count.step(now, STEP_US):
+            if self._count.step(now):
                 self._finish(self._count)
 
     @property
@@ -270,10 +250,10 @@ class _Count:
         self._big_bytes = -1.0 if wish is Wish.KEYS else inf  # what a candidate has to exceed
         self._steps = self._all_steps()
 
-    def step(self, now: float, max_us: float) -> bool:
-        """Do about ``max_us`` microseconds of work, and return whether the count has finished."""
+    def step(self, now: float) -> bool:
+        """Do about STEP_US microseconds of work, and return whether the count has finished."""
         self._now = now
-        until_us = self.work_us + max_us
+        until_us = self.work_us + STEP_US
         for work_us in self._steps:
             self.work_us += work_us if work_us < inf else 0
             if work_us == inf or self.work_us >= until_us:

@@ -199,7 +199,7 @@ def test_that_the_keys_had_moved_is_said_once() -> None:
     answers = RequestDedup()
     world = world_with(answers)
     answers.begin(CLIENT, 7, 200.0, world.now)
-    answers.finish(CLIENT, 7, SavedAnswer(Status.MOVED, Refusal("moved"), b""))
+    answers.finish(CLIENT, 7, SavedAnswer(Status.MOVED, Refusal("moved")))
     clear = DeletePrefix(b"\0", 0)
     again = Request(Kind.DELETE_PREFIX, 8, world.map.version, 200_000, CLIENT, False, clear, b"")
     world.step(Requested(b"new", replace(again, prior=7)))

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tiercluster.cluster.protocol.messages import UNSTORED, Ack, Flags, Status, Stored
-from tiercluster.node.shard.retries import KEY_BYTES, LONG_S, RequestDedup, SavedAnswer
+from tiercluster.node.shard.retries import LONG_S, RequestDedup, SavedAnswer
 
-ANSWER = SavedAnswer(Status.OK, Ack(), b"")
+ANSWER = SavedAnswer(Status.OK, Ack())
 CLIENT = b"client--"
 
 
@@ -54,27 +54,20 @@ def test_long_answers_are_forgotten_before_they_fill_the_memory() -> None:
     for rid in range(30):
         log.begin(CLIENT, rid, 5.0 + rid / 10, 0.0)
         for _ in range(2):  # said twice, kept once
-            log.finish(CLIENT, rid, SavedAnswer(Status.OK, Stored((1,) * 20), b""))
+            log.finish(CLIENT, rid, SavedAnswer(Status.OK, Stored((1,) * 20)))
     assert [rid for rid in range(30) if log.knows(CLIENT, rid)] == [25, 26, 27, 28, 29]
     assert log.may_have_forgotten(5.0 + 24 / 10)
     assert not log.may_have_forgotten(5.0 + 25 / 10)
     log.expire(100.0)
     assert len(log) == 0
     log.begin(CLIENT, 99, 200.0, 100.0)
-    log.finish(CLIENT, 99, SavedAnswer(Status.OK, Flags((True,) * 90), b""))
+    log.finish(CLIENT, 99, SavedAnswer(Status.OK, Flags((True,) * 90)))
     assert log.knows(CLIENT, 99)
-
-
-def test_the_bodies_of_saved_answers_count_toward_the_limit() -> None:
-    log = RequestDedup(limit=1000, keys_limit=100)
-    for rid in range(5):
-        log.begin(CLIENT, rid, 5.0, 0.0, SavedAnswer(Status.OK, Ack(), bytes(40 * KEY_BYTES)))
-    assert [rid for rid in range(5) if log.knows(CLIENT, rid)] == [3, 4]
 
 
 @pytest.mark.parametrize("versions", [(7,), (7, 8, 9), (7, 0, 9), (0, 0), (UNSTORED, 2**62)])
 def test_the_answer_to_a_bulk_write_is_repeated_as_it_was(versions: tuple[int, ...]) -> None:
-    log, answer = RequestDedup(), SavedAnswer(Status.OK, Stored(versions), b"")
+    log, answer = RequestDedup(), SavedAnswer(Status.OK, Stored(versions))
     log.begin(CLIENT, 7, 1.0, 0.0)
     log.finish(CLIENT, 7, answer)
     assert log.answer(CLIENT, 7) == answer

@@ -101,23 +101,6 @@ def test_the_entries_that_expire_are_counted_in_all_tiers() -> None:
 
 
 @pytest.mark.slow
-def test_only_a_small_store_is_counted_within_the_request() -> None:
-    world = Filled()
-    for entries in (census.QUICK_ENTRIES, census.QUICK_ENTRIES + 1):
-        world.put(some(b"", entries, 1))
-        usage = decode_usage(world.ask(UsageQuery(if_quick=True)))
-        assert usage.held[0].entries == census.QUICK_ENTRIES
-
-
-def test_requests_that_follow_each_other_closely_do_not_all_cause_a_count() -> None:
-    world = Filled()
-    for entries in range(1, census.QUICK_BURST + 3):
-        world.put(some(b"", entries, 1))
-        usage = decode_usage(world.ask(UsageQuery(if_quick=True)))
-    assert usage.held[0].entries == census.QUICK_BURST
-
-
-@pytest.mark.slow
 def test_the_next_process_finds_the_names_on_the_disk() -> None:
     world = in_all_tiers()
     stop(world)

@@ -480,7 +480,7 @@ class ReplicationReceiver:
             fields = Counter(found=True, integer=True, value=total, version=version)
         else:
             fields = Stored((version,))
-        self._outbox.append(Remembered(client, rid, left_s, (OK, fields, b""), slot))
+        self._outbox.append(Remembered(client, rid, left_s, fields, slot))
 
     # --- missing entries ------------------------------------------------------------------------
 
