@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.cluster import ClusterUnderTest, NodePorts, wait_until, with_keys
+from tests.harness.cluster import ClusterUnderTest, wait_until, with_keys
 from tests.harness.figures import report
 from tests.harness.forked import PROGRAM
 from tests.harness.ports import free_ports
@@ -22,6 +22,7 @@ from tiercluster import Client
 from tiercluster.cluster.session import members
 from tiercluster.cluster.session.members import Members
 from tiercluster.errors import TierclusterError, Unauthorized
+from tiercluster.testing.nodes import NodePorts
 
 KEYS = [f"k{i}" for i in range(100)]
 RENEWED = "keys_renewed"

@@ -15,7 +15,7 @@ import subprocess
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +27,7 @@ from tiercluster.cli.main import cli
 from tiercluster.client.admin import Admin
 from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.testing import Cluster
-from tiercluster.testing.nodes import ALONE, NodePorts
+from tiercluster.testing.nodes import ALONE
 from tiercluster.tiermap import Member
 
 from .forked import PROGRAM
@@ -61,7 +61,6 @@ class CliResult:
 class ClusterUnderTest(Cluster):
     """Nodes n1..nN, all voters. ``sizes`` by tier; ``flags`` and ``env`` go to each."""
 
-    serves_redis = False
     processes: dict[str, NodeProcess]
 
     def __init__(
@@ -81,10 +80,6 @@ class ClusterUnderTest(Cluster):
         self._program = tuple(program)
         self._env = environment(**ALONE | (env or {}))
         self._non_voters: set[str] = set()
-
-    def _choose_ports(self, nodes: Sequence[str]) -> dict[str, NodePorts]:
-        chosen = super()._choose_ports(nodes)
-        return chosen if self.serves_redis else {n: replace(chosen[n], redis=0) for n in nodes}
 
     # --- where a node runs: on this host, unless a laboratory says otherwise ----------------------
 

@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from tiercluster.common.ports import reserved_ports
+from tiercluster.testing.nodes import NodePorts
 
-from .cluster import ClusterUnderTest, NodePorts, wait_until
+from .cluster import ClusterUnderTest, wait_until
 from .process import WAIT_TIMEOUT_S
 
 MAX_SHARDS = 8

@@ -22,11 +22,12 @@ from pathlib import Path
 import pytest
 
 from tests import ROOT
-from tests.harness.cluster import ClusterUnderTest, NodePorts, wait_until
+from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.lab.sandbox import missing, run, run_inside, settle_in
 from tests.harness.pages import DOCS, blocks_of
 from tests.harness.process import WAIT_TIMEOUT_S, environment
 from tiercluster.node.control.quorum import ALONE_S
+from tiercluster.testing.nodes import NodePorts
 
 TIMEOUT_S = 1800.0  # for the shared cluster on a busy machine
 CTRL_C = "\x03"

@@ -6,10 +6,11 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from tests.harness.cluster import SIZES, ClusterUnderTest, NodePorts, wait_until
+from tests.harness.cluster import SIZES, ClusterUnderTest, wait_until
 from tests.harness.forked import PROGRAM
 from tests.harness.process import environment
 from tiercluster.errors import TierclusterError
+from tiercluster.testing.nodes import NodePorts
 from tiercluster.tiermap import NodeState, TierMap, TierRecord
 
 from .network import Network, address_of

@@ -30,7 +30,7 @@ def test_which_operations_write_and_which_may_be_repeated(
     assert (operation.is_write, operation.is_repeatable) == (is_write, is_repeatable)
 
 
-def test_a_new_operation_that_writes_is_not_repeated_unless_it_says_so() -> None:
+def test_a_new_operation_that_writes_is_not_repeated() -> None:
     class Append(ClusterOp):
         kind = Kind.STORE
 
