@@ -24,7 +24,6 @@ class Usage:
     Attributes:
         namespace: None for the total of all namespaces that are not listed separately.
         hottest_per_s: The recent reads per second of the most-read key.
-        expiring: The number of entries that have a time to live.
         limit_bytes: The quota. This and the next three fields are set only if there is one.
         charged_bytes: The bytes that count against the quota.
         evicted: The number of entries evicted because of the quota.
@@ -38,7 +37,6 @@ class Usage:
     hits: Unsigned = 0
     misses: Unsigned = 0
     hottest_per_s: float = 0.0
-    expiring: Unsigned = 0
     limit_bytes: Unsigned = 0
     charged_bytes: Unsigned = 0
     evicted: Unsigned = 0
@@ -54,7 +52,6 @@ class Usage:
             hits=self.hits + other.hits,
             misses=self.misses + other.misses,
             hottest_per_s=max(self.hottest_per_s, other.hottest_per_s),
-            expiring=self.expiring + other.expiring,
             limit_bytes=max(self.limit_bytes, other.limit_bytes),
             charged_bytes=self.charged_bytes + other.charged_bytes,
             evicted=self.evicted + other.evicted,

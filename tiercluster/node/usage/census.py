@@ -13,7 +13,7 @@ copy of each entry. The reasons are in docs/decisions/0047-who-fills-the-cache.m
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum
@@ -105,7 +105,6 @@ class Census:
         return (
             changes,
             store.is_loading,
-            store.retimed,
             len(store.completeness.incomplete),
             *store.tier_health.live,
         )
@@ -176,21 +175,19 @@ class _Sum:
     """
 
     entries: int = 0
-    expiring: int = 0
     size_bytes: float = 0.0
     largest_bytes: float = 0.0
     name: bytes | None = None
     example: tuple[int, NeedsFetch] | None = None
 
-    def add(self, entries: int, size_bytes: float, largest_bytes: float, expiring: int = 0) -> None:
+    def add(self, entries: int, size_bytes: float, largest_bytes: float) -> None:
         self.entries += entries
-        self.expiring += expiring
         self.size_bytes += size_bytes
         self.largest_bytes = max(self.largest_bytes, largest_bytes)
 
     def usage(self) -> Usage:
         sizes = round(self.size_bytes), round(self.largest_bytes)
-        return Usage(self.name, self.entries, *sizes, expiring=self.expiring)
+        return Usage(self.name, self.entries, *sizes)
 
 
 class _Candidate(NamedTuple):
@@ -296,9 +293,7 @@ class _Count:
             hashed: totals for hashed, totals in ranked[:most] if totals.size_bytes >= min_bytes
         }
         for _, totals in ranked[len(self._sums) :]:
-            self._other.add(
-                totals.entries, totals.size_bytes, totals.largest_bytes, totals.expiring
-            )
+            self._other.add(totals.entries, totals.size_bytes, totals.largest_bytes)
 
     def _note_big(self, candidate: _Candidate) -> None:
         if candidate.size_bytes > self._big_bytes:
@@ -326,13 +321,8 @@ class _Count:
             found = [(len(values[row]), key) for key, row in zip(keys, rows, strict=True) if row]
             for size_bytes, key in found:
                 sizes[key[: 1 + key[0]]].append(size_bytes + len(key))
-            expires = store.hot.expires
-            pairs = zip(keys, rows, strict=True)
-            timed = Counter([key[: 1 + key[0]] for key, row in pairs if row and expires[row] < inf])
             for prefix, entry_sizes in sizes.items():
-                self._sum_of(prefix).add(
-                    len(entry_sizes), sum(entry_sizes), max(entry_sizes), timed[prefix]
-                )
+                self._sum_of(prefix).add(len(entry_sizes), sum(entry_sizes), max(entry_sizes))
             for size_bytes, key in found:
                 if size_bytes > self._big_bytes and not is_internal(key):
                     self._note_big(_Candidate(size_bytes, key))
@@ -404,7 +394,7 @@ class _Count:
         sizes = leaf.sizes[at : at + 1] if is_mixed else leaf.sizes[start:end]
         found = self._sum(words[at] >> TAG_BITS)
         size_bytes = sum(map(SIZES.__getitem__, sizes)) * rows / len(sizes)
-        found.add(rows, size_bytes, SIZES[max(sizes)], rows if leaf.expiries[at] < inf else 0)
+        found.add(rows, size_bytes, SIZES[max(sizes)])
         if found.name is None and (found.example is None or leaf.sizes[at] < found.example[0]):
             found.example = leaf.sizes[at], NeedsFetch(slot, address)
 

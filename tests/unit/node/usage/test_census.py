@@ -93,13 +93,6 @@ def test_entries_in_all_tiers_are_counted_exactly_and_their_bytes_within_4_perce
     assert not world.counted().is_sampled
 
 
-def test_the_entries_that_expire_are_counted_in_all_tiers() -> None:
-    world = Filled()
-    world.put(some(b"a", 30, 50_000) + some(b"a", 5, 10), ttl=100.0)
-    world.put(some(b"a", 7, 20))
-    assert (world.held()[b"a"].entries, world.held()[b"a"].expiring) == (42, 35)
-
-
 @pytest.mark.slow
 def test_the_next_process_finds_the_names_on_the_disk() -> None:
     world = in_all_tiers()

@@ -140,7 +140,6 @@ class EntryStore:
         self.accounts = Accounts(self.forget)
         self.completeness = Completeness(self.missing.custody)
         self.left = Counter(dict.fromkeys(REASONS, 0))
-        self.retimed = 0  # counts the changes of expiries, which leave an entry's version as it is
         self.unpacked_bytes = 0
         self.is_sealed = False
         self._is_short = False  # see `_watch_room`
@@ -584,7 +583,6 @@ class EntryStore:
 
     def retime(self, key: bytes, slot: int, expires: float) -> None:
         """Change the expiry of the key's entry, wherever it is; also in a tier that is out."""
-        self.retimed += 1
         self.ledger.retime(key, slot, expires)
         if row := self.directory.rows[slot].get(key):
             self.hot.expires[row] = expires
