@@ -91,15 +91,6 @@ REQUESTS: dict[Kind, Callable[[], Forms]] = {
     ),
     Kind.REPLICA_GET: lambda: plain(wire.ReplicaGet(KEYS)),
     Kind.REPLICA_KEYS: lambda: plain(wire.ReplicaKeys(b"", tuple(range(1024)), 0, 0)),
-    Kind.WATCH_GET: lambda: plain(wire.NearLease(0), wire.WatchGet(KEYS, b"12345678")),
-    Kind.NEAR_LEASE: lambda: plain(
-        wire.NearLease(0),
-        *(
-            wire.WatchGet(tuple(b"\0k%d" % n for n in range(at, at + 1000)), b"12345678")
-            for at in range(0, 100_000, 1000)
-        ),
-        wire.NearLease(0),
-    ),
     Kind.PEEK: lambda: plain(wire.Peek(KEYS)),
     Kind.INSPECT: lambda: plain(wire.Inspect(KEYS), wire.Inspect(BIG_KEYS * 125)),
     Kind.RETIRE: lambda: plain(wire.Retire(KEYS, (1,) * len(KEYS), (9999.0,) * len(KEYS))),

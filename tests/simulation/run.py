@@ -47,7 +47,7 @@ from .seeds import run_seeds, seed_parser
 from .world import World
 
 Kind = Callable[[Plan], Plan]
-PUSHES = ("MAP_PUSH", "INVALIDATE", "RECEIVING")  # nodes send them, and are never asked
+PUSHES = ("MAP_PUSH", "RECEIVING")  # nodes send them, and are never asked
 
 
 def _rough(plan: Plan) -> Plan:

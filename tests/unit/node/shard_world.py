@@ -44,7 +44,6 @@ from tiercluster.node.common.effects import (
 from tiercluster.node.common.messages import ShardReport
 from tiercluster.node.settings import MiB, NodeSettings, TierSettings
 from tiercluster.node.shard.engine import ShardEngine
-from tiercluster.node.shard.near_cache import InvalidationBatch
 from tiercluster.node.shard.requests import DATA, keys_of
 from tiercluster.node.store.entries.store import LACKING, OUT, Found, NeedsFetch
 from tiercluster.store.parts import Part
@@ -109,10 +108,10 @@ def handle(shard: ShardEngine, request: Request, origin: Origin, now: float) -> 
     return shard.verbs.handle(request, slots_of(keys_of(request)), origin, now)
 
 
-def drain(shard: ShardEngine, now: float) -> list[Effect | InnerEffect | InvalidationBatch]:
+def drain(shard: ShardEngine, now: float) -> list[Effect | InnerEffect]:
     """Empty the outbox of an engine that has no core."""
     shard.cold_queue.flush(now)
-    effects = [*shard.invalidations.pop_invalidations(), *shard.outbox]
+    effects = list(shard.outbox)
     shard.outbox.clear()
     return effects
 
@@ -134,7 +133,6 @@ class World:
         self.peers_waiting: deque[ToPeer] = deque()
         self.answers: dict[int, tuple[Status, Result, bytes]] = {}
         self.reports: list[ShardReport] = []
-        self.invalidations: list[InvalidationBatch] = []
         self.rid = 0
         self.sender = UNBOUND  # of the next requests
         self.incarnation = 1
@@ -218,8 +216,6 @@ class World:
                         self.cold_waiting.append(command)
                     case ToPeer():
                         self.peers_waiting.append(effect)
-                    case InvalidationBatch():
-                        self.invalidations.append(effect)
                     case ToControl(report):
                         self.reports.append(report)
             while self.cold_waiting and not self.hold_cold:

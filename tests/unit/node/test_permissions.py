@@ -17,14 +17,12 @@ EVERYBODY = {
     Kind.MOVE_PART,
     Kind.SCAN,
     Kind.DELETE_PREFIX,
-    Kind.WATCH_GET,
     Kind.HELLO,
     Kind.SUBSCRIBE,
     Kind.STATUS,
     Kind.EVENTS,
     Kind.USAGE,
     Kind.RECLAIM,
-    Kind.NEAR_LEASE,
 }
 ADMINS = {Kind.PROPOSE, Kind.PROBE, Kind.FAULT, Kind.TOP_KEYS}
 NODES = {

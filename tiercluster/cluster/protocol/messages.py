@@ -341,50 +341,6 @@ class Values(Result):
 
 
 @message
-class Watched(Result):
-    """The answer to a read for a near cache. The first four fields are as in `Values`.
-
-    Attributes:
-        subscription: The subscription under which changes to the keys will be reported. If it is 0,
-            they will not be, and the values must not be cached.
-        seq: Later changes are reported in messages with higher sequence numbers than this.
-    """
-
-    sizes: Int32s
-    flags: bytes
-    versions: Int64s
-    ttls: Ttls
-    subscription: Unsigned
-    seq: Unsigned
-
-
-@message
-class NearGrant(Result):
-    """A node's grant of a lease, during which a near cache may serve that node's values.
-
-    Attributes:
-        subscription: The number of the subscription; 0 if the node has too many watchers.
-        seq: The number of the subscription's newest INVALIDATE. All messages up to it were sent
-            before this reply.
-        valid_ms: The length of the lease, from when the request was sent; 0 for no lease now.
-    """
-
-    subscription: Unsigned
-    seq: Unsigned
-    valid_ms: Unsigned
-
-
-@message
-class Invalidated(Result):
-    """Tells a near cache that these keys, or with ``everything`` all keys, may have changed."""
-
-    subscription: Unsigned
-    seq: Unsigned
-    keys: ManyKeys
-    everything: bool
-
-
-@message
 class Stored(Result):
     """The answer to a `Store`: each key's new version, or 0 if the value was not stored.
 
@@ -889,8 +845,7 @@ class Scan(Fields):
     Attributes:
         prefix: An encoded prefix, which begins with a namespace.
         cursor: Where to continue. It means the same on all nodes: ``(slot << 24) + hash``.
-        to_delete: Also list keys that were evicted here but that a replica still has, and
-            invalidate all keys with the prefix in near caches.
+        to_delete: Also list keys that were evicted here but that a replica still has.
     """
 
     prefix: Prefix
@@ -909,32 +864,6 @@ class DeletePrefix(Fields):
 
     prefix: Prefix
     cursor: int
-
-
-@message
-class WatchGet(Fields):
-    """A read for a near cache, which keeps the values until the node invalidates them.
-
-    Attributes:
-        watcher: The client id of the connection that gets the invalidations. That connection must
-            have sent a `NearLease`.
-        is_peek: Leave out the values, and watch absent keys, too. Each size is then 0, MISS, or
-            LEFT_OUT for a key that is not found but may turn up without a write.
-    """
-
-    keys: Keys
-    watcher: bytes
-    is_peek: bool = False
-
-
-@message
-class NearLease(Fields):
-    """Asks a node for renewed permission to serve its values from an in-process cache.
-
-    ``subscription`` numbers the client's subscription to invalidations; 0 starts a new one.
-    """
-
-    subscription: Unsigned
 
 
 @message
@@ -1354,7 +1283,6 @@ class Route(Enum):
     WRITE = auto()
     READ_ALL = auto()  # of all keys of the node
     WRITE_ALL = auto()
-    NEAR_CACHE = auto()
     SUBSCRIBERS = auto()
     REPORTS = auto()
     CONTROL = auto()
@@ -1387,7 +1315,6 @@ class Kind(IntEnum):
     PEEK = 6, Peek, Peeked, Role.CLIENT, Route.READ
     SCAN = 7, Scan, Page, Role.CLIENT, Route.READ_ALL
     DELETE_PREFIX = 8, DeletePrefix, Count, Role.CLIENT, Route.WRITE_ALL
-    WATCH_GET = 9, WatchGet, Watched, Role.CLIENT, Route.NEAR_CACHE
     INSPECT = 10, Inspect, Values, Role.NODE, Route.READ
     FIND_PARTS = 13, FindParts, PartStates, Role.CLIENT, Route.ENGINE
     MOVE_PART = 14, MovePart, PartMoved, Role.CLIENT, Route.ENGINE
@@ -1401,8 +1328,6 @@ class Kind(IntEnum):
     EVENTS = 25, EventsQuery, EventList, Role.CLIENT, Route.REPORTS
     FAULT = 26, Fault, Ack, Role.ADMIN, Route.ENGINE
     PROBE = 27, Probe, Report, Role.ADMIN, Route.CONTROL
-    NEAR_LEASE = 29, NearLease, NearGrant, Role.CLIENT, Route.NEAR_CACHE
-    INVALIDATE = 30, None, Invalidated
     RECEIVING = 31, None, Ack
     USAGE = 37, UsageQuery, Report, Role.CLIENT, Route.ENGINE
     TOP_KEYS = 38, TopKeysQuery, Report, Role.ADMIN, Route.ENGINE

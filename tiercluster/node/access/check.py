@@ -33,7 +33,6 @@ from tiercluster.cluster.protocol.messages import (
     Sender,
     Status,
     Subscribe,
-    WatchGet,
     kinds_for,
 )
 from tiercluster.errors import SerializationError
@@ -72,7 +71,7 @@ def _need_to_move(move: MovePart) -> Need:
 
 # Every kind that an application may send.
 NEEDS: dict[Kind, Callable[[Any], Need]] = {
-    **dict.fromkeys((*kinds_for(Route.READ), Kind.WATCH_GET), lambda read: (_READ, read.keys)),
+    **dict.fromkeys(kinds_for(Route.READ), lambda read: (_READ, read.keys)),
     **dict.fromkeys(kinds_for(Route.WRITE), lambda write: (_WRITE, write.keys)),
     Kind.STORE: lambda store: (_WRITE, store.keys + store.attached_keys),
     Kind.SCAN: lambda scan: (_WRITE if scan.to_delete else _READ, (scan.prefix,)),
@@ -87,14 +86,13 @@ NEEDS: dict[Kind, Callable[[Any], Need]] = {
             Kind.EVENTS,
             Kind.USAGE,
             Kind.RECLAIM,
-            Kind.NEAR_LEASE,
         ),
         lambda _: (Right.NONE, ()),
     ),
 }
 _AUDITED = frozenset((Kind.PROPOSE, Kind.DELETE_PREFIX))
 # See `bind`.
-BOUND = WRITES | kinds_for(Route.NEAR_CACHE) | {Kind.SUBSCRIBE, Kind.USAGE, Kind.MOVE_PART}
+BOUND = WRITES | {Kind.SUBSCRIBE, Kind.USAGE, Kind.MOVE_PART}
 
 
 @dataclass(frozen=True)
@@ -220,17 +218,14 @@ def _described(command: bytes) -> str:
 def bind(sender: Credential, request: Request) -> Request:
     """Attach the sender to a request, and make an application's client ids private to it.
 
-    Answers saved for retries, and subscriptions to invalidations, are found by the client id, which
-    the sender chooses. So each credential has ids of its own. That includes credentials with
-    unrestricted rights: otherwise a write that is retried just after its credential was restricted
-    would be applied twice.
+    Answers saved for retries are found by the client id, which the sender chooses. So each
+    credential has ids of its own. That includes credentials with unrestricted rights: otherwise a
+    write that is retried just after its credential was restricted would be applied twice.
     """
     if sender.role is not Role.CLIENT:
         return replace(request, sender=sender.as_sender) if request.kind is _MOVE else request
     fields = request.fields
-    if type(fields) is WatchGet:
-        fields = WatchGet(fields.keys, _own_id(sender, fields.watcher), fields.is_peek)
-    elif type(fields) is Subscribe:
+    if type(fields) is Subscribe:
         fields = replace(fields, replay=False)  # a replay is for members, and names namespaces
     client = _own_id(sender, request.client)
     r = request  # copied field by field, because `replace` takes five times as long

@@ -23,20 +23,6 @@ from .messages import ShardReport
 Answer = tuple[Status, Result, bytes]  # the last is the body
 
 
-@dataclass(frozen=True, slots=True)
-class Watching:
-    """Records that a client caches a read's keys locally, and must be told when they change.
-
-    Attributes:
-        seq: The number of the last invalidation message before the read.
-        added: The read's keys that were not watched before.
-    """
-
-    subscription: int
-    seq: int
-    added: frozenset[bytes] = frozenset()
-
-
 @dataclass(slots=True)
 class Origin:
     """The sender and context of a request, kept until the request is answered.
@@ -46,7 +32,6 @@ class Origin:
         rid: The request's id.
         deadline: In monotonic seconds; 0 for none.
         client: Set only for writes, whose answers are remembered under this id for retries.
-        watching: Set only for reads whose values the client keeps in its near cache.
         under: The map version under which the request was admitted.
         prior: For the retry of a SET, the id of the first request.
         done: For the retry of a SET, the versions that earlier attempts have already stored
@@ -59,7 +44,6 @@ class Origin:
     deadline: float = 0.0
     client: bytes | None = None
     keys: Sequence[bytes] = ()
-    watching: Watching | None = None
     under: int = 0
     prior: int = 0
     done: Sequence[int] = ()

@@ -23,8 +23,7 @@ MAX_BYTES = 256 * 2**20
 MAX_HELD_BYTES = 64 * 2**20  # of reads that wait for their client; above it, they are refused
 KEY_BYTES = 100  # memory overhead of a decoded key
 REQUEST_BYTES = 500  # memory overhead of a request
-_READS = frozenset({Kind.GET, Kind.WATCH_GET, Kind.REPLICA_GET, Kind.PEEK, Kind.INSPECT, Kind.SCAN})
-_OF_CLIENTS = DATA | {Kind.WATCH_GET}
+_READS = frozenset({Kind.GET, Kind.REPLICA_GET, Kind.PEEK, Kind.INSPECT, Kind.SCAN})
 
 
 class Backlog:
@@ -118,7 +117,7 @@ class Backlog:
 
 
 def _is_bulk(request: Request) -> bool:
-    return request.kind in _OF_CLIENTS and (
+    return request.kind in DATA and (
         request.kind in WHOLE_NODE
         or len(keys_of(request)) > BULK_KEYS
         or len(request.body) > BULK_BYTES

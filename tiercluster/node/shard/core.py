@@ -128,7 +128,7 @@ class ShardCore:
             replica_state=engine.replica_state,
             now=now,
         )
-        self._requests = Requests(engine, gate, lease, replies, self.reports)
+        self._requests = Requests(engine, gate, replies, self.reports)
         self._pending_admin = PendingAdmin()
         self._last_moment = now
         self._stall_s = detector.longest_gap_s
@@ -176,13 +176,11 @@ class ShardCore:
         return self._drain(now)
 
     def _drain(self, now: float) -> list[Effect]:
-        """Empty the outbox and return its effects, with disk reads and invalidations batched."""
+        """Empty the outbox and return its effects, with disk reads batched."""
         engine = self.engine
         outbox = self._outbox
         if engine.cold_queue.waiting:
             engine.cold_queue.flush(now)
-        if engine.invalidations.has_invalidations:
-            self._send_invalidations_first(now)
         effects = []
         for effect in outbox:  # which grows meanwhile
             if isinstance(effect, Effect):
@@ -191,18 +189,6 @@ class ShardCore:
                 self._requests.complete(effect, now)
         outbox.clear()
         return effects
-
-    def _send_invalidations_first(self, now: float) -> None:
-        """Put invalidations before all other messages of this step.
-
-        A near cache must hear of a change before its writer is answered, and before it gets a lease
-        that covers the invalidation.
-        """
-        later = self._outbox.copy()
-        self._outbox.clear()
-        for identity, news in self.engine.invalidations.pop_invalidations():
-            self._replies.send(Origin(identity, 0, Kind.INVALIDATE), Status.OK, news, b"", now)
-        self._outbox += later
 
     # --- time -------------------------------------------------------------------------------------
 
@@ -269,12 +255,9 @@ class ShardCore:
 
     def _count_caps(self) -> None:
         """Copy into the reported counters how often a limit has been reached."""
-        near = self.engine.invalidations
         self.reports.counters |= Counter(
             writes_forgotten=self._requests.retries.forgotten,
             subscribers_refused=self._subscribers.refused,
-            near_clients_refused=near.refused,
-            near_caches_emptied=near.emptied,
         )
 
     def _flush(self, now: float) -> None:
@@ -296,7 +279,7 @@ class ShardCore:
         deadline = request.deadline_ms / 1000
         is_data = kind in DATA
         keys = keys_of(request) if is_data else ()
-        origin = Origin(identity, request.rid, kind, deadline, None, keys, None, self.view.version)
+        origin = Origin(identity, request.rid, kind, deadline, None, keys, self.view.version)
         if is_data:
             self._pulse.hurried_at = now
             if now >= self._background.waits_until and kind not in _OF_BACKGROUND_WORK:
@@ -322,11 +305,6 @@ class ShardCore:
                 self._answer_peer(origin, request, now)
             case Route.SUBSCRIBERS:
                 self._subscribers.subscribe(origin, request, now)
-            case Route.NEAR_CACHE if request.kind is Kind.NEAR_LEASE:
-                self._requests.renew_near(origin, request, now)
-            case Route.NEAR_CACHE:
-                self._background.note_request(now)
-                self._requests.serve_watched(origin, request, now, has_room)
             case Route.CONTROL:
                 self._pass_to_control(origin, request, now)
             case _ if isinstance(request.fields, StatusQuery):
@@ -437,7 +415,6 @@ class ShardCore:
                 self._update_gate()
             case UseCredentials(admitted):
                 self._subscribers.keep_only(admitted)
-                self.engine.invalidations.keep_only(admitted)
                 self.engine.parts.keep_only(admitted, now)
             case RunProbe(tier):
                 self.engine.probes.probe(tier, now)
@@ -494,18 +471,14 @@ class ShardCore:
         # 4. Update the lease and the grants. If this node is a grantor and confirms the map at
         #    once, step 5 counts that, and a single node serves without a pause.
         self._heartbeats.update_members(now)
-        # 5. Release and gain slots. This also sets the incarnation, which steps 6 to 9 need.
+        # 5. Release and gain slots. This also sets the incarnation, which steps 6 to 8 need.
         changed = self._ownership.use_map(new, now)
         # 6. Restore the previous incarnation's slots before step 7 compares the old holders with
         #    the new. Otherwise those slots would count as newly gained, and as incomplete.
         self.engine.startup.adopt_or_wipe(self._ownership, now)
         # 7. Update the copies, the visibility of entries, and the replication streams.
         self.engine.use_ownership(self._ownership.incarnation, changed, now)
-        # 8. Near caches rely on this node seeing every write of their keys, which a
-        #    change of slots ends.
-        if changed:
-            self.engine.invalidations.drop_all()
-        # 9. Open or shut the gate by the seal and the incarnation, and push the map to the clients.
+        # 8. Open or shut the gate by the seal and the incarnation, and push the map to the clients.
         self._update_gate()
         if new.version != old.version:
             self._subscribers.push_change(now)

@@ -94,8 +94,6 @@ from tiercluster.node.usage.census import Census, Wish
 from tiercluster.node.usage.quotas import Quotas
 from tiercluster.tiermap import MapState, Tier, TierMap
 
-from .near_cache import InvalidationTable, first_subscription
-
 _NO_FAULTS = Status.REFUSED, Refusal("this node was started without --allow-faults"), b""
 _NOT_OURS = Status.BAD_REQUEST, Refusal("not a request for the shard core"), b""
 _ACK = Status.OK, Ack(), b""
@@ -116,8 +114,7 @@ class ShardEngine:
         self.tier_health = health = TierHealth(settings, view, outbox)
         self._recovery = recovery = Recovery(settings, health, outbox)
         self.cold_queue = queue = ColdQueue(cold_s, health, recovery, outbox, pace_s)
-        self.invalidations = InvalidationTable(first_subscription(token))
-        self.store = store = EntryStore(settings, health, self.invalidations)
+        self.store = store = EntryStore(settings, health)
         self.peers = peers = PeerRequests(settings.id, cold_s, outbox)
         self.replica_state = ReplicaState(settings.id, token, store.completeness)
         self.sender = sender = ReplicationSender(
@@ -698,6 +695,4 @@ class ShardEngine:
             ("cold_operations_shed", self.cold_queue.sheds),
             ("peer_failures", self.peers.failures),
             ("peer_requests_refused", self.peers.refused),
-            ("near_invalidations", self.invalidations.count),
-            ("near_told", self.invalidations.keys_invalidated),
         )

@@ -28,8 +28,6 @@ from tiercluster.cluster.protocol.messages import (
     Get,
     Kind,
     MapUpdate,
-    NearGrant,
-    NearLease,
     Refusal,
     Reply,
     Request,
@@ -39,7 +37,6 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     Stored,
     Values,
-    WatchGet,
     kinds_for,
 )
 from tiercluster.cluster.protocol.routing import slot_of, slots_of
@@ -62,7 +59,6 @@ from tiercluster.node.peers.membership.slots import SlotOwnership, SlotState
 from tiercluster.node.store.background import BackgroundBudget
 
 from .engine import ShardEngine
-from .near_cache import NEAR_LEASE_S, watched
 from .refused_bodies import RefusedBodies
 from .retries import REPLICATED, Retries, SavedAnswer, answer_for_all, is_set, rest_of
 from .status import MAX_CALL_S, StatusReports
@@ -87,7 +83,6 @@ class Requests:
         self,
         engine: ShardEngine,
         gate: Gate,
-        lease: ServingLease,
         replies: Replies,
         reports: StatusReports,
     ) -> None:
@@ -97,8 +92,6 @@ class Requests:
         self._ledger = engine.store.ledger
         self._accounts = engine.store.accounts
         self._gate = gate
-        self._lease = lease
-        self._invalidations = engine.invalidations
         self._view = engine.view
         self._replies = replies
         self._reports = reports
@@ -114,7 +107,6 @@ class Requests:
             for idempotency_key, o in self._again.items()
             if self.retries.answers.knows(*idempotency_key)
         }
-        self._invalidations.expire(now)
 
     # --- requests ---------------------------------------------------------------------------------
 
@@ -266,44 +258,6 @@ class Requests:
             self._bodies.keep(request, now)
         self._replies.refuse(origin, status, text, now)
 
-    # --- near cache -------------------------------------------------------------------------------
-
-    def serve_watched(self, origin: Origin, request: Request, now: float, has_room: bool) -> None:
-        """Handle a GET of a client with a near cache, which will be told when the keys change."""
-        args = request.fields
-        assert isinstance(args, WatchGet)
-        slots = slots_of(args.keys)
-        admission = self._gate.check(request, slots, now) if has_room else _NO_ROOM
-        if admission is not PASS:
-            self._reports.count_refused(admission.status)
-            self._replies.refuse(origin, admission.status, admission.text, now)
-            return
-        # The watch comes first. A read from disk takes time, and a write in that time must find it.
-        watching = self._invalidations.watch(args.watcher, args.keys, slots)
-        origin.keys = args.keys
-        origin.watching = watching
-        if args.is_peek:
-            if answer := self._verbs.peek_watched(args.keys, slots, origin, now):
-                self._answer(origin, answer, now)
-        elif answer := self._verbs.get(Get(args.keys, meta=True), slots, origin, now):
-            self._invalidations.unwatch_missing(args, watching, answer[1])
-            self._answer(origin, answer, now)
-
-    def renew_near(self, origin: Origin, request: Request, now: float) -> None:
-        """Extend the time for which a client may use its locally cached values.
-
-        The time never exceeds this node's own lease, after which another node may own the keys.
-        """
-        assert isinstance(request.fields, NearLease)
-        subscription = request.fields.subscription
-        watching = self._invalidations.renew(
-            request.client, origin.identity, subscription, now, request.sender.application
-        )
-        valid_s = max(0.0, min(NEAR_LEASE_S, self._lease.held_until - now))
-        valid_ms = int(valid_s * 1000) if watching.subscription and self._gate.open else 0
-        grant = NearGrant(watching.subscription, watching.seq, valid_ms)
-        self._replies.send(origin, Status.OK, grant, b"", now)
-
     # --- answers ----------------------------------------------------------------------------------
 
     def _answer(self, origin: Origin, answer: Answer, now: float) -> None:
@@ -444,8 +398,6 @@ class Requests:
             again = self._again.pop((origin.client, origin.rid), None) if self._again else None
             if again is not None and again.identity != origin.identity:
                 self._say(again, answered, now)
-        if origin.watching is not None:
-            fields = watched(fields, origin.watching)
         self._replies.send(origin, status, fields, body, now)
 
 

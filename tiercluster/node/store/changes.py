@@ -1,7 +1,6 @@
-"""The types with which a key's owner passes a write on to replicas and to clients' caches.
+"""The types with which a key's owner passes a write on to its replicas.
 
-The replicas get a `Batch`, with an idempotency key by which the next owner recognizes a retry. The
-near caches that have the old value get an invalidation.
+The replicas get a `Batch`, with an idempotency key by which the next owner recognizes a retry.
 """
 
 from __future__ import annotations
@@ -135,13 +134,3 @@ class Replication(Protocol):
     def is_pressed(self) -> bool: ...  # some replica holds up writes
     # The combined `Pressure` flags of these slots' replicas.
     def pressure(self, slots: Sequence[int]) -> int: ...
-
-
-class Invalidation(Protocol):
-    """Tells clients when a key that they have cached changes."""
-
-    count: int  # watched keys
-
-    def invalidate(self, key: bytes, slot: int) -> None: ...
-
-    def invalidate_prefix(self, prefix: bytes, slots: Sequence[int]) -> None: ...

@@ -211,9 +211,9 @@ class ClientPort:
         An answer to a client that has disconnected is dropped, and counts as sent.
         """
         # A routing id alone does not say who gets the answer:
-        # 1. A client watches keys for its near cache, or waits for the disk, and disconnects.
+        # 1. A client waits for the disk, and disconnects.
         # 2. A restricted application connects, chooses that routing id, and sends nothing.
-        # 3. It would get the invalidations with their keys, and the value from the disk.
+        # 3. It would get the value from the disk.
         if self._has_restrictions and not self._sockets.is_open(identity):
             return True
         routing_id = identity[:-KEY_CHARACTERS] if self._access else identity

@@ -92,7 +92,6 @@ class ShardWorker:
         step = partial(drive, core, self)
         self._clients = ClientPort(settings, self._context, poller, keys, counters)
         self._audit = AuditLog(structlog.get_logger("tiercluster.audit").info)
-        self._restrictions: Mapping[str, Rights] = {}
         self._credentials: Mapping[bytes, Credential] = {}
         access = AccessCheck(self._audit, core.engine.denials)
         self._loop = loop = ShardLoop(
@@ -243,15 +242,8 @@ class ShardWorker:
         return UseCredentials(Admitted(self._credentials, before))
 
     def _use_rights(self, restrictions: Mapping[str, Rights]) -> None:
-        """Apply changed access rights, and invalidate the values that clients cache locally.
-
-        Those clients must then read the values again, which checks their new rights.
-        """
-        if restrictions != self._restrictions:
-            self._restrictions = restrictions
-            engine = self._core.engine
-            engine.invalidations.drop_all()
-            engine.store.trusts_hashes = not any(r.can_invent_names for r in restrictions.values())
+        store = self._core.engine.store
+        store.trusts_hashes = not any(rights.can_invent_names for rights in restrictions.values())
 
     def _report_keys(self, keys: NodeKeys) -> None:
         counters = self._core.reports.counters

@@ -474,7 +474,6 @@ def test_kept_versions_must_match_their_times_and_spans(
         (Kind.DELETE, wire.Delete),
         (Kind.REPLICA_GET, wire.ReplicaGet),
         (Kind.TOUCH, lambda keys: wire.Touch(keys, None)),
-        (Kind.WATCH_GET, lambda keys: wire.WatchGet(keys, b"12345678")),
         (Kind.STORE, lambda keys: Store(0, keys, (0,) * len(keys), bytes(len(keys)), (None,))),
     ],
 )

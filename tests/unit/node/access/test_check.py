@@ -21,7 +21,7 @@ from tiercluster.cluster.protocol.messages import (
     Role,
     Scan,
     Status,
-    WatchGet,
+    Subscribe,
 )
 from tiercluster.cluster.protocol.usage import MAX_NAMESPACES, Usage
 from tiercluster.node.access.audit import MAX_LINES, WINDOW_S, AuditLog, Denials
@@ -67,11 +67,11 @@ def test_a_part_cannot_be_written_under_the_id_of_another_key() -> None:
 
 
 def test_client_ids_depend_on_the_credential_but_not_on_its_rights() -> None:
-    request = Request(Kind.WATCH_GET, 1, 1, 0, b"12345678", False, WatchGet((), b"12345678"))
+    request = Request(Kind.SUBSCRIBE, 1, 1, 0, b"12345678", False, Subscribe(0))
     ours, same, other = (
         bind(one, request) for one in (CI, Credential("ci", CI.role), Credential("web", CI.role))
     )
-    assert ours.client == ours.fields.watcher == same.client
+    assert ours.client == same.client
     assert len({ours.client, other.client, request.client}) == 3
 
 

@@ -25,7 +25,6 @@ from tiercluster.cluster.protocol.messages import (
     Incr,
     Kind,
     MovePart,
-    NearLease,
     PartState,
     Reply,
     Request,
@@ -33,7 +32,6 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     Subscribe,
     Via,
-    WatchGet,
 )
 from tiercluster.node.access.admitted import Admitted
 from tiercluster.node.access.check import Credential, bind
@@ -42,7 +40,7 @@ from tiercluster.node.access.shares import may_take
 from tiercluster.node.common.cold_messages import MAX_TRANSFERS, ColdCutChannels
 from tiercluster.node.common.messages import UseCredentials
 from tiercluster.node.settings import MiB
-from tiercluster.node.shard import core, near_cache, retries
+from tiercluster.node.shard import core, retries
 from tiercluster.node.shard.events import Requested
 from tiercluster.node.shard.retries import RequestDedup
 from tiercluster.node.shard.subscribers import Subscribers
@@ -212,43 +210,12 @@ class Node(CoreWorld):
         self.step(Requested(connection, bind(who, replace(request, **head))))
         return self.replies[connection, rid]
 
-    def has_near_cache(self, who: Credential, client: int = 0) -> bool:
-        grant: Any = self.send(who, NearLease(0), client).fields
-        return bool(grant.subscription)
-
     def pushed_to(self) -> Counter[bytes]:
         """By public key, the connections that are told of a new map."""
         self.replies.clear()
         self.use(replace(self.map, version=self.map.version + 1))
         pushes = [to for (to, _), reply in self.replies.items() if reply.kind is Kind.MAP_PUSH]
         return Counter([connection.split()[0] for connection in pushes])
-
-
-def test_near_caches_are_shared_and_revoked(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(near_cache, "MAX_WATCHERS", 18)
-    node = Node()
-    assert sum(node.has_near_cache(GUEST, client) for client in range(18)) == 16
-    assert node.has_near_cache(TEAM)
-    node.step(UseCredentials(reload(TEAM)))
-    assert sum(node.has_near_cache(TEAM, client) for client in range(18)) == 16
-
-
-def test_many_small_near_caches_do_not_empty_that_of_another_application(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(near_cache, "MAX_WATCHES", 8)
-    node = Node()
-    node.send(TEAM, Incr(key("a"), 1, 0, None))
-    node.send(TEAM, Incr(key("b"), 1, 0, None))
-    node.has_near_cache(TEAM)
-    node.send(TEAM, WatchGet((key("a"), key("b")), b"%08d" % 0))
-    for client in range(10):
-        node.has_near_cache(GUEST, client)
-        node.send(GUEST, WatchGet((key("a"),), b"%08d" % client), client)
-    emptied = {
-        to.split()[0] for (to, _), one in node.replies.items() if one.kind is Kind.INVALIDATE
-    }
-    assert emptied == {GUEST.public_key}
 
 
 def test_subscriptions_to_the_map_are_shared_and_revoked(monkeypatch: pytest.MonkeyPatch) -> None:

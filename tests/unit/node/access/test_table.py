@@ -19,7 +19,6 @@ OWN_PART, PART = (Part(value_id(key, bytes(16)), 0, 0, 1, key).pack() for key in
 REQUESTS: dict[str, dict[wire.Fields, Right]] = {
     "GET": {wire.Get(KEYS): READ},
     "PEEK": {wire.Peek(KEYS): READ},
-    "WATCH_GET": {wire.WatchGet(KEYS, b""): READ, wire.WatchGet(KEYS, b"", True): READ},
     "STORE": {wire.Store(mode, KEYS, (0,) * 3, bytes(3), (None,)): WRITE for mode in wire.Mode},
     "DELETE": {wire.Delete(KEYS): WRITE},
     "INCR": {wire.Incr(KEY, 0, None, None): WRITE},
@@ -33,7 +32,6 @@ REQUESTS: dict[str, dict[wire.Fields, Right]] = {
     "SUBSCRIBE": {wire.Subscribe(0): NONE},
     "STATUS": {wire.StatusQuery(): NONE},
     "EVENTS": {wire.EventsQuery(0): NONE},
-    "NEAR_LEASE": {wire.NearLease(0): NONE},
     "USAGE": {wire.UsageQuery(): NONE},
 }
 for _name in (

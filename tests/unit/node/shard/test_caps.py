@@ -13,15 +13,12 @@ from tiercluster.cluster.protocol.messages import (
     Fields,
     Incr,
     Kind,
-    NearLease,
     Request,
     Subscribe,
-    WatchGet,
 )
-from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.effects import ToClient
 from tiercluster.node.common.messages import ShardStats
-from tiercluster.node.shard import near_cache, retries, subscribers
+from tiercluster.node.shard import retries, subscribers
 from tiercluster.node.shard.events import NotSent, Requested
 from tiercluster.node.shard.retries import RequestDedup
 
@@ -41,18 +38,6 @@ def counted(world: CoreWorld, name: str) -> int:
     return dict(stats[-1].counters).get(name, 0)
 
 
-def test_near_caches_beyond_their_limits_are_counted(
-    world: CoreWorld, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(near_cache, "MAX_WATCHERS", 1)
-    monkeypatch.setattr(near_cache, "MAX_WATCHES", 1)
-    for client in (CLIENT, b"another-"):
-        send(world, Kind.NEAR_LEASE, NearLease(0), client)
-    world.core.engine.invalidations.watch(CLIENT, [b"\0a"], [slot_of(b"\0a")])
-    send(world, Kind.WATCH_GET, WatchGet((b"\0b",), CLIENT))
-    assert (counted(world, "near_clients_refused"), counted(world, "near_caches_emptied")) == (1, 1)
-
-
 def test_a_subscriber_beyond_the_limit_is_counted(world: CoreWorld) -> None:
     for number in range(subscribers.LIMIT + 1):
         send(world, Kind.SUBSCRIBE, Subscribe(0), b"%08d" % number)
@@ -68,5 +53,5 @@ def test_a_write_that_is_forgotten_early_is_counted(monkeypatch: pytest.MonkeyPa
 
 
 def test_a_push_that_finds_no_room_is_counted(world: CoreWorld) -> None:
-    world.step(NotSent(ToClient(b"c", Mock(kind=Kind.INVALIDATE))))
+    world.step(NotSent(ToClient(b"c", Mock(kind=Kind.MAP_PUSH))))
     assert counted(world, "pushes_dropped") == 1

@@ -19,7 +19,7 @@ from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.failover.tier_health import NOT_LIVE, TierHealth
 from tiercluster.node.settings import NodeSettings
-from tiercluster.node.store.changes import Batch, Invalidation
+from tiercluster.node.store.changes import Batch
 from tiercluster.node.store.tables.custody import Custody
 from tiercluster.node.store.tables.key_hashes import ALL_WORDS, KeyHashes
 from tiercluster.node.store.tables.ledger_table import LedgerTable, address_of
@@ -115,12 +115,9 @@ class EntryStore:
         is_sealed: The entries are frozen, to be saved for the next process.
     """
 
-    def __init__(
-        self, settings: NodeSettings, tier_health: TierHealth, invalidation: Invalidation
-    ) -> None:
+    def __init__(self, settings: NodeSettings, tier_health: TierHealth) -> None:
         self.tier_health = tier_health
         self._hot_breaker = tier_health.tiers[HOT].breaker
-        self.invalidation = invalidation  # notified of every write before its value can be read
         self.hot = HotTier(settings.hot)
         self.hashes = KeyHashes()
         self.budget = DiskBudget(settings.cold.capacity_bytes)
@@ -534,7 +531,7 @@ class EntryStore:
 
         Args:
             batch: The entries.
-            is_promotion: The values are unchanged, so near caches keep their copies.
+            is_promotion: The entries only move up from another tier, so this is not a write.
 
         Returns:
             Why nothing was stored, or None on success.
@@ -547,12 +544,9 @@ class EntryStore:
         if failure := hot.check_write(values):
             return failure
         stamp = hot.stamp(directory.epoch, self.tier_health.generation(HOT))
-        is_watched = self.invalidation.count and not is_promotion
         for at, key in enumerate(keys):
             slot = slots[at]
             rows = directory.rows[slot]
-            if is_watched:
-                self.invalidation.invalidate(key, slot)
             old = rows.get(key, 0)
             row = hot.put(
                 old, key, versions[at], flags[at], expiries[at], values[at], stamp, is_promotion

@@ -169,15 +169,11 @@ class Tiering:
         """
         if self.put_in_hot(Batch.of(record, slot, expires)):
             return HOT
-        self._forget(record.key, slot)
+        self._store.forget(record.key, slot)
         place = self._put_first(record, slot, expires, now, (HOT, WARM, COLD))
         if self._store.accounts and place in (WARM, COLD):
             self._store.accounts.charge((record.key,), (record.value,))
         return place
-
-    def _forget(self, key: bytes, slot: int) -> None:
-        self._store.invalidation.invalidate(key, slot)
-        self._store.forget(key, slot)
 
     def place_own(self, record: Record, slot: int, expires: float, now: float) -> int:
         """Store a client's write, like `place`.
@@ -190,7 +186,7 @@ class Tiering:
         size = len(record.value)
         needs_disk = size > max(store.hot.largest, self._packed.warm.largest)
         if needs_disk and size > store.budget.largest:
-            self._forget(record.key, slot)
+            self._store.forget(record.key, slot)
             return GONE
         place = self.place(record, slot, expires, now)
         if place != GONE or COLD in store.tier_health.writable:

@@ -299,29 +299,6 @@ class Verbs:
         keys = list(zip(args.keys, slots, strict=True))
         return self._lookup.run(Query(keys, answer, origin, until_of(origin, now), heads=True), now)
 
-    def peek_watched(
-        self, keys: Sequence[bytes], slots: Sequence[int], origin: Origin, now: float
-    ) -> Answer | None:
-        """Answer a client that revalidates its local cache, with versions and expiries only."""
-        store = self._store
-        wanted = list(zip(keys, slots, strict=True))
-        gathering = Gathering(
-            meta=True, sizes=[LEFT_OUT] * len(keys), flags=[0] * len(keys), values=[b""] * len(keys)
-        )
-
-        def answer(outcomes: list[Outcome], now: float) -> Answer:
-            for at, (outcome, (key, slot)) in enumerate(zip(outcomes, wanted, strict=True)):
-                if isinstance(outcome, Found):
-                    gathering.fill(at, outcome._replace(value=b""))
-                elif outcome is None and store.place_of(key, slot, now) == GONE:
-                    is_sure = not store.completeness.may_lack(slot)
-                    gathering.sizes[at] = MISS if is_sure else LEFT_OUT
-            return gathering.answer(now, MAX_READ_BYTES)
-
-        return self._lookup.run(
-            Query(wanted, answer, origin, until_of(origin, now), heads=True), now
-        )
-
     def inspect(
         self, args: Inspect, slots: Sequence[int], origin: Origin, now: float
     ) -> Answer | None:
@@ -593,12 +570,11 @@ class Verbs:
         was_there: bool = False,
         idempotency_key: bytes = NO_IDEMPOTENCY_KEY,
     ) -> None:
-        """Remove the key from all tiers, replicas and near caches, even if it seems absent."""
+        """Remove the key from all tiers and replicas, even if it seems absent."""
         # 1. The owner evicts x, or x is in a tier that is out. A replica still has it.
         # 2. A client deletes x. The owner finds nothing, and acknowledges.
         # 3. The replica becomes the owner, or the tier returns. Had nothing been removed in step 2,
         #    x would be read again.
-        self._store.invalidation.invalidate(key, slot)
         self._store.forget(key, slot)
         if self._change_log.slots:
             self._change_log.note_keys((key,), (slot,))
@@ -619,9 +595,8 @@ class Verbs:
         def change(found: list[Found | None], now: float) -> Answer:
             deleted: dict[bytes, bool] = {}
             for (key, slot), entry in zip(keys, found, strict=True):
-                if entry is not None and args.version not in (None, entry.version):
-                    self._store.invalidation.invalidate(key, slot)
-                elif key not in deleted:
+                is_match = entry is None or args.version in (None, entry.version)
+                if is_match and key not in deleted:
                     deleted[key] = entry is not None
                     self._remove(key, slot, entry is not None, idempotency_key)
             self._deleted += sum(deleted.values())
@@ -646,7 +621,6 @@ class Verbs:
         return self._change(keys, change, origin, now)
 
     def _retime(self, key: bytes, slot: int, version: int, expires: float) -> None:
-        self._store.invalidation.invalidate(key, slot)
         self._store.retime(key, slot, expires)
         self._change_log.note_keys((key,), (slot,))
         if self._replication.is_on:
@@ -736,12 +710,6 @@ class Verbs:
                 self._outbox.answer(origin, NOT_NOW)
                 return
             keys, end = page
-            if args.to_delete:
-                # A key that is read from a near cache looks unused here, and may be evicted. The
-                # page then lacks the key, so no delete follows that would invalidate the client's
-                # copy.
-                covered = range(slot, min((end >> WORD_BITS) + 1, SLOTS))
-                self._store.invalidation.invalidate_prefix(args.prefix, covered)
             after = end >> WORD_BITS << TAG_BITS | end % (1 << TAG_BITS)
             self._outbox.answer(origin, (OK, Page(tuple(keys), LAST if end == END else after), b""))
 
@@ -774,7 +742,6 @@ class Verbs:
         mark.application = application
         if len(self._counting) > 2 * MAX_MARKS:
             del self._counting[next(iter(self._counting))]
-        store.invalidation.invalidate_prefix(args.prefix, slots)
         self._replication.clear(args.prefix, slots, version)
         return OK, Count(0, version), b""
 
