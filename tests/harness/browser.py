@@ -48,7 +48,8 @@ class Browser:
 
     def __init__(self, directory: Path) -> None:
         assert FOUND is not None
-        (read, self._write), (self._read, write) = _pipe(), _pipe()
+        read, self._write = _pipe()
+        self._read, write = _pipe()
 
         def place() -> None:
             os.dup2(read, 3)  # where Chromium looks for its commands
@@ -63,7 +64,9 @@ class Browser:
         )
         os.close(read)
         os.close(write)
-        self._buffer, self._count, self._session = b"", 0, ""
+        self._buffer = b""
+        self._count = 0
+        self._session = ""
         self.problems: list[str] = []
         self.asked: list[str] = []
         target = self.call("Target.createTarget", url="about:blank")["targetId"]

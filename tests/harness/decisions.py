@@ -16,8 +16,10 @@ from tiercluster.tiermap import Command, Drain, Event, OutcomeCode, Restore, Tie
 from .cluster import ClusterUnderTest, wait_until
 from .crew import Crew
 
-PAUSE_S, STEPS_AT_ONE_MEMBER = 0.02, 10
-IN, OUT = "restored", "drained"
+PAUSE_S = 0.02
+STEPS_AT_ONE_MEMBER = 10
+IN = "restored"
+OUT = "drained"
 STATES = {IN: ("UP", "RECOVERING"), OUT: ("DRAINING", "DRAINED")}
 
 
@@ -40,13 +42,15 @@ class Operator:
         except TierclusterError:
             return
         if decided.code in (OutcomeCode.DONE, OutcomeCode.NOOP):
-            self.acknowledged, self.unsure = wish, []
+            self.acknowledged = wish
+            self.unsure = []
             if decided.code == OutcomeCode.DONE:
                 self.versions.append(decided.version)
 
     def _command(self, wish: str) -> Command:
         ref = TierRef.parse(self.ref)
-        name, now = f"test-{uuid.uuid4().hex}", time.time()
+        name = f"test-{uuid.uuid4().hex}"
+        now = time.time()
         if wish == OUT:
             return Drain(id=name, by="test", time=now, node=ref.node, tiers=(ref.tier,), force=True)
         return Restore(id=name, by="test", time=now, node=ref.node, tiers=(ref.tier,))

@@ -19,7 +19,7 @@ from .process import WAIT_TIMEOUT_S
 
 CLIENT = b"client-1"
 NOW = 100.0
-GREETING = encode_request(Request(Kind.HELLO, 0, 0, 0, CLIENT, False, Hello()))
+GREETING = encode_request(Request(Kind.HELLO, 0, 0, 0, CLIENT, retry=False, fields=Hello()))
 WEB, OTHER, ADMIN, N1, SERVER = (letter * 40 for letter in (b"w", b"o", b"a", b"n", b"s"))
 APPLICATION = Credential("web", Role.CLIENT)
 KEYS = NodeKeys(

@@ -22,7 +22,8 @@ class EtcdServer:
     def __init__(self, directory: Path, *flags: str, scheme: str = "http") -> None:
         client, peer = free_ports(2)
         self.address = f"127.0.0.1:{client}"
-        mine, peers = f"{scheme}://{self.address}", f"http://127.0.0.1:{peer}"
+        mine = f"{scheme}://{self.address}"
+        peers = f"http://127.0.0.1:{peer}"
         self._log = directory / "etcd"
         self._command = [
             "etcd",

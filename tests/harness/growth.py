@@ -9,7 +9,9 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
-GROWTH, GROWTH_BYTES = 0.03, 3 * 2**20  # for the tables of events and outcomes, which fill up
+# The growth allowed for the tables of events and outcomes, which fill up.
+GROWTH = 0.03
+GROWTH_BYTES = 3 * 2**20
 MIB = 2**20
 
 

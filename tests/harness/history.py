@@ -45,7 +45,7 @@ class Recorder:
         If the call raises, the exception is kept, all outcomes are unknown and nothing is returned.
         """
         start = time.monotonic()
-        self._open = [HistoryOp(self.client, *one, None, start, INF) for one in asked]
+        self._open = [HistoryOp(self.client, *op, None, start, INF) for op in asked]
         outs: Sequence[T] = ()
         try:
             outs = call()
@@ -87,7 +87,7 @@ class History:
         ops = [op for op in self.ops() if op.key == key and op.call <= until]
         last = sorted(ops, key=lambda op: op.call)[-MAX_SHOWN:]
         return "\n".join(
-            f"{one.call - until:9.4f} {one.ret - until:9.4f} "
-            f"{one.client:3} {one.f} {one.arg} -> {one.out}"
-            for one in last
+            f"{op.call - until:9.4f} {op.ret - until:9.4f} "
+            f"{op.client:3} {op.f} {op.arg} -> {op.out}"
+            for op in last
         )

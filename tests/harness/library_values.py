@@ -24,10 +24,10 @@ def _masked() -> Iterator[Any]:
         yield array(GRID.astype(dtype), mask=GRID > 2)
 
 
-def _seen_masked(one: Any) -> Any:
-    if one is numpy.ma.masked:
+def _seen_masked(array: Any) -> Any:
+    if array is numpy.ma.masked:
         return "masked"
-    return repr((one.data, one.mask, one.fill_value, one.hardmask, one.flags.fnc))
+    return repr((array.data, array.mask, array.fill_value, array.hardmask, array.flags.fnc))
 
 
 def _sparse() -> Iterator[Any]:
@@ -40,15 +40,16 @@ def _sparse() -> Iterator[Any]:
     yield sparse.csr_array(([1, 0, 3], [2, 0, 2], [0, 3]))  # unsorted, a zero and a duplicate
     yield sparse.coo_array(([1, 2], ([0, 0], [1, 1])))
     wide = sparse.csr_matrix(GRID)
-    wide.indices, wide.indptr = wide.indices.astype("i8"), wide.indptr.astype("i8")
+    wide.indices = wide.indices.astype("i8")
+    wide.indptr = wide.indptr.astype("i8")
     yield wide
     yield sparse.dia_array((numpy.ones((1, 60)), [7]), shape=(60, 60))
 
 
-def _seen_sparse(one: Any) -> Any:
+def _seen_sparse(matrix: Any) -> Any:
     names = ("data", "indices", "indptr", "coords", "offsets", "has_canonical_format")
-    product = one @ numpy.ones(one.shape[-1])
-    return repr((one.toarray(), product, [getattr(one, name, None) for name in names]))
+    product = matrix @ numpy.ones(matrix.shape[-1])
+    return repr((matrix.toarray(), product, [getattr(matrix, name, None) for name in names]))
 
 
 def image_file(kind: str, color: str = "red", **options: Any) -> Any:
@@ -73,16 +74,17 @@ def _images() -> Iterator[Any]:
     (texts := PngImagePlugin.PngInfo()).add_itxt("Title", "Größe", "de", "Titel")
     yield image_file("PNG", pnginfo=texts).copy()
     exif = Image.Exif()
-    exif[0x0112], exif[0x8769] = 6, {0x9003: "2026"}
+    exif[0x0112] = 6
+    exif[0x8769] = {0x9003: "2026"}
     yield image_file("JPEG", exif=exif).copy()
     yield ImageOps.exif_transpose(image_file("JPEG", exif=exif))
 
 
-def _seen_image(one: Any) -> Any:
-    pixels = [one.getpixel((x, y)) for x in range(one.width) for y in range(one.height)]
-    palette = one.palette and (one.palette.colors, one.getpalette(None))
-    colors = one.mode == "P" and one.convert("RGBA").tobytes()
-    return one.mode, one.size, pixels, palette, colors, one.info, one.getexif().get(0x0112)
+def _seen_image(image: Any) -> Any:
+    pixels = [image.getpixel((x, y)) for x in range(image.width) for y in range(image.height)]
+    palette = image.palette and (image.palette.colors, image.getpalette(None))
+    colors = image.mode == "P" and image.convert("RGBA").tobytes()
+    return image.mode, image.size, pixels, palette, colors, image.info, image.getexif().get(0x0112)
 
 
 def _tensors() -> Iterator[Any]:
@@ -90,7 +92,7 @@ def _tensors() -> Iterator[Any]:
 
     grid = torch.tensor(GRID).float()
     for name in ("bool", "int8", "uint8", "int64", "half", "bfloat16", "double", "float8_e5m2"):
-        yield from (one.to(getattr(torch, name)) for one in (grid, grid * 0))
+        yield from (tensor.to(getattr(torch, name)) for tensor in (grid, grid * 0))
     yield from (grid, grid.T, grid.T.contiguous(), grid[:, ::2], grid[1, 2], grid[:1, 0], grid[:0])
     yield grid[0].expand(3, 4)
     yield torch.arange(48).view(2, 3, 4, 2).to(memory_format=torch.channels_last)
@@ -104,12 +106,14 @@ def _tensors() -> Iterator[Any]:
     yield torch.nn.BatchNorm1d(2).state_dict().copy()  # without the versions of its layers
 
 
-def _seen_tensor(one: Any) -> Any:
-    if not hasattr(one, "grad"):
-        return repr((one, getattr(one, "_metadata", None)))
-    flags = one.requires_grad, one.is_leaf, one.is_conj(), one.is_neg()
-    steps = [step for step, size in zip(one.clone().stride(), one.shape, strict=True) if size > 1]
-    return one.dtype, one.shape, one.tolist(), steps, flags, repr(one.grad)
+def _seen_tensor(tensor: Any) -> Any:
+    if not hasattr(tensor, "grad"):
+        return repr((tensor, getattr(tensor, "_metadata", None)))
+    flags = tensor.requires_grad, tensor.is_leaf, tensor.is_conj(), tensor.is_neg()
+    steps = [
+        step for step, size in zip(tensor.clone().stride(), tensor.shape, strict=True) if size > 1
+    ]
+    return tensor.dtype, tensor.shape, tensor.tolist(), steps, flags, repr(tensor.grad)
 
 
 def _labelled() -> Iterator[Any]:
@@ -136,10 +140,16 @@ def _labelled() -> Iterator[Any]:
     yield frame.set_index(["c", "s"]).assign(n=1).to_xarray()
 
 
-def _seen_labelled(one: Any) -> Any:
-    parts = [one, *getattr(one, "coords", {}).values(), *getattr(one, "data_vars", {}).values()]
-    seen = [(it.to_dict(data=False, encoding=True), getattr(it, "data", None)) for it in parts]
-    return repr((seen, getattr(one, "indexes", None)))
+def _seen_labelled(labelled: Any) -> Any:
+    parts = [
+        labelled,
+        *getattr(labelled, "coords", {}).values(),
+        *getattr(labelled, "data_vars", {}).values(),
+    ]
+    seen = [
+        (part.to_dict(data=False, encoding=True), getattr(part, "data", None)) for part in parts
+    ]
+    return repr((seen, getattr(labelled, "indexes", None)))
 
 
 SAMPLES = {

@@ -21,7 +21,8 @@ from typing import Any, NamedTuple
 
 INF = float("inf")
 MAX_CONFIGURATIONS = 200_000
-_CALL, _RETURN = 0, 1
+_CALL = 0
+_RETURN = 1
 
 State = Any  # what a key holds: any hashable value, or None
 
@@ -108,7 +109,8 @@ def _returned(
 ) -> set[tuple[frozenset[int], State]]:
     """The configurations in which operation i, which returns now, has been placed."""
     out: set[tuple[frozenset[int], State]] = set()
-    todo, seen = list(configs), set(configs)
+    todo = list(configs)
+    seen = set(configs)
     while todo:
         placed, state = todo.pop()
         if i in placed:

@@ -31,7 +31,8 @@ def mapped(path: Path) -> memoryview[float]:
 
 
 def measure(longest: memoryview[float]) -> None:
-    wait, step = Poller.wait, ShardCore.step
+    wait = Poller.wait
+    step = ShardCore.step
     began = in_core = 0.0
 
     def measured_wait(poller: Poller, seconds: float) -> Any:
@@ -41,7 +42,8 @@ def measure(longest: memoryview[float]) -> None:
             longest[at] = max(longest[at], taken)
         if not longest[REFERENCE]:
             longest[REFERENCE] = reference_s()
-        began, in_core = time.thread_time(), 0.0
+        began = time.thread_time()
+        in_core = 0.0
         return wait(poller, seconds)
 
     def measured_step(core: ShardCore, event: Any, now: float) -> Any:
@@ -51,7 +53,8 @@ def measure(longest: memoryview[float]) -> None:
         in_core += time.thread_time() - before
         return effects
 
-    Poller.wait, ShardCore.step = measured_wait, measured_step  # type: ignore[assignment,method-assign]
+    Poller.wait = measured_wait  # type: ignore[assignment,method-assign]
+    ShardCore.step = measured_step  # type: ignore[assignment,method-assign]
 
 
 if __name__ == "__main__":

@@ -62,7 +62,8 @@ class Ext4Disk:
 
     def __init__(self, image: Path, where: Path, size: str = "256M") -> None:
         own_mounts()
-        self.image, self.where = image, where
+        self.image = image
+        self.where = where
         where.mkdir(parents=True, exist_ok=True)
         _run("truncate", "-s", size, str(image))
         _run("mkfs.ext4", "-q", str(image))

@@ -53,7 +53,9 @@ class Block:
 
 
 def blocks_of(page: Path) -> list[Block]:
-    text, blocks, end = page.read_text(), [], 0
+    text = page.read_text()
+    blocks = []
+    end = 0
     of_page = next(iter(_PAGE_NOTE.findall(text)), ("", ""))
     for found in _BLOCK.finditer(text):
         note, detail = (found["note"], found["detail"] or "") if found["note"] else of_page

@@ -13,7 +13,9 @@ class Project:
     """Its modules get the client with ``from caches import cache``."""
 
     def __init__(self, root: Path, cache: object) -> None:
-        self._root, self._loads, self._packages = root, 0, set[str]()
+        self._root = root
+        self._loads = 0
+        self._packages = set[str]()
         self.checkout = root
         sys.modules["caches"] = ModuleType("caches")
         vars(sys.modules["caches"])["cache"] = cache

@@ -28,12 +28,17 @@ MiB = 2**20
 LARGEST = 8 * MiB - 100  # with its key and number, what a value may have
 SHARES = {100: 0.005, 2000: 0.045, 30_000: 0.2, 500_000: 0.35, 4_500_000: 0.2, LARGEST: 0.2}
 SMALL = 30_000
-GROUPS, GROUP_KEYS, GROUP_BYTES = 200, 6, 1000  # keys that are deleted by their prefix
-BATCH_KEYS, BATCH_BYTES = 500, 4 * MiB
+GROUPS = 200  # of keys that are deleted by their prefix
+GROUP_KEYS = 6
+GROUP_BYTES = 1000
+BATCH_KEYS = 500
+BATCH_BYTES = 4 * MiB
 TIMEOUT_S = 10.0
-PAUSE_S, PREFIX_PAUSE_S = 0.01, 0.2
+PAUSE_S = 0.01
+PREFIX_PAUSE_S = 0.2
 BYTES_PER_S = 8 * 10**6  # of the values that one thread reads and writes
-WRITTEN_TTL_S, TOUCHED_TTL_S = 10**5, 10**6
+WRITTEN_TTL_S = 10**5
+TOUCHED_TTL_S = 10**6
 
 Step = Callable[[Client, random.Random], float]  # returns the pause after it, in seconds
 
@@ -91,7 +96,8 @@ class Stock(Crew):
     def _use(self, keys: Sequence[str], client: Client, rng: random.Random) -> float:
         """Read a key, then change it."""
         at = rng.randrange(len(keys))
-        key, changes = keys[at], [partial(self._touch, client, keys[at])]
+        key = keys[at]
+        changes = [partial(self._touch, client, keys[at])]
         if at % 2:
             write = partial(self._write, client, [key])
             changes += [write, write, write, partial(self._expire, client, key)]
@@ -164,13 +170,15 @@ class Stock(Crew):
         return value_of(key, number, self._noise[start : start + self._sizes[key]])
 
     def _batches(self, keys: Sequence[str]) -> Iterator[list[str]]:
-        batch, size = list[str](), 0
+        batch = list[str]()
+        size = 0
         for key in keys:
             batch.append(key)
             size += self._sizes[key]
             if len(batch) == BATCH_KEYS or size >= BATCH_BYTES:
                 yield batch
-                batch, size = [], 0
+                batch = []
+                size = 0
         if batch:
             yield batch
 

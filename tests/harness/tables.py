@@ -117,7 +117,9 @@ def arrow_values():
         "no columns": table.select([]),
         "batch": table.to_batches()[0],
         "empty batch": table.to_batches()[0].slice(0, 0),
-        "other dictionaries": pyarrow.chunked_array([pyarrow.array([one], kind) for one in "ab"]),
+        "other dictionaries": pyarrow.chunked_array(
+            [pyarrow.array([letter], kind) for letter in "ab"]
+        ),
         "array": table["lists"].chunk(0),
         "empty array": table["dictionary"].chunk(0).slice(0, 0),
         "many nulls": pyarrow.nulls(100_000),
@@ -154,7 +156,9 @@ def polars_values():
 def all_values():
     """Made anew at each call."""
     made = {"pandas": pandas_values(), "arrow": arrow_values(), "polars": polars_values()}
-    return {f"{kind} {name}": one for kind, values in made.items() for name, one in values.items()}
+    return {
+        f"{kind} {name}": value for kind, values in made.items() for name, value in values.items()
+    }
 
 
 def assert_same(found, value):

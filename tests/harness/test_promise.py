@@ -82,7 +82,8 @@ def test_an_operation_that_is_still_open_is_part_of_the_history() -> None:
 
 def test_a_call_that_raised_has_an_unknown_outcome() -> None:
     history = History()
-    writer, reader = history.recorder(), history.recorder()
+    writer = history.recorder()
+    reader = history.recorder()
 
     def fail() -> None:
         raise ConnectionError
@@ -95,7 +96,8 @@ def test_a_call_that_raised_has_an_unknown_outcome() -> None:
 
 def test_a_clash_is_reported_with_the_operations_that_led_to_it() -> None:
     history = History()
-    writer, reader = history.recorder(), history.recorder()
+    writer = history.recorder()
+    reader = history.recorder()
     writer.record("other", "w", 0, lambda: None)
     writer.record("k", "w", 1, lambda: None)
     writer.record("k", "w", 2, lambda: None)

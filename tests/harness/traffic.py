@@ -66,7 +66,9 @@ class Traffic(Crew):
         plan: Plan | None = None,
         oracle: Oracle | None = None,
     ) -> None:
-        self.plan, self.keys, self._addresses = plan or Plan(), list(keys), addresses
+        self.plan = plan or Plan()
+        self.keys = list(keys)
+        self._addresses = addresses
         self.oracle = oracle or Oracle()
         self.errors: list[Exception] = []
         self._samples: list[list[Sample]] = [[] for _ in range(self.plan.threads)]
@@ -101,13 +103,15 @@ class Traffic(Crew):
     def _step(self, client: Client, number: int, rng: random.Random, own: list[str]) -> None:
         dice = rng.random()
         if dice < self.plan.deletes:
-            self._timed(number, rng.choice(own), False, lambda key: self._delete(client, key))
+            self._timed(number, rng.choice(own), partial(self._delete, client), is_read=False)
         elif dice < self.plan.deletes + self.plan.writes:
-            self._timed(number, rng.choice(own), False, lambda key: self._write(client, key))
+            self._timed(number, rng.choice(own), partial(self._write, client), is_read=False)
         else:
-            self._timed(number, rng.choice(self.keys), True, lambda key: self._read(client, key))
+            self._timed(number, rng.choice(self.keys), partial(self._read, client), is_read=True)
 
-    def _timed(self, number: int, key: str, is_read: bool, call: Callable[[str], Outcome]) -> None:
+    def _timed(
+        self, number: int, key: str, call: Callable[[str], Outcome], *, is_read: bool
+    ) -> None:
         began = time.monotonic()
         try:
             outcome = call(key)
@@ -153,7 +157,8 @@ def write(client: Client, oracle: Oracle, key: str, size: int = 200) -> bool:
 def read(client: Client, oracle: Oracle, key: str) -> int | None:
     """Read and check the key's number; None is a miss. A miss that stands for an error, with
     ``on_error="miss"``, is not judged; so one thread at a time may use the client."""
-    floor, errors = oracle.floor(key), client.stats().errors
+    floor = oracle.floor(key)
+    errors = client.stats().errors
     number = number_in(key, client.get(key))
     if number is not None or client.stats().errors == errors:
         while number is None and oracle.may_be_given_up(key, floor):
@@ -164,9 +169,11 @@ def read(client: Client, oracle: Oracle, key: str) -> int | None:
 
 def read_all(client: Client, oracle: Oracle, keys: Sequence[str]) -> int:
     """Like `read`, with get_many; return the number of hits."""
-    floors, errors = {key: oracle.floor(key) for key in keys}, client.stats().errors
+    floors = {key: oracle.floor(key) for key in keys}
+    errors = client.stats().errors
     found = client.get_many(keys)
-    for key in keys if client.stats().errors == errors else found:
+    answered = keys if client.stats().errors == errors else found
+    for key in answered:
         oracle.judge(key, floors[key], number_in(key, found.get(key)))
     return len(found)
 

@@ -6,7 +6,9 @@ import socket
 from collections.abc import Iterable
 
 GREETING = b"\xff" + b"\0" * 8 + b"\x7f\x03\x00NULL" + b"\0" * 48
-MORE, LONG, COMMAND = 1, 2, 4
+MORE = 1
+LONG = 2
+COMMAND = 4
 
 
 def frame(data: bytes, *, more: bool = False, command: bool = False) -> bytes:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from .loop import Loop
 from .node_model import SimNode
 
-RUNS_S, ALL_RUN_S = (0.002, 0.03), (0.5, 3.0)  # between two moments in which a process is held up
+RUNS_S = (0.002, 0.03)  # between two stalls of one process
+ALL_RUN_S = (0.5, 3.0)  # between two stalls of all processes
 HELD_UP_S = ((0.75, 0.06), (0.95, 0.4), (1.0, 3.0))  # the share of moments, and the longest of them
 
 
@@ -14,7 +15,8 @@ class BusyHost:
     ``is_busy``."""
 
     def __init__(self, loop: Loop, nodes: list[SimNode]) -> None:
-        self._loop, self._nodes = loop, nodes
+        self._loop = loop
+        self._nodes = nodes
         self.is_busy = True
 
     def start(self) -> None:

@@ -20,7 +20,8 @@ from .network import Host, Network
 T = TypeVar("T")
 Thread = Generator[float, None, T]
 
-MIN_POLL_S, MAX_POLL_S = 0.001, 0.03
+MIN_POLL_S = 0.001
+MAX_POLL_S = 0.03
 _HUNG_UP = b""
 
 
@@ -36,7 +37,9 @@ class End:
     """One end of a channel."""
 
     def __init__(self, network: Network, host: Host) -> None:
-        self._network, self._host, self._boot = network, host, host.boot
+        self._network = network
+        self._host = host
+        self._boot = host.boot
         self._inbox: deque[tuple[float, bytes]] = deque()  # with the times of arrival
         self._is_closed = False
         self.other = self
@@ -54,7 +57,8 @@ class End:
 
     def receive(self, idle_s: float) -> Thread[bytes]:
         """What the other end has sent next, or OSError."""
-        loop, peer = self._network.loop, self.other._host
+        loop = self._network.loop
+        peer = self.other._host
         began = loop.now
         while not self._is_closed:
             if self._network.is_free(self._host, peer):
@@ -75,8 +79,10 @@ def connect(
 ) -> Thread[End]:
     """The caller's end of an open channel, or `NotOpened`."""
     server: Any = network.servers[address]
-    ours, theirs = End(network, host), End(network, server)
-    ours.other, theirs.other = theirs, ours
+    ours = End(network, host)
+    theirs = End(network, server)
+    ours.other = theirs
+    theirs.other = ours
     yield network.round_trip(host, server)
     if server.channels == "refused":
         theirs.close()
@@ -101,7 +107,9 @@ class _ClientChannel:
 
     def __init__(self, end: End) -> None:
         self._end = end
-        self.received, self.has_blocked, self.moved_bytes = bytearray(), False, 0
+        self.received = bytearray()
+        self.has_blocked = False
+        self.moved_bytes = 0
 
     def send(self, data: bytes | memoryview) -> None:
         if data and not self.has_blocked:
@@ -112,7 +120,9 @@ class _ClientChannel:
         if len(self.received) < len(into):
             self.has_blocked = True
             raise _WouldBlock
-        into[:], self.received = self.received[: len(into)], self.received[len(into) :]
+        size_bytes = len(into)
+        into[:] = self.received[:size_bytes]
+        self.received = self.received[size_bytes:]
         self.moved_bytes += len(into)
 
     def await_stored(self) -> None:

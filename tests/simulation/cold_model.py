@@ -108,7 +108,10 @@ class Disk:
         return self.blocks.get(number)
 
     def heal(self) -> None:
-        self.plan, self.room_bytes, self.commit_s, self.doubtful_commits = None, math.inf, 0.0, 0.0
+        self.plan = None
+        self.room_bytes = math.inf
+        self.commit_s = 0.0
+        self.doubtful_commits = 0.0
 
     def wipe(self) -> None:
         self.ledger = self.marker = None
@@ -228,7 +231,8 @@ class ColdModel:
         if self._slow_close_s and isinstance(command, ColdClose):
             took_s += self._loop.uniform(0.0, self._slow_close_s)
         if may_reopen:
-            took_s, began = took_s + self.disk.sync_s, began + self.disk.sync_s
+            took_s = took_s + self.disk.sync_s
+            began = began + self.disk.sync_s
         self._loop.after(took_s, self._finish, command, began, self._kills)
 
     def service_s(self) -> float:
@@ -342,7 +346,9 @@ class ColdModel:
                 self.disk.ledger = None
             if not self._is_known:
                 self.disk.empty_log()
-            self._is_open, self._is_known, self.disk.marker = True, True, None
+            self._is_open = True
+            self._is_known = True
+            self.disk.marker = None
         if failure is None:
             return ColdDone(token, took_s, not self.disk.blocks, self.disk.ledger is not None)
         return self._done(token, failure, took_s)
@@ -377,7 +383,8 @@ class ColdModel:
         return ColdFailed(read.token, failure, took_s)
 
     def _open(self, command: ColdOpen, took_s: float) -> ColdAnswer:
-        token, failure = command.token, self.failure(writes=True)
+        token = command.token
+        failure = self.failure(writes=True)
         self._is_open = self._is_known = failure is None
         if failure is not None:
             return ColdFailed(token, failure, took_s)
@@ -394,7 +401,8 @@ class ColdModel:
     def _close(self, close: ColdClose, took_s: float) -> ColdAnswer:
         failure = self.failure(writes=True) if self._is_open else None
         if self._is_open and failure is None:
-            self.disk.marker, self.disk.index = close.marker, close.index
+            self.disk.marker = close.marker
+            self.disk.index = close.index
             for file in self.disk.files.values():
                 file.is_synced = True
         self._is_open = False
@@ -414,8 +422,11 @@ class ColdModel:
 
     def _at_ledger(self, command: ColdLedgerCommand) -> Thread[None]:
         """A crash may come before the commit is durable, or between that and its answer."""
-        loop, disk, is_commit = self._loop, self.disk, isinstance(command, ColdCommit)
-        began, sync_s = loop.now, loop.random.choice(SYNC_S)
+        loop = self._loop
+        disk = self.disk
+        is_commit = isinstance(command, ColdCommit)
+        began = loop.now
+        sync_s = loop.random.choice(SYNC_S)
         yield self.service_s() + loop.uniform(0.0, sync_s)
         result: object = self.failure(writes=is_commit)
         if not isinstance(command, ColdCommit):

@@ -25,8 +25,11 @@ class ControlSeat:
     stalled_s = 0.0
 
     def __init__(self, start: Start, node: SimNode, consensus: Consensus, world_loop: Loop) -> None:
-        self._node, self._name, self._token = node, node.name, node.token
-        self._consensus, self._note = consensus, world_loop.note
+        self._node = node
+        self._name = node.name
+        self._token = node.token
+        self._consensus = consensus
+        self._note = world_loop.note
         self._count = 0
         jitter = Random(node.token).random
         secret = Random(node.token).randbytes(16) if node.has_hash_secret else b""
@@ -59,10 +62,10 @@ class ControlSeat:
 
     def subscribe_to_feed(self, state: MapState, first: str, anew: bool) -> None:
         if any(member.id != self._name for member in state.map.members):
-            self._consensus.set_subscribed(self._name, True)
+            self._consensus.set_subscribed(self._name, is_subscribed=True)
 
     def leave_feed(self) -> None:
-        self._consensus.set_subscribed(self._name, False)
+        self._consensus.set_subscribed(self._name, is_subscribed=False)
 
     def suspect(self, node: str) -> None:
         pass  # the model does not say which member a node follows

@@ -39,7 +39,9 @@ if TYPE_CHECKING:
     from .node_model import SimNode
 
 EACH = 32  # a node's steps between two checks of all its copies
-KEPT, OLDER, AGREE = "acknowledged means kept", "copies are never older", "copies agree"
+KEPT = "acknowledged means kept"
+OLDER = "copies are never older"
+AGREE = "copies agree"
 LEFT_OVER = "nothing stays unchecked"
 
 
@@ -126,7 +128,8 @@ class ReplicationReceiver:
     def _judge_keepers(self, node: SimNode, key: bytes, version: int) -> None:
         """The slot's replicas in the answering node's map, if they have that map too. A node with
         an older map may have been out of sync and rejoined since."""
-        slot, version_of_map = self._slots[key], _core(node).view.map.version
+        slot = self._slots[key]
+        version_of_map = _core(node).view.map.version
         kept_by = _core(node).engine.replica_state.table[slot]
         if kept_by[:1] != (node.name,):
             return  # an answer that was given before, and is repeated

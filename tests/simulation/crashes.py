@@ -24,7 +24,8 @@ from .workload import Operators, batch_of
 if TYPE_CHECKING:
     from .world import World
 
-SPARED, REPORTED = "a node that crashed alone keeps its data", "a lost ledger is reported"
+SPARED = "a node that crashed alone keeps its data"
+REPORTED = "a lost ledger is reported"
 LOOK_S = 0.01
 WAIT_S = 4.0  # for anything that other faults may prevent
 MOMENTS = ("", "taken", "answered", "told", "told")  # of a write
@@ -37,10 +38,15 @@ class Crashes:
     """Stages the plan's ``crashes``, each of which names what happens just before it."""
 
     def __init__(self, world: World, operators: Operators) -> None:
-        self._loop, self._plan, self._operators = world.loop, world.plan, operators
-        self._all, self._checkers = world.nodes, world.checkers
-        self._excuses, self._random = world.checkers.excuses, Random(f"crashes {world.plan.seed}")
-        self._client, self.is_over = world.clients[0], False
+        self._loop = world.loop
+        self._plan = world.plan
+        self._operators = operators
+        self._all = world.nodes
+        self._checkers = world.checkers
+        self._excuses = world.checkers.excuses
+        self._random = Random(f"crashes {world.plan.seed}")
+        self._client = world.clients[0]
+        self.is_over = False
         self._go_on(self._run())
 
     def _go_on(self, work: Work) -> None:
@@ -87,14 +93,17 @@ class Crashes:
                 file.is_torn |= not file.is_synced and self._random.random() < 0.5
 
     def _crash_all(self, moment: str = "") -> Work:
-        nodes, dying_s = self._nodes, self._random.choice(DYING_S)
-        for node in nodes[1:] if dying_s else ():
-            self._crash(node)
-            yield self._random.uniform(0.0, dying_s / len(nodes[1:]))
+        nodes = self._nodes
+        dying_s = self._random.choice(DYING_S)
+        if dying_s:
+            for node in nodes[1:]:
+                self._crash(node)
+                yield self._random.uniform(0.0, dying_s / len(nodes[1:]))
 
         def crash_the_rest() -> None:
-            for node in self._nodes if nodes else ():
-                self._crash(node)
+            if nodes:
+                for node in self._nodes:
+                    self._crash(node)
             nodes.clear()
 
         if moment:
@@ -104,7 +113,8 @@ class Crashes:
         yield self._random.uniform(0.0, 0.2)
 
     def _start_all(self, but: SimNode | None = None) -> Work:
-        nodes, spread_s = self._nodes, self._random.choice(SPREADS_S)
+        nodes = self._nodes
+        spread_s = self._random.choice(SPREADS_S)
         for node in nodes:
             if node is not but and not node.is_up:
                 node.start()
@@ -168,7 +178,8 @@ class Crashes:
         yield from self._nothing(node)
 
     def _sick_disk(self, node: SimNode) -> Work:
-        kind, ms = self._random.choice(FAULT_KINDS), self._random.choice((100.0, 800.0, 3000.0))
+        kind = self._random.choice(FAULT_KINDS)
+        ms = self._random.choice((100.0, 800.0, 3000.0))
         node.disk.plan = FaultPlan(kind, ms, self._random.choice((0.3, 1.0, 1.0)))
         return self._with_bad_disk(node)
 
@@ -228,7 +239,7 @@ class Crashes:
 
     def _slots_return(self, node: SimNode) -> Work:
         """While its commits hang, some of its slots go to another member, change, and come back."""
-        if (other := next((one for one in self._nodes if one is not node), None)) is None:
+        if (other := next((peer for peer in self._nodes if peer is not node), None)) is None:
             yield from self._slow_commits(node)
             return
         self._operators.drain(other.name)
@@ -248,7 +259,8 @@ class Crashes:
 
     def _majority(self, node: SimNode) -> Work:
         """So many crash that the others have no lease. All may crash soon after the start."""
-        grantors, nodes = set(self._excuses.map.grantors), self._nodes
+        grantors = set(self._excuses.map.grantors)
+        nodes = self._nodes
         running = set(grantors)
         while 2 * len(running) > len(grantors) and nodes:
             self._crash(nodes[-1])
@@ -257,7 +269,7 @@ class Crashes:
         yield self._a_while()
         yield from self._start_all()
         if self._random.random() < AGAIN:
-            yield from self._until(lambda: all(one.is_serving for one in self._all if one.boot))
+            yield from self._until(lambda: all(peer.is_serving for peer in self._all if peer.boot))
             yield self._a_while() * 0.2
             yield from self._nothing(node)
 
@@ -265,19 +277,19 @@ class Crashes:
         """Some disks fail for longer than a backfill waits, and return intact. Meanwhile another
         node may restart without its disk, and need that backfill."""
         away = self._nodes[: self._random.choice((2, 2, 3, 5))]
-        for one in away:
-            one.disk.plan = FaultPlan("eio")
+        for victim in away:
+            victim.disk.plan = FaultPlan("eio")
             self._excuses.look()
             yield self._a_while() * 0.3
-        if rest := [one for one in self._nodes if one not in away and one.is_up]:
+        if rest := [other for other in self._nodes if other not in away and other.is_up]:
             rest[0].crash()
             rest[0].disk.wipe()
             self._excuses.wiped(rest[0])
             rest[0].start()
         yield 4 * OUTAGE_S
-        for one in away:
+        for victim in away:
             self._excuses.look()
-            one.disk.heal()
+            victim.disk.heal()
             yield self._a_while() * 0.3
 
     def _late(self, node: SimNode) -> Work:
@@ -341,7 +353,8 @@ class Crashes:
 
 def _large_things(node: SimNode) -> dict[object, object]:
     """The synced files and the large rows that its ledger has, by a name for their contents."""
-    ledger, files = node.disk.ledger, node.disk.files
+    ledger = node.disk.ledger
+    files = node.disk.files
     if ledger is None:
         return {}
     rows = [put for put in ledger.rows() if len(put.value) >= batches.CHECKED_BYTES]

@@ -58,15 +58,21 @@ class Stray(SimNode):
 
     def __init__(self, world: World, member: SimNode, start: Start, log: list[MapState]) -> None:
         consensus = Consensus(world.loop, world.network, lambda command, state: None)
-        consensus.states, consensus.log = list(log), [Mock()] * (len(log) - 1)
+        consensus.states = list(log)
+        consensus.log = [Mock()] * (len(log) - 1)
         consensus.losses = consensus.lags = 0.0
         checkers: Any = _Unchecked(world)
-        super().__init__(world.loop, world.network, consensus, checkers, start.settings, False)
-        self.disk, self.boot, self._start = copy_of_disk(member.disk), member.boot, start
+        super().__init__(
+            world.loop, world.network, consensus, checkers, start.settings, uses_wire=False
+        )
+        self.disk = copy_of_disk(member.disk)
+        self.boot = member.boot
+        self._start = start
         self.disk.evicted = lambda keys: None
         consensus.seat(self)
         consensus.seats[self.name].applied = len(log) - 1
-        consensus.leader, consensus.term = self.name, 1
+        consensus.leader = self.name
+        consensus.term = 1
         consensus.start()
 
     def plan_start(self) -> Start:
@@ -99,11 +105,15 @@ class Directories:
 
     def __init__(self, world: World, operators: Operators) -> None:
         assert isinstance(world.consensus, ConsensusOfGroups)
-        self._world, self._loop, self._consensus = world, world.loop, world.consensus
-        self._operators, self._random = operators, Random(f"directories {world.plan.seed}")
+        self._world = world
+        self._loop = world.loop
+        self._consensus = world.consensus
+        self._operators = operators
+        self._random = Random(f"directories {world.plan.seed}")
         self._flags = {node.name: node.settings for node in world.nodes}
         self._copies: dict[str, Copy] = {}
-        self._is_on, self._is_busy = True, False
+        self._is_on = True
+        self._is_busy = False
 
     def begin(self) -> None:
         """Most clusters of one voter grow to three first, so that a copy can be of earlier voters.
@@ -177,7 +187,8 @@ class Directories:
                 yield from self._strike(node, damage, self._random.choice(FLAGS))
 
     def _end(self, node: SimNode, is_clean: bool) -> Work:
-        boot, until = node.boot, self._loop.now + 3.0
+        boot = node.boot
+        until = self._loop.now + 3.0
         if is_clean:
             node.stop()
             while node.is_up and node.boot == boot and self._loop.now < until:
@@ -224,7 +235,8 @@ class Directories:
             node.disk.wipe()
         if damage == "older_copy":
             old = self._copies[node.name]
-            node.disk, node.saved = copy_of_disk(old.disk), old.saved
+            node.disk = copy_of_disk(old.disk)
+            node.saved = old.saved
             self._consensus.put_files(node.name, old.raft)
 
     def _with_flags(self, node: SimNode, flags: str) -> NodeSettings:
@@ -282,7 +294,8 @@ class Directories:
 
     def _is_in_reach(self, stray: Stray) -> bool:
         """Whether a voter that serves with a quorum has the stray's member out, and can call it."""
-        network, tier_map = self._world.network, self._consensus.state.map
+        network = self._world.network
+        tier_map = self._consensus.state.map
         for node in self._world.nodes:
             core: Any = node.core
             is_able = node.is_running and node.is_stable_process and core._lease.has_quorum
@@ -294,6 +307,7 @@ class Directories:
 
 def copy_of_disk(disk: Disk) -> Disk:
     other = copy(disk)
-    other.blocks, other.files = dict(disk.blocks), dict(disk.files)
+    other.blocks = dict(disk.blocks)
+    other.files = dict(disk.files)
     other.ledger = disk.ledger and Ledger(disk.ledger)
     return other

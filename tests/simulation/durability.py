@@ -75,7 +75,8 @@ class _Node:
 
 class Durability:
     def __init__(self, loop: Loop, slots: Iterable[int]) -> None:
-        self._loop, self._map = loop, TierMap()
+        self._loop = loop
+        self._map = TierMap()
         self._slots = {number: _Slot() for number in slots}
         self.disks = IntactDisks(loop, self._slots)
         # By slot, and by its `durable_until` then: when it may last have lost the later values.
@@ -139,7 +140,9 @@ class Durability:
 
     def process_ended(self, node: SimNode, nodes: list[SimNode]) -> None:
         state = self._nodes[node.name]
-        state.has_ended, state.not_persisted, state.maps = True, 0, deque()
+        state.has_ended = True
+        state.not_persisted = 0
+        state.maps = deque()
         self.lose_replicas(node.name)
         self.disks.process_ended(node)
         self._ended.add(node.token)
@@ -169,7 +172,8 @@ class Durability:
             return
         table = holders(new)
         for number, slot in self._slots.items():
-            names, before = table[number], slot.holders
+            names = table[number]
+            before = slot.holders
             for name in set(names).difference(before):
                 self._nodes[name].unwell_at = self._loop.now
             if names[:1] != before[:1]:
@@ -217,15 +221,16 @@ class Durability:
                 self._nodes[node.name].unwell_at = self._loop.now
         until = self._loop.now - (DURABLE_S if self._map.has_ledgers else PROMISED_S)
         well = {name for name in complete or () if self._nodes[name].unwell_at < until}
-        for slot in self._slots.values() if well else ():
-            for name in well.intersection(slot.holders):
-                slot.durable[name] = until
         if well:
+            for slot in self._slots.values():
+                for name in well.intersection(slot.holders):
+                    slot.durable[name] = until
             self.disks.renew(well, until)
         self.disks.look(nodes, {name: node.committed_under for name, node in self._nodes.items()})
 
     def _look_at(self, node: SimNode, state: _Node) -> None:
-        now, disk = self._loop.now, node.disk
+        now = self._loop.now
+        disk = node.disk
         is_out = node.core is not None and not internals.uses_disk(node)
         has_slots = internals.has_slots(node)
         is_starting = node.core is None or not has_slots  # such a disk may not open in time
@@ -235,7 +240,8 @@ class Durability:
         if disk.is_sick or (is_out and has_slots):
             state.disk_out_at = now
         if node.core is None or is_out or disk.is_sick or not (node.is_running and has_slots):
-            state.unwell_at, state.maps = now, deque()
+            state.unwell_at = now
+            state.maps = deque()
         else:
             state.maps.append((now, node.core.view.map.version))
             while state.maps[0][0] < now - COMMIT_S:

@@ -87,7 +87,9 @@ class Excuses:
     """``said``: the counters of each node that answers and has the newest map, as of `look`."""
 
     def __init__(self, loop: Loop, plan: Plan, network: Network) -> None:
-        self._loop, self._plan, self._network = loop, plan, network
+        self._loop = loop
+        self._plan = plan
+        self._network = network
         self.nodes: list[SimNode] = []
         self.map = TierMap()
         self.holders = holders(self.map)
@@ -136,7 +138,8 @@ class Excuses:
 
     def is_durable(self, key: bytes, since: float, persisted_at: float) -> bool:
         """Whether the key's owner has been able to read it from its own disk since then."""
-        number, durability = self._slot_of[key], self._durability
+        number = self._slot_of[key]
+        durability = self._durability
         is_stored = persisted_at <= durability.durable_until(number)
         return is_stored and not durability.is_disk_out(number, since - AFTER_S)
 
@@ -202,7 +205,8 @@ class Excuses:
         return bool(members) and not is_moving and all(are_ready)
 
     def _is_backfilled(self, name: str) -> bool:
-        member, said = self.map.member(name), self.said.get(name)
+        member = self.map.member(name)
+        said = self.said.get(name)
         if member is None or said is None:
             return False
         return not member.backfilling and not said["slots_to_backfill"]
@@ -212,7 +216,8 @@ class Excuses:
     def committed(self, command: Command, new: TierMap) -> None:
         if isinstance(command, Drain | RemoveNode) and command.force:
             self._forced.add(command.node)
-        old, before = self.map, self.holders
+        old = self.map
+        before = self.holders
         self.map = new
         if self._plan.has_persistence:
             self._durability.committed(command, new)
@@ -240,10 +245,15 @@ class Excuses:
         out, loses its keys through a fault. Not so one that merely joins without its disk."""
         running = {node.name for node in self.nodes if node.is_stable_process}
         self._stopped |= {m.id for m in new.members if m.stopping and m.id in running}
-        for was in () if isinstance(command, NodeJoined) else old.members:
-            member = new.member(was.id)
-            if member and not member.disk_of and (was.disk_of if old.is_stopped else was.has_tier):
-                self._faulty_until[was.id] = max(self._faulty_until[was.id], self._loop.now)
+        if not isinstance(command, NodeJoined):
+            for was in old.members:
+                member = new.member(was.id)
+                if (
+                    member
+                    and not member.disk_of
+                    and (was.disk_of if old.is_stopped else was.has_tier)
+                ):
+                    self._faulty_until[was.id] = max(self._faulty_until[was.id], self._loop.now)
 
     def _note_resumption(self, old: TierMap, new: TierMap) -> None:
         """Replicas give way to the ledger of their owner, unless they are whole. In a planned stop,
@@ -251,17 +261,19 @@ class Excuses:
         crashed = {m.id for m in new.members if m.disk_of and m.has_crashed}
         whole = {m.id for m in new.members if m.whole_in}
         is_planned = bool(old.stop.saved)
-        for number, slot in self._slots.items() if len(crashed) > 1 or not is_planned else ():
-            names = self.holders[number]
-            has_given_way = crashed.intersection(names[:1]) and whole.isdisjoint(names)
-            if has_given_way and not (is_planned and self._is_one(slot)):
-                self._lose(slot)
+        if len(crashed) > 1 or not is_planned:
+            for number, slot in self._slots.items():
+                names = self.holders[number]
+                has_given_way = crashed.intersection(names[:1]) and whole.isdisjoint(names)
+                if has_given_way and not (is_planned and self._is_one(slot)):
+                    self._lose(slot)
 
     def _note_ousted(self, old: TierMap, new: TierMap) -> None:
         """A member that is voted out or marked out of sync while it still keeps its copies loses
         them through a fault, even if it was about to stop by the book."""
         for node in self.nodes:
-            was, member = old.member(node.name), new.member(node.name)
+            was = old.member(node.name)
+            member = new.member(node.name)
             if not (was and member and was.has_tier and node.is_up and was.process == node.token):
                 continue
             is_ousted = member.state is NodeState.DOWN or member.out_of_sync_version == new.version
@@ -274,7 +286,8 @@ class Excuses:
         if old.is_stopped or new.is_stopped:
             return
         if old.copies == 1 and me is not None and me.process == node.token:
-            before, after = holders(old), holders(new)
+            before = holders(old)
+            after = holders(new)
             for number, slot in self._slots.items():
                 if before[number] == (node.name,) != after[number][:1]:
                     self._lose(slot)
@@ -354,7 +367,8 @@ class Excuses:
 
     def look(self, clears: bool = True) -> None:
         """Note who is out now. ``clears``: and which slots have all their copies again."""
-        now, nodes = self._loop.now, [node for node in self.nodes if node.boot]
+        now = self._loop.now
+        nodes = [node for node in self.nodes if node.boot]
         if self._network.is_disturbed or not all(node.is_running for node in nodes):
             self._disturbed_until = now + AFTER_S
         self.faulty = {node.name for node in nodes if self._is_faulty(node)}
@@ -370,7 +384,9 @@ class Excuses:
             if self.map.old_ring or (self._plan.places and backfilled.issuperset(names)):
                 slot.is_spread = is_spread[names[0]] if names else (False, False)
             if slot.out and len(names) > 1 and backfilled.issuperset(names):
-                slot.out, slot.has_fault, slot.is_single = set(), False, False
+                slot.out = set()
+                slot.has_fault = False
+                slot.is_single = False
                 slot.copies = max(2, min(self.map.copies, len(names)))
             if len(names) < 2:
                 slot.out.add(NOBODY)
@@ -397,7 +413,8 @@ class Excuses:
         """Parts are copied apart from their slots, and may be complete later. Planned work passes
         on only one copy of each. A disk that was full has its copies back only when no node reports
         any for which it had no room; but for values of high rank there is always room."""
-        parts, is_crowded = self._parts, any(map(internals.has_parts_without_room, self.nodes))
+        parts = self._parts
+        is_crowded = any(map(internals.has_parts_without_room, self.nodes))
         lack_room = is_crowded and not self._plan.begins_full
         counted = self._counted(tuple(node.name for node in self.nodes))
         faulty = self.faulty.intersection(counted)
@@ -454,7 +471,8 @@ class Excuses:
         return set(filter(self._is_backfilled, keeping))
 
     def _note_spills(self, node: SimNode, spills: int) -> None:
-        has_spilled, self._spills[node.name] = spills > self._spills.get(node.name, 0), spills
+        has_spilled = spills > self._spills.get(node.name, 0)
+        self._spills[node.name] = spills
         if not has_spilled or self._plan.is_spacious:
             return
         if self._plan.has_surges:  # it may have been overrun
@@ -466,7 +484,8 @@ class Excuses:
                     self._spill(slot)
 
     def _is_faulty(self, node: SimNode) -> bool:
-        name, now = node.name, self._loop.now
+        name = node.name
+        now = self._loop.now
         member = self.map.member(name)
         if node.disk.is_sick or self._sick_tiers[name]:
             self._faulty_until[name] = now + AFTER_S

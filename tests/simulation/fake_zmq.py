@@ -13,7 +13,10 @@ from .network import Connection, Host, Network
 
 CLIENT_TIMEOUT_S = 0.3  # SILENT_S of cluster/net/pulse.py
 _AGAIN = zmq.Again()  # one for all: making it takes long
-_SNDMORE, _STATE, _POLLIN = int(zmq.SNDMORE), int(zmq.EVENTS), int(zmq.POLLIN)  # enums are slow
+# Plain integers, because enums are slow.
+_SNDMORE = int(zmq.SNDMORE)
+_STATE = int(zmq.EVENTS)
+_POLLIN = int(zmq.POLLIN)
 _EVENTS = {
     "up": zmq.EVENT_HANDSHAKE_SUCCEEDED,
     "lost": zmq.EVENT_DISCONNECTED,
@@ -25,7 +28,9 @@ class FakeContext:
     """``wake`` is called whenever a socket has something to read."""
 
     def __init__(self, network: Network, host: Host, wake: Callable[[], None]) -> None:
-        self.network, self.host, self.wake = network, host, wake
+        self.network = network
+        self.host = host
+        self.wake = wake
         self.monitored: dict[str, FakeDealer] = {}
 
     def socket(self, kind: int) -> FakeSocket:
@@ -96,7 +101,8 @@ class FakeDealer(FakeSocket):
         self._context.wake()
 
     def send(self, frame: bytes, flags: int = 0) -> None:
-        frames, self._begun = [*self._begun, frame], []
+        frames = [*self._begun, frame]
+        self._begun = []
         if not flags & _SNDMORE:
             self.send_multipart(frames, flags)
         elif self._connection is None or not self._connection.is_up:

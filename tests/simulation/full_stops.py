@@ -30,9 +30,13 @@ class FullStop:
         random: Random,
         mishap: str = "",
     ) -> None:
-        self._loop, self._operators, self._excuses, self._random = loop, operators, excuses, random
+        self._loop = loop
+        self._operators = operators
+        self._excuses = excuses
+        self._random = random
         self._nodes = [node for node in nodes if node.boot]
-        self._mishap, self._victim = mishap, random.choice(self._nodes)
+        self._mishap = mishap
+        self._victim = random.choice(self._nodes)
 
     def run(self) -> Work:
         if self._mishap == "crash_in_stop":

@@ -25,7 +25,9 @@ from .workload import Operators, Workload
 if TYPE_CHECKING:
     from .world import World
 
-OUT, BACK, CLOSED = "a failed tier is out", "a healed tier is back", "drained means closed"
+OUT = "a failed tier is out"
+BACK = "a healed tier is back"
+CLOSED = "drained means closed"
 
 LOOK_S = 0.02
 FILL_S = 1.5
@@ -65,13 +67,16 @@ class IdleCluster:
     """`run` raises Violation, or returns when every tier is in service again."""
 
     def __init__(self, world: World, operators: Operators) -> None:
-        self._world, self._loop, self._operators = world, world.loop, operators
+        self._world = world
+        self._loop = world.loop
+        self._operators = operators
         self._random = Random(f"idle {world.plan.seed}")
         self._call_every_s = self._random.choice((math.inf, math.inf, 1.0))
         self._next_call = 0.0
 
     def run(self) -> None:
-        world, sync_s = self._world, self._random.choice(SYNCS_S)
+        world = self._world
+        sync_s = self._random.choice(SYNCS_S)
         for node in world.nodes:
             node.disk.sync_s = sync_s
         self._workload = Workload(self._loop, world.plan, world.clients, world.checkers)
@@ -83,7 +88,8 @@ class IdleCluster:
 
     def _round(self) -> None:
         choice = self._random.choice
-        node, tier = choice(self._world.nodes), choice((Tier.HOT, Tier.WARM, *[Tier.COLD] * 4))
+        node = choice(self._world.nodes)
+        tier = choice((Tier.HOT, Tier.WARM, *[Tier.COLD] * 4))
         of_a_disk = OF_A_DISK if self._world.plan.is_spacious else (*OF_A_DISK, FULL, FULL)
         sick = _Sickness(node, tier, choice(of_a_disk if tier is Tier.COLD else OF_MEMORY))
         twist = choice(TWISTS_OF_A_DISK if tier is Tier.COLD else TWISTS)
@@ -117,11 +123,14 @@ class IdleCluster:
 
     def _comes_back(self, sick: _Sickness) -> None:
         """A program that filled the disk stops growing, but keeps what it has taken."""
-        disk, longest_s = sick.node.disk, BACK_S
+        disk = sick.node.disk
+        longest_s = BACK_S
         self._loop.note("-", f"{sick} heals")
-        disk.plan, disk.is_mounted = None, True
+        disk.plan = None
+        disk.is_mounted = True
         if sick.kind == FULL:
-            disk.room_bytes, longest_s = 0.8 * disk.size_bytes or math.inf, BACK_S + MAKES_ROOM_S
+            disk.room_bytes = 0.8 * disk.size_bytes or math.inf
+            longest_s = BACK_S + MAKES_ROOM_S
         if self._record(sick).admin is AdminState.OUT:
             self._operators.restore(sick.node.name)
         elif sick.tier is not Tier.COLD:

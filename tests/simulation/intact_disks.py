@@ -154,8 +154,9 @@ class IntactDisks:
         for slot in self._slots.values():
             before = slot.holders
             slot.holders = () if new.is_stopped else table[slot.number]
-            for copy in slot.copies.values() if slot.holders != before else ():
-                copy.moves += 1
+            if slot.holders != before:
+                for copy in slot.copies.values():
+                    copy.moves += 1
             keeper = next((name for name in slot.holders if name in working), "")
             if keeper != slot.keeper:
                 slot.keeper = keeper

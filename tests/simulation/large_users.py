@@ -38,14 +38,16 @@ from .plan import Plan
 from .promises import UNKNOWN_S, Violation
 from .scripts import CALL_S, Scripts, Traced
 
-WHOLE, KEPT = "a large value is whole", "a large value is kept"
+WHOLE = "a large value is whole"
+KEPT = "a large value is kept"
 STALE = "stale read"
 PIECE_BYTES = 500
 SIZES = (20, 4500, 4500, 4500, 10_000, 10_000)  # few, so that a mix would have the right length
 KEYS = [f"big{number}" for number in range(3)]
 TAG = "t"
 USERS = 2  # for each client
-SLOW, SLOW_S = 0.2, 0.2  # of the calls wait so long before each step
+SLOW = 0.2  # the share of calls that wait before each step
+SLOW_S = 0.2
 SLOW_MOVES = 0.1  # but only so many of the requests to move a part, of which there are dozens
 CRASHES = 0.1  # of the writes
 COLLECTED_S = 12.0  # until a lease has ended, and all parts of a value have been asked for
@@ -110,9 +112,13 @@ class LargeUsers:
         nodes: list[SimNode],
         excuses: Excuses,
     ) -> None:
-        self._loop, self._plan, self._nodes, self._excuses = network.loop, plan, nodes, excuses
+        self._loop = network.loop
+        self._plan = plan
+        self._nodes = nodes
+        self._excuses = excuses
         self._scripts = Scripts(network)
-        self._client, self._random = clients[0], Random(f"large users {plan.seed}")
+        self._client = clients[0]
+        self._random = Random(f"large users {plan.seed}")
         options = cluster_options(
             "", None, "cbor", CALL_S, "raise", persist=plan.has_persistence or None
         )
@@ -142,9 +148,13 @@ class LargeUsers:
             self._scripts.wait()
             while self._misses:
                 self._judge_miss(*self._misses.pop(0))
-            hits = [one for one in self._changes if one.value and one.value in read.values()]
+            hits = [
+                change for change in self._changes if change.value and change.value in read.values()
+            ]
             try:
-                judge_files(self._nodes, self._excuses.map, [p for one in hits for p in one.parts])
+                judge_files(
+                    self._nodes, self._excuses.map, [p for change in hits for p in change.parts]
+                )
                 break
             except Violation:
                 if self._loop.now >= until:
@@ -200,7 +210,9 @@ class LargeUsers:
     def _set(self, key: str) -> Procedure[None]:
         write, ttl, tags = self._new_write(key)
         if (yield from self._change(write, self._api.set(key, write.value, ttl, tags))) is False:
-            write.value, write.has_tag, write.is_brief = None, False, False  # like a delete
+            write.value = None  # like a delete
+            write.has_tag = False
+            write.is_brief = False
             if self._plan.is_spacious and not self._may_be_lost(write.began):
                 raise Violation(KEPT, f"no fault explains that {write} was not stored")
 
@@ -242,7 +254,8 @@ class LargeUsers:
         except TierclusterError:
             change.latest = self._loop.now + CALL_S + UNKNOWN_S
             raise
-        change.latest, change.is_done = self._loop.now, True
+        change.latest = self._loop.now
+        change.is_done = True
         self._loop.note("-", f"{change} -> {result} {[part.name for part in change.parts][-1:]}")
         return result
 
@@ -250,7 +263,8 @@ class LargeUsers:
         self, procedure: Procedure[Any], parts: dict[Part, None], steps: float = inf
     ) -> Procedure[Any]:
         """Note the parts that it sends. After so many steps its process crashes."""
-        is_slow, error = self._random.random() < SLOW, None
+        is_slow = self._random.random() < SLOW
+        error = None
         while (steps := steps - 1) >= 0:
             try:
                 step = procedure.send(None) if error is None else procedure.throw(error)
@@ -261,7 +275,8 @@ class LargeUsers:
                 raise
             is_move = False
             if isinstance(step, transfer.PartOp) and isinstance(step.fields, MovePart):
-                parts[read_part(step.fields.part)], is_move = None, True
+                parts[read_part(step.fields.part)] = None
+                is_move = True
             try:
                 error = yield step
             except TierclusterError as raised:
@@ -290,7 +305,9 @@ class LargeUsers:
         """Where nothing may be lost, not even for the moment until a node is back with its disk."""
         self._loop.after(LOOK_S, self._watch_lasting)
         disks = [node.disk.files for node in self._nodes if node.is_stable_member]
-        for write in () if self._excuses.map.is_stopped else self._changes:
+        if self._excuses.map.is_stopped:
+            return
+        for write in self._changes:
             is_lasting = write.is_done and write.value and write.keys[0] not in KEYS
             for name in [part.name for part in write.parts if is_lasting]:
                 if not any(name in disk and disk[name].is_whole for disk in disks):
@@ -311,7 +328,8 @@ class LargeUsers:
 
     def _was_evicted(self, change: Change) -> bool:
         """Whether a full file system has cost the only copy of a part (decision 0035)."""
-        names, disks = {part.name for part in change.parts}, [node.disk for node in self._nodes]
+        names = {part.name for part in change.parts}
+        disks = [node.disk for node in self._nodes]
         return self._excuses.map.copies == 1 and any(names & d.unlinked_when_full for d in disks)
 
     def _may_be_lost(self, since: float, persisted_at: float = inf) -> bool:

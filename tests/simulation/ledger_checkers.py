@@ -16,7 +16,8 @@ if TYPE_CHECKING:
     from .node_model import SimNode
 
 CURRENT = "a valid ledger is never older"
-UNDELAYED, SETTLED = "only persistent keys wait for a ledger", "a ledger catches up"
+UNDELAYED = "only persistent keys wait for a ledger"
+SETTLED = "a ledger catches up"
 
 
 def judge_rows(
@@ -25,7 +26,8 @@ def judge_rows(
     """Invariant I8: if all nodes crashed now, none would find less than a key's ``least``
     version."""
     for node in nodes:
-        ledger, member = node.disk.ledger, tier_map.member(node.name)
+        ledger = node.disk.ledger
+        member = tier_map.member(node.name)
         if ledger is None or member is None or ledger.holding is None:
             continue
         awaited = member.disk_of if tier_map.is_stopped else member.incarnation

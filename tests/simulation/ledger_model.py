@@ -40,7 +40,8 @@ class Ledger(LedgerTables):
 
     def _read_state(self) -> None:
         ((header, processes),) = self._run("SELECT header, processes FROM state")
-        self.processes, self.used_bytes = processes.split(), self.size_bytes
+        self.processes = processes.split()
+        self.used_bytes = self.size_bytes
         before = self._head
         self._head = header_in(header) if header else None
         if self._head and (before is None or self._head.holding != before.holding):
@@ -69,7 +70,8 @@ class Ledger(LedgerTables):
     def older_version(self, key: bytes, least: int, wall: WallClock, now: float) -> int:
         """A version of the key below ``least`` for which the header vouches; 0 if there is none."""
         for put in [put for put in self._by_key[key] if put.version < least]:
-            slot, head = put.id >> ROW_BITS, self._head
+            slot = put.id >> ROW_BITS
+            head = self._head
             row = self._run(_ROW, {"id": put.id, "slot": slot}).fetchall()
             if not row:
                 self._by_key[key].remove(put)

@@ -24,14 +24,17 @@ LOOK_S = 0.05
 
 def lose_domain(world: World) -> tuple[float, int]:
     """Returns the seconds and the maps that it took."""
-    loop, consensus, names = world.loop, world.consensus, world.plan.victims
+    loop = world.loop
+    consensus = world.consensus
+    names = world.plan.victims
     loop.run(loop.now + RESTED_S)
     consensus.losses = consensus.lags = 0.0
     others = [node for node in world.nodes if node.name not in names]
     cores: list[Any] = [node.core for node in others]
     timeout_multiplier = max(core._lease.timeout_multiplier for core in cores)
     longest_s = SERVED_S * timeout_multiplier + ELECTION_S * (consensus.leader in names)
-    began, version = loop.now, consensus.state.map.version
+    began = loop.now
+    version = consensus.state.map.version
     _strike(world, [node.name for node in others])
     while any(m.id in names for m in consensus.state.map.serving) or not all(
         node.is_serving for node in others

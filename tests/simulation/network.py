@@ -46,7 +46,8 @@ class Lane:
     __slots__ = ("held", "last_at", "source", "target")
 
     def __init__(self, source: str, target: str) -> None:
-        self.source, self.target = source, target
+        self.source = source
+        self.target = target
         self.last_at = 0.0
         self.held: deque[Any] = deque()
 
@@ -116,7 +117,8 @@ class Connection:
     def _try(self) -> None:
         if self.is_closed or self.wire is not None:
             return None
-        network, server = self._network, self._network.servers.get(self.address)
+        network = self._network
+        server = self._network.servers.get(self.address)
         if not self.host.is_in_time or self.host.boot != self.boot:
             return network.loop.after(0.1, self._try)
         if server is None or not server.is_up:

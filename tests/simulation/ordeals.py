@@ -33,8 +33,12 @@ Ordeal = Iterator[None]  # yields once, when it has struck, and then puts things
 
 class Ordeals:
     def __init__(self, world: World, operators: Operators, users: PreciousUsers) -> None:
-        self._loop, self._plan, self._nodes = world.loop, world.plan, world.nodes
-        self._operators, self._users, self._excuses = operators, users, world.checkers.excuses
+        self._loop = world.loop
+        self._plan = world.plan
+        self._nodes = world.nodes
+        self._operators = operators
+        self._users = users
+        self._excuses = world.checkers.excuses
         self._random = Random(f"ordeals {world.plan.seed}")
         self._dead: SimNode | None = None  # for good: the node, or its disk
 

@@ -14,7 +14,8 @@ from .loop import Loop
 from .node_model import SimNode
 from .promises import Violation
 
-LEFT, COPIED = "no part is left behind", "a large value has its copies"
+LEFT = "no part is left behind"
+COPIED = "a large value has its copies"
 FITS = "a disk stays within its size"
 LOOK_S = 0.05
 OVER_LOOKS = 12  # in a row: files give way to a growing log only afterwards
@@ -64,7 +65,8 @@ def _left_behind(
 
 def watch_size(loop: Loop, node: SimNode, looks: int = 0) -> None:
     """From now on. Only the time counts in which the node can remove files."""
-    used_bytes, max_bytes = node.disk.used_bytes, node.settings.cold.capacity_bytes
+    used_bytes = node.disk.used_bytes
+    max_bytes = node.settings.cold.capacity_bytes
     is_able = node.is_running and not node.disk.is_sick and internals.uses_all_tiers(node)
     is_able = is_able and internals.has_decided_on_disk(node)
     looks = looks + 1 if is_able and used_bytes > max_bytes else 0

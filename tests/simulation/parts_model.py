@@ -40,7 +40,9 @@ from .network import Host, Network
 if TYPE_CHECKING:
     from .cold_model import ColdModel
 
-DISK_S, IDLE_S = 1.0, 2.0  # a fifth of the product's
+# A fifth of the product's timeouts.
+DISK_S = 1.0
+IDLE_S = 2.0
 FULL_S = 0.5  # after a write has found no space, in which evictions count as its consequence
 SYNC_S = 0.2  # the most that a sync takes
 PIECE_S = 0.004  # the most that a piece takes longer than a block
@@ -70,8 +72,12 @@ class PartsModel:
     def __init__(
         self, cold: ColdModel, network: Network, host: Host, tell: Callable[[ColdAnswer], None]
     ) -> None:
-        self._cold, self._disk, self._tell = cold, cold.disk, tell
-        self._network, self._loop, self._host = network, network.loop, host
+        self._cold = cold
+        self._disk = cold.disk
+        self._tell = tell
+        self._network = network
+        self._loop = network.loop
+        self._host = host
         self._in_order: deque[ColdCreatePart | ColdRemoveParts | ColdListParts] = deque()
         self._threads: dict[int, Thread[None]] = {}  # by the token of their first command
         self.sockets: dict[int, End] = {}
@@ -184,7 +190,8 @@ class PartsModel:
             self._answer(order, error.args[0])
         except OSError as error:
             self._note(f"loses the channel for {read_part(order.part).name}: {error!r}")
-            self._tell(ColdPartDone(order.token, b"", False, not isinstance(error, NotOpened)))
+            was_opened = not isinstance(error, NotOpened)
+            self._tell(ColdPartDone(order.token, b"", is_complete=False, was_opened=was_opened))
         self._hang_up(order.token)
 
     def _open_channel(self, order: ColdMovePart) -> Thread[End]:
@@ -200,7 +207,8 @@ class PartsModel:
 
     def _move(self, order: ColdMovePart, end: End | None) -> Thread[bytes]:
         """Returns the last piece that was read."""
-        name, data = read_part(order.part).name, order.data
+        name = read_part(order.part).name
+        data = order.data
         if (file := self._disk.files.get(name)) is None:
             raise _DiskError(Failure(FailureKind.CORRUPT, f"there is no {name}"))
         for start in pieces(order.start, order.end):
@@ -209,7 +217,8 @@ class PartsModel:
                 data += yield from end.receive(IDLE_S)
             yield from self._at_disk(order.is_write)
             if order.is_write:
-                file.pieces[start], data = data[:size_bytes], data[size_bytes:]
+                file.pieces[start] = data[:size_bytes]
+                data = data[size_bytes:]
                 continue
             if file.is_torn:
                 raise _DiskError(Failure(FailureKind.CORRUPT, f"{name} is torn"))

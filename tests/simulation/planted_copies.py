@@ -71,7 +71,7 @@ def _holds_on(original: Any) -> Any:
 
 
 def _knows_of_no_gap(original: Any) -> Any:
-    return lambda self, before, has_gap, old: original(self, before, False, old)
+    return lambda self, before, has_gap, old: original(self, before, has_gap=False, old=old)
 
 
 def _drops_what_is_there(original: Any) -> Any:

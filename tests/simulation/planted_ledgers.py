@@ -48,7 +48,8 @@ def _in_memory_only(original: Any) -> Any:
 
 def _header_first(original: Any) -> Any:
     def commit(self: Any, now: float) -> None:
-        table, later = self._table, {}
+        table = self._table
+        later = {}
         if self._map_version != self._view.version and not self._held:
             later, table.expiries = table.expiries, {}
         original(self, now)
@@ -75,9 +76,10 @@ def _any_ping(self: Any, tier_map: Any, incarnation: str) -> bool:
 
 def _gives_up_hidden(original: Any) -> Any:
     def own_keys(self: Any, listing: Any, *more: Any) -> Any:
-        for slot, address in listing.below if listing.gives_up and not listing.prefix else ():
-            if listing.fetched[address] is OUT:
-                self._store.discard(slot, address)
+        if listing.gives_up and (not listing.prefix):
+            for slot, address in listing.below:
+                if listing.fetched[address] is OUT:
+                    self._store.discard(slot, address)
         return original(self, listing, *more)
 
     return own_keys

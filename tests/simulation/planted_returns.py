@@ -33,7 +33,8 @@ def _keeps_the_rest(original: Any) -> Any:
 
 def _keeps_old_expiries(stack: ExitStack) -> None:
     old = WeakKeyDictionary[PackedIndex, dict[int, float]]()
-    doubt, confirm = PackedIndex.doubt, PackedIndex.confirm
+    doubt = PackedIndex.doubt
+    confirm = PackedIndex.confirm
 
     def noting(self: PackedIndex, slot: int) -> None:
         rows = self.rows(slot, ALL_WORDS)
@@ -58,7 +59,7 @@ def _also_if_unchecked(original: Any) -> Any:
 
 
 def _spares_all(original: Any) -> Any:
-    return lambda *told: original(*told[:-1], True)
+    return lambda *told: original(*told[:-1], spares_unchecked=True)
 
 
 def _returning(plant: Any, seed: int, found: str, *mute: str) -> Bug:

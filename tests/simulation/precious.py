@@ -46,7 +46,8 @@ LARGE_SHARES = (0.0, 0.03, 0.1)  # of the cheap values; one for each world
 VOLATILE_SHARES = (0.0, 0.0, 0.3)  # likewise
 CHEAP_KEYS = 100  # written by turns, so most have been evicted when they are written again
 FILLS = 1.25  # times the room of all disks, before anything else happens
-FILL_EVERY_S, WRITE_EVERY_S = 0.02, 0.14
+FILL_EVERY_S = 0.02
+WRITE_EVERY_S = 0.14
 WRITES_A_READ = 6  # cheap writes between two reads of each much-read value
 CHANGE_EVERY_S = 0.7
 AUDIT_S = 4.0  # for which an audit tries to read a value
@@ -70,9 +71,12 @@ class PreciousUsers:
     def __init__(
         self, network: Network, plan: Plan, clients: list[SimClient], excuses: Excuses
     ) -> None:
-        self._loop, self._plan, self._excuses = network.loop, plan, excuses
+        self._loop = network.loop
+        self._plan = plan
+        self._excuses = excuses
         self._scripts = Scripts(network)
-        self._writer, self._reader = clients[0], clients[-1]
+        self._writer = clients[0]
+        self._reader = clients[-1]
         self._random = random = Random(f"precious users {plan.seed}")
         self._cheap_cost_s = random.choice(CHEAP_COSTS_S)
         self._large_share = random.choice(LARGE_SHARES)
@@ -164,7 +168,8 @@ class PreciousUsers:
 
     def _set_precious(self, key: str) -> Procedure[None]:
         size_bytes = LARGE_BYTES if key.endswith("large") else self._random.choice(PRECIOUS_BYTES)
-        return self._set(key, size_bytes, HOUR_S if key in COSTLY else self._cheap_cost_s, True)
+        cost_s = HOUR_S if key in COSTLY else self._cheap_cost_s
+        return self._set(key, size_bytes, cost_s, persists=True)
 
     def _set_cheap(self, key: str) -> Procedure[None]:
         random = self._random
@@ -215,7 +220,8 @@ class PreciousUsers:
     def _judge_miss(self, key: str, began: float) -> None:
         if not self._is_owed(key, began):
             return
-        encoded, is_large = self._api.space.encode_key(key), key.endswith("large")
+        encoded = self._api.space.encode_key(key)
+        is_large = key.endswith("large")
         if not self._excuses.may_be_out_of_reach(encoded, is_large, began):
             text = f"{key} is absent in [{began:.4f}, {self._loop.now:.4f}]"
             raise Violation(STAYS, f"{text}\n  after  {self._writes[key][-1]}")
@@ -228,7 +234,9 @@ class PreciousUsers:
         if not (seen and all(write.is_stored for write in seen) and self._ranks.is_high(key)):
             return False
         self._excuses.look()
-        since, stored_at = seen[0].began, max(write.latest for write in seen)
-        encoded, is_large = self._api.space.encode_key(key), key.endswith("large")
+        since = seen[0].began
+        stored_at = max(write.latest for write in seen)
+        encoded = self._api.space.encode_key(key)
+        is_large = key.endswith("large")
         is_destroyed = self._excuses.may_be_destroyed(encoded, is_large, since, stored_at, began)
         return bool(self._plan.ordeals) or not is_destroyed

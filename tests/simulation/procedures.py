@@ -32,7 +32,8 @@ def clear(
     parts = [Call(client.name, "delete", key, number=1) for key in keys]
     call = Call(client.name, "clear", space.starting_with(prefix), parts=parts)
     checkers.call_began(call, STEP_S)
-    api, anything = _api(space), re.compile(".*")
+    api = _api(space)
+    anything = re.compile(".*")
     procedure = delete_matching(api, prefix, anything) if by_scan else delete_prefix(api, prefix)
     _Steps(client, call, procedure, lambda outcome, _: checkers.ended(call, outcome)).go_on(None)
 
@@ -57,7 +58,8 @@ def _api(space: Space) -> Api:
 
 def _scanned(api: Api, prefix: str) -> Procedure[list[str]]:
     """As `Client.scan` does it."""
-    scanning, listed = KeyScan(api, prefix, None, None), []
+    scanning = KeyScan(api, prefix, None, None)
+    listed = []
     while not scanning.is_done:
         listed += yield from scanning.page()
     return listed
@@ -73,7 +75,10 @@ class _Steps:
         procedure: Procedure[Any],
         ended: Callable[[str, Any], None],
     ) -> None:
-        self._client, self._call, self._procedure, self._ended = client, call, procedure, ended
+        self._client = client
+        self._call = call
+        self._procedure = procedure
+        self._ended = ended
 
     def go_on(self, error: TierclusterError | None) -> None:
         try:

@@ -29,8 +29,11 @@ TRIMMED_S = 8.0
 
 class Quotas:
     def __init__(self, world: World, operators: Operators) -> None:
-        self._world, self._operators, self._names = world, operators, world.plan.limited
-        self._random, self._is_on = Random(f"quotas {world.plan.seed}"), True
+        self._world = world
+        self._operators = operators
+        self._names = world.plan.limited
+        self._random = Random(f"quotas {world.plan.seed}")
+        self._is_on = True
         world.checkers.excuses.limited_until = inf
         for name in self._names:
             self._change(name)
@@ -52,7 +55,8 @@ class Quotas:
         self._world.checkers.excuses.limited_until = self._world.loop.now
 
     def _limit_all(self, limit_bytes: int) -> None:
-        loop, wanted = self._world.loop, {name: limit_bytes for name in self._names if limit_bytes}
+        loop = self._world.loop
+        wanted = {name: limit_bytes for name in self._names if limit_bytes}
         until = loop.now + TRIMMED_S
         while any(
             node.core and dict(node.core.view.map.quotas) != wanted for node in self._world.nodes
@@ -64,10 +68,12 @@ class Quotas:
             loop.run(loop.now + 1.0)
 
     def _judge(self) -> None:
-        loop, tier_map = self._world.loop, self._world.consensus.state.map
-        until, table = loop.now + TRIMMED_S, holders(tier_map)
+        loop = self._world.loop
+        tier_map = self._world.consensus.state.map
+        until = loop.now + TRIMMED_S
+        table = holders(tier_map)
         for node in self._world.nodes:
-            share = sum(node.name in its for its in table) / len(table)
+            share = sum(node.name in names for names in table) / len(table)
             for name, limit_bytes in tier_map.quotas:
                 while (held := self._held(node, name)) > limit_bytes * share * SIZE_ERROR:
                     if loop.now > until:
@@ -80,4 +86,6 @@ class Quotas:
         keys = [key for key in self._world.plan.all_keys if namespace_of(key) == name]
         parts = [file.part for file in node.disk.files.values()]
         in_files = sum(part.size_bytes for part in parts if namespace_of(part.key) == name)
-        return in_files + sum(len(k) + len(one.value) for k in keys if (one := visible(node, k)))
+        return in_files + sum(
+            len(k) + len(entry.value) for k in keys if (entry := visible(node, k))
+        )

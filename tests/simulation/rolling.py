@@ -145,7 +145,8 @@ class RollingWorld(World):
 
 
 def main() -> int:
-    alarms, longest_s = 0, 0.0
+    alarms = 0
+    longest_s = 0.0
     for seed, world, alarm in run_seeds(seed_parser(__doc__).parse_args(), RollingWorld):
         if alarm:
             alarms += 1

@@ -27,10 +27,14 @@ class Rota:
     def __init__(
         self, loop: Loop, plan: Plan, nodes: list[SimNode], operators: Operators, excuses: Excuses
     ) -> None:
-        self._loop, self._plan, self._nodes = loop, plan, nodes
-        self._operators, self._excuses = operators, excuses
+        self._loop = loop
+        self._plan = plan
+        self._nodes = nodes
+        self._operators = operators
+        self._excuses = excuses
         self._random = Random(f"rota {plan.seed}")
-        self._is_on, self.is_restarting = bool(plan.work), False
+        self._is_on = bool(plan.work)
+        self.is_restarting = False
         loop.after(BEGIN_S, self._go_on, self._all())
 
     def stop(self) -> None:

@@ -32,7 +32,8 @@ class Traced(Swallowed):
 
 class Scripts:
     def __init__(self, network: Network) -> None:
-        self._loop, self._network = network.loop, network
+        self._loop = network.loop
+        self._network = network
         self._working = 0
         self._steps = count()
 
@@ -47,7 +48,8 @@ class Scripts:
 
     def _run_jobs(self, client: SimClient, procedure: Any, together: Any) -> None:
         """In place of `transfer._run_together`."""
-        (jobs,), ended = together.args, count(1)
+        (jobs,) = together.args
+        ended = count(1)
 
         def thread(job: transfer.Job) -> Thread[None]:
             yield from run_job(self._network, client, job)

@@ -29,7 +29,8 @@ def run_seeds(
     """Run each world and print its trace. Yields its seed, the world, and its alarm if any."""
     gc.set_threshold(100_000, 50, 1000)  # a quarter less time
     for seed in range(arguments.seed, arguments.seed + arguments.count):
-        world, alarm = make(seed, arguments.trace), ""
+        world = make(seed, arguments.trace)
+        alarm = ""
         try:
             with around():
                 world.run()

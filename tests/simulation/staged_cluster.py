@@ -27,7 +27,8 @@ from .plan import CHANNELS, crashes_plan, plan_of
 from .scripts import Scripts, Traced
 from .world import World, small_ring
 
-SMALL, LARGE = 300, 10_000  # bytes; the latter has several parts
+SMALL = 300  # bytes
+LARGE = 10_000  # bytes, in several parts
 WELL_S = 20.0
 START_WAIT_S = 10.0
 OUTAGE_S = 1.0  # for which a backfill waits for a tier
@@ -49,7 +50,8 @@ class Cluster(World):
         options = cluster_options("", None, "cbor", 1.0, "raise")
         self.api = Api(options, Space(b"mine"), Traced(self.loop))
         self.values: dict[str, bytes | None] = {}
-        self._scripts, self._random = Scripts(self.network), Random(0)
+        self._scripts = Scripts(self.network)
+        self._random = Random(0)
 
     def call(self, procedure: Procedure[Any]) -> Any:
         """Its result, or its error."""
@@ -110,7 +112,8 @@ class Cluster(World):
 
     def lacking(self) -> list[tuple[str, str]]:
         """The copies that their holders do not have."""
-        nodes, encoded = {node.name: node for node in self.nodes}, self.api.space.encode_key
+        nodes = {node.name: node for node in self.nodes}
+        encoded = self.api.space.encode_key
         return [
             (name, key)
             for key, value in self.values.items()

@@ -31,11 +31,13 @@ class Story:
         self.world.wait_until_well(9.0)
         self.world.loop.run(self.world.loop.now + 0.1)
         self.until(self.excuses.is_complete)  # the status may lag behind the cores
-        self.since, keys = self.world.loop.now, self.world.plan.fillers
+        self.since = self.world.loop.now
+        keys = self.world.plan.fillers
         self.key = next(key for key in keys if self.excuses.holders_of(key) == ("n1", "n2"))
 
     def until(self, is_so: Callable[[], object]) -> None:
-        loop, end = self.world.loop, self.world.loop.now + 20.0
+        loop = self.world.loop
+        end = self.world.loop.now + 20.0
         while not is_so():
             assert loop.now < end
             loop.run(loop.now + 0.002)

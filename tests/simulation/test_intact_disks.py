@@ -121,8 +121,9 @@ def test_disks_that_return_intact_have_lost_nothing(
     cluster.store("more", 150, SMALL)
     cluster.wait(1.0)
     cluster.fail_disks(away)
-    for key in [f"small{number}" for number in range(10, 20)] if has_changes else ():
-        cluster.delete(key)
+    if has_changes:
+        for number in range(10, 20):
+            cluster.delete(f"small{number}")
     cluster.store("small", 10 if has_changes else 0, 20)
     cluster.wrong()
     cluster.wait(OUTAGE_S)
@@ -209,7 +210,8 @@ def test_a_running_node_keeps_its_disk_and_gets_only_what_it_lacks(
     cluster.fill()
     name, follower = cluster.consensus.may_be_partitioned()
     (node,) = cluster.named(name[1:])
-    files, rows = dict(node.disk.files), {put.id for put in node.disk.ledger.rows()}
+    files = dict(node.disk.files)
+    rows = {put.id for put in node.disk.ledger.rows()}
     if absence == "paused":
         node.pause()
     for other in {"cut off": cluster.plan.names, "out of sync": [follower]}.get(absence, ()):
@@ -262,7 +264,8 @@ def test_parts_outlast_a_new_generation_of_their_disk(
     cluster = make()
     cluster.fill()
     disk = cluster.nodes[0].disk
-    files, generation = dict(disk.files), cluster.generation_of("n1")
+    files = dict(disk.files)
+    generation = cluster.generation_of("n1")
     mishap(cluster)
     cluster.get_well()
     cluster.wait(1.0)

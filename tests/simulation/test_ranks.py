@@ -5,7 +5,8 @@ from __future__ import annotations
 from .plan import FIRST_FULL_SEED, usual_plan
 from .ranks import MAX_READS, Ranks
 
-ROOM_BYTES, SIZE_BYTES = 100_000, 2000
+ROOM_BYTES = 100_000
+SIZE_BYTES = 2000
 
 
 def pour(ranks: Ranks, size_bytes: int) -> None:

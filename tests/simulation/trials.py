@@ -31,7 +31,9 @@ class Trials:
 
     def __init__(self, world: World) -> None:
         assert isinstance(world.consensus, ConsensusOfGroups)
-        self._world, self._loop, self._consensus = world, world.loop, world.consensus
+        self._world = world
+        self._loop = world.loop
+        self._consensus = world.consensus
         self._nodes = {node.name: node for node in world.nodes}
         self._voters = list(self._consensus.voters)
         self._non_voters = [name for name in self._nodes if name not in self._voters]
@@ -97,7 +99,8 @@ class Trials:
 
     def missed_change(self) -> None:
         """A voter is dead while the voters change, and returns to a log that has ended."""
-        node, other = self._nodes[self._voters[-1]], (self._non_voters or self._voters)[0]
+        node = self._nodes[self._voters[-1]]
+        other = (self._non_voters or self._voters)[0]
         raft = f"raft:{other}" if self._non_voters else ""
         node.crash()
         self._pass(LOST * 0.5)
@@ -110,7 +113,8 @@ class Trials:
 
     def recovery(self) -> None:
         """Half of the voters or more die. The survivors keep what they have."""
-        random, count = self._loop.random, len(self._voters)
+        random = self._loop.random
+        count = len(self._voters)
         dead = random.sample(self._voters, random.randint((count + 1) // 2, count))
         dead = dead[: len(self._nodes) - 1]
         self._recover(dead, keeps=True)
@@ -119,7 +123,8 @@ class Trials:
         """One node is cut off, the others go on without it, and then die. It has to forget."""
         if not (names := self._consensus.may_be_partitioned()):
             return
-        node, network = self._nodes[self._loop.random.choice(names)], self._world.network
+        node = self._nodes[self._loop.random.choice(names)]
+        network = self._world.network
         for source, target in around(node, self._world.nodes):
             network.cut(source, target)
         self._pass(LOST * 0.5)
@@ -139,7 +144,7 @@ class Trials:
             node=node.name,
             raft=f"raft:{node.name}",
             known=_version(node),
-            survivors=tuple(one.name for one in alive if keeps),
+            survivors=tuple(survivor.name for survivor in alive if keeps),
         )
         self._ask(node, command)
         self._pass(1.0)
@@ -151,7 +156,8 @@ class Trials:
 
     def _ask(self, node: SimNode, command: Command) -> None:
         """At this node, twice, as a proposal may be lost in an election."""
-        request = Request(Kind.PROPOSE, 1, 0, 0, bytes(8), False, Propose(encode_command(command)))
+        fields = Propose(encode_command(command))
+        request = Request(Kind.PROPOSE, 1, 0, 0, bytes(8), retry=False, fields=fields)
         node.shard_says(AdminRequested(-1, request))
         self._loop.after(1.5, node.shard_says, AdminRequested(-2, request))
 

@@ -75,9 +75,11 @@ class Workload:
         self._unpopular: dict[str, list[bytes]] = {}  # each client's latest reads
         self._seen: dict[bytes, int] = {}  # a version that was read lately, for cas
         self._is_on = True
-        self._kinds, self._weights = KINDS, WEIGHTS
+        self._kinds = KINDS
+        self._weights = WEIGHTS
         if plan.touches:
-            self._kinds, self._weights = KINDS + TOUCHES, WEIGHTS + THEIR_WEIGHTS
+            self._kinds = KINDS + TOUCHES
+            self._weights = WEIGHTS + THEIR_WEIGHTS
         for client in clients:
             self._later(client)
 
@@ -128,7 +130,8 @@ class Workload:
 
     def _filler_call(self, client: SimClient) -> tuple[Operation, Call]:
         """Many keys at once, so that the memory of the nodes is full."""
-        random, name = self._loop.random, client.name
+        random = self._loop.random
+        name = client.name
         keys = random.sample(self._fillers, 12)
         if self._plan.is_full:
             keys, is_read = self._read_through(name, keys)
@@ -154,7 +157,8 @@ class Workload:
             self._seen[call.key] = call.version
 
     def _plain_call(self, client: SimClient, kind: str) -> tuple[Operation, Call]:
-        random, name = self._loop.random, client.name
+        random = self._loop.random
+        name = client.name
         key = random.choice(self._plain)
         match kind:
             case "get":
@@ -232,7 +236,8 @@ class Operators:
         """Alive or not, one after the other, and now and then two at once; once all have joined: a
         first voter that comes later has to be started with --join."""
         tier_map = consensus.state.map
-        random, voters = self._loop.random, [member.id for member in tier_map.voters]
+        random = self._loop.random
+        voters = [member.id for member in tier_map.voters]
         if not tier_map.voters_since and len(voters) < self._plan.voters:
             return
         others = [name for name in self._plan.names if name not in voters]
@@ -254,7 +259,8 @@ class Operators:
             elif call.outcome == "ok" and self._loop.now < until:
                 self._loop.after(AGAIN_S, ended, call)
 
-        (node, votes), until = changes[0], self._loop.now + ADMIN_S
+        node, votes = changes[0]
+        until = self._loop.now + ADMIN_S
         raft = f"raft:{node}" if votes else ""
         self.propose(ChangeVoters(**self._envelope(), node=node, raft=raft), ended)
 
@@ -336,7 +342,8 @@ def store_of(plan: Plan, call: Call) -> StoreOp:
     parts = call.parts or [call]
     for part in parts:
         part.is_persistent = plan.persists(part.key, part.value)
-    keys, values = [part.key for part in parts], [part.value for part in parts]
+    keys = [part.key for part in parts]
+    values = [part.value for part in parts]
     flags = bytes([1 | PERSISTENT * part.is_persistent for part in parts])
     operation = StoreOp if call.kind == "set" else OnceStoreOp
     return operation(Mode[call.kind.upper()], keys, values, flags, call.ttl, call.expected)

@@ -53,7 +53,8 @@ def name_of(node: str) -> str:
 
 def by_name(stage: Stage) -> None:
     """Nodes that listen on all their addresses and advertise a name."""
-    names, cluster = Names(stage), stage.cluster
+    names = Names(stage)
+    cluster = stage.cluster
     names.give({node: int(address_of(node).rpartition(".")[2]) for node in cluster.ids})
     names.tell()
     stage.put("names", names)
@@ -65,7 +66,8 @@ def by_name(stage: Stage) -> None:
 @contextmanager
 def moved_in_turn(stage: Stage) -> Iterator[frozenset[str]]:
     """Each node in turn comes back at the previous node's old address."""
-    cluster, names = stage.cluster, stage.get("names", Names)
+    cluster = stage.cluster
+    names = stage.get("names", Names)
     free = 40
     for node in cluster.ids:
         cluster.kill(node)
@@ -82,7 +84,8 @@ def moved_in_turn(stage: Stage) -> Iterator[frozenset[str]]:
 def moved_at_once(stage: Stage) -> Iterator[frozenset[str]]:
     """All nodes are killed, and each comes back at another's address. For a while the names still
     resolve to the old addresses, and so to the wrong nodes."""
-    cluster, names = stage.cluster, stage.get("names", Names)
+    cluster = stage.cluster
+    names = stage.get("names", Names)
     had = [names.number(node) for node in cluster.ids]
     cluster.kill(*cluster.ids)
     names.give(dict(zip(cluster.ids, [*had[1:], had[0]], strict=True)))

@@ -42,7 +42,9 @@ class Host:
     """``env``: the variables of its commands."""
 
     def __init__(self, name: str, disk: Path, image: Path | None) -> None:
-        self.name, self.disk, self.env = name, disk, dict(ENV)
+        self.name = name
+        self.disk = disk
+        self.env = dict(ENV)
         self._cgroup = Path(_cgroups(), f"tiercluster-test-{os.getpid()}-{name}")
         self._cgroup.mkdir()
         self._started: list[NodeProcess] = []
@@ -100,7 +102,8 @@ class Hosts(ExitStack):
 
     def __init__(self, directory: Path, image: Path | None = None) -> None:
         super().__init__()
-        self._directory, self._image = directory, image
+        self._directory = directory
+        self._image = image
         self._hosts: dict[str, Host] = {}
 
     def __getitem__(self, name: str) -> Host:

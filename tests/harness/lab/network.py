@@ -19,7 +19,8 @@ from dataclasses import asdict
 from .emulator import Link
 from .sandbox import run
 
-OPERATOR, OPERATOR_NUMBER = "operator", 254
+OPERATOR = "operator"
+OPERATOR_NUMBER = 254
 BRIDGE_RULES = """
 table bridge lab {
   set cut { type ifname . ifname; }
@@ -52,7 +53,8 @@ def one_way(sources: Iterable[str], targets: Iterable[str]) -> list[tuple[str, s
 
 def between(some: Iterable[str], others: Iterable[str]) -> list[tuple[str, str]]:
     """The paths between them, in both directions."""
-    left, right = list(some), list(others)
+    left = list(some)
+    right = list(others)
     return one_way(left, right) + one_way(right, left)
 
 
@@ -126,7 +128,7 @@ class BadLinks(Network):
 
     def move_away(self, host: str, link: Link) -> None:
         """Put a host behind one such link, in each direction, to all the others."""
-        others = [one for one in (*self.hosts, OPERATOR) if one != host]
+        others = [other for other in (*self.hosts, OPERATOR) if other != host]
         self.link(link, one_way([host], others))
         self.link(link, one_way(others, [host]))
 

@@ -11,7 +11,9 @@ from .emulator import Link
 from .network import OPERATOR, BadLinks, Pairs, between, one_way
 from .stage import Fault, Stage, client_of
 
-FLAPS, UP_S, DOWN_S = 8, (0.1, 0.6), (0.1, 0.9)
+FLAPS = 8
+UP_S = (0.1, 0.6)
+DOWN_S = (0.1, 0.9)
 
 
 def side_of(nodes: Iterable[str]) -> list[str]:

@@ -18,7 +18,8 @@ from .sandbox import run
 
 SOURCES = Path(__file__).with_name("shims")
 CONTROL_BYTES = 4096
-ROW, COUNTS = struct.Struct("iIII"), struct.Struct("II")
+ROW = struct.Struct("iIII")
+COUNTS = struct.Struct("II")
 ROW_BYTES = ROW.size + COUNTS.size
 OFFSET = struct.Struct("d")
 MILLION = 1_000_000
@@ -61,7 +62,9 @@ class SickDisk:
     bandwidth that its reads and syncs share; 0: that of the real disk."""
 
     def __init__(self, control: Path, below: Path, seed: int = 1, bytes_per_s: int = 0) -> None:
-        self._below, self._seed, self._bytes_per_s = below.resolve(), seed, bytes_per_s
+        self._below = below.resolve()
+        self._seed = seed
+        self._bytes_per_s = bytes_per_s
         self._control = _Control(control)
 
     def env(self) -> dict[str, str]:

@@ -118,13 +118,15 @@ def on_a_small_journal(stage: Stage) -> None:
 def journal_full(stage: Stage) -> Iterator[frozenset[str]]:
     """The disk below the victim's Raft log fills up while the others decide things; then there is
     space again, and the node is restarted, as the documentation says."""
-    cluster, victim = stage.cluster, stage.victim
+    cluster = stage.cluster
+    victim = stage.victim
     filler = fill_journal_disk(cluster.data(victim) / "raft")
     kinds: tuple[Callable[..., Command], ...] = (partial(Drain, force=True), Restore)
     ref = TierRef.parse(f"{stage.others(victim)[0]}/warm")
     with cluster.admin(*stage.others(victim)) as admin:
         for number, kind in enumerate(kinds * 3):
-            name, now = f"journal-full-{number}", time.time()
+            name = f"journal-full-{number}"
+            now = time.time()
             command = kind(id=name, by="test", time=now, node=ref.node, tiers=(ref.tier,))
             wait_until(partial(_is_decided, admin, command), "the others decide", ELECTION_S)
     yield NOBODY
@@ -160,7 +162,8 @@ def clock_jumps(offset_s: float) -> Fault:
     @contextmanager
     def fault(stage: Stage) -> Iterator[frozenset[str]]:
         clock = stage.get("clock", WrongClock)
-        short, long = [f"short{i}" for i in range(50)], [f"long{i}" for i in range(50)]
+        short = [f"short{i}" for i in range(50)]
+        long = [f"long{i}" for i in range(50)]
         with stage.client() as client:
             assert client.set_many(dict.fromkeys(short, 1), ttl=2) == []
             assert client.set_many(dict.fromkeys(long, 1), ttl=600) == []

@@ -20,8 +20,11 @@ from .emulator import Emulator, Link
 from .network import OPERATOR, address_of
 from .sandbox import run
 
-TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
-DEVICE, MTU = "eth0", 1500
+TUNSETIFF = 0x400454CA
+IFF_TUN = 0x0001
+IFF_NO_PI = 0x1000
+DEVICE = "eth0"
+MTU = 1500
 IDLE_S = 1.0
 AT_ONCE = 64  # packets from one host before the others have a turn
 MAX_WAITING = 20_000  # packets in flight; more are lost, as on a full router
@@ -54,7 +57,8 @@ class Switch:
     """Carries IPv4 packets by the last byte of their address."""
 
     def __init__(self, emulator: Emulator, ports: dict[int, int]) -> None:
-        self._emulator, self._ports = emulator, ports
+        self._emulator = emulator
+        self._ports = ports
         self._waiting: list[Packet] = []
         self._order = itertools.count()
         self._poll = select.epoll()

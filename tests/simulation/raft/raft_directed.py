@@ -100,7 +100,8 @@ class Link(Transport):
 
     def __init__(self, me: str, net: Net) -> None:
         super().__init__(None, None, ())
-        self.me, self.net = me, net
+        self.me = me
+        self.net = net
         net.ends[me] = self
 
     def send(self, node: Node, message: Any) -> bool:
@@ -138,8 +139,12 @@ class Bench:
     def __init__(
         self, kind: str, names: str, path: Path, patch: pytest.MonkeyPatch, **options: Any
     ) -> None:
-        self.kind, self.names, self.path, self.options = kind, list(names), path, options
-        self.clock, self.net = Clock(), Net()
+        self.kind = kind
+        self.names = list(names)
+        self.path = path
+        self.options = options
+        self.clock = Clock()
+        self.net = Net()
         self.members: dict[str, Any] = {}
         self.machines: dict[str, PlainMachine] = {}
         self.disks: dict[str, PerfectJournal] = {}
@@ -186,7 +191,8 @@ class Bench:
         self.members[name] = boot(name, conf)
 
     def _boot_plain(self, name: str, conf: SyncObjConf) -> SyncObj:
-        conf.journalFile, conf.fullDumpFile = name, str(self.path / f"{name}.dump")
+        conf.journalFile = name
+        conf.fullDumpFile = str(self.path / f"{name}.dump")
         self.machines[name] = PlainMachine()
         others = [Node(other) for other in self.names if other != name]
         link = Link(name, self.net)
@@ -204,7 +210,7 @@ class Bench:
             Link(name, self.net),  # type: ignore[arg-type]
             self.journals[name],
             SnapshotStore(directory / "snapshot", fsync=False),
-            VoterAdmission(peers, True, self.clock(), 1.0),
+            VoterAdmission(peers, admitted=True, now=self.clock(), timeout_s=1.0),
             lambda: None,
             self.application,
             self.clock,

@@ -64,7 +64,8 @@ class Driven:
 
     def __init__(self, settings: RaftSettings, application: Application[Any], session: int) -> None:
         self.driver = RaftDriver(settings, application, session)
-        self._application, self._group = application, settings.group
+        self._application = application
+        self._group = settings.group
         self._told = application.initial
 
     def barrier(self, applied: int, now: float) -> None:
@@ -157,7 +158,8 @@ class World:
     def open(self, settings: RaftSettings, application: Application[Any]) -> None:
         """Open a member. Like a node, it begins with a barrier."""
         self.sessions += 1
-        name, wire = settings.node_id, SimWire(settings.node_id, self)
+        name = settings.node_id
+        wire = SimWire(settings.node_id, self)
         self.members[name] = RaftMember(
             settings, application, lambda _: wire, self.clock, self.sessions
         )
@@ -173,7 +175,8 @@ class World:
         self.counts["crash"] += 1
         member = self.members.pop(name)
         journal = member.consensus._SyncObj__raftLog
-        durable, end = journal._durable, journal._end
+        durable = journal._durable
+        end = journal._end
         journal._broken = OSError("the power is gone")  # so that closing saves nothing
         member.close()
         with journal._path.open("r+b") as file:
@@ -348,7 +351,8 @@ class World:
             consensus._SyncObj__raftElectionDeadline = 0.0
 
     def _nemesis(self) -> None:
-        rng, weather = self.rng, self.weather
+        rng = self.rng
+        weather = self.weather
         for away in self.away:
             if rng.random() < 0.08:
                 self.boot(away)

@@ -22,7 +22,8 @@ class Node:
     def __init__(self, name: str, etcd: FakeEtcd) -> None:
         self.driver = EtcdDriver(MapLog("app", name, etcd.call), 0.0)
         self.loss = 0.0  # the odds for each request, and for each answer
-        self.version, self.well_at = 0, 0.0
+        self.version = 0
+        self.well_at = 0.0
         self.is_sick = self.has_quorum = False
         self.barriers: dict[str, int] = {}  # by time: the newest version that any node had then
 
@@ -52,7 +53,8 @@ class Node:
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("seed", seeds(3, 20))
 def test_barriers_and_health_are_reported_truly(seed: int) -> None:
-    rng, etcd = random.Random(seed), FakeEtcd()
+    rng = random.Random(seed)
+    etcd = FakeEtcd()
     nodes = [Node(name, etcd) for name in ("n1", "n2", "n3")]
     for step in range(1, 200):
         now = step * STEP_S

@@ -37,7 +37,8 @@ def _apply(state: State, frame: bytes) -> State:
     command = frame.decode()
     commands = (*state.commands, command)
     name, _, process = command[1:].partition("#")
-    is_voter, is_only_one = name in state.voters, len(state.voters) == 1
+    is_voter = name in state.voters
+    is_only_one = len(state.voters) == 1
     if command[0] == "+" and not is_voter:
         return State(len(commands), {**state.voters, name: int(process)}, commands)
     if command[0] == "-" and is_voter and not is_only_one:
