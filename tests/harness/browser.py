@@ -34,7 +34,7 @@ WAIT_TIMEOUT_S = 60.0
 
 
 def _pipe() -> tuple[int, int]:
-    """The pipe's ends, numbered above the two descriptors that the browser uses."""
+    """Return the pipe's ends, numbered above the two descriptors that the browser uses."""
     low = os.pipe()
     read, write = (fcntl.fcntl(end, fcntl.F_DUPFD_CLOEXEC, 10) for end in low)
     for end in low:
@@ -43,8 +43,11 @@ def _pipe() -> tuple[int, int]:
 
 
 class Browser:
-    """``directory`` is created for its profile. ``problems``: the errors that the page logged, and
-    the addresses that it requested."""
+    """A Chromium process, which keeps its profile in a new ``directory``.
+
+    Attributes:
+        problems: The errors that the page logged, and the addresses that it requested.
+    """
 
     def __init__(self, directory: Path) -> None:
         assert FOUND is not None
@@ -128,7 +131,7 @@ class Browser:
         self.call("Page.navigate", url=url)
 
     def run(self, script: str) -> Any:
-        """The value of an expression; a promise is awaited."""
+        """Evaluate a JavaScript expression and return its value, awaiting a promise."""
         done = self.call(
             "Runtime.evaluate", expression=script, returnByValue=True, awaitPromise=True
         )

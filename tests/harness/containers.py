@@ -37,7 +37,7 @@ def missing() -> str | None:
 
 
 def told_by(page: str) -> list[str]:
-    """The shell commands of a docs page, block by block."""
+    """Return the shell commands of a docs page, block by block."""
     return BLOCK.findall((ROOT / page).read_text())
 
 

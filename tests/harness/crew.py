@@ -14,8 +14,10 @@ from typing import Self
 
 
 class Crew:
-    """Each of ``works`` runs in its own thread. An exception that ended one early is raised on
-    exit."""
+    """A context manager that runs each of ``works`` in its own thread.
+
+    An exception that ended a thread early is raised on exit.
+    """
 
     def __init__(self, *works: Callable[[], object]) -> None:
         self.over = threading.Event()

@@ -25,9 +25,13 @@ STATES = {IN: ("UP", "RECOVERING"), OUT: ("DRAINING", "DRAINED")}
 
 @dataclass(slots=True)
 class Operator:
-    """Drains and restores one tier repeatedly. ``acknowledged``: the state requested by the last
-    command that succeeded; ``unsure``: those requested by later, unacknowledged ones; ``versions``:
-    the map versions that acknowledged commands made."""
+    """An operator who drains and restores one tier repeatedly.
+
+    Attributes:
+        versions: The map versions that acknowledged commands made.
+        acknowledged: The state requested by the last command that succeeded.
+        unsure: The states requested by later, unacknowledged commands.
+    """
 
     ref: str
     versions: list[int] = field(default_factory=list)
@@ -60,8 +64,10 @@ class Operator:
         return len(self.versions)
 
     def missing(self, events: Iterable[Event]) -> list[int]:
-        """Acknowledged versions that are missing from this tier's committed history, as far back as
-        that goes."""
+        """Return the acknowledged versions that the tier's committed history lacks.
+
+        Versions from before the oldest event are ignored.
+        """
         seen = {e.version: e.ref for e in events}
         oldest = min(seen, default=0)
         return [v for v in self.versions if v >= oldest and seen.get(v) != self.ref]

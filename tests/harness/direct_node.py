@@ -40,8 +40,13 @@ def soon(condition: Callable[[], object]) -> None:
 
 
 class Node:
-    """Answers a greeting as the process ``here``, "ignore" not at all, and everything else with its
-    own frames. ``roles``: those of the requests so far."""
+    """A stand-in for a node, which echoes the requests on its direct port.
+
+    It answers a greeting as the process ``here``, and does not answer "ignore".
+
+    Attributes:
+        roles: The role of each request so far.
+    """
 
     def __init__(self, keys: NodeKeys | None, limit: int = 10) -> None:
         self.counters: Counter[str] = Counter()
@@ -77,7 +82,7 @@ class Node:
         return Direct(connect_direct("127.0.0.1:1", offer.port), offer, CLIENT, NOW)
 
     def greeted(self, offer: Offer) -> Direct:
-        """A connection that is ready, or broken."""
+        """Connect, and wait until the connection is ready or broken."""
         direct = self.connect(offer)
         soon(lambda: self.turn() or direct.greet(NOW) or direct.is_ready or direct.is_broken)
         return direct
@@ -88,7 +93,7 @@ class Node:
         return direct
 
     def answers(self, direct: Direct, count: int) -> list[list[bytes]]:
-        """The next answers; fewer if the connection breaks."""
+        """Return the next answers; fewer if the connection breaks."""
         found: list[list[bytes]] = []
 
         def have_come() -> bool:

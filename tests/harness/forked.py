@@ -1,5 +1,6 @@
-"""Forks nodes from a process that has already imported their modules. Imports are most of a node's
-start-up time, and a suite starts a hundred nodes.
+"""Forks nodes from a process that has already imported their modules.
+
+Imports are most of a node's start-up time, and a suite starts a hundred nodes.
 
 It offers what `subprocess.Popen` does, as far as `NodeProcess` uses it.
 """
@@ -30,13 +31,18 @@ if RUNS_NODES:
 
 
 def can_be_forked(command: Sequence[str], env: Mapping[str, str]) -> bool:
-    """A library can be preloaded only into a new program. And a server that an earlier test has
-    started does not see the mounts of this process."""
+    """Return whether the fork server can run this command.
+
+    A library can be preloaded only into a new program. Also, a fork server that an earlier test has
+    started does not see the mounts of this process.
+    """
     has_mounts = own_mounts.cache_info().currsize > 0
     return tuple(command[:3]) == PROGRAM and "LD_PRELOAD" not in env and not has_mounts
 
 
 class Forked:
+    """A forked node process, with the interface of `subprocess.Popen`."""
+
     def __init__(
         self, command: Sequence[str], out: Path, err: Path, env: Mapping[str, str]
     ) -> None:

@@ -16,7 +16,7 @@ MIB = 2**20
 
 
 def memory_bytes(pid: int) -> int:
-    """A process's resident memory."""
+    """Return a process's resident memory."""
     pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
     return pages * os.sysconf("SC_PAGE_SIZE")
 

@@ -11,6 +11,8 @@ STEP_S = 600.0
 
 
 class HeavyCluster(ClusterUnderTest):
+    """A cluster under test with long timeouts, and disks that can be slowed down."""
+
     def new_disk(self, node: str, bytes_per_s: int = 0) -> SickDisk:
         """For the node's `environment`."""
         (cold := self.data(node) / "cold").mkdir(exist_ok=True)

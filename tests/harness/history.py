@@ -35,7 +35,7 @@ class Recorder:
     _open: list[HistoryOp] = field(default_factory=list)
 
     def record(self, key: str, f: str, arg: Any, call: Callable[[], T]) -> T | None:
-        """Makes the call. An exception is kept and None returned: its outcome is unknown."""
+        """Make and record a call. If it raises, keep the error and return None."""
         outs = self.record_all([Asked(key, f, arg)], lambda: [call()])
         return outs[0] if outs else None
 
@@ -81,7 +81,7 @@ class History:
         return check(self.ops())
 
     def before(self, clash: tuple[str | int, list[HistoryOp]]) -> str:
-        """The key's operations up to the conflict, one per line."""
+        """Format the key's operations up to the conflict, one per line."""
         key, around = clash
         until = max(op.call for op in around)
         ops = [op for op in self.ops() if op.key == key and op.call <= until]

@@ -9,7 +9,7 @@ from tiercluster.tiermap import Command, MapState, NodeJoined, apply
 
 
 def joined(node: str, **fields: Any) -> NodeJoined:
-    """The first incarnation of ``node`` joins cluster "c"; ``fields`` override the defaults."""
+    """Return the command by which ``node`` first joins cluster "c", with these ``fields``."""
     defaults = {"id": f"j-{node}", "cluster": "c", "address": f"{node}:1"}
     return NodeJoined(by=node, node=node, **defaults | {"incarnation": f"{node}#1"} | fields)
 

@@ -67,9 +67,12 @@ def register(state: State, op: HistoryOp) -> tuple[bool, State]:
 
 
 def cache(state: State, op: HistoryOp) -> tuple[bool, State]:
-    """A cache may forget: a miss is always right and proves nothing, but a hit must be
-    linearizable. For the same reason a compare-and-set may fail, and a counter may start again.
-    Each increment brings a start value that no other call uses."""
+    """Apply an operation to a cache entry, and return whether it is legal and the new state.
+
+    A cache may forget: a miss is always right and proves nothing, but a hit must be linearizable.
+    For the same reason a compare-and-set may fail, and a counter may start again. Each increment
+    brings a start value that no other call uses.
+    """
     if op.f == "i" and op.ret != INF and op.out == op.arg[1]:
         return True, op.out
     if op.f == "r" and op.out is None:
@@ -80,9 +83,13 @@ def cache(state: State, op: HistoryOp) -> tuple[bool, State]:
 
 
 def jit(ops: Sequence[HistoryOp], model: Model, init: State) -> list[HistoryOp] | None:
-    """None if a valid order exists, else the operations around the first that could not be
-    placed. Searches breadth first over the configurations at each return, which is linear in the
-    length for bounded concurrency. Raises TooConcurrent above MAX_CONFIGURATIONS."""
+    """Search for a valid order of the operations.
+
+    Returns None if one exists, or else the operations around the first that could not be placed.
+
+    Searches breadth first over the configurations at each return, which is linear in the length for
+    bounded concurrency. Raises TooConcurrent above MAX_CONFIGURATIONS.
+    """
     steps = sorted(
         [(o.call, _CALL, i) for i, o in enumerate(ops)]
         + [(o.ret, _RETURN, i) for i, o in enumerate(ops) if o.ret != INF]
@@ -107,7 +114,7 @@ def _returned(
     pending: set[int],
     i: int,
 ) -> set[tuple[frozenset[int], State]]:
-    """The configurations in which operation i, which returns now, has been placed."""
+    """Return the configurations in which operation i, which returns now, has been placed."""
     out: set[tuple[frozenset[int], State]] = set()
     todo = list(configs)
     seen = set(configs)
@@ -130,8 +137,10 @@ def _returned(
 
 
 def _unlike(ops: Sequence[HistoryOp], open_: Iterable[int]) -> Iterable[int]:
-    """Keep only one of several equal operations of unknown outcome: which of them took effect makes
-    no difference."""
+    """Keep only one of several equal operations of unknown outcome.
+
+    It makes no difference which of them took effect.
+    """
     alike: dict[State, int] = {}
     for i in open_:
         op = ops[i]
@@ -140,9 +149,12 @@ def _unlike(ops: Sequence[HistoryOp], open_: Iterable[int]) -> Iterable[int]:
 
 
 def prune(ops: Sequence[HistoryOp]) -> list[HistoryOp]:
-    """Drop the operations that can prove nothing: reads without an answer and writes of unknown
-    outcome whose value was never read. (Values are unique; with a compare-and-set the writes stay.)
-    Otherwise a few dozen time-outs on one key would blow up the search."""
+    """Drop the operations that can prove nothing.
+
+    These are reads without an answer, and writes of unknown outcome whose value was never read.
+    (Values are unique; with a compare-and-set the writes stay.) Otherwise a few dozen time-outs on
+    one key would blow up the search.
+    """
     ops = [o for o in ops if not (o.f == "r" and o.ret == INF)]
     if any(o.f == "c" for o in ops):
         return ops
@@ -151,10 +163,12 @@ def prune(ops: Sequence[HistoryOp]) -> list[HistoryOp]:
 
 
 def prune_cache(ops: Sequence[HistoryOp]) -> list[HistoryOp]:
-    """Like `prune`, for the model `cache`, where deletes and misses prove nothing. An operation of
-    unknown outcome stays only if a client saw a value that it may have left. An increment of
-    unknown outcome may also have started the counter, so a write is added beside it. Both may then
-    take effect, which is slightly too lenient but never too strict."""
+    """Prune like `prune`, for the model `cache`, where deletes and misses prove nothing.
+
+    An operation of unknown outcome stays only if a client saw a value that it may have left. An
+    increment of unknown outcome may also have started the counter, so a write is added beside it.
+    Both may then take effect, which is slightly too lenient but never too strict.
+    """
     answered = [o for o in ops if o.ret != INF and not _says_nothing(o)]
     open_ = [o for o in ops if o.ret == INF and o.f in "wci"]
     open_ += [o._replace(f="w", arg=o.arg[1]) for o in open_ if o.f == "i"]
@@ -174,8 +188,10 @@ def _left_by(op: HistoryOp) -> State:
 
 
 def _needed_by(op: HistoryOp, seen: Iterable[State] = ()) -> list[State]:
-    """The values that the key may have held just before ``op``, judging by its answer. If it has
-    none: the values from which it would have left one of ``seen``."""
+    """Return the values that the key may have held just before ``op``, judging by its answer.
+
+    If there is no answer, return the values from which ``op`` would have left one of ``seen``.
+    """
     match op.f:
         case "r":
             return [op.out]

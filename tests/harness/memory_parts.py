@@ -153,12 +153,12 @@ class Nodes:
         return self.cluster[node].core.engine.store.parts
 
     def having(self, part: Part) -> list[str]:
-        """The nodes that have all of the part."""
+        """Return the nodes that have all of the part."""
         found = {node.id: self.table(node.id).held.get(part) for node in self.running}
         return [node for node, held in found.items() if held and held.is_stored]
 
     def lose(self, part: Part, *nodes: str) -> None:
-        """These nodes, or else all, lose their copies, and know it."""
+        """Remove a part from the tables of these nodes, or of all nodes if none is named."""
         for table in map(self.table, nodes or self.having(part)):
             table.remove(table.held[part])
 

@@ -26,7 +26,7 @@ NO_FLUSH = 2  # what a power cut leaves: nothing that was not synced
 
 @cache
 def own_mounts() -> None:
-    """Moves this thread, and what it starts, into a mount namespace of its own."""
+    """Move this thread, and what it starts, into a mount namespace of its own."""
     if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNS) != 0:
         raise OSError(ctypes.get_errno(), "unshare")
     _run("mount", "--make-rprivate", "/")
@@ -39,7 +39,7 @@ def mount_tmpfs(where: Path, size: str) -> None:
 
 
 def fill(directory: Path) -> Path:
-    """Writes a file until the file system is full; the file."""
+    """Write a file until the file system is full, and return its path."""
     filler = directory / "filler"
     with filler.open("wb", buffering=0) as f:
         size = 2**20
@@ -105,7 +105,7 @@ def _run(*command: str) -> None:
 
 @contextmanager
 def new_place() -> Iterator[Path]:
-    """A directory that all users may enter."""
+    """Create a temporary directory that all users may enter."""
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as name:
         os.chmod(name, 0o755)
         yield Path(name).resolve()

@@ -34,7 +34,12 @@ _PAGE_NOTE = re.compile(r"^<!-- page (tested by): (.+) -->$", re.MULTILINE)
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """``line``: of the opening fence. ``opens_section``: the first one below its heading."""
+    """A fenced block of code on a page.
+
+    Attributes:
+        line: The line of the opening fence.
+        opens_section: Whether it is the first block below its heading.
+    """
 
     page: Path
     line: int
@@ -68,7 +73,7 @@ def blocks_of(page: Path) -> list[Block]:
 
 
 def left_to(test: str) -> list[str]:
-    """The code of the blocks whose comment names this test function, ordered by page and line."""
+    """Return the code of the blocks whose comment names this test, ordered by page and line."""
     blocks = (block for page in WITH_EXAMPLES for block in blocks_of(page))
     return [block.code for block in blocks if block.detail.endswith(f"::{test}")]
 

@@ -13,6 +13,6 @@ def free_ports(count: int) -> list[int]:
 
 
 def free_block(size: int) -> int:
-    """The first of so many free ports in a row."""
+    """Return the first of ``size`` consecutive free ports."""
     with reserved_ports(range(size)) as first:
         return first

@@ -61,7 +61,10 @@ class NodeProcess(Process):
 
 
 def thread_states(pid: int) -> set[str]:
-    """The states of a process's threads, as the letters of proc(5). Empty without /proc."""
+    """Return the states of a process's threads, as the letters of proc(5).
+
+    Empty without /proc.
+    """
     states = set()
     for thread in map(Path, glob.glob(f"/proc/{pid}/task/*")):  # Path.glob raises if it ends now
         with suppress(FileNotFoundError, ProcessLookupError):  # the thread has ended
@@ -88,8 +91,10 @@ def output_of(
 
 
 def _die_with_parent() -> list[str]:
-    """A prefix by which the kernel kills the process when the thread that started it ends: nothing
-    survives a killed test run. Start processes from the main thread only."""
+    """Return a command prefix that kills the process when the thread that started it ends.
+
+    That way nothing survives a killed test run. Start processes from the main thread only.
+    """
     tool = shutil.which("setpriv")
     return [tool, "--pdeathsig", "KILL", "--"] if tool else []
 
@@ -101,12 +106,12 @@ def _kill_the_rest() -> None:
 
 
 def environment(**extra: str) -> dict[str, str]:
-    """This process's environment without the user's own tiercluster settings."""
+    """Return this process's environment without the user's own tiercluster settings."""
     return processes.environment(**{"PYTHONUNBUFFERED": "1", **extra})
 
 
 def python_output(*arguments: str | Path, timeout_s: float = WAIT_TIMEOUT_S, **env: str) -> str:
-    """The stdout of a new interpreter, which must exit with 0."""
+    """Return the stdout of a new interpreter, which must exit with 0."""
     done = subprocess.run(
         [sys.executable, *arguments],
         env=environment(**env),

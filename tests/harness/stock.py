@@ -44,8 +44,13 @@ Step = Callable[[Client, random.Random], float]  # returns the pause after it, i
 
 
 class Stock(Crew):
-    """``total_bytes`` in the sizes of SHARES. Half of the keys are never written again, so that
-    writes do not hide what was lost. ``failed``: the calls that raised, by kind and error."""
+    """Threads that work on ``total_bytes`` of values, in the sizes of SHARES.
+
+    Half of the keys are never written again, so that writes do not hide what was lost.
+
+    Attributes:
+        failed: The number of calls that raised, by kind and error.
+    """
 
     def __init__(self, addresses: str, total_bytes: int) -> None:
         self.oracle = Oracle()

@@ -25,6 +25,8 @@ MAX_KEPT_ERRORS = 50
 
 
 class Outcome(StrEnum):
+    """How a call ended."""
+
     HIT = "hit"
     MISS = "miss"
     STORED = "stored"
@@ -155,8 +157,11 @@ def write(client: Client, oracle: Oracle, key: str, size: int = 200) -> bool:
 
 
 def read(client: Client, oracle: Oracle, key: str) -> int | None:
-    """Read and check the key's number; None is a miss. A miss that stands for an error, with
-    ``on_error="miss"``, is not judged; so one thread at a time may use the client."""
+    """Read and check the key's number; None is a miss.
+
+    A miss that stands for an error, with ``on_error="miss"``, is not judged; so one thread at a
+    time may use the client.
+    """
     floor = oracle.floor(key)
     errors = client.stats().errors
     number = number_in(key, client.get(key))

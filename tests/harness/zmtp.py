@@ -23,13 +23,13 @@ def _property(name: bytes, value: bytes) -> bytes:
 
 
 def ready(identity: bytes = b"") -> bytes:
-    """The command that ends the handshake of a DEALER."""
+    """Return the command that ends the handshake of a DEALER."""
     properties = _property(b"Socket-Type", b"DEALER") + _property(b"Identity", identity)
     return frame(b"\x05READY" + properties, command=True)
 
 
 def connect(port: int, identity: bytes = b"") -> socket.socket:
-    """A connection that has shaken hands: frames may follow."""
+    """Connect and complete the handshake, so that frames may follow."""
     connection = socket.create_connection(("127.0.0.1", port), 2)
     connection.sendall(GREETING + ready(identity))
     said = b""

@@ -11,8 +11,10 @@ HELD_UP_S = ((0.75, 0.06), (0.95, 0.4), (1.0, 3.0))  # the share of moments, and
 
 
 class BusyHost:
-    """Each process alternates forever between running and stalling; the stalls are short unless
-    ``is_busy``."""
+    """Makes each process alternate between running and stalling.
+
+    The stalls are short unless ``is_busy`` is set.
+    """
 
     def __init__(self, loop: Loop, nodes: list[SimNode]) -> None:
         self._loop = loop

@@ -56,7 +56,7 @@ class End:
             self._is_closed = True
 
     def receive(self, idle_s: float) -> Thread[bytes]:
-        """What the other end has sent next, or OSError."""
+        """Wait for the next bytes from the other end, or raise OSError."""
         loop = self._network.loop
         peer = self.other._host
         began = loop.now
@@ -77,7 +77,7 @@ class End:
 def connect(
     network: Network, host: Host, address: str, ticket: ChannelTicket, timeouts: Timeouts
 ) -> Thread[End]:
-    """The caller's end of an open channel, or `NotOpened`."""
+    """Open a channel and return the caller's end, or raise `NotOpened`."""
     server: Any = network.servers[address]
     ours = End(network, host)
     theirs = End(network, server)
@@ -102,8 +102,10 @@ class _WouldBlock(Exception):
 
 
 class _ClientChannel:
-    """A `Channel` for work that is called again whenever it would block. A download then goes on
-    where it was; an upload has sent everything in its first call."""
+    """A `Channel` for work that is called again whenever it would block.
+
+    A download then goes on where it was; an upload has sent everything in its first call.
+    """
 
     def __init__(self, end: End) -> None:
         self._end = end

@@ -165,7 +165,7 @@ class ColdModel:
         self._is_polling = False
 
     def command(self, command: ColdCommand) -> bool:
-        """False if the inbox is full."""
+        """Accept a command. Return False if the inbox is full or the process is dead."""
         if isinstance(command, ColdKill):
             self._kill()
             return True
@@ -181,7 +181,7 @@ class ColdModel:
         return True
 
     def _kill(self) -> None:
-        """The next command starts another process."""
+        """Kill the cold process. The next command starts another."""
         self._end_threads()
         self._is_busy = self._is_open = self._is_known = False
         self._kills += 1
@@ -267,8 +267,11 @@ class ColdModel:
         self.resume()
 
     def _measure(self) -> None:
-        """A loss of room is noticed only after a command, so that writes also fail before the shard
-        knows of it. Its return is noticed on an idle disk too, as by the real gauge."""
+        """Tell the shard if the room on the disk has changed.
+
+        A loss of room is noticed only after a command, so that writes also fail before the shard
+        knows of it. Its return is noticed on an idle disk too, as by the real gauge.
+        """
         if self._is_open and self.disk.is_mounted and self._measured != self.disk.room_bytes:
             self._measured = self.disk.room_bytes
             self._tell(ColdSpace(int(min(self._measured, 2**60))))
@@ -305,7 +308,7 @@ class ColdModel:
                 return None
 
     def failure(self, *, writes: bool, reads: bool = False) -> Failure | None:
-        """The disk's response to the next I/O."""
+        """Return the failure of the next I/O, or None if it succeeds."""
         if not self.disk.is_mounted:
             return Failure(FailureKind.GONE, "not mounted")
         plan = self.disk.plan
@@ -421,7 +424,10 @@ class ColdModel:
         run_thread(self._loop, work, lambda: self._host.is_running)
 
     def _at_ledger(self, command: ColdLedgerCommand) -> Thread[None]:
-        """A crash may come before the commit is durable, or between that and its answer."""
+        """Carry out a command on the ledger.
+
+        A crash may come before the commit is durable, or between that and its answer.
+        """
         loop = self._loop
         disk = self.disk
         is_commit = isinstance(command, ColdCommit)

@@ -46,7 +46,7 @@ LEFT_OVER = "nothing stays unchecked"
 
 
 class ReplicationReceiver:
-    """``keys``: the keys to check."""
+    """The checker of all copies of ``keys``."""
 
     def __init__(self, keys: tuple[bytes, ...], each: int = EACH) -> None:
         self._each = each
@@ -62,7 +62,7 @@ class ReplicationReceiver:
     # --- acknowledgements -----------------------------------------------------------------------
 
     def taken(self, node: SimNode, client: str, request: Request) -> None:
-        """A request has reached a node and is not yet handled."""
+        """Record a request that has reached a node, before the node handles it."""
         fields = request.fields
         keys: Sequence[bytes]
         match request.kind:
@@ -86,7 +86,7 @@ class ReplicationReceiver:
         self._asked.setdefault((client, request.rid), (keys, version))
 
     def _cleared(self, node: SimNode, asked: object) -> list[bytes]:
-        """The first step of a clear deletes; the others only count."""
+        """Return the keys that this step of a clear deletes. Only the first step deletes."""
         assert isinstance(asked, DeletePrefix)
         is_mine = _core(node)._ownership.is_mine
         keys = [
@@ -95,7 +95,7 @@ class ReplicationReceiver:
         return keys if asked.cursor == 0 else []
 
     def answered(self, node: SimNode, client: str, reply: Reply) -> None:
-        """A node answers a client."""
+        """Check the copies against what a node's answer has told a client."""
         asked = self._asked.get((client, reply.rid))
         if asked is None or reply.status is not Status.OK:
             return
@@ -117,7 +117,7 @@ class ReplicationReceiver:
                 self._is_known(node, key, version)
 
     def _is_known(self, node: SimNode, key: bytes, version: int) -> None:
-        """An answer of this node shows that the key holds this version or a newer one."""
+        """Record that an answer showed at least this version of a key, and check all copies."""
         if version > self._least.get(key, 0):
             self._least[key] = version
             for other in self.nodes:
@@ -126,8 +126,10 @@ class ReplicationReceiver:
         self._judge_keepers(node, key, version)
 
     def _judge_keepers(self, node: SimNode, key: bytes, version: int) -> None:
-        """The slot's replicas in the answering node's map, if they have that map too. A node with
-        an older map may have been out of sync and rejoined since."""
+        """Check the slot's replicas that have the same map as the answering node.
+
+        A node with an older map may have been out of sync and rejoined since.
+        """
         slot = self._slots[key]
         version_of_map = _core(node).view.map.version
         kept_by = _core(node).engine.replica_state.table[slot]
@@ -154,7 +156,7 @@ class ReplicationReceiver:
         self._steps[node.name] = self._each - 1
 
     def looked_at(self, node: SimNode, has_new_map: bool) -> None:
-        """Called after each step of a node."""
+        """Check a node's copies if a check is due. This runs after each step of the node."""
         if not self._least:
             return
         steps = self._steps[node.name] = self._steps.get(node.name, 0) + 1
@@ -190,8 +192,7 @@ class ReplicationReceiver:
         return me is not None and is_ours and me.state is NodeState.UP
 
     def are_kept_beside(self, victims: tuple[str, ...]) -> bool:
-        """Whether the other nodes have copies of all that the victims own, as the newest map wants
-        it."""
+        """Return whether other nodes have the copies of the victims' keys that the map demands."""
         if any(victim in m.out_of_sync for m in self.newest_map.members for victim in victims):
             return False
         others = [node for node in self.nodes if node.boot and node.name not in victims]
@@ -203,7 +204,7 @@ class ReplicationReceiver:
     # --- at the end -----------------------------------------------------------------------------
 
     def why_not_fully_synced(self) -> str:
-        """The reason why the replicas are not complete yet; empty if they are."""
+        """Return the reason why the replicas are not complete yet; empty if they are."""
         for member in self.newest_map.members:
             if member.backfilling:
                 return f"{member.id} is backfilling"
@@ -228,8 +229,10 @@ class ReplicationReceiver:
             raise Violation(LEFT_OVER, f"{count} entries")
 
     def compare(self, all_of_them: bool) -> None:
-        """With no writes in flight, every copy equals its owner's entry. ``all_of_them``: no copy
-        is missing either, because memory has room for all."""
+        """Check that every copy equals its owner's entry. No write may be in flight.
+
+        Set ``all_of_them`` if memory has room for everything, so that no copy may be missing.
+        """
         by_name = {node.name: node for node in self.nodes}
         for key, slot in self._slots.items():
             owner, *others = _core(self.nodes[0]).engine.replica_state.table[slot]
@@ -242,8 +245,11 @@ class ReplicationReceiver:
     def _agree(
         self, key: bytes, owners: Found | None, copy: Found | None, all_of_them: bool
     ) -> bool:
-        """The node that handed the slot over may hold a write that was never confirmed or
-        acknowledged."""
+        """Return whether a copy is consistent with the owner's entry.
+
+        A newer copy is allowed: the node that handed the slot over may hold a write that was never
+        confirmed or acknowledged.
+        """
         newest = max(self._least.get(key, 0), owners.version if owners is not None else 0)
         if copy is not None and copy.version > newest:
             return True

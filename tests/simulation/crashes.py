@@ -184,7 +184,7 @@ class Crashes:
         return self._with_bad_disk(node)
 
     def _slow_commits(self, node: SimNode) -> Work:
-        """The slowest take effect after the node has given them up."""
+        """Slow down commits, some so much that they take effect after the node gave them up."""
         node.disk.commit_s = self._random.choice((0.3, 1.0, 2.6, 2.6))
         yield node.disk.commit_s
         yield from self._with_bad_disk(node)
@@ -208,7 +208,7 @@ class Crashes:
             self._excuses.struck(node.name)
 
     def _with_bad_disk(self, node: SimNode) -> Work:
-        """It heals with the crash, after the start, or before a crash that may never come."""
+        """Heal the disk with the crash, after the start, or before a crash that may never come."""
 
         def heal() -> None:
             self._excuses.look()
@@ -274,8 +274,10 @@ class Crashes:
             yield from self._nothing(node)
 
     def _disks_away(self, node: SimNode) -> Work:
-        """Some disks fail for longer than a backfill waits, and return intact. Meanwhile another
-        node may restart without its disk, and need that backfill."""
+        """Fail some disks for longer than a backfill waits, and bring them back intact.
+
+        Meanwhile another node may restart without its disk, and need that backfill.
+        """
         away = self._nodes[: self._random.choice((2, 2, 3, 5))]
         for victim in away:
             victim.disk.plan = FaultPlan("eio")
@@ -352,7 +354,7 @@ class Crashes:
 
 
 def _large_things(node: SimNode) -> dict[object, object]:
-    """The synced files and the large rows that its ledger has, by a name for their contents."""
+    """Return the synced files and large rows of the node's ledger, keyed by their identity."""
     ledger = node.disk.ledger
     files = node.disk.files
     if ledger is None:

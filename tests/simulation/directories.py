@@ -86,8 +86,10 @@ class Stray(SimNode):
 
 
 class _Unchecked:
-    """In place of the checkers, which know one cluster. A stray's answers are outside the promise;
-    `Directories` judges whether it may answer at all."""
+    """A stand-in for the checkers on a stray node, which is outside the cluster that they know.
+
+    A stray's answers are outside the promise; `Directories` judges whether it may answer at all.
+    """
 
     def __init__(self, world: World) -> None:
         self._checkers = world.checkers
@@ -116,8 +118,11 @@ class Directories:
         self._is_busy = False
 
     def begin(self) -> None:
-        """Most clusters of one voter grow to three first, so that a copy can be of earlier voters.
-        A node cannot be struck while it is the only voter: that would be the whole cluster."""
+        """Prepare the cluster for faults of its directories.
+
+        Most clusters of one voter grow to three first, so that a copy can be of earlier voters. A
+        node cannot be struck while it is the only voter: that would be the whole cluster.
+        """
         world = self._world
         if len(self._consensus.voters) == 1 and self._random.random() < 0.8:
             self._carry_out(self._back_up(world.nodes[0]))
@@ -145,8 +150,10 @@ class Directories:
             self._loop.run(self._loop.now + LOOK_S)
 
     def prove(self) -> None:
-        """In a cluster that is well, a member starts again while the node that its flags name is
-        dead. It may have no flags at all, and no Raft files."""
+        """Check that a member can restart while the node that its flags name is dead.
+
+        The cluster is healthy beforehand. The member may have no flags at all, and no Raft files.
+        """
         first, *others = self._world.nodes
         non_voters = [node for node in others if node.name not in self._consensus.voters]
         if len(self._consensus.voters) < 3 or not non_voters:
@@ -258,8 +265,11 @@ class Directories:
         node.start()
 
     def _finds_nobody(self, node: SimNode, start: Start) -> bool:
-        """Whether --peer names other voters than the cluster's first, and the node knows of nobody
-        else. The real one serves nothing then, and logs that it needs --join."""
+        """Return whether the node cannot find its cluster.
+
+        That is so if --peer names other voters than the cluster's first, and the node knows of
+        nobody else. A real node then serves nothing, and logs that it needs --join.
+        """
         is_new = self._files(node).peers is None and bool(start.settings.peers)
         tier_map = self._consensus.state.map
         return is_new and (tier_map.voters_since > 0 or node.name not in self._consensus.voters)

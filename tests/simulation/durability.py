@@ -54,7 +54,11 @@ PARTS = -1  # in place of a slot: the parts of large values, which any node may 
 
 @dataclass(slots=True)
 class _Slot:
-    """``durable``: by holder, the time until which the acknowledged values are durable there."""
+    """What is durable of one slot.
+
+    Attributes:
+        durable: For each holder, the time up to which acknowledged values are durable there.
+    """
 
     holders: tuple[str, ...] = ()
     owned_in: int = 0  # the version of the map
@@ -63,7 +67,11 @@ class _Slot:
 
 @dataclass(slots=True)
 class _Node:
-    """``maps``: when it had which version, since it has been able to commit."""
+    """The history of one node's health and commits.
+
+    Attributes:
+        maps: When the node had which map version, since it has been able to commit.
+    """
 
     unwell_at: float = 0.0
     disk_out_at: float = -INF
@@ -74,6 +82,8 @@ class _Node:
 
 
 class Durability:
+    """Tracks, for each slot, up to what time its persistent values must survive a crash."""
+
     def __init__(self, loop: Loop, slots: Iterable[int]) -> None:
         self._loop = loop
         self._map = TierMap()
@@ -113,13 +123,13 @@ class Durability:
     # --- what happens ---------------------------------------------------------------------------
 
     def may_lose(self, number: int) -> None:
-        """The slot may lose all that is not durable."""
+        """Record that the slot may lose all that is not durable."""
         self._kept_until[number] = until = self.durable_until(number)
         self._losses[number][until] = self._loop.now
         self.disks.may_lose(number, until)
 
     def depends_on_ledger(self, number: int) -> None:
-        """The slot's holders are back, but not complete. A ledger may be given up only now."""
+        """Allow a further loss if a ledger is given up while the slot's holders are recovering."""
         if self.durable_until(number) < self._kept_until.get(number, -INF):
             self.may_lose(number)
 
@@ -212,7 +222,10 @@ class Durability:
             raise Violation(AWAITED, f"map {self._map.version} gives up the disk of {name}")
 
     def look(self, nodes: list[SimNode], complete: set[str] | None) -> None:
-        """``complete``: the nodes that are in service and have all their entries, if known."""
+        """Update what is durable from the current state of the nodes.
+
+        ``complete`` names the nodes that are in service and have all their entries, if known.
+        """
         if self._stalled and self._has_majority(nodes):
             self._stalled = set()
         for node in nodes:

@@ -84,7 +84,11 @@ class _Slot:
 
 
 class Excuses:
-    """``said``: the counters of each node that answers and has the newest map, as of `look`."""
+    """Tracks the faults and evictions that may have destroyed all copies of a key.
+
+    Attributes:
+        said: The counters of each node that answers and has the newest map, as of `look`.
+    """
 
     def __init__(self, loop: Loop, plan: Plan, network: Network) -> None:
         self._loop = loop
@@ -114,8 +118,11 @@ class Excuses:
     def may_be_lost(
         self, key: bytes, since: float, persisted_at: float = INF, asked_at: float = INF
     ) -> bool:
-        """Whether a value that the key had at that time may be gone. ``persisted_at``: by when it
-        was stored, if it is persistent. ``asked_at``: when the call began that has missed it."""
+        """Return whether a value that the key had at the time ``since`` may be gone.
+
+        A persistent value was stored by ``persisted_at``. The call that missed the value began at
+        ``asked_at``.
+        """
         if self.was_limited(namespace_of(key), since):
             return True
         slot = self._slots[self._slot_of[key]]
@@ -241,8 +248,11 @@ class Excuses:
         self.look(clears=False)
 
     def _note_stop(self, command: Command, old: TierMap, new: TierMap) -> None:
-        """Members that stop with the cluster do so by the book. One that is late, or whose disk is
-        out, loses its keys through a fault. Not so one that merely joins without its disk."""
+        """Record which members stop with the cluster, which counts as planned work.
+
+        A member that is late, or whose disk is out, loses its keys through a fault. A member that
+        merely joins without its disk does not.
+        """
         running = {node.name for node in self.nodes if node.is_stable_process}
         self._stopped |= {m.id for m in new.members if m.stopping and m.id in running}
         if not isinstance(command, NodeJoined):
@@ -256,8 +266,11 @@ class Excuses:
                     self._faulty_until[was.id] = max(self._faulty_until[was.id], self._loop.now)
 
     def _note_resumption(self, old: TierMap, new: TierMap) -> None:
-        """Replicas give way to the ledger of their owner, unless they are whole. In a planned stop,
-        members of one domain should have backfilled from them instead."""
+        """Record what may be lost when a stopped cluster resumes.
+
+        Replicas give way to the ledger of their owner, unless they are whole. In a planned stop,
+        members of one domain should have backfilled from them instead.
+        """
         crashed = {m.id for m in new.members if m.disk_of and m.has_crashed}
         whole = {m.id for m in new.members if m.whole_in}
         is_planned = bool(old.stop.saved)
@@ -269,8 +282,10 @@ class Excuses:
                     self._lose(slot)
 
     def _note_ousted(self, old: TierMap, new: TierMap) -> None:
-        """A member that is voted out or marked out of sync while it still keeps its copies loses
-        them through a fault, even if it was about to stop by the book."""
+        """Count it as a fault if a member with copies is voted out or marked out of sync.
+
+        This applies even if the member was about to stop as planned.
+        """
         for node in self.nodes:
             was = old.member(node.name)
             member = new.member(node.name)
@@ -281,7 +296,10 @@ class Excuses:
                 self._stopped.discard(node.name)
 
     def applied(self, node: SimNode, old: TierMap, new: TierMap) -> None:
-        """A process takes writes for a slot until it learns that the slot has moved, or ends."""
+        """Record that a node has applied a new map.
+
+        A process takes writes for a slot until it learns that the slot has moved, or ends.
+        """
         me = old.member(node.name)
         if old.is_stopped or new.is_stopped:
             return
@@ -293,7 +311,7 @@ class Excuses:
                     self._lose(slot)
 
     def struck(self, name: str) -> None:
-        """A fault has cost this node copies just now."""
+        """Record that a fault has cost this node copies just now."""
         self._faulty_until[name] = max(self._faulty_until[name], self._loop.now)
         self._durability.lose_replicas(name)
         self.look(clears=False)
@@ -303,7 +321,10 @@ class Excuses:
         self.crashed(node)
 
     def taken(self, node: SimNode, request: Request) -> None:
-        """A node whose disk is out gives up the entries there that a change may concern."""
+        """Record the keys that a request may change.
+
+        A node whose disk is out gives up the entries there that a change may concern.
+        """
         if self._plan.has_persistence:
             self._durability.disks.changed(self._changed_by(request))
         is_well = internals.uses_disk(node) and node.disk.plan is None
@@ -319,7 +340,10 @@ class Excuses:
             self._evicted_at.update(dict.fromkeys(hidden, self._loop.now))
 
     def _changed_by(self, request: Request) -> Sequence[bytes]:
-        """The keys that a request may change. A deleted prefix counts as one."""
+        """Return the keys that a request may change.
+
+        A deleted prefix counts as one.
+        """
         fields = request.fields
         if isinstance(fields, Scan) and fields.to_delete:
             namespace = namespace_of(fields.prefix)
@@ -337,7 +361,10 @@ class Excuses:
         self.struck(node.name)
 
     def asked_to_stop(self, node: SimNode) -> None:
-        """A stop with little grace is planned work only if `status --wait` would allow it."""
+        """Record whether this node's stop counts as planned work.
+
+        A stop with little grace is planned work only if `status --wait` would allow it.
+        """
         self.look()
         is_alone = not any(other.is_stopping for other in self.nodes if other is not node)
         if self._plan.stop_grace_s >= AMPLE_GRACE_S or (is_alone and self.is_complete()):
@@ -359,7 +386,7 @@ class Excuses:
         self.look(clears=False)
 
     def evicted(self, keys: list[bytes]) -> None:
-        """A disk had no room for these entries any more."""
+        """Record that a disk has evicted these entries."""
         if not self._plan.is_spacious:
             self._evicted_at.update(dict.fromkeys(keys, self._loop.now))
 
@@ -403,16 +430,22 @@ class Excuses:
             self._look_at_parts(out, clears)
 
     def _counted(self, names: tuple[str, ...]) -> tuple[str, ...]:
-        """A holder whose disk has stand-ins is no excuse any more once those are complete."""
+        """Return the holders whose faults can excuse a miss.
+
+        A holder whose disk has stand-ins is no excuse any more once those are complete.
+        """
         if not (self._plan.begins_full and self.map.unplaced):
             return names
         placed = tuple(name for name in names if name not in self.map.unplaced)
         return placed if len(placed) > 1 else names
 
     def _look_at_parts(self, out: set[str], clears: bool) -> None:
-        """Parts are copied apart from their slots, and may be complete later. Planned work passes
-        on only one copy of each. A disk that was full has its copies back only when no node reports
-        any for which it had no room; but for values of high rank there is always room."""
+        """Update which nodes may lack their copies of parts.
+
+        Parts are copied apart from their slots, and may be complete later. Planned work passes on
+        only one copy of each. A disk that was full has its copies back only when no node reports
+        any for which it had no room; but for values of high rank there is always room.
+        """
         parts = self._parts
         is_crowded = any(map(internals.has_parts_without_room, self.nodes))
         lack_room = is_crowded and not self._plan.begins_full
@@ -457,9 +490,11 @@ class Excuses:
             self._durability.depends_on_ledger(slot.number)
 
     def _ask(self, nodes: list[SimNode]) -> set[str]:
-        """Read the nodes' counters, and return those that say that they are complete. A process
-        that has not joined, or whose cluster is stopped, lacks nothing only because it keeps no
-        slots."""
+        """Read the nodes' counters, and return the nodes that report being complete.
+
+        A process that has not joined, or whose cluster is stopped, lacks nothing only because it
+        keeps no slots.
+        """
         self.said = {}
         for node in nodes:
             if node.core is not None:

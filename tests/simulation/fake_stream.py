@@ -1,5 +1,7 @@
-"""The socket of a real client's direct connection: plain TCP over the simulated network. Only the
-ZeroMQ connection beside it notices a cut."""
+"""The socket of a real client's direct connection: plain TCP over the simulated network.
+
+Only the ZeroMQ connection beside it notices a cut.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +17,8 @@ _AGAIN = BlockingIOError(errno.EAGAIN, "again")
 
 
 class FakeStream:
+    """A stand-in for a non-blocking TCP socket."""
+
     def __init__(self, context: FakeContext, endpoint: str, port: int) -> None:
         self._context = context
         self._reader = FrameReader()
@@ -33,7 +37,7 @@ class FakeStream:
         self._context.wake()
 
     def send(self, data: bytes, flags: int = 0) -> int:
-        """Takes nothing while the network would not take a message."""
+        """Send all the bytes, or none if the network has no room for a message."""
         if self._is_over or self._connection is None:
             raise ConnectionResetError
         if not self._connection.has_room:

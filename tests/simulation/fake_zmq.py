@@ -38,6 +38,8 @@ class FakeContext:
 
 
 class FakeSocket:
+    """The receiving side that all simulated ZeroMQ sockets share."""
+
     def __init__(self, context: FakeContext) -> None:
         self._context = context
         self.waiting: deque[list[bytes]] = deque()
@@ -68,6 +70,8 @@ class FakeSocket:
 
 
 class FakeDealer(FakeSocket):
+    """A DEALER socket with one simulated connection."""
+
     def __init__(self, context: FakeContext) -> None:
         super().__init__(context)
         self._connection: Connection | None = None
@@ -81,7 +85,7 @@ class FakeDealer(FakeSocket):
         pass
 
     def disconnect(self, url: str) -> None:
-        """A simulated connection tries again by itself, at a pace that does not change."""
+        """Do nothing: a simulated connection retries by itself, at a constant pace."""
 
     def connect(self, url: str) -> None:
         if self._connection is not None:
@@ -122,5 +126,7 @@ class FakeDealer(FakeSocket):
 
 
 class FakeMonitor(FakeSocket):
+    """A socket that receives the connection events of a `FakeDealer`."""
+
     def connect(self, name: str) -> None:
         self.waiting = self._context.monitored.pop(name).events

@@ -122,7 +122,10 @@ class IdleCluster:
             disk.plan = FaultPlan(sick.kind, self._random.choice((300.0, 1500.0)))
 
     def _comes_back(self, sick: _Sickness) -> None:
-        """A program that filled the disk stops growing, but keeps what it has taken."""
+        """Heal a tier, and check that it returns to service in time.
+
+        A program that filled the disk stops growing, but keeps what it has taken.
+        """
         disk = sick.node.disk
         longest_s = BACK_S
         self._loop.note("-", f"{sick} heals")

@@ -109,7 +109,7 @@ class IntactDisks:
     # --- what happens ---------------------------------------------------------------------------
 
     def may_lose(self, number: int, safe_until: float) -> None:
-        """The slot's holders may lose the values that were stored after that time."""
+        """Record that the slot's holders may lose the values stored after ``safe_until``."""
         if slot := self._slots.get(number):
             slot.owe(safe_until, slot.copies, self._loop.now)
 
@@ -118,7 +118,7 @@ class IntactDisks:
         self._slots[number].owe(-INF, (), self._loop.now)
 
     def changed(self, keys: Iterable[bytes]) -> None:
-        """A node has taken a request that may change these keys, or take them for absent."""
+        """Record a request that may change these keys, or treat them as absent."""
         for key in keys:
             self._changed_at[slot_of(key)][key] = self._loop.now
 
@@ -203,8 +203,11 @@ class IntactDisks:
             self._renew_copies(slot, well, until)
 
     def _renew_copies(self, slot: _Slot, well: set[str], until: float) -> None:
-        """Bring the copies up to date. A new holder has none while another holder's disk is out,
-        because its backfill may have passed over what is there."""
+        """Bring the copies up to date.
+
+        A new holder has none while another holder's disk is out, because its backfill may have
+        passed over what is there.
+        """
         is_whole = well.issuperset(slot.holders)
         for name in dict.fromkeys((*slot.copies, *slot.holders)):
             if slot.is_owed_by(name):
@@ -229,7 +232,10 @@ class IntactDisks:
         slot.repaid_at = self._loop.now
 
     def _count_changes(self, slot: _Slot, copy: _Copy) -> int:
-        """A slot's record may name a key once more after each change of its holders."""
+        """Return an upper bound on the changes recorded since this copy was current.
+
+        A slot's record may name a key once more after each change of its holders.
+        """
         keys = sum(at > copy.until for at in self._changed_at[slot.number].values())
         return keys * max(copy.moves, 1)
 

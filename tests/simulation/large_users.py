@@ -88,8 +88,14 @@ def scaled_down(loop: Loop) -> AbstractContextManager[None]:
 
 @dataclass(slots=True, eq=False)
 class Change:
-    """A call that may change keys. ``value``: None if it removes. ``latest``: when it can last have
-    taken effect. ``is_done``: it was acknowledged. ``is_brief``: it gives a short life."""
+    """A call that may change keys.
+
+    Attributes:
+        value: The value written; None for a removal.
+        is_brief: Whether the call sets a short time to live.
+        latest: The last moment at which the call can have taken effect.
+        is_done: Whether the call was acknowledged.
+    """
 
     keys: list[str]
     began: float
@@ -314,7 +320,7 @@ class LargeUsers:
                     raise Violation(KEPT, f"no member has {name} at {self._loop.now:.4f}: {write}")
 
     def _candidates(self, key: str, began: float, ended: float) -> list[Change]:
-        """The changes of which a read may see the effect; none if the key never had a value."""
+        """Return the changes whose effect a read may see; none if the key never had a value."""
         changes = [change for change in self._of(key) if change.began <= ended]
         known = [c.began for c in changes if c.value and c.is_done and c.latest < began]
         return [change for change in changes if known and change.latest >= max(known)]

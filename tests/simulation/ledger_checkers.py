@@ -23,8 +23,7 @@ SETTLED = "a ledger catches up"
 def judge_rows(
     nodes: list[SimNode], tier_map: TierMap, keys: Iterable[bytes], least: Mapping[bytes, int]
 ) -> None:
-    """Invariant I8: if all nodes crashed now, none would find less than a key's ``least``
-    version."""
+    """Check invariant I8: after a crash of all nodes, no key would be older than ``least``."""
     for node in nodes:
         ledger = node.disk.ledger
         member = tier_map.member(node.name)
@@ -44,7 +43,7 @@ def judge_rows(
 
 
 def judge_wait(node: SimNode, keys: Iterable[bytes], volatile: set[bytes]) -> None:
-    """An answer about these keys begins to wait. ``volatile``: keys that were never persistent."""
+    """Check that an answer does not wait for the ledger if its keys were never persistent."""
     if all(key in volatile and not key.startswith(internals.clearing(node)) for key in keys):
         raise Violation(UNDELAYED, f"{node.name} holds an answer about {keys}")
 

@@ -19,7 +19,12 @@ _ROW = f"SELECT expires, {_IS_UNCHECKED} FROM entries WHERE id = :id"
 
 
 class Ledger(LedgerTables):
-    """``puts``: every row that it has ever had, by id. ``holding``: that of its header."""
+    """A ledger that remembers its history for the checkers.
+
+    Attributes:
+        puts: Every row that the ledger has ever had, by id.
+        holding: The field of that name in the ledger's header.
+    """
 
     def __init__(self, copy_of: Ledger | None = None) -> None:
         connection = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
@@ -68,7 +73,7 @@ class Ledger(LedgerTables):
         return [name for (name,) in self._run("SELECT name FROM parts WHERE is_synced")]
 
     def older_version(self, key: bytes, least: int, wall: WallClock, now: float) -> int:
-        """A version of the key below ``least`` for which the header vouches; 0 if there is none."""
+        """Return a version of the key below ``least`` for which the header vouches, or 0."""
         for put in [put for put in self._by_key[key] if put.version < least]:
             slot = put.id >> ROW_BITS
             head = self._head
@@ -94,7 +99,7 @@ class Ledger(LedgerTables):
         return [self.puts[id].key for id in ids if id in self.puts]
 
     def describe(self, commit: Commit, committed: Committed) -> str:
-        """A line for the trace."""
+        """Describe a commit in one line, for the trace."""
         rows = {
             "puts": [put[0] for put in commit.puts],
             "deletes": [id for id, expires in commit.expiries.items() if expires is None],

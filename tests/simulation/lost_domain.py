@@ -23,7 +23,7 @@ LOOK_S = 0.05
 
 
 def lose_domain(world: World) -> tuple[float, int]:
-    """Returns the seconds and the maps that it took."""
+    """Fail the victims' domain, and return the seconds and the maps that recovery took."""
     loop = world.loop
     consensus = world.consensus
     names = world.plan.victims

@@ -69,8 +69,10 @@ class Wire:
 
 
 class Connection:
-    """The client's end, which reconnects. ``on_message`` receives the server's messages,
-    ``on_state`` "up", "lost" or "failed"."""
+    """The client's end of a connection, which reconnects by itself.
+
+    ``on_message`` receives the server's messages. ``on_state`` receives "up", "lost" or "failed".
+    """
 
     def __init__(
         self,
@@ -144,7 +146,7 @@ class Connection:
         return None
 
     def _failed(self, delay_s: float) -> None:
-        """An attempt failed after this long; the next one follows."""
+        """Report a failed attempt after ``delay_s``, and schedule the next attempt."""
         loop = self._network.loop
         loop.after(delay_s, self._say_failed)
         loop.after(delay_s + loop.uniform(*RETRY_S), self._try)
@@ -154,7 +156,7 @@ class Connection:
             self.on_state("failed")
 
     def lose(self) -> None:
-        """The connection is broken, and this end knows."""
+        """Break the connection, tell the client, and schedule a new attempt."""
         if self.wire is not None:
             self._end(says=True)
             self._network.loop.after(self._network.loop.uniform(*RETRY_S), self._try)
@@ -292,7 +294,7 @@ class Network:
             connection.lose()
 
     def died(self, host: Host) -> None:
-        """A process ended: its own connections are gone, those to it are reset."""
+        """Close the connections of a process that has ended, and reset the connections to it."""
         for connection in tuple(self.connections):
             if connection.host is host:
                 connection.close()

@@ -32,6 +32,8 @@ Ordeal = Iterator[None]  # yields once, when it has struck, and then puts things
 
 
 class Ordeals:
+    """Puts a full cluster through the faults and planned work that its plan lists."""
+
     def __init__(self, world: World, operators: Operators, users: PreciousUsers) -> None:
         self._loop = world.loop
         self._plan = world.plan
@@ -59,7 +61,7 @@ class Ordeals:
         self._strike(last)
 
     def stop(self) -> None:
-        """A disk that has died for good is replaced by an empty one."""
+        """Stop the users, and replace a permanently failed disk by an empty one."""
         self._users.stop()
         if self._dead is not None:
             self._dead.crash()
@@ -70,7 +72,7 @@ class Ordeals:
         self._users.finish()
 
     def _die_for_good(self) -> None:
-        """The last node has no vote, unless all have one."""
+        """Fail the last node or its disk permanently. That node has no vote, unless all do."""
         self._dead = node = [node for node in self._nodes if node.boot][-1]
         self._loop.note(node.name, f"loses its {self._plan.dies_for_good} for good")
         if self._plan.dies_for_good == "node":
@@ -168,7 +170,7 @@ class Ordeals:
         self._operators.restore(node.name)
 
     def _ask(self, order: Callable[[], None], is_done: Callable[[], bool], what: str) -> None:
-        """An order is given to any node, so it is repeated: that one may be dead."""
+        """Repeat an order until it is carried out, because it may be sent to a dead node."""
         until = self._loop.now + STEP_S
         while not is_done():
             if self._loop.now >= until:

@@ -11,7 +11,7 @@ Paths = list[tuple[str, str]]  # from whom, to whom
 
 
 def around(node: SimNode, others: Sequence[SimNode]) -> Paths:
-    """The paths between this node and the others, both ways."""
+    """Return the paths between this node and the others, both ways."""
     names = [other.name for other in others if other is not node]
     return [(node.name, name) for name in names] + [(name, node.name) for name in names]
 

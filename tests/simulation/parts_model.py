@@ -50,7 +50,12 @@ PIECE_S = 0.004  # the most that a piece takes longer than a block
 
 @dataclass(slots=True)
 class File:
-    """``pieces``: those that were written, by their position. ``is_torn``: by a power cut."""
+    """The file of one part.
+
+    Attributes:
+        pieces: The pieces that were written, by position.
+        is_torn: Whether a power cut has damaged the file.
+    """
 
     part: Part
     pieces: dict[int, bytes] = field(default_factory=dict)
@@ -67,7 +72,11 @@ class _DiskError(Exception):
 
 
 class PartsModel:
-    """``sockets``: the connections that the shard has passed on, by the token of their command."""
+    """Carries out the cold process's commands about parts.
+
+    Attributes:
+        sockets: The connections that the shard has passed on, by the token of their command.
+    """
 
     def __init__(
         self, cold: ColdModel, network: Network, host: Host, tell: Callable[[ColdAnswer], None]
@@ -206,7 +215,7 @@ class PartsModel:
         return end
 
     def _move(self, order: ColdMovePart, end: End | None) -> Thread[bytes]:
-        """Returns the last piece that was read."""
+        """Read or write a range of a part, and return the last piece that was read."""
         name = read_part(order.part).name
         data = order.data
         if (file := self._disk.files.get(name)) is None:

@@ -45,7 +45,7 @@ SAME_VERSIONS = all_of(NO_MIN_EPOCHS, wrapped(EntryStore, "set_slots", _same_ver
 
 
 def _taken_for_decided(original: Any) -> Any:
-    """A node applies its proposals to its own map at once."""
+    """Make a node apply its proposals to its own map at once."""
 
     def propose(self: Coordinator, *args: Any) -> None:
         original(self, *args)
@@ -58,12 +58,12 @@ def _taken_for_decided(original: Any) -> Any:
 
 
 def _also_if_absent(original: Any) -> Any:
-    """A result is stored although an invalidation has removed its claim."""
+    """Store a result although an invalidation has removed its claim."""
     return lambda args, at, old: bool(args.attached_keys and not old) or original(args, at, old)
 
 
 def _hasty(original: Any) -> Any:
-    """A read of one key waits for no replica."""
+    """Answer a read of one key without waiting for a replica."""
 
     def must_wait(self: ReplicationSender, origin: Any) -> Any:
         return not (origin.kind is Kind.GET and len(origin.keys) == 1) and original(self, origin)
@@ -102,7 +102,7 @@ def _one_version_a_turn(stack: ExitStack) -> None:
 
 
 def _cut_short(original: Any) -> Any:
-    """A read that is answered at once leaves out the last byte."""
+    """Drop the last byte of a read that is answered at once."""
 
     def get(self: Verbs, asked: Any, *args: Any) -> Any:
         answered = original(self, asked, *args)
@@ -116,7 +116,7 @@ def _cut_short(original: Any) -> Any:
 
 
 def _in_another_order(original: Any) -> Any:
-    """The values of a batch, the last key's first."""
+    """Reverse the values of a batch."""
 
     def answer(self: Gathering, *args: Any) -> Any:
         self.sizes.reverse()

@@ -58,7 +58,7 @@ def _same_epoch(original: Any) -> Any:
 
 
 def _holds_on(original: Any) -> Any:
-    """A node that no longer replicates a slot still shows its entries."""
+    """Keep a slot's entries visible on a node that no longer replicates the slot."""
 
     def compare(self: ReplicaState, before: Any, *more: Any) -> None:
         min_epochs = list(self.min_epochs)
@@ -93,7 +93,7 @@ NO_WAIT = set_to(ReplicationSender, "must_wait", lambda self, origin: False)
 
 
 def _skipping_maps(plant: Any, seed: int) -> Bug:
-    """A bug that shows where members fall behind with the map, and catch up by a snapshot."""
+    """Describe a bug that shows when members fall behind the map and catch up by a snapshot."""
     return Bug(
         plant,
         seed,

@@ -35,7 +35,7 @@ def _only_writes(original: Any) -> Any:
 
 
 def _in_memory_only(original: Any) -> Any:
-    """The change reaches the index, but neither the disk nor the answers know of it."""
+    """Apply a change to the index, but hide it from the disk and from the answers."""
 
     def change(self: Any, *asked: Any) -> Any:
         before = dict(self.expiries), dict(self.dirty), dict(self.cleared), self.hidden_in

@@ -19,7 +19,7 @@ from .planting import COPIES, EXPIRED, STALE, Bug, only, set_to, wrapped
 
 
 def _keeps_the_rest(original: Any) -> Any:
-    """What the owner has neither sent nor confirmed counts as unchanged."""
+    """Treat entries that the owner has neither sent nor confirmed as unchanged."""
 
     def apply(self: ReplicationReceiver, message: Any, *rest: Any) -> None:
         index = self._store.packed.index

@@ -16,7 +16,7 @@ MAX_WORLDS = 200  # worlds, from seed 0
 
 
 def invariant_cell(name: str) -> str:
-    """The invariants that find the bug, and whose judges are mute."""
+    """List the invariants that find the bug, and those that are turned off for it."""
     bug = BUGS[name]
     mute = "all of copies" if bug.mute == COPIES else ", ".join(bug.mute)
     found = " or ".join(sorted(bug.found))
@@ -24,7 +24,7 @@ def invariant_cell(name: str) -> str:
 
 
 def worlds(name: str) -> str:
-    """The number of worlds, from seed 0, until the expected invariant finds the bug."""
+    """Return the number of worlds, from seed 0, until the expected invariant finds the bug."""
     for seed in range(MAX_WORLDS):
         found = found_in(name, seed)
         print(f"seed {seed}: {found or 'nothing'}", file=sys.stderr)

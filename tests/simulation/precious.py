@@ -56,8 +56,12 @@ LOOK_S = 0.05
 
 @dataclass(slots=True, eq=False)
 class _Write:
-    """``latest``: when it can last have taken effect. ``is_stored``: None unless the client was
-    told."""
+    """One write of a value.
+
+    Attributes:
+        latest: The last moment at which the write can have taken effect.
+        is_stored: The answer that the client got; None if it got none.
+    """
 
     data: bytes = field(repr=False)
     began: float
@@ -147,7 +151,7 @@ class PreciousUsers:
             yield from self._get(key)
 
     def _flow(self) -> Procedure[None]:
-        """A call that waits for a sick node does not hold up the next."""
+        """Start calls at a steady rate, without waiting for those that a failing node holds up."""
         for number in count():
             if not self._is_on:
                 return
@@ -193,7 +197,7 @@ class PreciousUsers:
         self._loop.note("-", f"{key} of {size_bytes} bytes: {write}")
 
     def _get(self, key: str) -> Procedure[bool]:
-        """True for a hit."""
+        """Read a key, check the result, and return whether it was a hit."""
         began = self._loop.now
         with suppress(TierclusterError):
             found = yield from self._api.get(key, None)

@@ -28,6 +28,8 @@ TRIMMED_S = 8.0
 
 
 class Quotas:
+    """Changes the quotas of the plan's limited namespaces at random, and checks their usage."""
+
     def __init__(self, world: World, operators: Operators) -> None:
         self._world = world
         self._operators = operators

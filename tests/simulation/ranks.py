@@ -20,7 +20,11 @@ ROW_BYTES = 300  # that a value takes beside its own bytes
 
 @dataclass(slots=True)
 class _Value:
-    """``used_after``: how many bytes had been written when it was last used."""
+    """What determines the rank of one value.
+
+    Attributes:
+        used_after: How many bytes had been written when the value was last used.
+    """
 
     size_bytes: int
     cost_s: float
@@ -45,7 +49,10 @@ class Ranks:
         self._values[key] = _Value(size_bytes, cost_s, self.written_bytes)
 
     def read(self, key: str, is_hit: bool) -> None:
-        """A miss is a use, too. Otherwise a lost value would sink until its loss was excused."""
+        """Record a read as a use, even if it missed.
+
+        Otherwise a lost value would sink until its loss was excused.
+        """
         value = self._values[key]
         value.used_after = self.written_bytes
         if is_hit:

@@ -91,8 +91,11 @@ class Rota:
         return self._drain(node, tuple(TIERS))
 
     def _drain_tier(self, node: SimNode) -> Work:
-        """Not a disk with the only copies of its entries, where nothing may be lost: its drain
-        leaves them behind, and says so. By the book, the whole node is drained then."""
+        """Drain a random tier, or the whole node if the tier's drain would cause a forbidden loss.
+
+        Draining a disk leaves its entries behind. If they are the only copies, the documentation
+        says to drain the node.
+        """
         tier = self._random.choice((*TIERS, Tier.COLD))
         would_lose = tier is Tier.COLD and self._plan.replicas == 1 and self._plan.is_roomy
         return self._drain_node(node) if would_lose else self._drain(node, (tier,))
@@ -135,7 +138,7 @@ class Rota:
         self._operators.inject(node.name, tier, "")
 
     def _sicken_heir(self, node: SimNode) -> Work:
-        """A tier fails that has just taken over the keys of a drained node."""
+        """Drain a node, and fail a tier that has just taken over its keys."""
         excuses = self._excuses
 
         def is_taken_over() -> bool:

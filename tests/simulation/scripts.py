@@ -31,6 +31,8 @@ class Traced(Swallowed):
 
 
 class Scripts:
+    """Runs client procedures in virtual time, and counts those in progress."""
+
     def __init__(self, network: Network) -> None:
         self._loop = network.loop
         self._network = network

@@ -39,7 +39,7 @@ class Trials:
         self._non_voters = [name for name in self._nodes if name not in self._voters]
 
     def stuck(self) -> None:
-        """A node answers pings, and applies no map any more."""
+        """Stage a node that answers pings but no longer applies maps."""
         if not (names := self._consensus.may_be_partitioned()):
             return
         name = self._loop.random.choice(names)
@@ -98,7 +98,7 @@ class Trials:
         self._prove()
 
     def missed_change(self) -> None:
-        """A voter is dead while the voters change, and returns to a log that has ended."""
+        """Stage a voter that is dead while the voters change, and returns to an ended log."""
         node = self._nodes[self._voters[-1]]
         other = (self._non_voters or self._voters)[0]
         raft = f"raft:{other}" if self._non_voters else ""
@@ -162,7 +162,7 @@ class Trials:
         self._loop.after(1.5, node.shard_says, AdminRequested(-2, request))
 
     def _pass(self, seconds: float) -> None:
-        """This duration times the largest timeout multiplier, plus the time to decide."""
+        """Run for this duration times the largest timeout multiplier, plus the time to decide."""
         cores: list[Any] = [node.core for node in self._world.nodes if node.is_up]
         timeout_multiplier = max(core._lease.timeout_multiplier for core in cores)
         self._loop.run(self._loop.now + seconds * timeout_multiplier + DECIDED_S)

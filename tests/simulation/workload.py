@@ -233,8 +233,11 @@ class Operators:
                     self._ask(Kind.FAULT, node, Fault(tier, "", 0.0, 1.0))
 
     def change_voters(self, consensus: Consensus) -> None:
-        """Alive or not, one after the other, and now and then two at once; once all have joined: a
-        first voter that comes later has to be started with --join."""
+        """Add or remove a random voter, alive or not, and sometimes two at once.
+
+        Nothing happens until all first voters have joined, because a latecomer would have to be
+        started with --join.
+        """
         tier_map = consensus.state.map
         random = self._loop.random
         voters = [member.id for member in tier_map.voters]
@@ -300,8 +303,10 @@ class Operators:
         return {"id": f"op-{self._count}", "by": "operator", "time": self._loop.now}
 
     def is_waiting(self, consensus: Consensus, healed_at: float) -> bool:
-        """Whether a requested command is undecided and may still be committed. A stopped node may
-        hold it, and propose it once everything is healed."""
+        """Return whether a requested command is undecided and may still be committed.
+
+        A stopped node may hold it, and propose it once everything is healed.
+        """
         self._asked = {
             id: at for id, at in self._asked.items() if not outcome_of(consensus.state, id)
         }
@@ -338,7 +343,7 @@ class Operators:
 
 
 def store_of(plan: Plan, call: Call) -> StoreOp:
-    """The operation for this write. It notes in the call which values are persistent."""
+    """Return the operation for this write, and note in the call which values are persistent."""
     parts = call.parts or [call]
     for part in parts:
         part.is_persistent = plan.persists(part.key, part.value)

@@ -16,8 +16,10 @@ LISTEN = ("--listen=0.0.0.0:7701", "--raft=0.0.0.0:7801", "--http=0.0.0.0:7901")
 
 
 class Names:
-    """A hosts file that everybody in the sandbox reads. ``numbers``: the last byte of the address
-    that each node has now."""
+    """A hosts file that every process in the sandbox reads.
+
+    A node's "number" is the last byte of its current address.
+    """
 
     def __init__(self, stage: Stage) -> None:
         self._file = stage.directory / "hosts"
@@ -82,8 +84,10 @@ def moved_in_turn(stage: Stage) -> Iterator[frozenset[str]]:
 
 @contextmanager
 def moved_at_once(stage: Stage) -> Iterator[frozenset[str]]:
-    """All nodes are killed, and each comes back at another's address. For a while the names still
-    resolve to the old addresses, and so to the wrong nodes."""
+    """Kill all nodes, and restart each at another node's address.
+
+    For a while the names still resolve to the old addresses, and so to the wrong nodes.
+    """
     cluster = stage.cluster
     names = stage.get("names", Names)
     had = [names.number(node) for node in cluster.ids]

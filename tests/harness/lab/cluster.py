@@ -19,8 +19,12 @@ PORTS = NodePorts(7701, 7801, 7901)
 
 
 class LabCluster(ClusterUnderTest):
-    """``extra``: additional environment for each node, read at each start. ``names``: a node's host
-    name, if it is not reached by its address."""
+    """A cluster under test in which each node has its own network namespace.
+
+    Attributes:
+        extra: Additional environment variables for each node, read at each start.
+        names: The host name of each node that is not reached by its address.
+    """
 
     def __init__(
         self,
@@ -65,7 +69,7 @@ class LabCluster(ClusterUnderTest):
     # --- inspection -----------------------------------------------------------------------------
 
     def map_of(self, node: str) -> TierMap | None:
-        """The map that this member itself holds; None if it does not answer."""
+        """Return the map that this member itself holds; None if it does not answer."""
         try:
             with self.admin(node) as admin:
                 return admin.hello()

@@ -12,10 +12,12 @@ QUEUE_S = 0.2  # as in a home router
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """One direction. Shares are 0 to 1, times seconds. A packet that is reordered comes
-    REORDER_BY_S later than the ones around it; a duplicate has a delay of its own. With
-    ``bytes_per_s``, packets wait their turn for up to QUEUE_S, and further ones are lost. All pairs
-    that were `set` together share that rate."""
+    """The quality of a link in one direction.
+
+    Shares range from 0 to 1. A reordered packet arrives REORDER_BY_S later than its neighbours, and
+    a duplicate has a delay of its own. With ``bytes_per_s``, packets queue for up to QUEUE_S, and
+    further packets are lost. All pairs that were `set` together share that rate.
+    """
 
     loss: float = 0.0
     delay_s: float = 0.0

@@ -39,7 +39,7 @@ def _cgroups() -> str:
 
 
 class Host:
-    """``env``: the variables of its commands."""
+    """One machine, whose commands run with the variables in ``env``."""
 
     def __init__(self, name: str, disk: Path, image: Path | None) -> None:
         self.name = name
@@ -66,8 +66,11 @@ class Host:
         wait_until(self.path("/run/systemd/private").exists, f"{self.name} has booted")
 
     def path(self, path: str) -> Path:
-        """The way to one of its files from outside; commands run in /srv. Never resolve it, or
-        pass it to a program that does: that gives the real machine's file."""
+        """Return the path by which the test reaches one of this machine's files.
+
+        Relative paths start at /srv. Never resolve the result, or pass it to a program that does:
+        that gives the real machine's file.
+        """
         return Path(f"/proc/{self.pid}/root{Path('/srv', path)}")
 
     def sh(self, commands: str) -> str:
@@ -98,7 +101,7 @@ class Host:
 
 
 class Hosts(ExitStack):
-    """``image``: a machine's `disk`, of which each of these gets a copy."""
+    """Machines by name. Each gets a copy of ``image``, which is another machine's `disk`."""
 
     def __init__(self, directory: Path, image: Path | None = None) -> None:
         super().__init__()

@@ -46,15 +46,17 @@ def _network_plugins() -> Path | None:
 
 
 def _cgroups() -> set[Path]:
-    """Those that containerd has made for Kubernetes. They are the real machine's, and outlive a
-    killed sandbox."""
+    """Return the cgroups that containerd has made for Kubernetes.
+
+    They belong to the real machine, and outlive a killed sandbox.
+    """
     mounts = Path("/sys/fs/cgroup")
     tops = [*mounts.glob("k8s.io"), *mounts.glob("*/k8s.io")]
     return {Path(group).resolve() for top in tops for group, _, _ in os.walk(top)}
 
 
 def _removes_cgroups(others: set[Path]) -> bool:
-    """False while processes are still in them."""
+    """Remove all cgroups except ``others``. Return False if one still has processes."""
     try:
         for group in sorted(_cgroups() - others, reverse=True):  # children first
             group.rmdir()

@@ -35,7 +35,7 @@ Pairs = Iterable[tuple[str, str]]
 
 
 def number_of(host: str) -> int:
-    """The last byte of the address: n1 is 1, c1 (a client) 101."""
+    """Return the last byte of a host's address: 1 for node n1, 101 for client c1."""
     if host == OPERATOR:
         return OPERATOR_NUMBER
     return int(host[1:]) + (100 if host.startswith("c") else 0)
@@ -46,13 +46,13 @@ def address_of(host: str) -> str:
 
 
 def one_way(sources: Iterable[str], targets: Iterable[str]) -> list[tuple[str, str]]:
-    """The paths from the sources to the targets."""
+    """Return the paths from the sources to the targets."""
     goals = list(targets)
     return [(source, target) for source in sources for target in goals]
 
 
 def between(some: Iterable[str], others: Iterable[str]) -> list[tuple[str, str]]:
-    """The paths between them, in both directions."""
+    """Return the paths between two groups of hosts, in both directions."""
     left = list(some)
     right = list(others)
     return one_way(left, right) + one_way(right, left)
@@ -68,7 +68,7 @@ class Network:
             run("ip", "-n", host, "link", "set", "lo", "up")
 
     def entry(self, host: str) -> list[str]:
-        """A prefix by which a command runs on this host and keeps its pid."""
+        """Return a prefix by which a command runs on this host and keeps its pid."""
         return ["nsenter", f"--net=/run/netns/{host}", "--"]
 
     def cut(self, pairs: Pairs) -> None:
@@ -80,10 +80,12 @@ class Network:
         raise NotImplementedError
 
     def close(self) -> None:
-        """The namespaces go with the sandbox."""
+        """Release the network's resources. The namespaces end with the sandbox."""
 
 
 class Bridge(Network):
+    """A network whose hosts are connected by a Linux bridge."""
+
     def __init__(self, hosts: Sequence[str], seed: int) -> None:
         super().__init__(hosts, seed)
         run("ip", "link", "add", "br0", "type", "bridge", "stp_state", "0", "forward_delay", "0")
@@ -109,6 +111,8 @@ class Bridge(Network):
 
 
 class BadLinks(Network):
+    """A network whose switch can lose, delay, reorder and duplicate packets."""
+
     def __init__(self, hosts: Sequence[str], seed: int) -> None:
         super().__init__(hosts, seed)
         everyone = [*self.hosts, OPERATOR]

@@ -17,7 +17,7 @@ DOWN_S = (0.1, 0.9)
 
 
 def side_of(nodes: Iterable[str]) -> list[str]:
-    """The nodes and the clients beside them."""
+    """Return the nodes and the clients beside them."""
     return [host for node in nodes for host in (node, client_of(node))]
 
 
@@ -27,7 +27,7 @@ def rest_of(stage: Stage, side: Iterable[str]) -> list[str]:
 
 @contextmanager
 def cut(stage: Stage, pairs: Pairs, away: Iterable[str] = ()) -> Iterator[frozenset[str]]:
-    """``away``: the clients that are cut off with the smaller side."""
+    """Cut these paths, and yield ``away``: the clients cut off with the smaller side."""
     stage.network.cut(pairs)
     try:
         yield frozenset(away)
@@ -53,7 +53,7 @@ def leader_alone(stage: Stage) -> AbstractContextManager[frozenset[str]]:
 
 
 def leader_without_peers(stage: Stage) -> AbstractContextManager[frozenset[str]]:
-    """The clients still reach it."""
+    """Cut the leader off from the other nodes, but not from the clients."""
     leader = stage.cluster.leader()
     return cut(stage, between([leader], stage.others(leader)))
 
@@ -77,8 +77,10 @@ def one_pair(stage: Stage) -> AbstractContextManager[frozenset[str]]:
 
 @contextmanager
 def flapping(stage: Stage) -> Iterator[frozenset[str]]:
-    """The victim's side is cut off and joined again, at random moments about the length of a lease
-    and of the detector's timeout."""
+    """Cut off and reconnect the victim's side repeatedly.
+
+    The intervals are random, and about as long as a lease and the failure detector's timeout.
+    """
     side = side_of([stage.victim])
     pairs = between(side, rest_of(stage, side))
     try:

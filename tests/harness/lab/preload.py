@@ -26,10 +26,14 @@ MILLION = 1_000_000
 
 
 class Call(IntEnum):
+    """The kinds of system calls that the disk shim intercepts."""
+
     OPEN, READ, WRITE, SYNC = range(4)
 
 
 class How(IntEnum):
+    """The ways to spoil a call: an error, a torn write or a flipped bit."""
+
     FAIL, TEAR, FLIP = range(3)
 
 
@@ -40,7 +44,7 @@ def _built_in() -> TemporaryDirectory[str]:
 
 @cache
 def library(name: str) -> Path:
-    """The shim of this name, compiled once for each process that asks."""
+    """Compile the shim of this name, once per process, and return its path."""
     built = Path(_built_in().name) / f"{name}.so"
     flags = ("-Wall", "-Wextra", "-Werror", "-O2", "-shared", "-fPIC")
     run("gcc", *flags, "-o", str(built), str(SOURCES / f"{name}.c"), "-ldl")
@@ -58,8 +62,11 @@ class _Control:
 
 
 class SickDisk:
-    """Paths below one directory, which must exist when the process starts. ``bytes_per_s``: the
-    bandwidth that its reads and syncs share; 0: that of the real disk."""
+    """Injects faults into a process's I/O below one directory.
+
+    The directory must exist when the process starts. Reads and syncs share a bandwidth of
+    ``bytes_per_s``; 0 means no limit.
+    """
 
     def __init__(self, control: Path, below: Path, seed: int = 1, bytes_per_s: int = 0) -> None:
         self._below = below.resolve()
@@ -85,8 +92,10 @@ class SickDisk:
         how: How = How.FAIL,
         delay_s: float = 0.0,
     ) -> None:
-        """From now on, this share of such calls ends with the error (for How.FLIP: with a wrong
-        bit, whatever the error), and each takes so much longer."""
+        """Make this share of such calls fail with ``error``, and delay each by ``delay_s``.
+
+        With How.FLIP, a call gets a wrong bit instead, whatever the error.
+        """
         row = (error, int(share * MILLION), how, int(delay_s * MILLION))
         ROW.pack_into(self._control.bytes, call * ROW_BYTES, *row)
         COUNTS.pack_into(self._control.bytes, call * ROW_BYTES + ROW.size, 0, 0)
@@ -96,13 +105,13 @@ class SickDisk:
             self.set(call)
 
     def hits(self) -> int:
-        """Calls that were spoiled or delayed since the last `set` of their kind."""
+        """Count the calls that were spoiled or delayed since the last `set` of their kind."""
         return sum(
             COUNTS.unpack_from(self._control.bytes, call * ROW_BYTES + ROW.size)[1] for call in Call
         )
 
     def calls(self, call: Call) -> int:
-        """Calls of this kind that the shim has seen since the last `set`."""
+        """Count the calls of this kind that the shim has seen since the last `set`."""
         return int(COUNTS.unpack_from(self._control.bytes, call * ROW_BYTES + ROW.size)[0])
 
 

@@ -67,7 +67,7 @@ def rolling(stage: Stage) -> Iterator[frozenset[str]]:
 
 @contextmanager
 def other_voters(stage: Stage) -> Iterator[frozenset[str]]:
-    """A voter is killed and loses its vote, comes back and gets one again; then all in turn."""
+    """Kill a voter, remove its vote, restart it and restore the vote; then go on to the others."""
     cluster = stage.cluster
     cluster.kill(stage.victim)
     cluster.wait_state(stage.victim, "DOWN", at=stage.others(stage.victim)[0])
@@ -116,8 +116,10 @@ def on_a_small_journal(stage: Stage) -> None:
 
 @contextmanager
 def journal_full(stage: Stage) -> Iterator[frozenset[str]]:
-    """The disk below the victim's Raft log fills up while the others decide things; then there is
-    space again, and the node is restarted, as the documentation says."""
+    """Fill the disk of the victim's Raft log while the other nodes commit commands.
+
+    Then free the space and restart the node, as the documentation says.
+    """
     cluster = stage.cluster
     victim = stage.victim
     filler = fill_journal_disk(cluster.data(victim) / "raft")
@@ -137,8 +139,11 @@ def journal_full(stage: Stage) -> Iterator[frozenset[str]]:
 
 
 def _is_decided(admin: Admin, command: Command) -> bool:
-    """The victim may have been the leader. An election can take 0.8 s, or several rounds, and a
-    node refuses commands after 0.6 s without a quorum."""
+    """Propose a command, and return False if there is no quorum.
+
+    The victim may have been the leader. An election can take 0.8 s, or several rounds, and a node
+    refuses commands after 0.6 s without a quorum.
+    """
     try:
         admin.propose(command)
     except NoQuorum:
@@ -156,8 +161,10 @@ def with_a_wrong_clock(stage: Stage) -> None:
 
 
 def clock_jumps(offset_s: float) -> Fault:
-    """The victim's wall clock jumps, and jumps back. A TTL of two seconds must expire and one of
-    ten minutes must not, whichever node owns the key."""
+    """Return a fault in which the victim's wall clock jumps, and jumps back.
+
+    A TTL of two seconds must expire and one of ten minutes must not, whichever node owns the key.
+    """
 
     @contextmanager
     def fault(stage: Stage) -> Iterator[frozenset[str]]:

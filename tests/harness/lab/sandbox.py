@@ -50,8 +50,11 @@ def missing() -> str | None:
 
 
 def run_inside(command: Sequence[str], log: Path, timeout_s: float) -> int:
-    """The exit code of the command, run inside; its output is in LOG.out and LOG.err. Raises
-    subprocess.TimeoutExpired, and ends it whatever happens here."""
+    """Run a command in a sandbox and return its exit code.
+
+    The output goes to LOG.out and LOG.err. Raises subprocess.TimeoutExpired on a timeout. The
+    command never outlives this call.
+    """
     process = NodeProcess([*UNSHARE, *command], log, environment())
     try:
         return process.wait(timeout_s)

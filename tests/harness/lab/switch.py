@@ -32,7 +32,7 @@ Packet = tuple[float, int, int, bytes]  # when, order, target, bytes
 
 
 def plug_in(host: str) -> int:
-    """A tun device with the host's address in its namespace; its file descriptor."""
+    """Create a tun device with the host's address in its namespace, and return its descriptor."""
     home = os.open("/proc/self/ns/net", os.O_RDONLY)
     there = home if host == OPERATOR else os.open(f"/run/netns/{host}", os.O_RDONLY)
     enter(there)

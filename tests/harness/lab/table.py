@@ -26,8 +26,7 @@ Figures = Mapping[str, Any]
 
 
 def table(lines: Iterable[str]) -> str:
-    """Markdown; one row for each scenario, in the order in which they were first reported, and one
-    for all."""
+    """Return a Markdown table with a row for each scenario, and one for the total."""
     runs: dict[str, list[Figures]] = defaultdict(list)
     for line in lines:
         figures = json.loads(line)

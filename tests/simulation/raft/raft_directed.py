@@ -1,5 +1,6 @@
-"""Members under a virtual clock, with links that deliver one message on command, for step-by-step
-proofs on the real code of the plain library or of ours.
+"""Raft members under a virtual clock, with links that deliver one message on command.
+
+They allow step-by-step proofs on the real code, of plain pysyncobj or of our hardened version.
 
 Links are first-in first-out and lose what is in flight when they are cut, as TCP does. The plain
 library gets a journal that never loses anything, so any defect found is in its core.
@@ -52,6 +53,8 @@ class Clock:
 
 
 class NullPoller:
+    """A pysyncobj poller that does nothing, because there are no sockets."""
+
     def poll(self, timeout: float) -> None: ...
     def subscribe(self, *args: object) -> None: ...
     def unsubscribe(self, *args: object) -> None: ...
@@ -70,6 +73,8 @@ class PerfectJournal(pysyncobj.journal.MemoryJournal):
 
 
 class Net:
+    """The links between members, with the messages in flight on each."""
+
     def __init__(self) -> None:
         self.ends: dict[str, Link] = {}
         self.queues: dict[tuple[str, str], collections.deque[bytes]] = collections.defaultdict(
@@ -114,6 +119,8 @@ class Link(Transport):
 
 
 class PlainMachine(SyncObjConsumer):
+    """A state machine for plain pysyncobj that records the order of its commands."""
+
     def __init__(self) -> None:
         super().__init__()
         self.order: list[str] = []
@@ -126,8 +133,10 @@ class PlainMachine(SyncObjConsumer):
 
 
 class Eager(HardenedSyncObj[Commands]):
-    """Stands for election on command: the scripts choose the leader, and their proofs do not depend
-    on the pre-vote."""
+    """A member that stands for election on command.
+
+    The scripts choose the leader, so their proofs do not depend on the pre-vote.
+    """
 
     def _SyncObj__connectedToAnyone(self) -> bool:
         return True
@@ -262,7 +271,7 @@ class Bench:
         return True
 
     def inject(self, a: str, b: str, message: dict[str, Any]) -> None:
-        """A message to b that a has never sent."""
+        """Deliver a forged message from ``a`` to ``b``."""
         self.net.ends[b]._onMessageReceived(Node(a), message)
 
     def drain(self, a: str, b: str) -> None:
@@ -323,7 +332,7 @@ class Bench:
         return sorted(command for command, reason in self.outcomes.items() if reason == 0)
 
     def lost(self, name: str) -> list[str]:
-        """The acknowledged commands that are missing from this member's state."""
+        """Return the acknowledged commands that are missing from this member's state."""
         return [command for command in self.acknowledged if command not in self.applied(name)]
 
     def run_until_stable(self, names: str | None = None) -> str:

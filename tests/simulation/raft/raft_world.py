@@ -42,6 +42,8 @@ MAX_WIPED = 1  # at a time: more would be a majority of three
 
 @dataclass(slots=True)
 class SimWire:
+    """One member's connection to the simulated network."""
+
     name: str
     world: World
     deliver: Callable[[str, bytes], None] = lambda sender, data: None
@@ -69,7 +71,7 @@ class Driven:
         self._told = application.initial
 
     def barrier(self, applied: int, now: float) -> None:
-        """``applied``: how many commands have been applied anywhere by now."""
+        """Start a barrier, given how many commands have been applied anywhere by now."""
         self.driver.barrier(str(applied), now)
 
     def tick(self, member: RaftMember[Any], now: float) -> None:
@@ -87,7 +89,10 @@ class Driven:
                     assert version(self._told) >= int(token), "a barrier was done too early"
 
     def _is_succeeded(self) -> bool:
-        """A log that has ended knows nothing of the next one."""
+        """Return whether a newer log has replaced this one.
+
+        A log that has ended knows nothing of the next one.
+        """
         return self._application.voters_since(self._told) != self._group
 
 
@@ -108,6 +113,8 @@ class Weather:
 
 @dataclass(slots=True)
 class World:
+    """Raft members on a simulated network, with faults chosen by a seed."""
+
     seed: int
     path: Path
     patch: pytest.MonkeyPatch
@@ -171,7 +178,7 @@ class World:
         self.driven[name].driver.propose(command.encode(), self.clock.now)
 
     def crash(self, name: str) -> None:
-        """A power cut: any part of the unsynced data may be lost."""
+        """Cut a member's power, which may lose any of its unsynced data."""
         self.counts["crash"] += 1
         member = self.members.pop(name)
         journal = member.consensus._SyncObj__raftLog
@@ -243,7 +250,7 @@ class World:
     # --- invariants -------------------------------------------------------------------------------
 
     def group_of(self, name: str) -> int:
-        """The voters with which this member takes part."""
+        """Return the number of the group of voters in which this member takes part."""
         return 0
 
     def commands_of(self, name: str) -> Commands:
@@ -343,7 +350,10 @@ class World:
                     self.slow.add((a, b))
 
     def _usurp(self, name: str) -> None:
-        """The pre-vote makes elections rare; the invariants must also hold without it."""
+        """Force a member past the pre-vote, so that it starts an election.
+
+        The pre-vote makes elections rare; the invariants must also hold without it.
+        """
         consensus = self.members[name].consensus
         if consensus._admission.may_vote and not consensus.is_leader:
             consensus._prevote._asked_at = self.clock.now

@@ -25,7 +25,11 @@ Peers = tuple[tuple[str, str], ...]
 
 
 class State(NamedTuple):
-    """``voters``: each with the process that was running when it was named."""
+    """The replicated state: the current voters and the applied commands.
+
+    Attributes:
+        voters: For each voter, the process that was running when the voter was named.
+    """
 
     since: int
     voters: dict[str, int]
@@ -66,7 +70,7 @@ def application_of(voters: tuple[str, ...]) -> Application[State]:
 
 @dataclass(slots=True)
 class VotersWorld(World):
-    """``first``: the voters of the settings."""
+    """A Raft world whose voters change, starting with those in ``first``."""
 
     first: tuple[str, ...] = ("a", "b", "c")
     application: Application[Any] = field(init=False)
@@ -81,7 +85,7 @@ class VotersWorld(World):
     # --- nodes ------------------------------------------------------------------------------------
 
     def boot(self, name: str) -> None:
-        """A process starts. It votes if its disk says so; at first, if its settings do."""
+        """Start a process. It votes if its disk says so or, at first, if its settings do."""
         self.sessions += 1
         self.processes[name] = self.sessions
         self.known[name] = self.application.initial
@@ -115,7 +119,7 @@ class VotersWorld(World):
         self.open(self._settings(name, group, peers), self.application.until_succeeded(group))
 
     def take_up(self, name: str, state: State) -> None:
-        """The node has learned that the voters have changed."""
+        """Switch a node to the new group of voters that it has learned of."""
         member = self.members.pop(name, None)
         had_vote = member is not None and member.admission.may_vote
         if member is not None:
