@@ -231,8 +231,8 @@ class ColdModel:
         if self._slow_close_s and isinstance(command, ColdClose):
             took_s += self._loop.uniform(0.0, self._slow_close_s)
         if may_reopen:
-            took_s = took_s + self.disk.sync_s
-            began = began + self.disk.sync_s
+            took_s += self.disk.sync_s
+            began += self.disk.sync_s
         self._loop.after(took_s, self._finish, command, began, self._kills)
 
     def service_s(self) -> float:

@@ -255,15 +255,12 @@ class Excuses:
         """
         running = {node.name for node in self.nodes if node.is_stable_process}
         self._stopped |= {m.id for m in new.members if m.stopping and m.id in running}
-        if not isinstance(command, NodeJoined):
-            for was in old.members:
-                member = new.member(was.id)
-                if (
-                    member
-                    and not member.disk_of
-                    and (was.disk_of if old.is_stopped else was.has_tier)
-                ):
-                    self._faulty_until[was.id] = max(self._faulty_until[was.id], self._loop.now)
+        if isinstance(command, NodeJoined):
+            return
+        for was in old.members:
+            member = new.member(was.id)
+            if member and not member.disk_of and (was.disk_of if old.is_stopped else was.has_tier):
+                self._faulty_until[was.id] = max(self._faulty_until[was.id], self._loop.now)
 
     def _note_resumption(self, old: TierMap, new: TierMap) -> None:
         """Record what may be lost when a stopped cluster resumes.

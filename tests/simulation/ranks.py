@@ -61,9 +61,8 @@ class Ranks:
     def is_high(self, key: str) -> bool:
         value = self._values[key]
         rivals = [other for other in self._values.values() if self._is_rival(other, value)]
-        return (
-            sum(rival.size_bytes + ROW_BYTES for rival in rivals) <= SAFE_SHARE * self._room_bytes
-        )
+        rival_bytes = sum(rival.size_bytes + ROW_BYTES for rival in rivals)
+        return rival_bytes <= SAFE_SHARE * self._room_bytes
 
     def _is_rival(self, other: _Value, value: _Value) -> bool:
         later_bytes = max(0, other.used_after - value.used_after)
