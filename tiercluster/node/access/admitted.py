@@ -8,10 +8,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from tiercluster.cluster.protocol.messages import TRUSTED, Sender
-from tiercluster.values.keys import scope_of
 
 from .check import Credential
-from .rights import Right, Rights
+from .rights import Right
 
 
 class Admitted:
@@ -42,15 +41,11 @@ class Admitted:
     def may_write(self, application: int, key: bytes) -> bool:
         """Return whether the reloaded credentials let this application write the cache key."""
         rights = self._rights.get(application)
-        return application == TRUSTED or (rights is not None and _allow(rights, Right.WRITE, key))
+        return application == TRUSTED or (rights is not None and rights.allows(Right.WRITE, key))
 
     def allows(self, sender: Sender, needed: Right, key: bytes) -> bool:
         """Whether the public key that made a request still has this right to the encoded key."""
         if not sender.public_key:
             return True
         credential = self._credentials.get(sender.public_key)
-        return credential is not None and _allow(credential.rights, needed, key)
-
-
-def _allow(rights: Rights, needed: Right, key: bytes) -> bool:
-    return rights.to_prefix(key[: 1 + key[0]]) >= needed or rights.to(scope_of(key)) >= needed
+        return credential is not None and credential.rights.allows(needed, key)

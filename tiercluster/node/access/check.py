@@ -161,7 +161,7 @@ class AccessCheck:
             except SerializationError as error:
                 return Status.BAD_REQUEST, Refusal(str(error))
             for key in keys:
-                if not _has_right(sender.rights, needed, key):
+                if not sender.rights.allows(needed, key):
                     return self._deny(sender, kind, needed, scope_of(key))
         if kind in _AUDITED:
             self._record(sender, fields)
@@ -198,10 +198,6 @@ class AccessCheck:
                     prefix_bytes=len(prefix) - 1 - prefix[0],  # the prefix may contain a secret
                     internal=is_internal(prefix),
                 )
-
-
-def _has_right(rights: Rights, needed: Right, key: bytes) -> bool:
-    return rights.to_prefix(key[: 1 + key[0]]) >= needed or rights.to(scope_of(key)) >= needed
 
 
 def _label(scope: bytes | None) -> str:
@@ -242,7 +238,7 @@ def without_denied_claims(sender: Credential, request: Request) -> Request:
     if type(get) is not Get or not get.claims:
         return request
     claims = tuple(
-        token if _has_right(sender.rights, _WRITE, key) else 0
+        token if sender.rights.allows(_WRITE, key) else 0
         for key, token in zip(get.keys, get.claims, strict=True)
     )
     return request if claims == get.claims else replace(request, fields=replace(get, claims=claims))

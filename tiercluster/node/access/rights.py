@@ -59,6 +59,10 @@ class Rights:
             return Right.WRITE
         return Right.READ if _matches(namespace, self.read) else Right.NONE
 
+    def allows(self, needed: Right, key: bytes) -> bool:
+        """Return whether these rights give at least this access to an encoded key."""
+        return self.to_prefix(key[: 1 + key[0]]) >= needed or self.to(scope_of(key)) >= needed
+
     def allows_reading(self, namespace: bytes | None) -> bool:
         return self.to(namespace) >= Right.READ
 
