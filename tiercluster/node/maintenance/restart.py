@@ -30,9 +30,9 @@ in the same way, from memory.
 from __future__ import annotations
 
 from collections.abc import Container, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from enum import Enum, auto
-from functools import partial
+from functools import cached_property, partial
 from itertools import compress
 from math import inf
 from typing import assert_never
@@ -82,7 +82,6 @@ from .saved_index import (
     Holding,
     Unpacked,
     Unreplicated,
-    commits_in,
     header_in,
     holding_in,
     plain_log,
@@ -472,6 +471,21 @@ FATES: Mapping[tuple[DiskState, Standing], Fate] = {
 }
 
 
+@dataclass
+class _OpenedDisk:
+    """What the store found on disk. The header of its index is decoded at the first use."""
+
+    opened: ColdOpened
+
+    @cached_property
+    def header(self) -> Header:
+        return header_in(self.opened.index)
+
+    @cached_property
+    def holding(self) -> Holding:
+        return Holding.decode(self.header.holding)
+
+
 class Startup:
     """Opens the cold store, and decides whether the entries saved there may be served.
 
@@ -653,9 +667,10 @@ class Startup:
         ready = ColdReady(answer.marker is not None, *answer.marker or ("", 0), None)
         if answer.marker is None and ledger and ledger.header:
             self.state = DiskState.CRASHED
-            self.entries = header_in(ledger.header).rows
+            header = header_in(ledger.header)
+            self.entries = header.rows
             answer = replace(answer, index=ledger.header)
-            then = holding_in(ledger.header).map
+            then = Holding.decode(header.holding).map
             ready = replace(ready, ledger_map=then, processes=tuple(ledger.processes))
         if ledger and answer.index:
             self._ledger.note_found(ledger)
@@ -719,11 +734,12 @@ class Startup:
             return
         if self._view.map.is_stopped or self._store.is_sealed:
             return
-        match FATES[self.state, self._standing(me, opened)]:
+        disk = _OpenedDisk(opened)
+        match FATES[self.state, self._standing(me, disk)]:
             case Fate.ADOPT:
-                self._resume(opened, now)
+                self._resume(disk, now)
             case Fate.CHECK:
-                self._check(opened, now)
+                self._check(disk, now)
             case Fate.KEEP_PARTS:
                 self._keep_parts(now)
             case Fate.WIPE:
@@ -734,40 +750,40 @@ class Startup:
         self.undecided = None
         self.entries = 0
 
-    def _standing(self, me: Member, opened: ColdOpened) -> Standing:
-        if me.disk_of and self.state is not DiskState.BARE and self._is_disk_of(me, opened):
-            holding = holding_in(opened.index)
+    def _standing(self, me: Member, disk: _OpenedDisk) -> Standing:
+        if me.disk_of and self.state is not DiskState.BARE and self._is_disk_of(me, disk):
+            holding = disk.holding
             has_slots = self._still_owned(holding) or self._valid_slots(holding)
             if has_slots and self._is_seal_valid(holding):
                 return Standing.CURRENT
-        is_foreign = opened.index and holding_in(opened.index).map.founded != self._view.map.founded
+        is_foreign = disk.opened.index and disk.holding.map.founded != self._view.map.founded
         if is_foreign or self._store.tier_health.is_drained(COLD):
             return Standing.UNWANTED
         # A key in hot must not also be in the packed index. If the disk opened late, the store may
         # hold keys already, so the index cannot be restored.
         is_restorable = self._store.tier_health.tiers[COLD].is_usable and not self._store.held
-        if is_restorable and self._may_be_checked(opened):
+        if is_restorable and self._may_be_checked(disk):
             return Standing.OUTDATED
         return Standing.UNCHECKABLE
 
-    def _is_disk_of(self, me: Member, opened: ColdOpened) -> bool:
+    def _is_disk_of(self, me: Member, disk: _OpenedDisk) -> bool:
         """Return whether the opened disk is the one that the tier map records as still current."""
         if not (self.has_crashed and self._found):
-            return opened.marker == (me.disk_of, me.tier(Tier.COLD).generation)
-        is_void = self._view.map.voids_ledger(me.id, holding_in(opened.index).map)
+            return disk.opened.marker == (me.disk_of, me.tier(Tier.COLD).generation)
+        is_void = self._view.map.voids_ledger(me.id, disk.holding.map)
         return me.has_crashed and process_of(me.disk_of) in self._found.processes and not is_void
 
-    def _check(self, opened: ColdOpened, now: float) -> None:
+    def _check(self, disk: _OpenedDisk, now: float) -> None:
         """Load the entries on disk, but hide them until their owners confirm that they are current.
 
         Confirmed entries need not be transferred again.
         """
-        if self._restore(opened, range(SLOTS), now):
-            self._doubt(opened, range(SLOTS))
+        if self._restore(disk.opened, range(SLOTS), now):
+            self._doubt(disk, range(SLOTS))
         else:
             self._keep_parts(now)
 
-    def _doubt(self, opened: ColdOpened, slots: Sequence[int]) -> None:
+    def _doubt(self, disk: _OpenedDisk, slots: Sequence[int]) -> None:
         """Hide the entries of these slots until they are validated.
 
         Persistent values are also set aside for restoring, if it is known until when they were
@@ -775,8 +791,8 @@ class Startup:
         good.
         """
         store = self._store
-        header = header_in(opened.index)
-        holding = holding_in(opened.index)
+        header = disk.header
+        holding = disk.holding
         void_until = self._view.members[self._view.node].ledger_void_until
         if not self.has_crashed or holding.map.version > void_until:
             for slot, (baseline, changed) in header.suspended.items():
@@ -802,35 +818,35 @@ class Startup:
             if node in table[slot]
         }
 
-    def _may_be_checked(self, opened: ColdOpened) -> bool:
+    def _may_be_checked(self, disk: _OpenedDisk) -> bool:
         """Return whether other nodes can tell which entries on this disk are still current.
 
         The disk must be from an earlier map of the same history. A cluster that was founded anew,
         reconfigured by force or restored from a backup may reuse a version for another value.
         """
         is_backfilling = self._view.me is not None and self._view.me.is_backfilling
-        if not (opened.index and (is_backfilling or self._found)):
+        if not (disk.opened.index and (is_backfilling or self._found)):
             return False
-        then = holding_in(opened.index).map
+        then = disk.holding.map
         now = self._view.map
         is_same_history = (then.founded, then.recovery) == (now.founded, now.recovery)
         return is_same_history and then.version < now.version
 
-    def _resume(self, opened: ColdOpened, now: float) -> None:
+    def _resume(self, disk: _OpenedDisk, now: float) -> None:
         """Load the entries of a disk that is still current, and resume their replication.
 
         Entries outside `_valid_slots` stay hidden until they are validated.
         """
-        holding = holding_in(opened.index)
+        holding = disk.holding
         store = self._store
         slots = self._valid_slots(holding)
-        lacks_ledger = commits_in(opened.index) and not self._is_ledger_current(opened)
+        lacks_ledger = disk.header.ledger_commits and not self._is_ledger_current(disk.header)
         left_before = store.left.total()
-        self.adopt(opened, range(SLOTS), now)
+        self.adopt(disk.opened, range(SLOTS), now)
         if lacks_ledger or store.left.total() > left_before:
             holding = replace(holding, incomplete=holding.slots)
-        self._doubt(opened, [slot for slot in range(SLOTS) if slot not in slots])
-        header = header_in(opened.index)
+        self._doubt(disk, [slot for slot in range(SLOTS) if slot not in slots])
+        header = disk.header
         owned = self._still_owned(holding)
         is_same_history = holding.map.recovery == self._view.map.recovery
         logs = [log for log in header.histories if is_same_history and log.slot in owned]
@@ -845,7 +861,7 @@ class Startup:
         below = store.packed.index.leaves.keys() | store.ledger.unloaded
         store.unchecked |= holding.incomplete & below
         self._resume_replication(
-            holding, unreplicated_in(opened.index, self._wall, now), [0] * SLOTS
+            holding, unreplicated_in(disk.opened.index, self._wall, now), [0] * SLOTS
         )
         if lacks_ledger:
             store.missing.custody.forget(slots)
@@ -964,7 +980,7 @@ class Startup:
         found = self._unpacked or unpacked(self._store, opened.index, self._found)
         self._unpacked = None
         shift_s = self._wall.shift_s(found.header.stamp, now)
-        has_ledger = self._is_ledger_current(opened)
+        has_ledger = self._is_ledger_current(found.header)
         if not restore(self._store, found, slots, shift_s, has_ledger):
             return False
         if has_ledger:
@@ -979,10 +995,10 @@ class Startup:
             self._store.abandon_log()
         return True
 
-    def _is_ledger_current(self, opened: ColdOpened) -> bool:
+    def _is_ledger_current(self, header: Header) -> bool:
         """Return whether the persistent store on disk is at the commit that the index expects."""
         found = self._found
-        return found is not None and (self.has_crashed or found.commit in commits_in(opened.index))
+        return found is not None and (self.has_crashed or found.commit in header.ledger_commits)
 
     def _take_ledger(self, count: int, shift_s: float) -> None:
         found, self._found = self._found, None

@@ -128,6 +128,11 @@ class Header(NamedTuple):
         )
 
     @property
+    def ledger_commits(self) -> range:
+        """The commit numbers that the ledger may be at; empty except after a clean stop."""
+        return range(*self.commits)
+
+    @property
     def unsettled_changes(self) -> dict[int, Changes]:
         return {slot: Changes.of(plain) for slot, plain in self.unsettled.items()}
 
@@ -275,14 +280,6 @@ def header_in(index: bytes) -> Header:
 def holding_in(index: bytes) -> Holding:
     """Read from a saved index which hash slots the node stored, and under which tier map."""
     return Holding.decode(header_in(index).holding)
-
-
-def commits_in(index: bytes) -> range:
-    """Read from a saved index which commit numbers the matching persistent store may be at.
-
-    The range is empty unless the index was saved at a clean stop.
-    """
-    return range(*header_in(index).commits)
 
 
 def unreplicated_in(index: bytes, wall: WallClock, now: float) -> Unreplicated:
