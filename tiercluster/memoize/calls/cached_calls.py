@@ -460,10 +460,12 @@ class CachedCalls:
             ttl_s += self._stale_s
         return CallLoader(self._decorated, call, ttl_s, claim, mode)
 
-    def _recompute(self, call: Call) -> Procedure[Any]:
+    def _recompute(self, call: Call, *, deletes_group: bool = False) -> Procedure[Any]:
+        """Replace a call's result; with ``deletes_group``, also delete those of other versions."""
         call = (yield from self._if_checkable(self._with_imports(call))) or call
+        # An older run may hold a claim under another key, and move it to ours.
         may_move = call.group and (call.looks_outside or call.awaited_modules)
-        if may_move:  # an older run may hold a claim under another key, and move it to ours
+        if deletes_group or may_move:
             yield from self._delete_group(call.group, call.key)
         outcome = yield from self._loader(call, mode=switches.REFRESH).load(Turn())
         yield from self._delete_unreplaced([call], [outcome])
@@ -500,9 +502,7 @@ class CachedCalls:
             yield from self.invalidate(args, kwargs)
             return (yield Compute(partial(self._function, *args, **kwargs)))
         note_files(call.keyed_paths)
-        if call.group:
-            yield from self._delete_group(call.group, call.key)
-        return (yield from self._recompute(call))
+        return (yield from self._recompute(call, deletes_group=bool(call.group)))
 
     def invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
         """Delete the results of all versions for these arguments; True if there was one."""
