@@ -541,8 +541,8 @@ class Metadata(NamedTuple):
         tokens: The id of each of the value's tags, with the random token that the tag had. The
             value is valid while these tokens are current.
         cost_s: How long the value took to compute; 0 if unknown.
-        keeps_cost: Readers need the exact ``cost_s``, so it is stored even without other metadata.
-            Otherwise the cost only guides eviction.
+        keeps_cost: Store the exact ``cost_s`` even without other metadata, as an import does if the
+            exported value had it. Otherwise the cost only guides eviction.
         is_optional: The writer can do without caching the value, so a full disk may refuse it.
         persist: The ``persist`` argument of the call or the cached function.
         has_persistent_tokens: All of ``tokens`` are known to be persistent.
@@ -552,7 +552,7 @@ class Metadata(NamedTuple):
 
     tokens: Tokens = ()
     cost_s: float = 0.0
-    keeps_cost: bool = True
+    keeps_cost: bool = False
     is_optional: bool = False
     persist: bool | None = None
     has_persistent_tokens: bool = False
@@ -664,7 +664,7 @@ def with_cost(cost: float | timedelta) -> Metadata:
         raise TypeError(f"cost must be a number of seconds or a timedelta, not {cost!r}")
     if not cost_s >= 0:
         raise ValueError(f"cost must be 0 or more seconds, not {cost!r}")
-    return Metadata(cost_s=float(min(cost_s, MAX_COST_S)), keeps_cost=False)
+    return Metadata(cost_s=float(min(cost_s, MAX_COST_S)))
 
 
 def checked_persist(persist: object) -> bool | None:

@@ -118,7 +118,7 @@ class Entry:
 
     Attributes:
         value: The value's bytes, or the number of the ZIP member that holds them.
-        keeps_cost: The exact computing time must be stored with the value, as readers need it.
+        keeps_cost: The exact computing time was stored with the value, and is stored again.
         tags: The ids of the tags. Their tokens would mean nothing in another cache.
         trace: The inputs that a cached function read while it computed the value.
         record: The packed `Record` of a cached function's result; empty for another value.

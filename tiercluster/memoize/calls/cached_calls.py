@@ -199,7 +199,7 @@ class CachedCalls:
         options = self._catalog.start, kept_for, caching.key is None, *self.tracking.hash_by
         self._payoff = payoff_of(innermost(function), *options)
         self._referee = Referee(api, self._keys, self._catalog, self._payoff, kept_for)
-        given = Metadata(keeps_cost=False, is_optional=True, persist=caching.persist)
+        given = Metadata(is_optional=True, persist=caching.persist)
         hashed = tuple(self.tracking.hash_by) if caching.previews else None
         is_batched = caching.batching is not None
         self._variants = Variants(api, self._keys)

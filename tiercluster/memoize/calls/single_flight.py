@@ -280,7 +280,7 @@ class ValueLoader:
         self._compute = compute
         self._ttl_s = api.ttl_of(ttl)
         self._tags = tags
-        self._given = Metadata(keeps_cost=False, is_optional=True, persist=persist)
+        self._given = Metadata(is_optional=True, persist=persist)
 
     def read(self) -> Procedure[Just | None]:
         return self.api.cached(self.encoded_key)
