@@ -61,7 +61,7 @@ jobs:
         with:
           name: dist
           path: dist/
-      - run: python tests/smoke.py dist/*
+      - run: python tests/gates/smoke.py dist/*
 
   gate:
     if: github.ref_type == 'tag' || github.event_name == 'workflow_dispatch'

@@ -34,5 +34,5 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: ${{ matrix.python }}
-      - run: python -m pip install -c constraints.txt -r tests/windows/requirements.txt -e .
-      - run: python -m pytest "@tests/windows/suite.txt"
+      - run: python -m pip install -c constraints.txt -r tests/compatibility/windows/requirements.txt -e .
+      - run: python -m pytest "@tests/compatibility/windows/suite.txt"

@@ -62,9 +62,13 @@ def _rows(test: str, *rows: str) -> list[str]:
 
 # These run side by side, each in one process, so that every file is imported only once.
 MERGE = [
-    Stage("quick-node", ("unit/node/", "scenario/", "simulation/"), Marks.QUICK),
-    Stage("quick-unit", ("unit/", "property/"), Marks.QUICK),
-    Stage("quick-client", ("integration/client/", "contrib/", "cli/"), Marks.QUICK),
+    Stage("quick-node", ("unit/node/", "simulation/"), Marks.QUICK),
+    Stage("quick-unit", ("unit/",), Marks.QUICK),
+    Stage(
+        "quick-client",
+        ("integration/client/", "integration/contrib/", "integration/cli/"),
+        Marks.QUICK,
+    ),
     Stage("quick-processes", ("",), Marks.QUICK),
 ]
 
@@ -107,13 +111,20 @@ TEN_BUDGETS = _rows(
 
 # These follow the merge gate in turn, so that a simulation never competes with real nodes.
 RELEASE = [
-    Stage("unit", ("unit/", "property/", "scenario/")),
+    Stage(
+        "unit",
+        (
+            "unit/",
+            "simulation/scenarios/test_dead_disk.py",
+            "simulation/scenarios/test_verbs_by_state.py",
+        ),
+    ),
     Stage("processes", ("",), workers=3),
     Stage("worlds", ("simulation/",)),
     Stage("faults", (*EACH_FAULT_ONCE, *ON_A_FULL_CLUSTER)),
-    Stage("corpus", ("corpus/",)),
-    Stage("suites", ("suites/",)),
-    Stage("systems", ("systems/",)),
+    Stage("corpus", ("compatibility/corpus/",)),
+    Stage("suites", ("compatibility/suites/",)),
+    Stage("systems", ("compatibility/systems/",)),
     Stage("budgets", TEN_BUDGETS),
 ]
 
@@ -144,7 +155,7 @@ WEEKLY = [
         "embedded", ("chaos/embedded/",), subject=("tiercluster/embedded/", "tiercluster/store/")
     ),
     Stage("all-budgets", ("integration/test_budgets.py",), subject=NODES),
-    Stage("fuzzers", ("fuzz/",), subject=(*NODES, "tiercluster/values/")),
+    Stage("fuzzers", ("chaos/fuzz/",), subject=(*NODES, "tiercluster/values/")),
     Stage(
         "runbooks",
         (
@@ -178,16 +189,16 @@ WEEKLY = [
         timeout_s=LONG_S,
         subject=(
             *("tiercluster/contrib/", "tiercluster/values/"),
-            *("tiercluster/calls/", "tests/contrib/upstream/"),
+            *("tiercluster/calls/", "tests/integration/contrib/upstream/"),
         ),
     ),
     Stage(
         "stack",
         (
             "chaos/test_embed_documents.py",
-            "contrib/test_directories.py::test_langchain",
-            "contrib/test_langchain.py",
-            "stack/",
+            "integration/contrib/test_directories.py::test_langchain",
+            "integration/contrib/test_langchain.py",
+            "compatibility/stack/",
             "unit/memoize/test_models.py::test_a_sentence_transformer",
             "unit/memoize/test_reach.py::test_streamlit_sessions",
             "unit/values/test_libraries.py::test_lazy_data",
@@ -202,7 +213,7 @@ WEEKLY = [
     ),
     Stage(
         "windows",
-        ("windows/",),
+        ("compatibility/windows/",),
         workers=1,  # the tests share their installations
         timeout_s=LONG_S,
         subject=(*FUNCTIONS, "tiercluster/cluster/", "tiercluster/embedded/", "tiercluster/store/"),

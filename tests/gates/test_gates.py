@@ -118,6 +118,6 @@ def test_uncommitted_changes_can_pass_only_a_part_of_the_release_gate(tmp_path: 
 def test_a_soak_tries_fresh_seeds_and_says_how_to_repeat_a_failure(tmp_path: Path) -> None:
     suite = tmp_path / "test_suite.py"
     suite.write_text(NEEDS_SEED_ZERO)
-    code, output = run(ROOT, "tests.soak", "60", str(suite), "-n0")
+    code, output = run(ROOT, "tests.gates.soak", "60", str(suite), "-n0")
     assert code == 1
     assert "to repeat a test: TIERCLUSTER_SEEDS=" in output

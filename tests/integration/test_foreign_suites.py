@@ -7,8 +7,8 @@ import sys
 import pytest
 
 from tests import ROOT
-from tests.contrib.upstream.suites import SUITES
 from tests.harness.process import environment, output_of
+from tests.integration.contrib.upstream.suites import SUITES
 
 pytestmark = pytest.mark.slow
 
@@ -23,9 +23,9 @@ def run(module: str, *arguments: str) -> None:
 
 @pytest.mark.parametrize("name", NAMES)
 def test_a_framework_passes_its_own_tests_on_our_adapter(name: str) -> None:
-    run("tests.contrib.upstream", name)
+    run("tests.integration.contrib.upstream", name)
 
 
 @pytest.mark.skipif(sys.version_info >= (3, 13), reason="the oldest libraries have no wheels")
 def test_arrays_and_tables_work_with_the_oldest_supported_libraries() -> None:
-    run("tests.oldest", "-m", "")
+    run("tests.gates.oldest", "-m", "")

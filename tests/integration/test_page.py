@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.staged import of_machines
-from tests.fuzz.seeds import view
+from tests.chaos.fuzz.seeds import view
 from tests.harness.browser import FOUND, Browser
 from tests.harness.cluster import ClusterUnderTest
+from tests.integration.cli.staged import of_machines
 from tiercluster.node.workers.http import HttpServer, MemberReports
 from tiercluster.tiermap import NodeState, TierFailed, TierRef
 

@@ -8,10 +8,10 @@ import time
 import traceback
 from collections.abc import Callable
 
-from tiercluster.cluster.protocol.messages import Kind as RequestKind
-
-from .caps import CAPS
-from .plan import (
+from tests.simulation.checkers.promises import Violation
+from tests.simulation.planted.bugs import BUGS
+from tests.simulation.worlds.caps import CAPS
+from tests.simulation.worlds.plan import (
     Plan,
     absences_plan,
     claims_plan,
@@ -41,10 +41,9 @@ from .plan import (
     usual_plan,
     voters_plan,
 )
-from .planted import BUGS
-from .promises import Violation
-from .seeds import run_seeds, seed_parser
-from .world import World
+from tests.simulation.worlds.seeds import run_seeds, seed_parser
+from tests.simulation.worlds.world import World
+from tiercluster.cluster.protocol.messages import Kind as RequestKind
 
 Kind = Callable[[Plan], Plan]
 PUSHES = ("MAP_PUSH", "RECEIVING")  # nodes send them, and are never asked

@@ -6,11 +6,10 @@ from unittest.mock import patch
 
 import pytest
 
+from tests.simulation.worlds.plan import plan_of
+from tests.simulation.worlds.world import World
 from tiercluster.node.common.invariants import InvariantError
 from tiercluster.node.peers.replication.replica_state import TRANSITIONS, CopyEvent
-
-from .plan import plan_of
-from .world import World
 
 
 def test_a_broken_invariant_fails_the_world() -> None:

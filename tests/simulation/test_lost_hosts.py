@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from .lost_domain import lose_domain
-from .plan import domains_plan, plan_of
-from .world import World, small_ring
+from tests.simulation.worlds.lost_domain import lose_domain
+from tests.simulation.worlds.plan import domains_plan, plan_of
+from tests.simulation.worlds.world import World, small_ring
 
 SHARDS = int(os.environ.get("TIERCLUSTER_SHARDS", "4"))
 EVEN, HALF = "123" * SHARDS, "123" + "1" * (2 * SHARDS - 1) + "23" * (SHARDS - 1)

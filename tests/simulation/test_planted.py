@@ -1,6 +1,6 @@
 """Every planted bug is found, every invariant by a bug of its own, and the docs say so.
 
-python -m tests.simulation.planting_table      how many worlds each takes from seed 0
+python -m tests.simulation.planted.planting_table      how many worlds each takes from seed 0
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from .planted import BUGS, found_in
-from .planting_table import invariant_cell
-from .world import World
+from tests.simulation.planted.bugs import BUGS, found_in
+from tests.simulation.planted.planting_table import invariant_cell
+from tests.simulation.worlds.world import World
 
 HERE = Path(__file__).parent
 DOCS = HERE.parents[1] / "docs" / "simulation.md"
@@ -30,7 +30,7 @@ def seed_that_finds(name: str) -> int:
         others.add(found)
     pytest.fail(
         f"{name}: {sorted(bug.found)} not in worlds {bug.seed} to {seed}, but {others}\n"
-        f'To find a new seed: python -m tests.simulation.planting_table "{name}"'
+        f'To find a new seed: python -m tests.simulation.planted.planting_table "{name}"'
     )
 
 
@@ -46,10 +46,11 @@ def invariants() -> set[str]:
     """Every invariant that the code may raise a Violation for."""
     return {
         invariant
-        for path in sorted(HERE.glob("*.py"))
+        for folder in ("checkers", "models", "worlds")
+        for path in sorted((HERE / folder).glob("*.py"))
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.Raise)
-        for invariant in _named_by(node.exc, path.stem)
+        for invariant in _named_by(node.exc, f"{folder}.{path.stem}")
     }
 
 

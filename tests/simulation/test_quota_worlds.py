@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.harness.seeds import seeds
-
-from .plan import FIRST_KEYED_SEED, plan_of, quotas_plan
-from .world import World
+from tests.simulation.worlds.plan import FIRST_KEYED_SEED, plan_of, quotas_plan
+from tests.simulation.worlds.world import World
 
 
 @pytest.mark.parametrize("seed", seeds(0, 12, FIRST_KEYED_SEED))

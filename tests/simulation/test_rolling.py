@@ -5,10 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.harness.seeds import seeds
+from tests.simulation.worlds.rolling import LAYOUTS, RollingWorld
 from tiercluster.node.control import rebalance
 from tiercluster.node.peers.replication.replica_state import DeduplicationWindow
-
-from .rolling import LAYOUTS, RollingWorld
 
 BUGS = {
     "an INCR under way at a return is in doubt": (

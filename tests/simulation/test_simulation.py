@@ -17,10 +17,10 @@ from typing import NamedTuple
 import pytest
 
 from tests.harness.seeds import seeds
+from tests.simulation.worlds.plan import ORDEALS, crashes_plan, plan_of
+from tests.simulation.worlds.world import World
 
-from .plan import ORDEALS, crashes_plan, plan_of
 from .run import KINDS
-from .world import World
 
 ONCE_FAILED = [  # kinds and seeds
     ("large", 85000669),
@@ -98,7 +98,7 @@ def test_a_full_world_that_once_failed_passes(seed: int) -> None:
 def digest(seed: int, hash_seed: str) -> int:
     """The digest of its history, computed in a separate process."""
     code = (
-        f"from tests.simulation.world import World; w = World({seed}); w.run(); "
+        f"from tests.simulation.worlds.world import World; w = World({seed}); w.run(); "
         "print(w.loop.trace.digest)"
     )
     ran = subprocess.run(

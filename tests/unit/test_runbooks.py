@@ -26,8 +26,8 @@ ELSEWHERE = {
         "integration/test_cluster_members.py::test_a_non_voter_joins_owns_keys_and_leaves",
     ],
     "Unequal disks": [
-        "cli/run/test_disk_size.py::test_the_default_weight_follows_the_size",
-        "cli/run/test_foreign_disks.py::test_a_swapped_disk_is_refused_but_not_a_new_one",
+        "integration/cli/run/test_disk_size.py::test_the_default_weight_follows_the_size",
+        "integration/cli/run/test_foreign_disks.py::test_a_swapped_disk_is_refused_but_not_a_new_one",
     ],
     "Remove a node": ["integration/test_cluster_members.py::test_a_non_voter_joins_owns_keys"],
     "Change the number of shards": [
@@ -51,7 +51,7 @@ ELSEWHERE = {
     ],
     "Take a machine out of service": [
         "chaos/test_rolling_restart.py::test_one_after_the_other_goes_and_returns",
-        "cli/admin/test_machines.py::test_a_machine_is_drained_and_restored",
+        "integration/cli/admin/test_machines.py::test_a_machine_is_drained_and_restored",
     ],
     "Stop and start the whole cluster": [
         "chaos/test_stop_of_all.py::test_the_command_keeps_every_value",

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.simulation.consensus_model import Etcd, Seat
-from tests.simulation.voters_model import ConsensusOfGroups
+from tests.simulation.models.consensus_model import Etcd, Seat
+from tests.simulation.models.voters_model import ConsensusOfGroups
 from tiercluster.cluster.protocol.node_status import decode_status
 from tiercluster.tiermap import MapState
 from tiercluster.tiermap.raft import Healed, LeaderStatus, Sick

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-from tests.simulation.planting import Plant, set_to, wrapped
+from tests.simulation.planted.planting import Plant, set_to, wrapped
 from tiercluster.cli.admin import goals
 from tiercluster.cli.admin.goals import Intent, Step, TierCondition
 from tiercluster.cluster.protocol.node_status import TierReport

@@ -8,7 +8,7 @@ from collections import Counter
 from contextlib import nullcontext
 from functools import partial
 
-from tests.simulation.seeds import run_seeds, seed_parser
+from tests.simulation.worlds.seeds import run_seeds, seed_parser
 
 from .planted import BUGS, planted
 from .world import PAIRS, WordsWorld

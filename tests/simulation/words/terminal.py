@@ -17,9 +17,9 @@ from unittest.mock import patch
 
 from click.testing import CliRunner
 
-from tests.simulation.checkers import Call
-from tests.simulation.client_model import SimClient
-from tests.simulation.world import World
+from tests.simulation.checkers.invariants import Call
+from tests.simulation.models.client_model import SimClient
+from tests.simulation.worlds.world import World
 from tiercluster.cli import connections
 from tiercluster.cli.admin import proposals
 from tiercluster.cli.invocation import Invocation

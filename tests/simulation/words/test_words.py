@@ -6,7 +6,7 @@ import pytest
 
 from tests import ROOT
 from tests.harness.seeds import seeds
-from tests.simulation.promises import Violation
+from tests.simulation.checkers.promises import Violation
 
 from .planted import BUGS, planted
 from .world import COMMANDS, DONE, FAULTS, NAMED, PAIRS, SAID, WELL, WordsWorld, scene_of

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from tests.simulation.node_model import SimNode
-from tests.simulation.world import World
+from tests.simulation.models.node_model import SimNode
+from tests.simulation.worlds.world import World
 from tiercluster.tiermap import TIERS, AdminState, Health, Member, NodeState, Tier, TierMap
 
 Untrue = Iterator[str]

@@ -12,13 +12,13 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from random import Random
 
-from tests.simulation.consensus_model import Consensus, Etcd
-from tests.simulation.node_model import SimNode
-from tests.simulation.partitions import around
-from tests.simulation.plan import SMALL_TIER_BYTES, Plan, plan_of
-from tests.simulation.promises import Violation
-from tests.simulation.workload import Operators, Workload
-from tests.simulation.world import World, small_ring
+from tests.simulation.checkers.promises import Violation
+from tests.simulation.models.consensus_model import Consensus, Etcd
+from tests.simulation.models.node_model import SimNode
+from tests.simulation.worlds.partitions import around
+from tests.simulation.worlds.plan import SMALL_TIER_BYTES, Plan, plan_of
+from tests.simulation.worlds.workload import Operators, Workload
+from tests.simulation.worlds.world import World, small_ring
 from tiercluster.cli.exit_codes import Code
 from tiercluster.errors import TierclusterError
 from tiercluster.node.monitoring.health.findings import findings

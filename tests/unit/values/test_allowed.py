@@ -23,8 +23,8 @@ import pandas
 import pydantic
 import pytest
 
-from tests.fuzz import value_classes as app
-from tests.fuzz.value_grammar import CBOR, HOLE, Map, Tag, named, rewritten, stored, tree_of
+from tests.chaos.fuzz import value_classes as app
+from tests.chaos.fuzz.value_grammar import CBOR, HOLE, Map, Tag, named, rewritten, stored, tree_of
 from tiercluster.errors import CannotWrite, SerializationError
 from tiercluster.values import allowed, shapes
 from tiercluster.values.allowed import MAX_EQUAL_HASHES, MAX_NAME_CHARS, MAX_TEXT_CHARS

@@ -12,8 +12,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.fuzz.fields import Field, fields_of
-from tests.fuzz.seeds import SAMPLES
+from tests.chaos.fuzz.fields import Field, fields_of
+from tests.chaos.fuzz.seeds import SAMPLES
 from tests.harness.budgets import assert_within
 from tiercluster.cluster.protocol import messages as wire
 from tiercluster.cluster.protocol.codec import (

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.fuzz.seeds import view
+from tests.chaos.fuzz.seeds import view
 from tiercluster.cluster.protocol.usage import NodeUsage
 from tiercluster.node.workers import http
 from tiercluster.node.workers.http import HttpServer, MemberReports

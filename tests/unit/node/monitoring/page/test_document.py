@@ -8,8 +8,8 @@ from dataclasses import replace
 from importlib.resources import files
 from typing import Any
 
-from tests.cli.staged import of_machines, status_from
-from tests.fuzz.seeds import view
+from tests.chaos.fuzz.seeds import view
+from tests.integration.cli.staged import of_machines, status_from
 from tiercluster.node.monitoring.health.findings import FindingKind
 from tiercluster.node.monitoring.page.document import Changes, snapshot
 from tiercluster.node.monitoring.page.turns import Turns

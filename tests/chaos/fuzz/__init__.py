@@ -1,0 +1,1 @@
+"""Fuzzers for everything that parses untrusted bytes."""

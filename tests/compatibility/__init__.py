@@ -1,0 +1,1 @@
+"""Tests against other people's code, other systems, and the data of earlier releases."""

@@ -1,5 +1,0 @@
-"""Other people's code, with only a decorator added: does a second process get the right hit?
-
-Each module in `groups` lists its `CASES`. ``python -m tests.corpus`` prints the table of
-docs/benchmarks.md, and `test_corpus` holds tiercluster to it.
-"""

@@ -1,0 +1,1 @@
+"""The invariants and promises that every simulated world is checked against."""

@@ -1,0 +1,283 @@
+"""Which persistent values must outlive the loss of all copies in memory (decision 0061).
+
+`excuses` says when a slot may lose its values. That does not excuse the miss of a persistent value
+that is *durable* at the slot's owner: the node has held it for DURABLE_S, with all its slots
+complete and a disk that works. The value stops being durable there when
+
+- the disk is corrupt, drained or wiped. One that is out for any other reason keeps the values,
+  however long, except those that a write or a clear needs meanwhile;
+- the cluster runs on without the node, or starts without it because it is late;
+- the node has crashed, and its ledger gives way to a replica that is whole;
+- the node crashes within COMMIT_S of a map that gave it the slot, or that voids its ledger;
+- the node reaches a limit of its ledger, and counts that.
+
+Even then, the value is only out of reach if a disk brings it back (`intact_disks`).
+
+Only maps, faults and the nodes' counters are used here, never the contents of a ledger.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from tests.simulation.models.loop import Loop
+from tiercluster.cluster.protocol.routing import holders
+from tiercluster.tiermap import (
+    AdminState,
+    Command,
+    Member,
+    NodeJoined,
+    ReportUnreachable,
+    ResumeCluster,
+    Tier,
+    TierMap,
+    process_of,
+)
+
+from . import internals
+from .intact_disks import IntactDisks
+from .promises import INF, Violation
+
+if TYPE_CHECKING:
+    from tests.simulation.models.node_model import SimNode
+
+AWAITED = "a crash of all keeps the ledgers"
+STALLED = "a crash of a majority keeps the ledgers"
+PROMISED_S = 2.0
+DURABLE_S = 0.8  # in place of that, once the map has ledgers, so that worlds can be short
+COMMIT_S = 0.5
+PARTS = -1  # in place of a slot: the parts of large values, which any node may hold
+
+
+@dataclass(slots=True)
+class _Slot:
+    """What is durable of one slot.
+
+    Attributes:
+        durable: For each holder, the time up to which acknowledged values are durable there.
+    """
+
+    holders: tuple[str, ...] = ()
+    owned_in: int = 0  # the version of the map
+    durable: dict[str, float] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class _Node:
+    """The history of one node's health and commits.
+
+    Attributes:
+        maps: When the node had which map version, since it has been able to commit.
+    """
+
+    unwell_at: float = 0.0
+    disk_out_at: float = -INF
+    maps: deque[tuple[float, int]] = field(default_factory=deque)
+    committed_under: int = 0
+    has_ended: bool = False  # the process that last held its slots
+    not_persisted: int = 0
+
+
+class Durability:
+    """Tracks, for each slot, up to what time its persistent values must survive a crash."""
+
+    def __init__(self, loop: Loop, slots: Iterable[int]) -> None:
+        self._loop = loop
+        self._map = TierMap()
+        self._slots = {number: _Slot() for number in slots}
+        self.disks = IntactDisks(loop, self._slots)
+        # By slot, and by its `durable_until` then: when it may last have lost the later values.
+        self._losses = defaultdict[int, dict[float, float]](dict)
+        self._kept_until: dict[int, float] = {}  # the latest of those keys
+        self._nodes = defaultdict[str, _Node](_Node)
+        self._crashed: set[str] = set()  # the nodes whose last process has left no marker
+        self._last_processes: set[str] = set()  # from a crash of all until the cluster resumes
+        self._ended: set[str] = set()
+        self._stalled: set[str] = set()  # all processes until the grantors lost their majority
+
+    # --- questions ------------------------------------------------------------------------------
+
+    def may_be_lost(self, number: int, began: float, ended: float) -> bool:
+        """Whether a persistent value may be gone that was stored between these times."""
+        losses = self._losses[number].items()
+        return any(ended > durable and began <= lost_at for durable, lost_at in losses)
+
+    def is_disk_out(self, number: int, since: float) -> bool:
+        """Whether the disk of one of the slot's holders has been out of service since then."""
+        return any(self._nodes[name].disk_out_at >= since for name in self._slots[number].holders)
+
+    def durable_until(self, number: int) -> float:
+        if number == PARTS:
+            return min(map(self.durable_until, self._slots))
+        slot = self._slots[number]
+        if not slot.holders or (owner := self._map.member(slot.holders[0])) is None:
+            return -INF
+        node = self._nodes[owner.id]
+        needed = max(slot.owned_in, self._map.returned_after, owner.ledger_void_until + 1)
+        is_void = node.has_ended and node.committed_under < needed
+        return -INF if is_void else slot.durable.get(owner.id, -INF)
+
+    # --- what happens ---------------------------------------------------------------------------
+
+    def may_lose(self, number: int) -> None:
+        """Record that the slot may lose all that is not durable."""
+        self._kept_until[number] = until = self.durable_until(number)
+        self._losses[number][until] = self._loop.now
+        self.disks.may_lose(number, until)
+
+    def depends_on_ledger(self, number: int) -> None:
+        """Allow a further loss if a ledger is given up while the slot's holders are recovering."""
+        if self.durable_until(number) < self._kept_until.get(number, -INF):
+            self.may_lose(number)
+
+    def lose_disk(self, name: str) -> None:
+        self.disks.lose_disk(name)
+        self._go_on_without(name)
+
+    def _go_on_without(self, name: str) -> None:
+        self._nodes[name].unwell_at = self._loop.now
+        for slot in self._slots.values():
+            slot.durable.pop(name, None)
+
+    def lose_replicas(self, name: str) -> None:
+        self._nodes[name].unwell_at = self._loop.now
+        for slot in self._slots.values():
+            if name in slot.holders[1:]:
+                slot.durable.pop(name, None)
+
+    def process_ended(self, node: SimNode, nodes: list[SimNode]) -> None:
+        state = self._nodes[node.name]
+        state.has_ended = True
+        state.not_persisted = 0
+        state.maps = deque()
+        self.lose_replicas(node.name)
+        self.disks.process_ended(node)
+        self._ended.add(node.token)
+        (self._crashed.discard if node.disk.marker else self._crashed.add)(node.name)
+        if not any(other.is_up for other in nodes):
+            self._last_processes = set(self._ended)
+        if not self._has_majority(nodes):
+            self._stalled = self._ended | {other.token for other in nodes}
+
+    def _has_majority(self, nodes: list[SimNode]) -> bool:
+        """Whether the processes that the map names as grantors are enough to grant a lease."""
+        running = [n for n in nodes if n.is_stable_process and n.name in self._map.grantors]
+        return 2 * len(running) > len(self._map.grantors)
+
+    def committed(self, command: Command, new: TierMap) -> None:
+        old, self._map = self._map, new
+        self.disks.committed(new)
+        for was in old.members:
+            member = new.member(was.id)
+            if member is None or not _keeps_disk(was, member, new):
+                self._judge_loss(command, was.id)
+                self._judge_join(command, old, was.id)
+                self._go_on_without(was.id)
+        if old.is_stopped and not new.is_stopped:
+            self._last_processes = set()
+        if old.is_stopped and new.is_stopped:
+            return
+        table = holders(new)
+        for number, slot in self._slots.items():
+            names = table[number]
+            before = slot.holders
+            for name in set(names).difference(before):
+                self._nodes[name].unwell_at = self._loop.now
+            if names[:1] != before[:1]:
+                slot.owned_in = new.version
+            is_inherited = not set(names[:1]).isdisjoint(before)
+            slot.durable = {n: at for n, at in slot.durable.items() if n in names and is_inherited}
+            slot.holders = names
+            if old.is_stopped and _gives_way(names, before, new):
+                slot.durable.pop(names[0], None)
+
+    def _judge_join(self, command: Command, old: TierMap, name: str) -> None:
+        """While nobody has a lease, a new process must not give up the last copies of a slot."""
+        if not (isinstance(command, NodeJoined) and command.node == name and self._stalled):
+            return
+        if process_of(command.incarnation) in self._stalled or not old.has_ledgers:
+            return
+        gone = {m.id for m in old.members if m.process in self._ended}
+        for number, slot in self._slots.items():
+            is_last = slot.holders[:1] == (name,) and gone.issuperset(slot.holders)
+            if is_last and self.durable_until(number) > -INF:
+                raise Violation(STALLED, f"map {self._map.version} gives up the disk of {name}")
+
+    def _judge_loss(self, command: Command, name: str) -> None:
+        """After a crash of all, the new processes must not go on without a valid ledger."""
+        match command:
+            case NodeJoined(incarnation=by) | ReportUnreachable(by_incarnation=by):
+                is_wrong = process_of(by) not in self._last_processes
+            case ResumeCluster(late=late):  # a saved disk may have copies of all its entries
+                have_crashed = self._crashed.issuperset(m.id for m in self._map.serving)
+                is_wrong = name not in late and have_crashed
+            case _:
+                is_wrong = False
+        owned = (number for number, slot in self._slots.items() if slot.holders[:1] == (name,))
+        is_wrong &= bool(self._last_processes) and self._map.has_ledgers
+        if is_wrong and any(self.durable_until(number) > -INF for number in owned):
+            raise Violation(AWAITED, f"map {self._map.version} gives up the disk of {name}")
+
+    def look(self, nodes: list[SimNode], complete: set[str] | None) -> None:
+        """Update what is durable from the current state of the nodes.
+
+        ``complete`` names the nodes that are in service and have all their entries, if known.
+        """
+        if self._stalled and self._has_majority(nodes):
+            self._stalled = set()
+        for node in nodes:
+            self._look_at(node, self._nodes[node.name])
+            if complete is not None and node.name not in complete:
+                self._nodes[node.name].unwell_at = self._loop.now
+        until = self._loop.now - (DURABLE_S if self._map.has_ledgers else PROMISED_S)
+        well = {name for name in complete or () if self._nodes[name].unwell_at < until}
+        if well:
+            for slot in self._slots.values():
+                for name in well.intersection(slot.holders):
+                    slot.durable[name] = until
+            self.disks.renew(well, until)
+        self.disks.look(nodes, {name: node.committed_under for name, node in self._nodes.items()})
+
+    def _look_at(self, node: SimNode, state: _Node) -> None:
+        now = self._loop.now
+        disk = node.disk
+        is_out = node.core is not None and not internals.uses_disk(node)
+        has_slots = internals.has_slots(node)
+        is_starting = node.core is None or not has_slots  # such a disk may not open in time
+        is_sick = disk.plan is not None or not disk.is_mounted
+        if (is_sick and is_starting) or (disk.plan and disk.plan.kind == "corrupt"):
+            self.lose_disk(node.name)
+        if disk.is_sick or (is_out and has_slots):
+            state.disk_out_at = now
+        if node.core is None or is_out or disk.is_sick or not (node.is_running and has_slots):
+            state.unwell_at = now
+            state.maps = deque()
+        else:
+            state.maps.append((now, node.core.view.map.version))
+            while state.maps[0][0] < now - COMMIT_S:
+                state.committed_under = state.maps.popleft()[1]
+        state.has_ended &= not has_slots
+        if node.core and (count := internals.not_persisted(node)) > state.not_persisted:
+            state.not_persisted = count
+            for number, slot in self._slots.items():
+                if node.name in slot.holders:
+                    self._losses[number][-INF] = now
+                    self.disks.not_persisted(number)
+
+
+def _gives_way(names: tuple[str, ...], before: tuple[str, ...], new: TierMap) -> bool:
+    """Whether the owner among these holders has crashed, and one of the others is whole."""
+    crashed = {m.id for m in new.members if m.has_crashed}
+    whole = {m.id for m in new.members if m.whole_in}
+    return bool(crashed.intersection(names[:1]) and whole.intersection(names, before))
+
+
+def _keeps_disk(was: Member, member: Member, new: TierMap) -> bool:
+    if member.tier(Tier.COLD).admin is not AdminState.IN:
+        return False
+    if new.is_stopped or was.disk_of != member.disk_of:
+        return bool(member.disk_of)
+    return member.has_tier and member.incarnation == was.incarnation

@@ -1,0 +1,483 @@
+"""The cluster's invariants, checked at every step. `promises` checks the clients' results.
+
+The checkers only observe the cores' state and messages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from tests.simulation.models.loop import Loop
+from tests.simulation.models.network import Network
+from tests.simulation.worlds.plan import RECOVERY, Plan
+from tiercluster.cluster.protocol.messages import (
+    UNSTORED,
+    WRITES,
+    Fault,
+    Get,
+    Kind,
+    Replicate,
+    Reply,
+    Request,
+    Status,
+)
+from tiercluster.cluster.protocol.routing import holders_and_guests, slot_of
+from tiercluster.cluster.session.attempt import Attempt
+from tiercluster.cluster.session.event_loop import MergedRead
+from tiercluster.node.common.cold_messages import ColdCommand, ColdRead, ColdWrite
+from tiercluster.node.common.messages import TierTripped
+from tiercluster.node.peers.membership.slots import SlotState
+from tiercluster.node.shard.requests import DATA
+from tiercluster.node.store.entries.store import NOBODYS
+from tiercluster.node.store.tiers.entry import REMOTE
+from tiercluster.store.operations import DeleteOp, GetOp, IncrOp, PeekOp, StoreOp, TouchOp
+from tiercluster.tiermap import (
+    MIN_MEMBERS_FOR_COPIES,
+    STOPPED,
+    TIERS,
+    Command,
+    Health,
+    MapState,
+    Member,
+    NodeJoined,
+    NodeState,
+    RecoverVoters,
+    ReportUnreachable,
+    Restore,
+    Tier,
+    TierMap,
+    TierRecovered,
+    TierRef,
+    process_of,
+)
+from tiercluster.tiermap.lifecycle import violations
+
+from . import ledger_checkers
+from .copies import EACH, ReplicationReceiver
+from .excuses import Excuses
+from .misses import Misses
+from .promises import INF, Call, Promises, Violation
+
+if TYPE_CHECKING:
+    from tests.simulation.models.node_model import SimNode
+
+__all__ = ["Call", "Checkers", "Violation"]
+
+MAX_DRIFT = 1e-3  # of a node's clock
+NO_LEASE = "voted out means without a lease"
+GAPS_ARE_KNOWN = "gaps are known"
+_NO_MAP = TierMap()
+
+
+class Checkers:
+    """Observes every step; raises Violation at the first wrong one."""
+
+    def __init__(self, loop: Loop, plan: Plan, network: Network) -> None:
+        keys = plan.all_keys
+        self._loop = loop
+        self._slots = sorted({slot_of(key) for key in keys})
+        self._recovery = RECOVERY
+        self._volatile = set(keys)  # those that no call has made persistent
+        self.nodes: list[SimNode] = []
+        self.promises = Promises()
+        each = max(EACH, plan.stock * plan.has_users)
+        self.copies = ReplicationReceiver(keys + plan.precious_keys, each)
+        self.excuses = Excuses(loop, plan, network)
+        self.misses = Misses(loop, keys, self.promises, self.excuses)
+        self.reached: set[str] = set()  # caps, and kinds of requests
+        self._moments: dict[str, Callable[[str], None]] = {}
+        self._digests: dict[int, str] = {0: ""}
+        self._maps: dict[int, TierMap] = {}
+        self._min_epochs: dict[str, list[int]] = {}  # by node, when it took its map
+        self._masks: dict[bytes, int] = {}
+        self._map_of: dict[str, tuple[int, TierMap]] = {}  # process and map of a node
+        self.by_strays: set[tuple[str, int]] = set()  # (client, rid) that another cluster answered
+        self._moved: set[tuple[str, int]] = set()  # perhaps applied, and to be asked for again
+        self._taken_by: dict[tuple[str, int], int] = {}  # the first process, for each write
+        self._out_since: dict[TierRef, float] = {}
+        self._newest = TierMap()
+        self.steps = 0
+
+    # --- commits --------------------------------------------------------------------------------
+
+    def committed(self, command: Command, state: MapState) -> None:
+        """One more command in the log."""
+        old, new = self._newest, state.map
+        if new == old:
+            return
+        self._newest = self.copies.newest_map = new
+        self.excuses.committed(command, new)
+        if not _has_had_replicas(old):
+            self.promises.unnamed_until = self._loop.now if _has_had_replicas(new) else INF
+        if isinstance(command, Restore):  # an operator asked for it: no hold-down
+            for node in (command.node, *command.along):
+                for tier in command.tiers:
+                    self._out_since.pop(TierRef(node, tier), None)
+        self._digests[new.version], self._maps[new.version] = new.digest, new
+        self._loop.note("map", f"{new.version}: {_brief(command)}")
+        self.copies.judge_ledgers()
+        if isinstance(command, RecoverVoters) and new.version > old.version:
+            return  # it may follow an earlier map than the newest
+        if new.version != old.version + 1 or new.ring_version < old.ring_version:
+            raise Violation("versions grow", f"map {old.version} then {new.version}")
+        if isinstance(command, ReportUnreachable):
+            self._judge_vote(old, new, command)
+        if new.displaced_in < new.version and not new.is_stopped:
+            self._judge_holders(old, new)
+        for ref, record in new.refs():
+            was = old.record(ref)
+            if was is None:
+                continue
+            if record.generation < was.generation + self._must_bump(ref, command):
+                text = f"{ref} {was.generation} {record.generation} by {_brief(command)}"
+                raise Violation("generations grow", text)
+            if record.health is Health.UP and was.health is not Health.UP:
+                self._judge_return(ref, command)
+        if illegal := "; ".join(violations(old, command, new)):
+            raise Violation("members follow their lifecycle", illegal)
+
+    def _judge_holders(self, old: TierMap, new: TierMap) -> None:
+        """A node that skips this map will trust that it took no slot from a serving member."""
+        serving = {m.id for m in new.serving if m.out_of_sync_version < new.version}
+        before, after = holders_and_guests(old), holders_and_guests(new)
+        for was, now in set(zip(before, after, strict=True)) if before is not after else ():
+            if lost := serving.intersection(was).difference(now):
+                raise Violation(GAPS_ARE_KNOWN, f"map {new.version} displaces {min(lost)}")
+
+    def _judge_vote(self, old: TierMap, new: TierMap, command: ReportUnreachable) -> None:
+        """A report has taken effect."""
+        by, named = old.member(command.by), set(command.about)
+        is_by = by is not None and by.incarnation == command.by_incarnation
+        reported = [
+            was
+            for was, now in zip(old.members, new.members, strict=True)
+            if (command.by in now.unreachable_by and command.by not in was.unreachable_by)
+            or (now.state is not was.state and was.id in dict(named))
+        ]
+        is_about = named.issuperset((m.id, m.incarnation) for m in reported if m.id in dict(named))
+        if not is_about or not is_by:
+            text = f"{_brief(command)}\n  about {reported} by {by}"
+            raise Violation("votes of this incarnation", text)
+        for node in self.nodes:
+            self._judge_lease(node, old, new)
+
+    def _judge_lease(self, node: SimNode, old: TierMap, new: TierMap) -> None:
+        """A member that is voted out has no lease, if its map has the grantors that voted."""
+        core: Any = node.core
+        was, now = old.member(node.name), new.member(node.name)
+        if core is None or was is None or now is None or was.state is now.state:
+            return
+        if now.reason == STOPPED:  # a stop of all had waited for this vote
+            return
+        knows = core.view.incarnation == was.incarnation and core.view.grantors == old.grantors
+        if knows and node.clock() < core._lease.held_until:
+            raise Violation(NO_LEASE, f"{node.name} is {now.state}: {now.reason}")
+
+    def _must_bump(self, ref: TierRef, command: Command) -> int:
+        """1 if this applied command hides the tier's contents, else 0."""
+        match command:
+            case TierRecovered(ref=about, keep=keep):
+                return int(about == ref and not keep)
+            case NodeJoined(node=node, disk_of=disk_of, incarnation=incarnation):
+                goes_on = process_of(disk_of) == process_of(incarnation)  # taken for stopped
+                return int(node == ref.node and ref.tier is not Tier.COLD and not goes_on)
+            case _:
+                return 0
+
+    def _judge_return(self, ref: TierRef, command: Command) -> None:
+        since = self._out_since.pop(ref, None)
+        if since is None or not isinstance(command, TierRecovered):
+            return
+        least = self._recovery.hold_down_s + self._recovery.stable_s
+        out_s = self._loop.now - since
+        if out_s < least * 0.98:
+            text = f"{ref} is back {out_s:.3f} s after it went out; the hold-down is {least:.3f} s"
+            raise Violation("hold-down", text)
+
+    def reported(self, node: SimNode, report: object) -> None:
+        """A shard sends its control worker a message."""
+        if isinstance(report, TierTripped):
+            self._loop.note(node.name, f"trips {report.tier} @{report.generation} {report.kind}")
+            self._out_since[TierRef(node.name, report.tier)] = self._loop.now
+
+    # --- a node's steps -------------------------------------------------------------------------
+
+    def process_ended(self, node: SimNode) -> None:
+        self.excuses.process_ended(node)
+        for tier in TIERS:
+            self._out_since.pop(TierRef(node.name, tier), None)
+
+    def node_changed(self, node: SimNode) -> None:
+        """After a node's step: check its map, and which nodes serve now."""
+        self.steps += 1
+        core: Any = node.core
+        if core is None:
+            return
+        tier_map = core.view.map
+        boot, known = self._map_of.get(node.name, (0, _NO_MAP))
+        if boot != node.boot:
+            known = _NO_MAP
+        has_new_map = tier_map is not known
+        if has_new_map:
+            self._judge_map(node, known, tier_map)
+            self._map_of[node.name] = node.boot, tier_map
+        self._judge_owners(node)
+        self.copies.looked_at(node, has_new_map)
+        self.misses.stepped()
+
+    def _judge_map(self, node: SimNode, old: TierMap, new: TierMap) -> None:
+        self._loop.note(node.name, f"uses map {new.version}")
+        self.excuses.applied(node, old, new)
+        if old.version and not new.follows(old):  # it cannot trust its replicas any more
+            self.excuses.struck(node.name)
+            self._judge_skip(node, old, new)
+        core: Any = node.core
+        self._min_epochs[node.name] = list(core.engine.replica_state.min_epochs)
+        if new.version < old.version:
+            raise Violation("versions grow", f"{node.name} goes from {old.version} {new.version}")
+        if self._digests.get(new.version) != new.digest:
+            raise Violation("one version, one map", f"{node.name} at {new.version}: {new.digest}")
+
+    def _judge_skip(self, node: SimNode, old: TierMap, new: TierMap) -> None:
+        """A slot that the node did not hold in a skipped map has a new minimum epoch, whether it
+        was written to or not. An owner need not notice as long as it had a tier: nobody else
+        served."""
+        core: Any = node.core
+        name, before, min_epochs = (
+            node.name,
+            self._min_epochs[node.name],
+            core.engine.replica_state.min_epochs,
+        )
+        if old.recovered_in != new.recovered_in:
+            return
+        kept = [slot for slot in self._slots if before[slot] == min_epochs[slot] != NOBODYS]
+        for version in range(old.version + 1, new.version) if kept else ():
+            skipped = self._maps[version]
+            me, tables = (
+                skipped.member(name),
+                [holders_and_guests(one) for one in (old, new, skipped)],
+            )
+            if me is None or old.is_stopped or skipped.is_stopped:
+                return
+            for slot in kept:
+                was, now, between = (table[slot] for table in tables)
+                if name not in between and not (me.has_tier and was[0] == now[0] == name):
+                    raise Violation(GAPS_ARE_KNOWN, f"{name} lacked slot {slot} in map {version}")
+
+    def _judge_owners(self, node: SimNode) -> None:
+        mine = self._served(node)
+        if not mine:
+            return
+        for other in self.nodes:
+            if other is not node and (both := mine & self._served(other)):
+                slots = [slot for bit, slot in enumerate(self._slots) if both >> bit & 1]
+                text = f"{node.name} and {other.name} both serve slots {slots}"
+                raise Violation("one owner at a time", text)
+
+    def _served(self, node: SimNode) -> int:
+        """A bit mask of the slots whose requests would pass the gate now."""
+        core: Any = node.core
+        if core is None or not core._gate.open:
+            return 0
+        lease = core._lease
+        if node.clock() >= lease.held_until:
+            return 0
+        slots = bytes(core._ownership.slots)
+        mask = self._masks.get(slots)
+        if mask is None:
+            mask = sum(
+                1 << bit for bit, s in enumerate(self._slots) if slots[s] == SlotState.SERVED
+            )
+            self._masks[slots] = mask
+        return mask
+
+    # --- a node's messages ------------------------------------------------------------------------
+
+    def _me(self, node: SimNode) -> tuple[TierMap, Member | None]:
+        core: Any = node.core
+        tier_map: TierMap = core.view.map
+        return tier_map, tier_map.member(node.name)
+
+    def request_taken(self, node: SimNode, identity: bytes, request: Request) -> None:
+        fields = request.fields
+        is_merged = isinstance(fields, Get) and fields.at_once
+        self.reached.add("merged GET" if is_merged else request.kind.name)
+        if isinstance(fields, Fault):
+            self.excuses.injected(node, fields)
+        if isinstance(fields, Replicate) and fields.kept:
+            self.reached.add("entries kept")
+            self.copies.checked(node)
+        if request.kind in DATA:
+            client = _client_of(identity)
+            self._loop.note(node.name, f"takes {request.kind.name} {client}/{request.rid}")
+            self.excuses.taken(node, request)
+            self.copies.taken(node, client, request)
+            if request.kind in WRITES:
+                if self._taken_by.setdefault((client, request.rid), node.boot) != node.boot:
+                    self._moved.add((client, request.rid))  # the next process does not know it
+                self._is_moment("taken", node.name)
+
+    def replied(self, node: SimNode, identity: bytes, reply: Reply) -> None:
+        if reply.kind not in DATA:
+            return
+        client = _client_of(identity)
+        if reply.status in (Status.MOVED, Status.UNKNOWN_OUTCOME):
+            self._moved.add((client, reply.rid))
+        self._loop.note(node.name, f"answers {reply.status.name} {client}/{reply.rid}")
+        self.copies.answered(node, client, reply)
+        if reply.kind in WRITES and reply.status is Status.OK:
+            self._is_moment("answered", node.name)
+
+    def read(self, node: SimNode, place: int) -> None:
+        """A value is taken out of a place, at this moment."""
+        _, me = self._me(node)
+        if me is None:
+            raise Violation("tiers as the map says", f"{node.name} reads and is no member")
+        if place != REMOTE and not me.tier(TIERS[place]).is_readable:
+            raise Violation("tiers as the map says", f"{node.name} reads from its {TIERS[place]}")
+
+    def waits_for_ledger(self, node: SimNode, keys: Sequence[bytes]) -> None:
+        ledger_checkers.judge_wait(node, keys, self._volatile)
+
+    def cold_asked(self, node: SimNode, command: ColdCommand) -> None:
+        _, me = self._me(node)
+        is_data = isinstance(command, ColdWrite) or (
+            isinstance(command, ColdRead) and command.numbers
+        )
+        if me is None or not is_data:
+            return
+        record = me.tier(Tier.COLD)
+        if not record.is_readable:
+            text = f"{node.name}: {type(command).__name__} while its cold is {record.state}"
+            raise Violation("tiers as the map says", text)
+
+    def peer_asked(self, node: SimNode, peer: str, request: Request) -> None:
+        if request.kind not in (Kind.REPLICA_GET, Kind.REPLICA_KEYS, Kind.REPLICA_VERSIONS):
+            return
+        member = self._me(node)[0].member(peer)
+        if member is None or member.state is not NodeState.UP:
+            raise Violation("tiers as the map says", f"{node.name} asks {peer} for its replicas")
+
+    # --- clients' results -----------------------------------------------------------------------
+
+    def call_began(self, call: Call, timeout_s: float) -> None:
+        call.began = self._loop.now
+        for part in call.parts or (call,):
+            part.began, part.deadline = self._loop.now, self._loop.now + timeout_s
+            if part.is_persistent:
+                self._volatile.discard(part.key)
+            self.promises.began(part)
+            self.misses.began(part)
+        self._loop.note(call.client, f"{call.kind} {_named(call)}")
+
+    def call_ended(self, call: Call, attempt: Attempt) -> None:
+        parts, call.error = call.parts or [call], attempt.error
+        call.is_astray = any((call.client, rid) in self.by_strays for rid in attempt.rids)
+        is_moved = any((call.client, rid) in self._moved for rid in attempt.rids)
+        is_repeated = is_moved or attempt.rerouted > 0
+        for index, part in enumerate(parts):
+            part.ended = self._loop.now
+            part.outcome = "unknown" if attempt.error is not None else "ok"
+            part.is_astray = call.is_astray
+            part.may_have_died = attempt.rerouted > 0 and self._newest.copies == 1
+            part.is_repeated = is_repeated
+            if attempt.error is None:
+                _take_result(part, attempt, index)
+        said = f"{attempt.error!r}" if attempt.error else ", ".join(_said(p) for p in parts)
+        self._loop.note(call.client, f"{call.kind} {_named(call)} -> {said}")
+        call.outcome = parts[0].outcome
+        self._judge(parts)
+        if call.outcome == "ok" and attempt.operation.is_write and attempt.operation.answered_by:
+            self._is_moment("told", attempt.operation.answered_by)
+
+    def ended(self, call: Call, outcome: str) -> None:
+        """A call of many steps has ended. Its results are filled in."""
+        parts = call.parts or [call]
+        said = ", ".join(map(_said, parts)) if outcome == "ok" else outcome
+        self._loop.note(call.client, f"{call.kind} {_named(call)} -> {said}")
+        for part in parts:
+            part.ended, part.outcome = self._loop.now, outcome
+        if call.parts or call.kind not in ("clear", "scan"):
+            self._judge(parts)
+
+    def scan_ended(self, call: Call, outcome: str, listed: set[bytes]) -> None:
+        for part in call.parts:
+            part.number = part.key in listed
+        self.ended(call, outcome)
+
+    def _judge(self, parts: list[Call]) -> None:
+        for part in parts:
+            self.promises.judge(part)
+            self.misses.judge(part)
+
+    # --- moments --------------------------------------------------------------------------------
+
+    def at_next_write(self, moment: str, action: Callable[[str], None]) -> None:
+        """Call ``action(node)`` once, when a node takes or answers a write, or a client gets the
+        answer ("taken", "answered", "told"); or when a disk reads or writes a "piece"."""
+        self._moments[moment] = action
+
+    def moves_piece(self, node: SimNode) -> None:
+        self._is_moment("piece", node.name)
+
+    def _is_moment(self, moment: str, node: str) -> None:
+        action = self._moments.pop(moment, None)
+        if action is not None:
+            action(node)
+
+
+def _client_of(identity: bytes) -> str:
+    """Return the name of the host that asks."""
+    return identity.decode().partition("#")[0]
+
+
+def _take_result(call: Call, attempt: Attempt, index: int) -> None:
+    operation = attempt.operation
+    call.node = operation.answered_by
+    match operation:
+        case GetOp():
+            found = operation.found(index)
+            if found is not None:
+                call.read, call.version, call.node = found.data, found.version, found.node
+        case MergedRead():
+            call.read = operation.reads[index].datas[0]
+            if not operation.answered[index]:
+                call.outcome = "unknown"
+        case PeekOp():
+            call.number = operation.versions[index] > 0
+        case StoreOp():
+            stored = operation.versions[index]
+            call.has_stored = stored > 0
+            call.is_refused = stored == UNSTORED or (operation.is_set and not stored)
+            call.version = max(0, operation.versions[index])  # UNSTORED, which clients raise
+        case IncrOp():
+            counter = operation.counter
+            if counter is not None and counter.found and counter.integer:
+                call.number, call.version = counter.value, counter.version
+                call.has_stored = True
+        case DeleteOp() | TouchOp():
+            call.number = operation.found[index]
+
+
+def _said(call: Call) -> str:
+    if call.kind == "get":
+        return "miss" if call.read is None else f"{call.read[:12]!r} v{call.version:#x}"
+    return f"{call.number} v{call.version:#x}"
+
+
+def _named(call: Call) -> str:
+    return ",".join(part.key[1:].decode() for part in call.parts or (call,))
+
+
+def _brief(command: Command) -> str:
+    facts = [
+        f"{name}={getattr(command, name)}"
+        for name in ("node", "ref", "generation", "tiers", "incarnation", "by", "keep", "reason")
+        if hasattr(command, name)
+    ]
+    return f"{type(command).__name__} {' '.join(facts)}"
+
+
+def _has_had_replicas(tier_map: TierMap) -> bool:
+    return tier_map.replicas > 1 and len(tier_map.members) >= MIN_MEMBERS_FOR_COPIES

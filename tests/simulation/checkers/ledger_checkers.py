@@ -1,0 +1,55 @@
+"""What must be true of the ledgers themselves, whether or not a crash comes to show it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING
+
+from tiercluster.cluster.protocol.routing import holders, slot_of
+from tiercluster.node.common.wall_clock import WallClock
+from tiercluster.tiermap import TierMap, process_of
+
+from . import internals
+from .promises import Violation
+
+if TYPE_CHECKING:
+    from tests.simulation.models.node_model import SimNode
+
+CURRENT = "a valid ledger is never older"
+UNDELAYED = "only persistent keys wait for a ledger"
+SETTLED = "a ledger catches up"
+
+
+def judge_rows(
+    nodes: list[SimNode], tier_map: TierMap, keys: Iterable[bytes], least: Mapping[bytes, int]
+) -> None:
+    """Check invariant I8: after a crash of all nodes, no key would be older than ``least``."""
+    for node in nodes:
+        ledger = node.disk.ledger
+        member = tier_map.member(node.name)
+        if ledger is None or member is None or ledger.holding is None:
+            continue
+        awaited = member.disk_of if tier_map.is_stopped else member.incarnation
+        is_void = tier_map.voids_ledger(node.name, ledger.holding.map)
+        if is_void or process_of(awaited) not in ledger.processes:
+            continue
+        now = node.clock()
+        wall = WallClock(node.wall() - now, f"boot {node.reboots}")
+        for key in keys:
+            version = ledger.older_version(key, least[key], wall, now)
+            if version and holders(tier_map)[slot_of(key)][:1] == (node.name,):
+                text = f"{node.name} has {key!r} v{version:#x}, and v{least[key]:#x} was told"
+                raise Violation(CURRENT, text)
+
+
+def judge_wait(node: SimNode, keys: Iterable[bytes], volatile: set[bytes]) -> None:
+    """Check that an answer does not wait for the ledger if its keys were never persistent."""
+    if all(key in volatile and not key.startswith(internals.clearing(node)) for key in keys):
+        raise Violation(UNDELAYED, f"{node.name} holds an answer about {keys}")
+
+
+def judge_settled(nodes: list[SimNode]) -> None:
+    """For a cluster that has been well and at rest for a while."""
+    for node in nodes:
+        if work := internals.ledger_work(node):
+            raise Violation(SETTLED, f"{node.name} is left with {work}")

@@ -1,0 +1,471 @@
+"""The disk of a node and the process that owns it, without a disk: blocks, faults, and time.
+
+Behaves as `node/cold/process.py`: commands one after the other, a marker only after a clean close,
+the oldest blocks go when there is no more room. The blocks outlive the process, and so do the
+files of parts (`parts_model`) and the ledger (`ledger_model`), which has a thread of its own.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+import cbor2
+
+from tests.simulation.checkers.internals import keys_in
+from tiercluster.node.cold.process import CHECK_S
+from tiercluster.node.common.blocks import Packer
+from tiercluster.node.common.cold_messages import (
+    ColdAnswer,
+    ColdBlocks,
+    ColdClose,
+    ColdCommand,
+    ColdCommit,
+    ColdDied,
+    ColdDone,
+    ColdFailed,
+    ColdFault,
+    ColdKill,
+    ColdLedgerCommand,
+    ColdLedgerDone,
+    ColdOpen,
+    ColdOpened,
+    ColdOpening,
+    ColdPartCommand,
+    ColdProbe,
+    ColdRead,
+    ColdSpace,
+    ColdTrim,
+    ColdWrite,
+    ColdWritten,
+)
+from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.store.tables.batches import Commit, Committed
+from tiercluster.node.store.tiers.injected_faults import FaultPlan
+from tiercluster.store.part_files import file_bytes
+from tiercluster.store.parts import read_part
+
+from .channel_model import Thread, run_thread
+from .ledger_model import Ledger
+from .network import Host, Network
+from .parts_model import File, PartsModel
+
+INBOX_LIMIT = 2048
+SERVICE_S = (0.00005, 0.0008)  # of one operation on a disk that is well
+SYNC_S = (0.001, 0.001, 0.01, 0.04)  # the most that the ledger takes before and after a commit
+STALL_STEP_S = 0.05
+READS_FASTER = 8  # than writes, on a slow disk
+APPLIED_ANYWAY = 0.2  # of the commits that fail
+
+_PACKER = Packer()
+_DOUBTFUL = Failure(FailureKind.IO_ERROR, "after the commit")
+_MISSING = Failure(FailureKind.CORRUPT, "the ledger is missing")
+_KINDS = {"eio": FailureKind.IO_ERROR, "enospc": FailureKind.NO_SPACE}
+
+
+@dataclass(slots=True)
+class Disk:
+    """The state that outlives the process. ``plan`` is its injected fault."""
+
+    blocks: dict[int, bytes] = field(default_factory=dict)
+    files: dict[str, File] = field(default_factory=dict)
+    ledger: Ledger | None = None
+    marker: tuple[str, int] | None = None
+    index: bytes = b""
+    plan: FaultPlan | None = None
+    capacity_bytes: int = 0  # as the last write said
+    bytes_per_s: float = math.inf  # written
+    sync_s: float = 0.0  # only the probe of a tier that is out waits for that
+    commit_s: float = 0.0  # added to each commit of the ledger
+    doubtful_commits: float = 0.0  # the share that take effect, and are reported as failed
+    room_bytes: float = math.inf  # that other programs leave
+    full_at: float = -math.inf  # when ``plan`` has last failed a write for lack of space
+    # While ``room_bytes`` was limited, or just after ``full_at``.
+    unlinked_when_full: set[str] = field(default_factory=set)
+    is_mounted: bool = True
+    evicted: Callable[[list[bytes]], None] = lambda keys: None
+    moves_piece: Callable[[], None] = lambda: None
+
+    @property
+    def size_bytes(self) -> int:
+        """Of the blocks."""
+        return sum(map(len, self.blocks.values()))
+
+    @property
+    def file_bytes(self) -> int:
+        return sum(file_bytes(file.part) for file in self.files.values())
+
+    @property
+    def used_bytes(self) -> int:
+        return self.size_bytes + self.file_bytes + (self.ledger.used_bytes if self.ledger else 0)
+
+    def block(self, number: int, heads: bool = False) -> bytes | None:
+        """Of the log, or with a negative number of the ledger."""
+        if number < 0 and self.ledger:
+            return self.ledger.block(-number, heads)
+        return self.blocks.get(number)
+
+    def heal(self) -> None:
+        self.plan = None
+        self.room_bytes = math.inf
+        self.commit_s = 0.0
+        self.doubtful_commits = 0.0
+
+    def wipe(self) -> None:
+        self.ledger = self.marker = None
+        self.empty_log()
+
+    def empty_log(self) -> None:
+        """Only a ledger keeps the parts."""
+        self.blocks.clear()
+        if self.ledger is None:
+            self.files.clear()
+
+    def verify(self, packed_part: bytes) -> bool:
+        """Whether the part's file is complete; it is synced then."""
+        file = self.files.get(read_part(packed_part).name)
+        if file is not None:
+            file.is_synced = file.is_whole
+        return file is not None and file.is_whole
+
+    @property
+    def is_sick(self) -> bool:
+        has_fault = bool(self.plan or self.commit_s or self.doubtful_commits)
+        return has_fault or not self.is_mounted or self.room_bytes < math.inf
+
+
+class ColdModel:
+    """``tell`` receives the answers. The process is stopped whenever ``host`` is."""
+
+    def __init__(
+        self,
+        network: Network,
+        host: Host,
+        disk: Disk,
+        tell: Callable[[ColdAnswer], None],
+        slow_close_s: float = 0.0,
+    ) -> None:
+        self._loop = network.loop
+        self._slow_close_s = slow_close_s
+        self.disk = disk
+        self._tell = tell
+        self._host = host
+        self.parts = PartsModel(self, network, host, tell)
+        self.waiting: deque[ColdCommand] = deque()
+        self._ledger_work: Thread[None] | None = None
+        self._is_busy = False
+        self._is_open = False
+        self._is_known = False  # its contents belong to this process
+        self._is_dead = False
+        self._count = self._kills = 0
+        self.longest = 0
+        self._measured = math.inf
+        self._is_polling = False
+
+    def command(self, command: ColdCommand) -> bool:
+        """Accept a command. Return False if the inbox is full or the process is dead."""
+        if isinstance(command, ColdKill):
+            self._kill()
+            return True
+        if len(self.waiting) >= INBOX_LIMIT or self._is_dead:
+            return False
+        if isinstance(command, ColdFault):
+            kind = command.kind
+            self.disk.plan = FaultPlan(kind, command.ms, command.rate) if kind else None
+            return True
+        self.waiting.append(command)
+        self.longest = max(self.longest, len(self.waiting))
+        self.resume()
+        return True
+
+    def _kill(self) -> None:
+        """Kill the cold process. The next command starts another."""
+        self._end_threads()
+        self._is_busy = self._is_open = self._is_known = False
+        self._kills += 1
+        self._loop.after(0.0, self._tell, ColdDied("killed"))
+
+    @property
+    def holds_files(self) -> bool:
+        return self._is_open
+
+    def die(self) -> None:
+        self._is_dead = True
+        self._end_threads()
+
+    def _end_threads(self) -> None:
+        self.waiting.clear()
+        self.parts.die()
+        if self._ledger_work is not None:
+            self._ledger_work.close()
+        self._ledger_work = None
+
+    def resume(self) -> None:
+        """Start the next waiting command, if none is in progress."""
+        if self._is_busy or not self.waiting or self._is_dead or not self._host.is_running:
+            return
+        if isinstance(first := self.waiting[0], ColdPartCommand):
+            self.waiting.popleft()
+            self.parts.carry_out(first, self._closed())
+            self.resume()
+            return
+        if isinstance(first, ColdLedgerCommand):
+            self.waiting.popleft()
+            self._pass_to_ledger(first)
+            self.resume()
+            return
+        if isinstance(first, ColdOpen | ColdClose) and not self.parts.is_idle:
+            self.parts.interrupt()
+            return
+        may_reopen = isinstance(first, ColdProbe) and not first.is_routine
+        if self._ledger_work and (may_reopen or isinstance(first, ColdOpen | ColdClose)):
+            return
+        if isinstance(first, ColdOpen) and not first.wipe and self.disk.ledger:
+            self._tell(ColdOpening(len(self.disk.index) if self.disk.marker else 0))
+        self._is_busy = True
+        began = self._loop.now
+        command = self.waiting.popleft()
+        took_s = self.service_s() + self._moved_bytes(command) / self.disk.bytes_per_s
+        if self._slow_close_s and isinstance(command, ColdClose):
+            took_s += self._loop.uniform(0.0, self._slow_close_s)
+        if may_reopen:
+            took_s += self.disk.sync_s
+            began += self.disk.sync_s
+        self._loop.after(took_s, self._finish, command, began, self._kills)
+
+    def service_s(self) -> float:
+        took_s = self._loop.uniform(*SERVICE_S)
+        plan = self.disk.plan
+        if plan is not None and plan.delay_s and plan.hits(self._count):
+            took_s += plan.delay_s
+        return took_s
+
+    def _moved_bytes(self, command: ColdCommand) -> float:
+        match command:
+            case ColdWrite():
+                return sum(len(block) for _, block in command.blocks)
+            case ColdRead():
+                blocks = map(self.disk.block, set(command.numbers))
+                return sum(map(len, filter(None, blocks))) / READS_FASTER
+            case _:
+                return 0
+
+    def _finish(self, command: ColdCommand, began: float, kills: int) -> None:
+        if self._is_dead or kills != self._kills:
+            return
+        if not self._host.is_running:  # a stopped process does not go on; `resume` comes later
+            self._is_busy = False
+            self.waiting.appendleft(command)
+            return
+        answer = self._carry_out(command, self._loop.now - began)
+        self._is_busy = False
+        if answer is not None:
+            self._tell(answer)
+        self._measure()
+        self.resume()
+
+    def _measure(self) -> None:
+        """Tell the shard if the room on the disk has changed.
+
+        A loss of room is noticed only after a command, so that writes also fail before the shard
+        knows of it. Its return is noticed on an idle disk too, as by the real gauge.
+        """
+        if self._is_open and self.disk.is_mounted and self._measured != self.disk.room_bytes:
+            self._measured = self.disk.room_bytes
+            self._tell(ColdSpace(int(min(self._measured, 2**60))))
+        if self._measured < math.inf and not self._is_polling:
+            self._is_polling = True
+            self._loop.after(CHECK_S, self._poll)
+
+    def _poll(self) -> None:
+        if self._host.is_running and not self._is_dead:
+            self._measure()
+        self._is_polling = self._measured < math.inf and not self._is_dead
+        if self._is_polling:
+            self._loop.after(CHECK_S, self._poll)
+
+    # --- operations -----------------------------------------------------------------------------
+
+    def _carry_out(self, command: ColdCommand, took_s: float) -> ColdAnswer | None:
+        match command:
+            case ColdWrite():
+                return self._write(command, took_s)
+            case ColdTrim(token, capacity_bytes):
+                return self._write(ColdWrite(token, (), capacity_bytes), took_s)
+            case ColdRead():
+                return self._read(command, took_s)
+            case ColdProbe(token, is_routine=True):
+                return self._done(token, self._failure_of_probe(), took_s)
+            case ColdProbe(token, _, commits):
+                return self._probe(token, range(*commits), took_s)
+            case ColdOpen():
+                return self._open(command, took_s)
+            case ColdClose():
+                return self._close(command, took_s)
+            case _:
+                return None
+
+    def failure(self, *, writes: bool, reads: bool = False) -> Failure | None:
+        """Return the failure of the next I/O, or None if it succeeds."""
+        if not self.disk.is_mounted:
+            return Failure(FailureKind.GONE, "not mounted")
+        plan = self.disk.plan
+        if plan is None:
+            return None
+        is_hit = plan.hits(self._count)
+        self._count += 1
+        if not is_hit:
+            return None
+        if plan.kind == "corrupt":
+            return Failure(FailureKind.CORRUPT, "injected") if reads else None
+        kind = _KINDS.get(plan.kind)
+        if writes and kind is FailureKind.NO_SPACE:
+            self.disk.full_at = self._loop.now
+        return Failure(kind, "injected") if kind and (writes or plan.kind == "eio") else None
+
+    def _failure_of_probe(self) -> Failure | None:
+        """One that opens the store of an earlier process empties its log first."""
+        kept_bytes = self.disk.used_bytes - self.disk.size_bytes if self.disk.ledger else 0
+        size_bytes = self.disk.used_bytes if self._is_known else kept_bytes
+        return self.failure(writes=True, reads=True) or self.no_room(size_bytes + 1)
+
+    def no_room(self, size_bytes: int) -> Failure | None:
+        return Failure(FailureKind.NO_SPACE, "full") if size_bytes > self.disk.room_bytes else None
+
+    def _closed(self) -> Failure | None:
+        return None if self._is_open else Failure(FailureKind.GONE, "the store is closed")
+
+    def _done(self, token: int, failure: Failure | None, took_s: float) -> ColdAnswer:
+        failure = failure or self._closed()
+        return ColdFailed(token, failure, took_s) if failure else ColdDone(token, took_s)
+
+    def _probe(self, token: int, commits: range, took_s: float) -> ColdAnswer:
+        """Open a closed store, discarding any earlier process's log, and any other ledger."""
+        failure = self._failure_of_probe()
+        if failure is None and not self._is_open:
+            if self.disk.ledger and self.disk.ledger.last_commit not in commits:
+                self.disk.ledger = None
+            if not self._is_known:
+                self.disk.empty_log()
+            self._is_open = True
+            self._is_known = True
+            self.disk.marker = None
+        if failure is None:
+            return ColdDone(token, took_s, not self.disk.blocks, self.disk.ledger is not None)
+        return self._done(token, failure, took_s)
+
+    def _write(self, write: ColdWrite, took_s: float) -> ColdAnswer:
+        failure = self.failure(writes=True) or self._closed()
+        more_bytes = sum(len(block) for _, block in write.blocks)
+        if more_bytes > write.capacity_bytes:
+            failure = Failure(FailureKind.TOO_LARGE, "more at once than the store may hold")
+        if write.blocks and self.disk.room_bytes < math.inf:
+            size_bytes = min(self.disk.size_bytes + more_bytes, write.capacity_bytes)
+            failure = failure or self.no_room(
+                size_bytes + self.disk.used_bytes - self.disk.size_bytes
+            )
+        if failure is not None:
+            return ColdFailed(write.token, failure, took_s)
+        blocks = self.disk.blocks
+        for number, block in write.blocks:
+            blocks.setdefault(number, block)
+        self.disk.capacity_bytes = write.capacity_bytes
+        while self.disk.size_bytes > write.capacity_bytes:
+            self.disk.evicted(keys_in(blocks.pop(min(blocks))))
+        return ColdWritten(write.token, min(blocks, default=0), self.disk.size_bytes, took_s)
+
+    def _read(self, read: ColdRead, took_s: float) -> ColdAnswer:
+        blocks = tuple(self.disk.block(number, read.heads) for number in read.numbers)
+        failure = self._closed() or self.failure(writes=False, reads=any(blocks))
+        if failure is None:
+            return ColdBlocks(read.token, _PACKER.cut(blocks, read.ordinals, read.heads), took_s)
+        if failure.kind is FailureKind.CORRUPT:
+            return ColdBlocks(read.token, (None,) * len(blocks), took_s, failure)
+        return ColdFailed(read.token, failure, took_s)
+
+    def _open(self, command: ColdOpen, took_s: float) -> ColdAnswer:
+        token = command.token
+        failure = self.failure(writes=True)
+        self._is_open = self._is_known = failure is None
+        if failure is not None:
+            return ColdFailed(token, failure, took_s)
+        disk = self.disk
+        if command.wipe:
+            disk.wipe()
+        marker, disk.marker = disk.marker, None
+        if marker is None:
+            disk.empty_log()
+        found = cbor2.dumps(disk.ledger.open(command.process, disk.verify)) if disk.ledger else b""
+        index = disk.index if marker else b""
+        return ColdOpened(token, marker, index, min(disk.blocks, default=0), disk.size_bytes, found)
+
+    def _close(self, close: ColdClose, took_s: float) -> ColdAnswer:
+        failure = self.failure(writes=True) if self._is_open else None
+        if self._is_open and failure is None:
+            self.disk.marker = close.marker
+            self.disk.index = close.index
+            for file in self.disk.files.values():
+                file.is_synced = True
+        self._is_open = False
+        if failure is not None:
+            return ColdFailed(close.token, failure, took_s)
+        return ColdDone(close.token, took_s)
+
+    # --- the ledger's thread --------------------------------------------------------------------
+
+    def _pass_to_ledger(self, command: ColdLedgerCommand) -> None:
+        hangs = Failure(FailureKind.TIMEOUT, "the ledger's last commit has not ended")
+        if failure := self._closed() or (hangs if self._ledger_work else None):
+            self._tell(ColdFailed(command.token, failure, 0.0))
+            return
+        self._ledger_work = work = self._at_ledger(command)
+        run_thread(self._loop, work, lambda: self._host.is_running)
+
+    def _at_ledger(self, command: ColdLedgerCommand) -> Thread[None]:
+        """Carry out a command on the ledger.
+
+        A crash may come before the commit is durable, or between that and its answer.
+        """
+        loop = self._loop
+        disk = self.disk
+        is_commit = isinstance(command, ColdCommit)
+        began = loop.now
+        sync_s = loop.random.choice(SYNC_S)
+        yield self.service_s() + loop.uniform(0.0, sync_s)
+        result: object = self.failure(writes=is_commit)
+        if not isinstance(command, ColdCommit):
+            slots = cbor2.loads(command.slots)
+            result = result or (disk.ledger.load(slots) if disk.ledger else _MISSING)
+        elif result is None or (disk.is_mounted and loop.chance(APPLIED_ANYWAY)):
+            stalled_at = loop.now
+            while loop.now < stalled_at + disk.commit_s:  # healing ends the stall
+                yield STALL_STEP_S
+            yield len(command.data) / disk.bytes_per_s
+            committed = self._commit(Commit(*cbor2.loads(command.data)))
+            is_doubtful = disk.doubtful_commits and loop.chance(disk.doubtful_commits)
+            result = result or (_DOUBTFUL if is_doubtful else committed)
+            yield loop.uniform(0.0, sync_s)
+        self._ledger_work = None
+        if isinstance(result, Failure):
+            loop.note(self._host.name, f"fails a {type(command).__name__}: {result.kind}")
+            self._tell(ColdFailed(command.token, result, loop.now - began))
+        else:
+            self._tell(ColdLedgerDone(command.token, cbor2.dumps(result)))
+        self.resume()
+
+    def _commit(self, commit: Commit) -> Committed | Failure:
+        disk = self.disk
+        if commit.is_new:
+            disk.ledger = Ledger()
+        if (ledger := disk.ledger) is None:
+            return _MISSING
+        before = Ledger(ledger) if disk.room_bytes < math.inf else ledger
+        committed = ledger.commit(commit)
+        if ledger.used_bytes > before.used_bytes and (full := self.no_room(disk.used_bytes)):
+            disk.ledger = before
+            return full
+        disk.evicted(ledger.keys(id for id, *_ in committed.evicted))
+        self._loop.note(self._host.name, ledger.describe(commit, committed))
+        return committed

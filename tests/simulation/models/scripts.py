@@ -1,0 +1,87 @@
+"""Runs the client's own scripts on simulated clients, with their pauses and their channels."""
+
+from __future__ import annotations
+
+from itertools import count
+from typing import Any
+
+from tests.simulation.checkers.promises import Call
+from tiercluster.calls.api import Swallowed
+from tiercluster.cluster.large import transfer
+from tiercluster.errors import TierclusterError
+from tiercluster.store.steps import FileWork, Pause, Procedure
+
+from .channel_model import Thread, run_job, run_thread
+from .client_model import SimClient
+from .loop import Loop
+from .network import Network
+
+CALL_S = 1.0
+
+
+class Traced(Swallowed):
+    """Puts the errors that a client would log into the trace."""
+
+    def __init__(self, loop: Loop) -> None:
+        super().__init__()
+        self._loop = loop
+
+    def note(self, error: TierclusterError, consequence: str = "", subject: str = "") -> None:
+        self._loop.note("-", f"{consequence}: {error}")
+
+
+class Scripts:
+    """Runs client procedures in virtual time, and counts those in progress."""
+
+    def __init__(self, network: Network) -> None:
+        self._loop = network.loop
+        self._network = network
+        self._working = 0
+        self._steps = count()
+
+    def start(self, client: SimClient, procedure: Procedure[None]) -> None:
+        self._working += 1
+        self._go_on(client, procedure)
+
+    def wait(self) -> None:
+        """Run the world until all scripts have ended."""
+        while self._working:
+            self._loop.run(self._loop.now + 0.1)
+
+    def _run_jobs(self, client: SimClient, procedure: Any, together: Any) -> None:
+        """In place of `transfer._run_together`."""
+        (jobs,) = together.args
+        ended = count(1)
+
+        def thread(job: transfer.Job) -> Thread[None]:
+            yield from run_job(self._network, client, job)
+            self._loop.note(client.name, f"channel to {job.node}: {job.moved_bytes} {job.error!r}")
+            if next(ended) == len(jobs):
+                self._go_on(client, procedure)
+
+        for job in jobs:
+            run_thread(self._loop, thread(job), lambda: client.is_running)
+
+    def _go_on(self, client: SimClient, procedure: Any, error: BaseException | None = None) -> None:
+        if not client.is_running:
+            self._loop.after(0.05, self._go_on, client, procedure, error)
+            return
+        try:
+            step = procedure.send(None) if error is None else procedure.throw(error)
+        except StopIteration:
+            self._working -= 1
+            return
+        if isinstance(step, Pause):
+            self._loop.after(step.seconds, self._go_on, client, procedure)
+            return
+        if isinstance(step, FileWork):
+            self._run_jobs(client, procedure, step.function)
+            return
+        step.until = min(step.until, self._loop.now + CALL_S)
+        name = b"-%d" % next(self._steps)  # the other checkers must not compare two of them
+        call = Call(client.name, f"step of a script {step.name}", name)
+
+        def ended(call: Call) -> None:
+            self._loop.after(0.0, self._go_on, client, procedure, call.error)
+
+        client.begin(step, call, step.until - self._loop.now, ended)

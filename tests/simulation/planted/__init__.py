@@ -1,0 +1,1 @@
+"""Deliberate bugs that the checkers must find. `bugs` collects them all."""

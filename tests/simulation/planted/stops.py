@@ -1,0 +1,46 @@
+"""Bugs in a stop of the whole cluster, and in the start after it (decision 0045)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tests.simulation.checkers.copies import OLDER
+from tests.simulation.checkers.misses import COMPLETE, LOST
+from tiercluster.node.maintenance import restart
+from tiercluster.node.maintenance.restart import Startup
+from tiercluster.node.maintenance.saved_index import holding_in
+from tiercluster.node.peers.replication.sender import ReplicationSender
+
+from .planting import Bug, only, set_to, wrapped
+
+
+def _forgets_its_disk(original: Any) -> Any:
+    def close(self: Any, now: float) -> Any:
+        self._startup.undecided = None
+        return original(self, now)
+
+    return close
+
+
+def _only_owned(original: Any) -> Any:
+    def adopt(self: Startup, opened: Any, slots: Any, now: float) -> None:
+        original(self, opened, holding_in(opened.index).owned, now)
+
+    return adopt
+
+
+STOP_BUGS = {
+    "a start takes its replicas for complete, and leaves them on the disk": Bug(
+        wrapped(Startup, "adopt", _only_owned), 4, only(COMPLETE), has_stops=True
+    ),
+    "a stop during the start forgets the disk": Bug(
+        wrapped(restart.Shutdown, "_to_save", _forgets_its_disk), 14, only(LOST), has_stops=True
+    ),
+    "a change that one holder lacks is not sent again after a stop": Bug(
+        set_to(ReplicationSender, "unreplicated", lambda self: []),
+        2,
+        only(OLDER),
+        has_stops=True,
+        changes={"nodes": 3, "voters": 0, "replicas": 2, "spikes": 0.1, "call_every_s": 0.03},
+    ),
+}

@@ -1,0 +1,1 @@
+"""What happens in a simulated world: its plan, clients, operators and faults."""

@@ -1,0 +1,1 @@
+"""Properties of single modules, checked on generated inputs."""
