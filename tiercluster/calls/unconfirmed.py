@@ -328,6 +328,5 @@ def _not_ended(write: StoreOp | DeleteOp | TouchOp) -> list[bytes]:
     elif isinstance(write, DeleteOp):
         left = [not found for found in write.found]
     else:
-        ttls = write.ttls or [write.ttl] * len(write.keys)
-        left = [ttl is not None and ttl <= 0 for ttl in ttls]
+        left = [write.ttl is not None and write.ttl <= 0] * len(write.keys)
     return list(compress(write.keys, left))

@@ -238,9 +238,9 @@ def _delete(delete: DeleteOp, some: slice, change: Transaction) -> list[bool]:
 def _touch(touch: TouchOp, some: slice, change: Transaction) -> list[bool]:
     keys = touch.keys[some]
     found = change.live(keys)
-    for index, key in enumerate(keys, some.start):
+    for key in keys:
         if key in found:
-            change.retime(found[key], change.expiry(touch.ttls[index] if touch.ttls else touch.ttl))
+            change.retime(found[key], change.expiry(touch.ttl))
         else:
             check_absence(change.database, key)
     return [key in found for key in keys]

@@ -298,10 +298,9 @@ class DeleteOp(_FlagsOp):
 
 
 class TouchOp(_FlagsOp):
-    """Sets the TTL of keys: to ``ttl``, or to one of ``ttls`` each if those are given."""
+    """Sets the TTL of keys."""
 
     name = "TOUCH"
-    ttls: Sequence[float | None] = ()
 
     def __init__(self, keys: Sequence[bytes], ttl: float | None) -> None:
         super().__init__(keys)

@@ -708,19 +708,10 @@ class Incr(Fields):
 
 @message
 class Touch(Fields):
-    """A request to change when some keys expire.
-
-    Attributes:
-        ttls: If given, a TTL for each key, which replaces ``ttl``.
-    """
+    """A request to change when some keys expire."""
 
     keys: Keys
     ttl: Ttl | None
-    ttls: Ttls = ()
-
-    def check(self, body_bytes: int) -> None:
-        if len(self.ttls) not in (0, len(self.keys)):
-            raise WireError("a touch whose lists differ in length")
 
 
 @message

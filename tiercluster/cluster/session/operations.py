@@ -247,8 +247,7 @@ def _build_delete(operation: DeleteOp, subset: KeyIndices) -> tuple[Fields, byte
 
 
 def _build_touch(operation: TouchOp, subset: KeyIndices) -> tuple[Fields, bytes]:
-    ttls = picked(operation.ttls, subset) if operation.ttls else ()
-    return Touch(picked(operation.keys, subset), operation.ttl, ttls), b""
+    return Touch(picked(operation.keys, subset), operation.ttl), b""
 
 
 def _read_flags(operation: DeleteOp | TouchOp, subset: KeyIndices, reply: Reply) -> KeyIndices:

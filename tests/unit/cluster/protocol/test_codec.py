@@ -134,13 +134,6 @@ def gets(draw: st.DrawFn) -> tuple[wire.Get, bytes]:
 
 
 @st.composite
-def touches(draw: st.DrawFn) -> tuple[wire.Touch, bytes]:
-    plain = draw(messages(wire.Touch))
-    ttls = st.tuples(*[TTLS] * len(plain.keys))
-    return replace(plain, ttls=draw(st.just(()) | ttls)), b""
-
-
-@st.composite
 def retirements(draw: st.DrawFn) -> tuple[wire.Retire, bytes]:
     keys = draw(messages(wire.Inspect)).keys
     return wire.Retire(keys, (7,) * len(keys), draw(st.tuples(*[TTLS] * len(keys)))), b""
@@ -156,7 +149,7 @@ def with_worths(draw: st.DrawFn, kind: Kind) -> tuple[wire.Fields, bytes]:
 @st.composite
 def requests(draw: st.DrawFn) -> Request:
     kind = draw(st.sampled_from(list(KINDS)))
-    whole = {Kind.STORE: stores(), Kind.REPLICATE: replicates(), Kind.TOUCH: touches()}
+    whole = {Kind.STORE: stores(), Kind.REPLICATE: replicates()}
     whole[Kind.GET] = gets()
     whole[Kind.RETIRE] = retirements()
     whole |= {offer: with_worths(offer) for offer in (Kind.NOTE_READS, Kind.OFFER_ROWS)}
@@ -492,13 +485,6 @@ def test_a_store_has_no_more_bytes_than_the_largest_value() -> None:
     body = bytes(wire.MAX_VALUE_BYTES + 1)
     with pytest.raises(WireError, match="at most"):
         decode_request(encode_request(Request(Kind.STORE, 1, 1, 0, bytes(8), False, store, body)))
-
-
-def test_a_touch_has_one_time_to_live_or_one_for_each_key() -> None:
-    touch = wire.Touch((b"\0a", b"\0b"), None, (1.0,))
-    frames = encode_request(wire.Request(Kind.TOUCH, 1, 0, 0, bytes(8), False, touch))
-    with pytest.raises(WireError, match="differ in length"):
-        decode_request(frames)
 
 
 @pytest.mark.parametrize(("recovered_in", "version"), [(-1, 1), (1, -1)])

@@ -605,13 +605,12 @@ class Verbs:
         return self._change(keys, change, origin, now, is_blind=args.version is None)
 
     def touch(self, args: Touch, slots: Sequence[int], origin: Origin, now: float) -> Answer | None:
-        """Give the keys new expiries, and answer which of them exist."""
+        """Give the keys a new expiry, and answer which of them exist."""
         keys = list(zip(args.keys, slots, strict=True))
 
         def change(found: list[Found | None], now: float) -> Answer:
-            ttls = args.ttls or (args.ttl,) * len(keys)
-            for (key, slot), entry, ttl in zip(keys, found, ttls, strict=True):
-                expires = expires_at(ttl, now)
+            expires = expires_at(args.ttl, now)
+            for (key, slot), entry in zip(keys, found, strict=True):
                 if entry is None or expires <= now:
                     self._remove(key, slot)
                 else:

@@ -243,13 +243,3 @@ def test_values_that_do_not_fit_into_one_answer_are_left_out(
     _, values, body = world.answers[world.send(Get((key("b"), key("d"))))]
     assert values == Values((30, 20), bytes(2))
     assert body == b"b" * 30 + b"d" * 20
-
-
-def test_one_touch_gives_each_key_its_own_time_to_live() -> None:
-    world = World()
-    keys = (key("a"), key("b"), key("c"))
-    world.ask(Store(0, keys, (1, 1, 1), b"\1\1\1", (60.0,)), b"123")
-    assert world.ask(Touch(keys, None, (5.0, None, 0.0))) == Flags((True, True, True))
-    peeked = world.ask(Peek(keys))
-    assert isinstance(peeked, Peeked)
-    assert (peeked.ttls[:2], peeked.versions[2]) == ((5.0, None), 0)
