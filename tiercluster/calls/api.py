@@ -395,7 +395,7 @@ class Api:
     def _download(self, read: GetOp, index: int, entry: Envelope) -> Procedure[bool]:
         """Download the large value that ``entry`` describes into ``read``, at ``index``.
 
-        Return False if one of the value's chunk files no longer exists.
+        Return False if one of the value's parts no longer exists.
         """
         try:
             manifest = read_manifest(entry.data)
@@ -417,7 +417,7 @@ class Api:
     def _read_again(
         self, read: GetOp, index: int, sealed: bytes, tries: int
     ) -> Procedure[dict[int, Metadata]]:
-        """Read a key again, because a chunk file of its large value was missing.
+        """Read a key again, because a part of its large value was missing.
 
         The result is a miss if the key still holds the same entry, ``sealed``. Otherwise the value
         was overwritten during the download, and the new value is put into ``read``.
@@ -463,7 +463,7 @@ class Api:
         raise Unavailable(OUTRUN)
 
     def _has_parts(self, entry: Envelope, read: GetOp | PeekOp, use: Use) -> Procedure[bool]:
-        """Return False only if the entry describes a large value with a missing chunk file."""
+        """Return False only if the entry describes a large value with a missing part."""
         if entry.flags != MANIFEST:
             return True
         try:
@@ -528,7 +528,7 @@ class Api:
     def _validated(self, peek: PeekOp) -> Procedure[PeekOp]:
         """Turn a metadata-only read of one key into a miss if the value is no longer usable.
 
-        That is so if one of its tags was invalidated, or a chunk file of a large value is missing.
+        That is so if one of its tags was invalidated, or a part of a large value is missing.
 
         Returns:
             The given peek, or a newer peek if the key was overwritten during the check.

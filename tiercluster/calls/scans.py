@@ -177,7 +177,7 @@ def delete_matching(
 def delete_group(api: Api, group: str, kept: Key = "") -> Procedure[list[str]]:
     """Delete the keys that start with ``group``, apart from ``kept``, and return them.
 
-    ``group`` ends with a Redis-style ``{tag}``, so the keys are in one hash slot and only that is
+    ``group`` ends with a Redis-style ``{tag}``, so the keys are in one slot and only that is
     scanned. They are deleted by name, because a node allows only a few prefix deletes at a time.
     """
     start = api.space.starting_with(group)

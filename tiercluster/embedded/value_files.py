@@ -64,7 +64,7 @@ def _is_promising(compressor: ZstdCompressor, value: Buffer) -> bool:
 
 
 def write_part(folders: Folders, part: Part, buffers: Sequence[Buffer], *, is_mapped: bool) -> None:
-    """Write one chunk file of a large value, compressed if that pays and it is not to be mapped."""
+    """Write one part of a large value, compressed if that pays and it is not to be mapped."""
     with FileIO(folders.files / part.name, "x") as file:
         plain = PartFile(part, file.fileno())
         if is_mapped or not _write_compressed(file, part, buffers):
@@ -96,7 +96,7 @@ def _name_of_piece(part: Part, number: int) -> bytes:
 
 
 class PartReader:
-    """One open chunk file of a large value. It stays readable if the value is removed."""
+    """One open part of a large value. It stays readable if the value is removed."""
 
     def __init__(self, folders: Folders, part: Part) -> None:
         path = folders.files / part.name

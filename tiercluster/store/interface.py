@@ -49,7 +49,7 @@ class NotKept(Unavailable):
 
 
 class PartGone(Unavailable):
-    """A chunk file of a large value is missing: it was overwritten, deleted, evicted or lost."""
+    """A part of a large value is missing: it was overwritten, deleted, evicted or lost."""
 
 
 @dataclass(slots=True)
@@ -301,7 +301,7 @@ class Store(Protocol):
     def incomplete(
         self, read: Operation, manifests: dict[bytes, Manifest], use: Use
     ) -> Procedure[set[bytes]]:
-        """Return the keys whose large values lack a chunk file (part), without reading any value.
+        """Return the keys whose large values lack a part, without reading any value.
 
         If there are several values, a store may check only their first parts.
         """

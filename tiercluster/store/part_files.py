@@ -51,13 +51,13 @@ class DamagedFile(OSError):
 
 
 def file_bytes(part: Part) -> int:
-    """Return the size on disk of a large value's chunk file, with its checksums and trailer."""
+    """Return the size on disk of a large value's part, with its checksums and trailer."""
     checksums_bytes = CHECKSUM_BYTES * len(pieces(0, part.size_bytes))
     return part.size_bytes + checksums_bytes + len(part.pack()) + LENGTH_BYTES
 
 
 class PartFile:
-    """One open chunk file (part) of a large value, with a checksum for each 1 MiB (piece).
+    """One open part of a large value, with a checksum for each 1 MiB (piece).
 
     Each ``start`` argument is the offset in the file at which a piece begins.
     """

@@ -28,7 +28,7 @@ from tiercluster.values.limits import MAX_KEY_BYTES
 from tiercluster.values.serialization import ENVELOPE, inner_size, is_manifest, unseal
 
 PIECE_BYTES = 2**20  # the unit in which a part is checksummed, read and written
-PART_PIECES = 32  # the most 1 MiB pieces in one chunk file, except in a local cache
+PART_PIECES = 32  # the most 1 MiB pieces in one part, except in a local cache
 RELAYED_PIECES = 8  # the most 1 MiB pieces in one request or reply
 # The limits that the formats put on one value.
 MAX_BYTES = 2**60
@@ -74,7 +74,7 @@ class Part(NamedTuple):
 
 
 class Manifest(NamedTuple):
-    """The small record under a large value's key, by which its chunk files (parts) are found.
+    """The small record under a large value's key, by which its parts are found.
 
     Attributes:
         flags: The encoding of the value.
@@ -88,7 +88,7 @@ class Manifest(NamedTuple):
 
     @property
     def numbers(self) -> range:
-        """The indices of the value's chunk files, from 0."""
+        """The indices of the value's parts, from 0."""
         return range(-(-self.size_bytes // self.part_bytes))
 
     def part(self, encoded_key: bytes, number: int) -> Part:

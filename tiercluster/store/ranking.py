@@ -159,7 +159,7 @@ class Ranking:
         written: The bytes of all rows and parts that this disk was ever given.
         newest: The priority of the last row or part that has asked for room.
         rows: The bytes of the small persistent values before compression.
-        parts: The bytes of the chunk files of large values.
+        parts: The bytes of the parts of large values.
         lowest_row: The rank of the small value that would be evicted next, as of the last commit.
     """
 

@@ -479,7 +479,7 @@ class HandedOver(CommandHeader):
         known: The map version in which all other serving members had all their entries.
         stops: True if the node is stopping, False if it is being drained.
         along: Members of the same machine that leave in the same step for the same reason. Each
-            hash slot must have an owner or a replica that stays.
+            slot must have an owner or a replica that stays.
         keeping: Those of the leaving members whose disks hold the only copy of some values that are
             expensive to recompute.
     """
@@ -517,7 +517,7 @@ class ReplicaInSync(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Visit(CommandHeader):
-    """Sets the hash slots of which a returning node is temporarily an extra replica (a "guest").
+    """Sets the slots of which a returning node is temporarily an extra replica (a "guest").
 
     These slots moved to other members while the node was away. The node stays a guest until those
     members have fetched the persistent values that are still on its disk.

@@ -391,7 +391,7 @@ class Member:
     unplaced_in: Count = 0  # the version since which its disk is no replica; 0 if it is one
     whole_in: Count = 0  # the resumption at which it had all entries while others had crashed
     declines_vote: bool = False  # the autopilot must not make it a voter (`start --no-vote`)
-    visits: Slots = ()  # the hash slots of which it is temporarily an extra replica (`Visit`)
+    visits: Slots = ()  # the slots of which it is temporarily an extra replica (`Visit`)
     keeps_last_copies: bool = False  # its stop left costly values that others had no room for
 
     def tier(self, tier: Tier) -> TierRecord:
@@ -492,7 +492,7 @@ class Member:
 
     @property
     def may_visit(self) -> bool:
-        """Whether the member may temporarily be an extra replica of other members' hash slots.
+        """Whether the member may temporarily be an extra replica of other members' slots.
 
         It must be serving, and no owner may have reported that its writes do not reach the member.
         """
@@ -638,7 +638,7 @@ class Saved:
 
 @dataclass(frozen=True, slots=True)
 class ClusterStop:
-    """A stop of the entire cluster, during which no member serves and no hash slot changes holders.
+    """A stop of the entire cluster, during which no member serves and no slot changes holders.
 
     All fields are empty while the cluster runs.
 
@@ -749,9 +749,9 @@ class TierMap:
         has_ledgers: Whether any member has had a persistent entry.
         taken_in: The last version that may have given a serving owner's slot to another member.
         returned_after: The value of ``taken_in`` at the last change that may have given a serving
-            member a hash slot, which may be one that it had lost.
+            member a slot, which may be one that it had lost.
         holders_version: The last version of a running cluster that may have changed the owner or
-            the replicas of any hash slot.
+            the replicas of any slot.
         previous_holders_version: The last such version before that one.
         quotas: The namespaces that have a limit, each with its bytes. Only members get them.
         hash_secret: Keys the hashes in every index. Set by the first node; only members get it.
@@ -831,7 +831,7 @@ class TierMap:
 
     @_CachedProperty
     def is_replicating(self) -> bool:
-        """Return whether any hash slot may have replicas now.
+        """Return whether any slot may have replicas now.
 
         Even with one copy of each entry, a slot that is about to move is replicated to its next
         owners, and other members store the data of a member whose disk is out of service.
@@ -919,7 +919,7 @@ class TierMap:
 
     @_CachedProperty
     def roles(self) -> object:
-        """Return a comparable value of all inputs that decide which members hold each hash slot.
+        """Return a comparable value of all inputs that decide which members hold each slot.
 
         Most map versions leave this value unchanged.
         """
@@ -968,7 +968,7 @@ class TierMap:
         }
 
     def leaves_slots_with(self, node: str, earlier: TierMap) -> bool:
-        """Return whether ``node`` kept its hash slots in every map from ``earlier`` to this one.
+        """Return whether ``node`` kept its slots in every map from ``earlier`` to this one.
 
         If so, the node missed no acknowledged write. The caller must also check
         `Member.emptied_in`.
@@ -983,9 +983,9 @@ class TierMap:
         )
 
     def voids_ledger(self, node: str, earlier: TierMap) -> bool:
-        """Return whether a node's database of persistent entries may lack an acknowledged write.
+        """Return whether a node's ledger may lack an acknowledged write.
 
-        That database, the ledger, must then not be trusted after a restart.
+        The ledger must then not be trusted after a restart.
 
         Args:
             node: The node's id. Only the slots that it owns in both maps are considered.
@@ -1004,8 +1004,8 @@ class TierMap:
     def releases_ledger(self, node: str, earlier: TierMap) -> bool:
         """Return whether this map ensures that a node's ledger would be ignored after a crash.
 
-        The ledger is a node's on-disk database of persistent entries. If it would be ignored
-        anyway, writes can be acknowledged without waiting for them to reach it.
+        The ledger keeps a node's persistent entries on disk. If it would be ignored anyway, writes
+        can be acknowledged without waiting for them to reach it.
 
         Args:
             node: The node's id.

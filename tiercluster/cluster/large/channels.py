@@ -63,7 +63,7 @@ class Timeouts(NamedTuple):
 
 
 class Channel:
-    """One end of a TCP connection that carries a chunk of a large value to or from a node.
+    """One end of a TCP connection that carries a part of a large value to or from a node.
 
     ``moved_bytes`` counts what this end has sent and received.
     """

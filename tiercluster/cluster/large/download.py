@@ -33,7 +33,7 @@ _TRIED = PartState.READY, PartState.FAILED  # after any other answer the next me
 
 @dataclass(slots=True)
 class _Range:
-    """The bytes of one chunk file (part) of a large value that are still to be downloaded.
+    """The bytes of one part of a large value that are still to be downloaded.
 
     Attributes:
         start: The offset in the part of the next byte to read.
@@ -63,7 +63,7 @@ class _Range:
 
 
 class Download:
-    """Downloads one large value from the nodes that have its chunk files (parts).
+    """Downloads one large value from the nodes that have its parts.
 
     ``manifest`` describes the files, and was read from ``encoded_key`` with the routing table
     ``router``. The methods raise `PartGone` if a file is missing.
@@ -87,7 +87,7 @@ class Download:
         return None
 
     def check(self) -> Procedure[None]:
-        """Verify that all chunk files of the value exist, and have them kept for a moment.
+        """Verify that all parts of the value exist, and have them kept for a moment.
 
         The nodes then keep the files even if the value is overwritten. The first call counts as a
         hit of the value. A missing file raises `PartGone`.

@@ -19,7 +19,7 @@ def slot_of_part(part: Part) -> int:
 
 
 def takes_parts(member: Member) -> bool:
-    """Return whether a node accepts new chunk files (parts) of large values.
+    """Return whether a node accepts new parts of large values.
 
     It must have a usable disk, must be serving keys or copying entries in order to serve them, and
     must not be stopping.
@@ -46,7 +46,7 @@ def others_needed(me: Member | None, tier_map: TierMap) -> int:
 
 
 class Placement:
-    """Says which nodes should store each chunk file (part) of a large value, by one tier map."""
+    """Says which nodes should store each part of a large value, by one tier map."""
 
     def __init__(self, tier_map: TierMap) -> None:
         self.map = tier_map
@@ -69,11 +69,11 @@ class Placement:
         return [node for node in ranked if node in self.up]
 
     def takers(self, part: Part) -> list[str]:
-        """Return the nodes that could store this chunk of a large value, the preferred first."""
+        """Return the nodes that could store this part of a large value, the preferred first."""
         return [node for node in self.members(part) if node in self._open]
 
     def search_order(self, part: Part) -> list[str]:
-        """Return the nodes to ask, in order, before this chunk of a large value counts as lost."""
+        """Return the nodes to ask, in order, before this part of a large value counts as lost."""
         # Under one map, a member drops its copy only for members ahead of it. So the search ends
         # by going backwards. With only the way forwards:
         # 1. We ask the holder, which has not got the part yet.

@@ -150,7 +150,7 @@ class Access:
 
 
 class PartOp(NodeOp):
-    """A request to one node to find, read or write chunk files (parts) of large values.
+    """A request to one node to find, read or write parts of large values.
 
     The reply's body replaces the request's ``body``.
     """
@@ -178,7 +178,7 @@ class PartOp(NodeOp):
 
 @dataclass(slots=True)
 class Job:
-    """The transfer of one chunk of a large value over its own TCP connection, and its outcome.
+    """The transfer of one part of a large value over its own TCP connection, and its outcome.
 
     After `run`, ``error`` is None if the transfer has succeeded.
     """
@@ -269,8 +269,8 @@ class Transfer:
     def _ask(self, ask: PartOp) -> Procedure[bool]:
         """Send a request to one member, and return whether the member has answered.
 
-        A member that has failed before gets only the transfer's remaining time. Otherwise each
-        chunk of the value would wait for that member in turn.
+        A member that has failed before gets only the transfer's remaining time. Otherwise each part
+        of the value would wait for that member in turn.
         """
         assert ask.node is not None
         until = monotonic() + self._patience_s(ask.node)
@@ -355,7 +355,7 @@ class Transfer:
     def move(
         self, node: str, fields: MovePart, body: bytes = b""
     ) -> Procedure[tuple[PartMoved, bytes]]:
-        """Ask a node to read or write a range of a chunk file; return its answer and body.
+        """Ask a node to read or write a range of a part; return its answer and body.
 
         If the node does not answer, the returned state is FAILED.
         """
@@ -414,7 +414,7 @@ class Transfer:
     # --- searching --------------------------------------------------------------------------------
 
     def is_whole(self, encoded_key: bytes, manifest: Manifest, use: Use) -> Procedure[bool]:
-        """Return whether every chunk file of a large value is on some node, reading no disk.
+        """Return whether every part of a large value is on some node, reading no disk.
 
         ``use`` says whether the nodes should also keep the files for a moment, and count a read.
         """
@@ -427,7 +427,7 @@ class Transfer:
         return True
 
     def find(self, parts: list[Part], use: Use) -> Procedure[bool]:
-        """Return whether each of these chunk files (parts) can be served by some member.
+        """Return whether each of these parts can be served by some member.
 
         The result is False only if all members have denied having a part under the same map. While
         a member is silent, this times out like any request.
@@ -435,7 +435,7 @@ class Transfer:
         return not (yield from self.missing(parts, use))
 
     def missing(self, parts: list[Part], use: Use) -> Procedure[set[Part]]:
-        """Search the cluster for these chunk files, and return those that are certainly lost.
+        """Search the cluster for these parts, and return those that are certainly lost.
 
         The search ends as soon as any is known to be lost. An empty set means that all were found.
         """
@@ -454,7 +454,7 @@ class Transfer:
     def _search(
         self, parts: list[Part], use: Use, hits: set[str]
     ) -> Procedure[tuple[list[Part], set[Part]]]:
-        """Ask the members for each chunk file (part), the likeliest first, until it is found.
+        """Ask the members for each part, the likeliest first, until it is found.
 
         Args:
             parts: The files to look for.
@@ -489,7 +489,7 @@ class Transfer:
         return self.best_first(self.placement.members(part)) + order if self._failures else order
 
     def states(self, node: str, parts: list[Part], use: Use) -> Procedure[bytes | None]:
-        """Ask a node whether it has these chunk files, at most MAX_FOUND_PARTS of them.
+        """Ask a node whether it has these parts, at most MAX_FOUND_PARTS of them.
 
         Return one `PartState` byte for each file, or None if the node does not answer.
         """

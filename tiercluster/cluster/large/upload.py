@@ -135,7 +135,7 @@ class _Content:
 
 @dataclass(slots=True)
 class _Outgoing:
-    """The progress of uploading one chunk file (part) of a large value to its nodes.
+    """The progress of uploading one part of a large value to its nodes.
 
     Attributes:
         written: The bytes confirmed by each member that has reserved room for the part.
@@ -295,7 +295,7 @@ class Upload:
         yield from self._spread(parts, MAX_CHANNELS)
 
     def _spread(self, parts: list[_Outgoing], max_copies: int) -> Procedure[None]:
-        """Upload each chunk to the nodes that still need it; with ``max_copies`` 1, to just one."""
+        """Upload each part to the nodes that still need it; with ``max_copies`` 1, to just one."""
 
         def is_due(outgoing: _Outgoing) -> bool:
             is_enough = max_copies == 1 and bool(outgoing.copies)
@@ -311,7 +311,7 @@ class Upload:
             yield from self._round(going, max_copies)
 
     def _await_copies(self, parts: list[_Outgoing], sent_s: float) -> Procedure[None]:
-        """Wait while the nodes replicate the uploaded chunks, and record the new copies.
+        """Wait while the nodes replicate the uploaded parts, and record the new copies.
 
         The wait lasts at most ``sent_s``, the time that sending the copies ourselves would take.
         """
@@ -334,7 +334,7 @@ class Upload:
             yield from self._renew_if_due()
 
     def _choose_part_bytes(self, size_bytes: int, is_all: bool) -> int:
-        """Return a chunk size in bytes that splits the value into files of about equal size."""
+        """Return a part size in bytes that splits the value into files of about equal size."""
         assert self._disks is not None
         count = len(pieces(0, size_bytes))
         most = self._disks.part_pieces
@@ -382,7 +382,7 @@ class Upload:
         return self._renew_if_due()
 
     def _step(self, node: str, outgoing: _Outgoing) -> Procedure[Job | None]:
-        """Send one node the next request in the upload of a chunk file (part).
+        """Send one node the next request in the upload of a part.
 
         The request asks for a dedicated TCP connection (channel) if one can be used. Otherwise the
         first request only reserves room, and each later one carries bytes.
@@ -466,7 +466,7 @@ class _Disks:
 
     @property
     def part_pieces(self) -> int:
-        """The size limit of one chunk file in MiB: a power of two, lower if a disk is small."""
+        """The size limit of one part in MiB: a power of two, lower if a disk is small."""
         smallest = min(filter(None, self._sizes), default=0) // bytes_of(MIN_DISK_PARTS)
         return min(1 << smallest.bit_length() - 1, PART_PIECES) if smallest else PART_PIECES
 

@@ -23,7 +23,7 @@ TIGHT = 0.35  # a slot has little choice if it is barred from more than this sha
 
 
 class _Crowded(NamedTuple):
-    """The zones and hosts to avoid when choosing the next node for a hash slot's copies.
+    """The zones and hosts to avoid when choosing the next node for a slot's copies.
 
     ``hosts`` lists only those outside ``zones``.
     """
@@ -33,7 +33,7 @@ class _Crowded(NamedTuple):
 
 
 class Domains:
-    """Spreads the copies of each hash slot over the zones and hosts of the cluster's nodes."""
+    """Spreads the copies of each slot over the zones and hosts of the cluster's nodes."""
 
     def __init__(self, places: Places) -> None:
         self._index = {place[0]: index for index, place in enumerate(places)}
@@ -102,7 +102,7 @@ class Domains:
         return 0
 
     def _share_out(self, slots: int, nodes: list[int], crowded: _Crowded, room: list[int]) -> None:
-        """Set quotas in ``room``, so that the nodes can take ``slots`` more hash slots in all.
+        """Set quotas in ``room``, so that the nodes can take ``slots`` more slots in all.
 
         The quotas follow the nodes' weights. Nodes in ``crowded`` zones and hosts are left out.
         """
@@ -113,7 +113,7 @@ class Domains:
             room[node] = ceil(slots * self._weights[node] / total)
 
     def _crowded(self, taken: tuple[int, ...]) -> _Crowded:
-        """Return the zones and hosts to avoid for a hash slot's next copy.
+        """Return the zones and hosts to avoid for a slot's next copy.
 
         ``taken`` lists the hosts of the nodes that were already chosen for the slot.
         """
@@ -128,7 +128,7 @@ class Domains:
         return fsum(zones + [self._host_weights[host] for host in crowded.hosts])
 
     def needed(self, first: Sequence[str], copies: int) -> int:
-        """Return how many of a hash slot's preferred nodes, ``first``, must store its keys.
+        """Return how many of a slot's preferred nodes, ``first``, must store its keys.
 
         The holders must span ``copies`` zones and ``copies`` hosts, or as many as occur among the
         nodes in ``first``.

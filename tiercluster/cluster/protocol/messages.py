@@ -115,7 +115,7 @@ _CAS = int(Mode.CAS)  # avoids a slow enum lookup, like OK
 
 
 class PartState(IntEnum):
-    """A node's answer about a chunk file (part) of a large value: present, absent, refused, etc."""
+    """A node's answer about a part of a large value: present, absent, refused, etc."""
 
     ABSENT = 0
     ARRIVING = 1  # it is being written
@@ -150,7 +150,7 @@ class RowState(IntEnum):
 
 
 class Evicts(IntEnum):
-    """Which stored values a full disk may evict for an incoming chunk file or replicated entry."""
+    """Which stored values a full disk may evict for an incoming part or replicated entry."""
 
     NEVER = 0
     CHEAP = 1  # only values that are worth much less, and are neither costly nor much read
@@ -252,7 +252,7 @@ def message(cls: type[_T]) -> type[_T]:
 class LedgerLag:
     """Describes replicated changes that a node has applied, but may not have made durable yet.
 
-    The ledger is the node's on-disk database of persistent entries.
+    The ledger keeps the node's persistent entries on disk.
 
     Attributes:
         seq: The number of the last replication message with such a change.
@@ -268,10 +268,9 @@ class LedgerLag:
 
 @message
 class Departure:
-    """The record that a node has stopped storing a hash slot, kept so that it can catch up later.
+    """The record that a node has stopped storing a slot, kept so that it can catch up later.
 
-    The node's ledger is its on-disk database of persistent entries. The log is the list of the
-    slot's keys that have changed since.
+    The log is the list of the slot's keys that have changed since.
 
     Attributes:
         left_in: The version of the first map in which the node is not a holder.
@@ -288,7 +287,7 @@ class Departure:
 
 @message
 class SlotHistory:
-    """The wire form of the list of keys that have changed in a hash slot since nodes left it.
+    """The wire form of the list of keys that have changed in a slot since nodes left it.
 
     A returning node learns from it which of its stored entries are still current. `SlotLog`
     explains the fields.
@@ -400,7 +399,7 @@ class Page(Result):
 
 @message
 class ReplicaPage(Result):
-    """One page of the keys that a replica has in some hash slots; answers `ReplicaKeys`.
+    """One page of the keys that a replica has in some slots; answers `ReplicaKeys`.
 
     Attributes:
         lacking: The requested slots in which the replica lacks entries.
@@ -443,7 +442,7 @@ class Count(Result):
 
 @message
 class PartStates(Result):
-    """A node's answer to which chunk files of large values it has: a `PartState` byte for each.
+    """A node's answer to which parts of large values it has: a `PartState` byte for each.
 
     ``takes_parts`` says whether the node would accept new files.
     """
@@ -456,7 +455,7 @@ class PartStates(Result):
 class RowStates(Result):
     """A node's answer to whether it has certain persistent entries, as `RowState` bytes.
 
-    There is one byte for each key of an `OfferRows`, or for each hash slot of a `HadCustody`.
+    There is one byte for each key of an `OfferRows`, or for each slot of a `HadCustody`.
     """
 
     states: bytes
@@ -464,7 +463,7 @@ class RowStates(Result):
 
 @message
 class PartMoved(Result):
-    """The answer to a request to read or write a chunk file (part) of a large value.
+    """The answer to a request to read or write a part of a large value.
 
     The bytes of a read are in the body, unless they use a dedicated TCP connection (channel).
 
@@ -585,7 +584,7 @@ class Confirmed(Result):
     is_of_query: bool = False
     rest_ms: Unsigned = 0
     lag: LedgerLag | None = None  # the changes that the replica may not have on disk yet
-    durable: Unsigned = 0  # the last commit of its database of persistent entries
+    durable: Unsigned = 0  # the last commit of its ledger
 
 
 @message
@@ -761,7 +760,7 @@ class Retire(Fields):
 
 @message
 class FindParts(Fields):
-    """Asks a node which of these chunk files (parts) of large values it has.
+    """Asks a node which of these parts of large values it has.
 
     Attributes:
         parts: The parts, each encoded by `Part.pack`.
@@ -803,7 +802,7 @@ class MovePart(Fields):
 
 @message
 class DropValues(Fields):
-    """Tells a node that the sender has evicted its chunk files (parts) of these large values.
+    """Tells a node that the sender has evicted its parts of these large values.
 
     Attributes:
         is_final: The receiver must drop its parts, too. Otherwise it decides by the next two
@@ -960,10 +959,10 @@ class Ping(Fields):
         awaits: The sender grants no leases, or cannot yet confirm that earlier owners of keys have
             stopped serving.
         hands_over: The sender was asked to stop, and waits until the others are fully synced.
-        lacking: In how many of its hash slots the sender may lack entries.
+        lacking: In how many of its slots the sender may lack entries.
         asks: The sender wants a ping in return.
         sole_parts: How many of the sender's parts of large values may be on no member that stays.
-        commit: The last commit of the sender's database of persistent entries.
+        commit: The last commit of the sender's ledger.
         has_suspended: The sender has persistent entries that it may use again only after learning
             which keys have changed in its absence.
         progress: A counter that rises while the sender's copying makes progress.
@@ -1083,7 +1082,7 @@ class Replicate(Fields):
     kept_ttls: Ttls = ()
     kept_spans: Int64s = ()
     lag: LedgerLag | None = None  # the changes that the owner may not have on disk yet
-    durable: Unsigned = 0  # the last commit of its database of persistent entries
+    durable: Unsigned = 0  # the last commit of its ledger
     logs: SlotHistories = ()  # they are applied before the ops
 
     def check(self, body_bytes: int) -> None:
@@ -1107,7 +1106,7 @@ class Replicate(Fields):
 
 @message
 class StartBackfill(Fields):
-    """Asks the receiver to copy all entries of these hash slots to ``node`` (a backfill).
+    """Asks the receiver to copy all entries of these slots to ``node`` (a backfill).
 
     Attributes:
         ticket: Identifies this request, and is sent back with each slot that is completely copied.
@@ -1125,7 +1124,7 @@ class StartBackfill(Fields):
 
 @message
 class HasFetched(Fields):
-    """Asks a node to confirm that it has copied all it needs of these hash slots from the sender.
+    """Asks a node to confirm that it has copied all it needs of these slots from the sender.
 
     The sender has returned with persistent values of slots that have moved to other nodes.
     """
@@ -1135,7 +1134,7 @@ class HasFetched(Fields):
 
 @message
 class HadCustody(Fields):
-    """Asks whether a node can account for these hash slots' persistent values up to ``version``.
+    """Asks whether a node can account for these slots' persistent values up to ``version``.
 
     ``version`` is that of a tier map. A node can account for a slot (has custody of it) while it
     has all the slot's persistent values, or knows which it has lost. For each slot the answer is
@@ -1214,8 +1213,8 @@ class ReplicaGet(Fields):
 
     Attributes:
         heads: Leave out the values.
-        is_backfill: The read belongs to a bulk copy of hash slots (a backfill). An entry in a tier
-            that is out of service is not reported as absent while such copies wait for that tier.
+        is_backfill: The read belongs to a bulk copy of slots (a backfill). An entry in a tier that
+            is out of service is not reported as absent while such copies wait for that tier.
         must_be_sure: Do not report such an entry as absent even after that wait has ended.
         step_bytes: For background work, leave out further values after this many bytes; 0 if a
             client is waiting.

@@ -107,7 +107,7 @@ class Ring:
         return _owners(self.nodes, frozenset(serving))
 
     def best(self, among: Iterable[str], count: int, unplaced: Iterable[str] = ()) -> Choices:
-        """Return, for each hash slot, its ``count`` most preferred nodes that are in ``among``.
+        """Return, for each slot, its ``count`` most preferred nodes that are in ``among``.
 
         If these nodes share a failure domain, the result is extended by up to EXTRA_HOLDERS nodes,
         provided that this reaches another domain. ``unplaced`` nodes, whose disks are out of
@@ -126,7 +126,7 @@ def ring_of(tier_map: TierMap) -> Ring:
 
 @lru_cache(CACHED_RINGS)
 def _choices(nodes: Places) -> Choices:
-    """Compute, for every hash slot, the order in which the nodes are preferred to store it.
+    """Compute, for every slot, the order in which the nodes are preferred to store it.
 
     The nodes are ranked by score. The first ranks are then adjusted to bound each node's load and
     to alternate failure domains.
@@ -167,7 +167,7 @@ def _columns(nodes: Places) -> Iterable[Sequence[float]]:
 
 @lru_cache(MAX_MEMBERS)
 def _drawn(node: str, slots: int) -> Sequence[float]:
-    """Return the node's pseudo-random number for each hash slot, for rendezvous hashing.
+    """Return the node's pseudo-random number for each slot, for rendezvous hashing.
 
     Each has 52 bits, so that it converts exactly to a float strictly between 0 and 1.
     """
@@ -180,7 +180,7 @@ def _drawn(node: str, slots: int) -> Sequence[float]:
 def _least_choice_first(
     ranked: list[list[int]], rank: int, weights: list[float]
 ) -> list[list[int]]:
-    """Sort the hash slots' node lists so that those with the fewest options choose first.
+    """Sort the slots' node lists so that those with the fewest options choose first.
 
     A slot has few options if its first ``rank`` nodes have much of the cluster's weight. Its next
     copy must go to a small node, so it needs that node's quota before other slots use it.
@@ -190,7 +190,7 @@ def _least_choice_first(
 
 
 def _choose(ranked: list[list[int]], rank: int, room: list[int]) -> None:
-    """Fill position ``rank`` of each hash slot's node list with its best node below quota.
+    """Fill position ``rank`` of each slot's node list with its best node below quota.
 
     ``room`` counts the slots that each node may still take. If no node has room, which needs very
     unequal weights, the slot's list is unchanged.
@@ -204,7 +204,7 @@ def _choose(ranked: list[list[int]], rank: int, room: list[int]) -> None:
 
 @lru_cache(CACHED)
 def _best(nodes: Places, among: frozenset[str], count: int) -> Choices:
-    """Return each hash slot's ``count`` most preferred nodes in ``among``; memoized.
+    """Return each slot's ``count`` most preferred nodes in ``among``; memoized.
 
     A slot gets up to EXTRA_HOLDERS more nodes if that reaches another zone or host.
     """
@@ -223,7 +223,7 @@ def _best(nodes: Places, among: frozenset[str], count: int) -> Choices:
 def _with_stand_ins(
     nodes: Places, among: frozenset[str], count: int, unplaced: frozenset[str]
 ) -> Choices:
-    """Return each hash slot's nodes, adding substitutes for those whose disk is out of service.
+    """Return each slot's nodes, adding substitutes for those whose disk is out of service.
 
     Those ``unplaced`` nodes stay listed. A list with one continues in order of preference until it
     has ``count`` other nodes, or to its end if there are too few.
@@ -299,7 +299,7 @@ def holders(tier_map: TierMap) -> Choices:
 
 
 def holders_and_guests(tier_map: TierMap) -> Choices:
-    """Return the nodes that get each hash slot's writes: its owner, its replicas, and guests.
+    """Return the nodes that get each slot's writes: its owner, its replicas, and guests.
 
     A guest is a returned member that has persistent values of a slot that has moved away.
     """
@@ -326,7 +326,7 @@ def _holders(
     catching_up: OutOfSync,
     copies: int,
 ) -> Choices:
-    """Compute each hash slot's owner and replicas while slots are moving or replicas lag.
+    """Compute each slot's owner and replicas while slots are moving or replicas lag.
 
     The arguments are the fields of the map that matter, so that maps which agree in them share a
     cached table.
@@ -368,7 +368,7 @@ def _holders(
 
 @lru_cache(CACHED_RINGS)
 def _in_line(ring: Ring, among: frozenset[str], passing: frozenset[str]) -> Choices:
-    """Return, for each hash slot, the nodes that could become its owner next.
+    """Return, for each slot, the nodes that could become its owner next.
 
     These are the nodes of ``among`` in order of preference, up to and including the first that is
     not in ``passing``: the nodes that are still copying entries, are leaving, or have no disk.
@@ -391,7 +391,7 @@ def _in_line(ring: Ring, among: frozenset[str], passing: frozenset[str]) -> Choi
 def _with_temporary_replicas(
     reached: Iterable[str], behind: set[str], copies: int
 ) -> Iterator[str]:
-    """Yield nodes of ``reached`` to store a hash slot, until ``copies`` of them are up to date.
+    """Yield nodes of ``reached`` to store a slot, until ``copies`` of them are up to date.
 
     The nodes in ``behind`` have missed writes or have no disk. They do not count, and are yielded
     only if they are among the first CATCHING_UP.

@@ -269,7 +269,7 @@ def _note_placeholders(claims: Sequence[Claim], answer: Operation, versions: Seq
 def _share_entries(api: Api, claims: Sequence[Claim]) -> Procedure[None]:
     """Record the version of each key's existing entry, for a later compare-and-set of the result.
 
-    The entry is kept even if it reads as a miss. The exception is the manifest (list of chunks) of
+    The entry is kept even if it reads as a miss. The exception is the manifest (list of parts) of
     an evicted large result, which its node keeps for only a day. If that may expire during the
     computation, a placeholder replaces it.
     """

@@ -482,7 +482,7 @@ def _start(namespace: bytes, prefix: str) -> str:
 
 
 def _record_key(start: str, key: Key) -> bytes:
-    """Return the key of a result's metadata record, in the same hash slot as the result.
+    """Return the key of a result's metadata record, in the same slot as the result.
 
     So the same node stores both. For a default key, this reuses the hash tag in braces.
     """
@@ -640,8 +640,8 @@ def invalidated(api: Api, heads: Iterable[bytes]) -> Procedure[set[bytes]]:
 def peek_results(api: Api, encoded_keys: Sequence[bytes]) -> Procedure[tuple[PeekOp, list[bool]]]:
     """Check which keys hold a complete result, without reading the values.
 
-    A claim is the placeholder under a key whose result is still being computed. Parts are the chunk
-    files of a large value.
+    A claim is the placeholder under a key whose result is still being computed. Parts are the files
+    of a large value.
 
     Returns:
         The finished operation, and a flag for each key. The flag is False for a missing entry, a

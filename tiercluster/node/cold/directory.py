@@ -195,7 +195,7 @@ def remove_log(directory: str) -> None:
 
 
 def remove_ledger(directory: str) -> None:
-    """Delete the files of the ledger, the SQLite database of persistent entries.
+    """Delete the files of the ledger.
 
     The database goes first, and durably: without its other files it would show an older state.
     """

@@ -1,4 +1,4 @@
-"""The ledger on disk: an SQLite database of the persistent entries, and of the stored parts.
+"""The ledger on disk: an SQLite database with the persistent entries and the list of parts.
 
 An entry has a narrow row, from which the next process builds its index, and a block with its key
 and value (`common/blocks.py`), which has a checksum. The key also stands in front of the block,
@@ -85,7 +85,7 @@ _IS_UNCHECKED = "checked_in < (SELECT began_in FROM gaps WHERE slot = :slot)"
 
 
 class LedgerTables:
-    """The SQL operations on the ledger, the database of persistent entries.
+    """The SQL operations on the ledger.
 
     They run on one connection in autocommit mode, and may raise `sqlite3.Error`.
     """
@@ -123,7 +123,7 @@ class LedgerTables:
     def open(self, process: str, is_complete: Callable[[bytes], bool]) -> FoundLedger:
         """Record that this process has opened the database, and return a summary of its content.
 
-        The records of parts (chunk files of large values) that a crash left incomplete are deleted.
+        The records of parts that a crash left incomplete are deleted.
 
         Args:
             process: The unique id of the node's process.
@@ -182,7 +182,7 @@ class LedgerTables:
         return None
 
     def load(self, slots: Iterable[int]) -> list[SlotRows]:
-        """Read the index records of these hash slots in order, until about LOADED_ROWS are read.
+        """Read the index records of these slots in order, until about LOADED_ROWS are read.
 
         At least the first slot is read. The caller must ask again for the slots that are left.
         """
@@ -435,7 +435,7 @@ class LedgerTables:
 
 
 class LedgerFile:
-    """The files of the ledger, the SQLite database of persistent entries.
+    """The files of the ledger.
 
     One thread writes. A second thread may call `block` and `check`.
 

@@ -1,4 +1,4 @@
-"""File I/O for parts (chunk files of large values), in threads so that other I/O never waits.
+"""File I/O for parts (the files of large values), in threads so that other I/O never waits.
 
     one thread           creates, unlinks and lists files, in the order of the commands
     one                  syncs the files that the ledger is to record as durable, and checks sizes
@@ -67,7 +67,7 @@ _HUNG = Failure(FailureKind.TIMEOUT, f"a read or write of a part has taken over 
 
 
 class PartWorkers:
-    """Runs the commands about parts (chunk files of large values) in worker threads.
+    """Runs the commands about parts in worker threads.
 
     Args:
         send: Takes the answers. It is called from any thread.
@@ -217,7 +217,7 @@ class _DiskError(Exception):
 
 
 class _Transfer:
-    """A read or write of a large value's chunk file (`ColdMovePart`), run in its own thread."""
+    """A read or write of a large value's part (`ColdMovePart`), run in its own thread."""
 
     def __init__(
         self, workers: PartWorkers, order: ColdMovePart, connection: socket | None

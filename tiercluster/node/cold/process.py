@@ -347,7 +347,7 @@ class ColdWorker:
             self._check_ledger()
 
     def _check_ledger(self) -> None:
-        """Tell the node, once, if a file of the database of persistent entries was deleted.
+        """Tell the node, once, if a file of the ledger was deleted.
 
         An idle node writes nothing, so it would not notice that otherwise.
         """

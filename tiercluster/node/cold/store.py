@@ -61,7 +61,7 @@ class Opened:
 
 
 class ColdStore:
-    """The disk tier's storage: a log of blocks, and a database of persistent entries (ledger).
+    """The disk tier's storage: a log of blocks, and a ledger for the persistent entries.
 
     Both are in one directory. Disk errors are returned as a `Failure`, never raised.
 
@@ -102,7 +102,7 @@ class ColdStore:
 
     @property
     def has_ledger(self) -> bool:
-        """Whether the database of persistent entries exists on the disk.
+        """Whether the ledger exists on the disk.
 
         If an I/O error prevents the check this is True, because False could get files deleted.
         """
@@ -282,7 +282,7 @@ class ColdStore:
     # --- the ledger -----------------------------------------------------------------------------
 
     def commit(self, commit: Commit, faults: Faults) -> Committed | Failure:
-        """Write a batch of changes to the database of persistent entries, in one transaction.
+        """Write a batch of changes to the ledger, in one transaction.
 
         The argument ``faults`` is the fault injector of the calling thread.
         """
@@ -327,7 +327,7 @@ class ColdStore:
         remove_ledger(self._path)
 
     def _reopen_ledger(self, commits: range) -> None:
-        """Reopen the database of persistent entries, or delete it if it is not the expected one.
+        """Reopen the ledger, or delete it if it is not the expected one.
 
         It is kept only if it is intact, and the number of its last commit is in ``commits``.
         """
@@ -359,8 +359,8 @@ class ColdStore:
         """Write, sync, read back, verify and delete a test block.
 
         A store that is closed, or whose directory was replaced, is reopened first, but never on an
-        empty mount point. Its database of persistent entries is then deleted unless the number of
-        the last commit is in ``commits``.
+        empty mount point. Its ledger is then deleted unless the number of the last commit is in
+        ``commits``.
 
         The duration is stored in `probed_s`. It excludes the opening and the sync, so that it can
         be compared with the durations and deadlines of reads and writes, which wait for neither.
@@ -425,8 +425,7 @@ class ColdStore:
     def _reopen(self, commits: range) -> None:
         """Reopen the directory, keeping the log only if it is the same store, as after a remount.
 
-        The database of persistent entries is deleted unless the number of its last commit is in
-        ``commits``.
+        The ledger is deleted unless the number of its last commit is in ``commits``.
         """
         self.release()
         self._directory = directory = ColdDirectory(self._path, self._data, self._node)

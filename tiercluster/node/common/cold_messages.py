@@ -16,7 +16,7 @@ from tiercluster.common.codec import Form
 from .blocks import Buffer
 from .failures import Failure
 
-MAX_TRANSFERS = 64  # the most concurrent transfers of large values' chunk files
+MAX_TRANSFERS = 64  # the most concurrent transfers of large values' parts
 
 # Bytes arrive as views of their frame (`cold/frames.py`).
 _Copied = Annotated[bytes, Form(bytes)]
@@ -58,8 +58,8 @@ class ColdRead:
     """Read blocks, or one entry from each; answered by ColdBlocks.
 
     Attributes:
-        numbers: The blocks. A negative number is minus the id of a row in the database of
-            persistent entries. Without numbers, the command only tests that the disk can be read.
+        numbers: The blocks. A negative number is minus the id of a row in the ledger. Without
+            numbers, the command only tests that the disk can be read.
         ordinals: The position of the wanted entry in each block (`Packer.cut`).
         heads: Only the metadata of each value is needed; see `head_of`.
     """
@@ -80,8 +80,7 @@ class ColdProbe:
         is_routine: The store is in use. Such a probe opens nothing and waits for no sync, as that
             would hold up the commands behind it.
         commits: The half-open range in which the node expects the number of the last commit to its
-            database of persistent entries. If the probe reopens the store and finds another number,
-            that database is deleted.
+            ledger. If the probe reopens the store and finds another number, that ledger is deleted.
     """
 
     token: int
@@ -94,8 +93,7 @@ class ColdOpen:
     """Open the store, and empty it if ``wipe``; answered by ColdOpened.
 
     Attributes:
-        process: The unique id of the node's process, which the database of persistent entries
-            records.
+        process: The unique id of the node's process, which the ledger records.
     """
 
     token: int
@@ -153,7 +151,7 @@ class ColdKill:
 
 @dataclass(frozen=True, slots=True)
 class ColdCreatePart:
-    """Create and preallocate a chunk file of a large value; ``part`` is from `Part.pack`."""
+    """Create and preallocate the file of a part; ``part`` is from `Part.pack`."""
 
     token: int
     part: _Copied
@@ -161,7 +159,7 @@ class ColdCreatePart:
 
 @dataclass(frozen=True, slots=True)
 class ColdMovePart:
-    """Read or write the bytes from ``start`` to ``end`` of a large value's chunk file (a part).
+    """Read or write the bytes from ``start`` to ``end`` of a large value's part.
 
     The bytes travel either in this command and its answer, or over a dedicated TCP connection,
     which is called a channel.
@@ -202,7 +200,7 @@ class ColdCutChannels:
 
 @dataclass(frozen=True, slots=True)
 class ColdRemoveParts:
-    """Delete these chunk files of large values; spaces separate their names."""
+    """Delete these parts of large values; spaces separate their names."""
 
     token: int
     names: str
@@ -210,17 +208,17 @@ class ColdRemoveParts:
 
 @dataclass(frozen=True, slots=True)
 class ColdListParts:
-    """List the chunk files of large values; the answer's ``data`` has space-separated names."""
+    """List the parts of large values; the answer's ``data`` has space-separated names."""
 
     token: int
 
 
 @dataclass(frozen=True, slots=True)
 class ColdCheckParts:
-    """Check that chunk files of large values exist and have their full length.
+    """Check that parts of large values exist and have their full length.
 
-    ``parts`` is a CBOR list that describes the chunks (`Part.pack`). The answer's ``data`` has a
-    byte for each chunk, which is 1 if its file is missing or too short.
+    ``parts`` is a CBOR list that describes the parts (`Part.pack`). The answer's ``data`` has a
+    byte for each part, which is 1 if its file is missing or too short.
     """
 
     token: int
@@ -229,7 +227,7 @@ class ColdCheckParts:
 
 @dataclass(frozen=True, slots=True)
 class ColdSyncParts:
-    """Sync chunk files of large values, and their directory entries; spaces separate the names."""
+    """Sync parts of large values, and their directory entries; spaces separate the names."""
 
     token: int
     names: str
@@ -237,7 +235,7 @@ class ColdSyncParts:
 
 @dataclass(frozen=True, slots=True)
 class ColdCommit:
-    """Write a CBOR-encoded `Commit` durably to the database of persistent entries.
+    """Write a CBOR-encoded `Commit` durably to the ledger.
 
     The answer contains a `Committed`.
     """
@@ -248,7 +246,7 @@ class ColdCommit:
 
 @dataclass(frozen=True, slots=True)
 class ColdLoad:
-    """Read the index of the persistent entries in some hash slots, given as a CBOR list.
+    """Read the index of the persistent entries in some slots, given as a CBOR list.
 
     The answer has the `SlotRows` of as many leading slots as fit in one batch.
     """
@@ -290,7 +288,7 @@ class ColdDone:
 
     Attributes:
         is_empty: A probe has found no block in the store.
-        has_ledger: A probe has found a database of persistent entries on the disk.
+        has_ledger: A probe has found a ledger on the disk.
     """
 
     token: int
@@ -337,7 +335,7 @@ class ColdOpened:
         marker: The node's incarnation and the tier's generation at the last clean shutdown. None if
             there was no such shutdown; then the log is empty.
         index: The index of entries that was saved at that shutdown.
-        ledger: An encoded `FoundLedger` if the disk has a database of persistent entries.
+        ledger: An encoded `FoundLedger` if the disk has a ledger.
     """
 
     token: int
@@ -373,7 +371,7 @@ class ColdSpace:
 
 @dataclass(frozen=True, slots=True)
 class ColdPartDone:
-    """The answer to a command about a large value's chunk files, if no disk error occurred.
+    """The answer to a command about a large value's parts, if no disk error occurred.
 
     Attributes:
         is_complete: False if the transfer's connection has failed.
@@ -388,7 +386,7 @@ class ColdPartDone:
 
 @dataclass(frozen=True, slots=True)
 class ColdLedgerDone:
-    """The disk process's answer to a successful command on the database of persistent entries."""
+    """The disk process's answer to a successful command on the ledger."""
 
     token: int
     data: _Copied = field(repr=False)
@@ -401,8 +399,8 @@ UNASKED = -1
 class ColdFailed:
     """The disk process's answer that a command has failed.
 
-    The token UNASKED means that the store's directory or the database of persistent entries was
-    found missing between commands.
+    The token UNASKED means that the store's directory or the ledger was found missing between
+    commands.
     """
 
     token: int

@@ -79,7 +79,7 @@ class PingReceived:
     Attributes:
         at: When it arrived, in monotonic seconds.
         leased_until: This node's answer lets the member serve until then.
-        lacking: The number of hash slots whose entries the member has not fully copied yet.
+        lacking: The number of slots whose entries the member has not fully copied yet.
     """
 
     node: str
@@ -161,7 +161,7 @@ class ShardTurn:
         is_full: The node is not fully synced, but has all entries that it has room for.
         timeout_multiplier: The factor by which the shard lengthens leases and timeouts on a busy
             host. A node that grants no leases adopts it from those that do.
-        sole_parts: The number of large values' chunk files that might be lost if this node left.
+        sole_parts: The number of large values' parts that might be lost if this node left.
         has_ledger: This node keeps persistent entries.
         ledger_to_void: If answers are waiting for a failed disk, the map version with which to
             propose `VoidLedger`, which declares the disk's persistent entries untrusted; otherwise
@@ -171,7 +171,7 @@ class ShardTurn:
         complete_in: The map version at which the store was frozen for shutdown without lacking any
             entry; otherwise 0.
         lost: The costly values that this process has found lost, by cause.
-        visits: The hash slots that this node wants to join as an extra replica, so that their new
+        visits: The slots that this node wants to join as an extra replica, so that their new
             holders can fetch its persistent values.
         progress: A counter that rises while this node's copying advances (`store/progress.py`).
         keeps_last_copies: It is stopping, and no other member has room for some costly values.
@@ -232,8 +232,7 @@ class ColdReady:
         keepable: The store holds the data of a clean stop.
         incarnation: The incarnation that wrote that data.
         generation: The tier's generation at that stop.
-        ledger_map: After a crash, the tier map under which the ledger (the database of persistent
-            entries) was last up to date.
+        ledger_map: After a crash, the tier map under which the ledger was last up to date.
         processes: The processes that have had that ledger open since.
     """
 

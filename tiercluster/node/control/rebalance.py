@@ -34,8 +34,7 @@ class Rebalancer:
         # (0 if it is not).
         self._fully_synced: dict[str, tuple[str, int]] = {}
         self._leaving: dict[str, str] = {}  # the incarnation of each member that announced its exit
-        # By member, its last reported count of chunk files and values that it has yet to copy to
-        # others.
+        # By member, its last reported count of parts and values that it has yet to copy to others.
         self.sole_parts: dict[str, int] = {}
         # By member, whether it is stopping with costly values for which no other member had room.
         self.keeps_last_copies: dict[str, bool] = {}
@@ -154,7 +153,7 @@ def _leaving_together(me: Member, tier_map: TierMap, is_stopping: bool) -> list[
 
 
 def _can_do_without(going: list[Member], tier_map: TierMap) -> bool:
-    """Return whether every hash slot would keep a copy if these members all left at once."""
+    """Return whether every slot would keep a copy if these members all left at once."""
     names = {m.id for m in going}
     members = (replace(m, handed_over=True) if m.id in names else m for m in tier_map.members)
     after = replace(tier_map, members=tuple(members))

@@ -316,7 +316,7 @@ class TierFailover:
         return tier is Tier.COLD and self._member is not None and bool(self._member.disk_of)
 
     def ledger_proposals(self, turn: ShardTurn, tier_map: TierMap) -> list[Proposal]:
-        """Return the tier map command, if any, that this node's persistent store (ledger) needs.
+        """Return the tier map command, if any, that this node's ledger needs.
 
         `VoidLedger` declares the store invalid, so that its contents are not trusted after a crash.
         `UseLedgers` records that the cluster has begun to keep persistent values. The shard's

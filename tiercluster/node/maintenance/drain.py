@@ -144,7 +144,7 @@ class Drains:
 
     @property
     def _lost(self) -> int:
-        """How many entries and chunk files this node has lost to failures, outside drained tiers.
+        """How many entries and parts this node has lost to failures, outside drained tiers.
 
         Values that other members have evicted to make room for this node's copies count, too. Any
         increase during a drain is reported to the operator as left behind.
@@ -295,9 +295,9 @@ class Drains:
         return self._replicas.is_on and have_all and self._has_turn(drain)
 
     def _are_parts_moved(self, drain: _Drain) -> bool:
-        """Return whether the drain need not wait for chunk files of large values to be copied.
+        """Return whether the drain need not wait for parts of large values to be copied.
 
-        A drain of the disk waits until the chunks are on members that stay. It abandons those that
+        A drain of the disk waits until the parts are on members that stay. It abandons those that
         no member accepts only if there are no replicas or no other live members.
         """
         is_stuck = self._parts.stranded and self._has_replicas and self._view.others_up
@@ -309,9 +309,9 @@ class Drains:
         Waiting ends when a forced drain has timed out, or the tier has been unreadable for
         OUTAGE_S.
 
-        The report counts the remaining entries as moved if this node has handed over its hash
-        slots, or if they are on disk and replicas have them. Otherwise it counts them as left
-        behind, like those lost during the drain.
+        The report counts the remaining entries as moved if this node has handed over its slots, or
+        if they are on disk and replicas have them. Otherwise it counts them as left behind, like
+        those lost during the drain.
         """
         record = self._tier_health.tiers[drain.place].record
         is_given_up = record is not None and record.reason == GIVEN_UP

@@ -124,7 +124,7 @@ class Shutdown:
     """Saves a stopping node's entries: moves them from memory to cold, and closes the store.
 
     Attributes:
-        holding: The hash slots that the node stored, and its tier map, when `seal` froze the store.
+        holding: The slots that the node stored, and its tier map, when `seal` froze the store.
         closed: How many entries were saved and lost; None until the store is closed.
     """
 
@@ -381,10 +381,10 @@ class Shutdown:
 
 
 class LedgerHeaders:
-    """Builds the metadata that is saved with each commit of the persistent store (the ledger).
+    """Builds the metadata that is saved with each commit of the ledger.
 
-    After a crash, this header tells the next process which hash slots the node owned, and under
-    which tier map.
+    After a crash, this header tells the next process which slots the node owned, and under which
+    tier map.
     """
 
     def __init__(self, node: str, store: EntryStore, peering: Peering, wall: WallClock) -> None:
@@ -406,9 +406,9 @@ class LedgerHeaders:
             self._holding = b""
 
     def make(self, now: float) -> NewHeader | None:
-        """Return the crash-recovery metadata to save with the persistent store's next commit.
+        """Return the crash-recovery metadata to save with the ledger's next commit.
 
-        The result is None if this node has not stored any hash slot yet. The header lists all owned
+        The result is None if this node has not stored any slot yet. The header lists all owned
         slots as incomplete, because a crash loses the entries that are not persistent.
         """
         if self._last is None:
@@ -429,7 +429,7 @@ class DiskState(Enum):
 
     OPENING = auto()
     SAVED = auto()  # it has the marker and the index of a clean stop
-    # There was no clean stop, but the persistent store has a header to recover from.
+    # There was no clean stop, but the ledger has a header to recover from.
     CRASHED = auto()
     BARE = auto()  # it has neither
     MISSING = auto()  # it did not open, and nothing has touched it since
@@ -492,8 +492,8 @@ class Startup:
     Attributes:
         undecided: What the store found on disk, until `adopt_or_wipe` has decided.
         entries: The number of entries in ``undecided``.
-        in_memory: The hash slots and unreplicated changes of this process, if it kept running while
-            the cluster was stopped.
+        in_memory: The slots and unreplicated changes of this process, if it kept running while the
+            cluster was stopped.
     """
 
     def __init__(
@@ -579,8 +579,8 @@ class Startup:
     def before_probe(self) -> None:
         """Retry opening a cold store that has never opened, before its tier is probed.
 
-        Otherwise the probe would wipe the disk, including the chunk files of large values, because
-        this process does not know what is stored there.
+        Otherwise the probe would wipe the disk, including the parts of large values, because this
+        process does not know what is stored there.
         """
         if self.state is DiskState.MISSING:
             self.begin()
@@ -688,8 +688,8 @@ class Startup:
         """Handle a probe's finding that the disk has no blocks, so that its saved index is wrong.
 
         Args:
-            has_ledger: Whether the store of persistent values (the ledger) is still there. If so,
-                only the cached blocks are discarded.
+            has_ledger: Whether the ledger is still there. If so, only the cached blocks are
+                discarded.
 
         Returns:
             Whether saved entries, or a ledger, were discarded together with the index.
@@ -801,7 +801,7 @@ class Startup:
         store.doubt(slots)
 
     def _baselines(self, holding: Holding, slots: Sequence[int]) -> dict[int, Baseline]:
-        """Return, by hash slot, the tier map version and commit up to which this disk is current.
+        """Return, by slot, the tier map version and commit up to which this disk is current.
 
         Slots that the previous process did not store are left out.
         """
@@ -874,7 +874,7 @@ class Startup:
         return self._view.me is not None and self._view.me.emptied_in <= holding.map.version
 
     def _is_unbroken(self, holding: Holding) -> bool:
-        """Return whether the saved hash slots have missed no acknowledged write.
+        """Return whether the saved slots have missed no acknowledged write.
 
         That is so if this node stored them until the whole cluster stopped, and has not crashed.
         """
@@ -930,7 +930,7 @@ class Startup:
     def _resume_replication(
         self, holding: Holding, unreplicated: Unreplicated, min_epochs: Sequence[int]
     ) -> None:
-        """Resume replication of the saved hash slots, as if there had been no restart.
+        """Resume replication of the saved slots, as if there had been no restart.
 
         The saved tier map is updated with the new incarnations (membership ids) of the members that
         are back with their disks. Otherwise their restarts would suggest missed writes, and the
@@ -996,7 +996,7 @@ class Startup:
         return True
 
     def _is_ledger_current(self, header: Header) -> bool:
-        """Return whether the persistent store on disk is at the commit that the index expects."""
+        """Return whether the ledger on disk is at the commit that the index expects."""
         found = self._found
         return found is not None and (self.has_crashed or found.commit in header.ledger_commits)
 
@@ -1007,7 +1007,7 @@ class Startup:
         self._ledger.adopt(found, claim, count, shift_s)
 
     def _reject_ledger(self) -> None:
-        """Discard the persistent store that was found on disk, unless it has been taken into use.
+        """Discard the ledger that was found on disk, unless it has been taken into use.
 
         The tier map must declare that store invalid before any key changes, in case deleting it
         fails.
@@ -1017,10 +1017,10 @@ class Startup:
             self._store.ledger.abandon()
 
     def _keep_parts(self, now: float) -> None:
-        """Discard the entries on disk, but keep the chunk files of large values.
+        """Discard the entries on disk, but keep the parts of large values.
 
-        Chunks are immutable, so they cannot be stale. If the persistent store lists none, the whole
-        disk is wiped.
+        Parts are immutable, so they cannot be stale. If the ledger lists none, the whole disk is
+        wiped.
         """
         parts = SavedParts(self._found.parts if self._found else None)
         if not parts.held:

@@ -42,7 +42,7 @@ _LeafShape = tuple[int, float, int]  # `Leaf.first`, `Leaf.earliest`, and the nu
 
 @dataclass(frozen=True, slots=True)
 class Holding:
-    """A snapshot of the hash slots that a node stored, from which it resumes after a restart.
+    """A snapshot of the slots that a node stored, from which it resumes after a restart.
 
     Attributes:
         map: The tier map at the time of the snapshot.
@@ -80,8 +80,8 @@ class Holding:
 class Header(NamedTuple):
     """The metadata at the start of a saved index, which the next process needs to reuse the disk.
 
-    The ledger (the durable store of persistent values) also saves a header with each commit, for
-    recovery after a crash.
+    The ledger (which keeps the persistent entries on disk) also saves a header with each commit,
+    for recovery after a crash.
 
     Attributes:
         holding: An encoded `Holding`. It is slow to encode, and most commits repeat the last.
@@ -90,9 +90,9 @@ class Header(NamedTuple):
         rows: The number of entries in the ledger.
         ledger_shift_s: The offset from the ledger's clock to that of the writing process.
         marks: The prefix, the slots and the version of each prefix delete that is not swept yet.
-        suspended: For each hash slot whose persistent values are hidden as possibly stale: until
-            when they were current (`Baseline`), and the keys known to have changed since.
-        unsettled: By hash slot, the keys whose last change other nodes may lack (see `peering`).
+        suspended: For each slot whose persistent values are hidden as possibly stale: until when
+            they were current (`Baseline`), and the keys known to have changed since.
+        unsettled: By slot, the keys whose last change other nodes may lack (see `peering`).
         commits: After a clean stop, the bounds of the range in which the last commit lies.
         logs: After a clean stop, the logs of changes of the owned slots; see `plain_log`.
     """
@@ -157,10 +157,10 @@ class _LogTable(NamedTuple):
     """The metadata of the saved index of the on-disk block log.
 
     The index's large arrays follow it as raw bytes, in the order of the last three fields. A *leaf*
-    is a section of one hash slot's key index.
+    is a section of one slot's key index.
 
     Attributes:
-        parts: The records of the chunk files of large values; see `PartTable.saved`.
+        parts: The records of the parts of large values; see `PartTable.saved`.
         shift_s: The offset from the expiry times in the leaves to the writing process's clock.
         last_block: The highest number that a block has had.
         figures: See the log's `saved_figures`.
@@ -278,7 +278,7 @@ def header_in(index: bytes) -> Header:
 
 
 def holding_in(index: bytes) -> Holding:
-    """Read from a saved index which hash slots the node stored, and under which tier map."""
+    """Read from a saved index which slots the node stored, and under which tier map."""
     return Holding.decode(header_in(index).holding)
 
 

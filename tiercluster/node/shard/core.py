@@ -261,7 +261,7 @@ class ShardCore:
         )
 
     def _flush(self, now: float) -> None:
-        """Send this loop iteration's writes to the replicas and the persistent store, in batches.
+        """Send this loop iteration's writes to the replicas and the ledger, in batches.
 
         If the hash ring has changed, also ping the lease-granting nodes to say that it has been
         applied.

@@ -390,14 +390,14 @@ class ShardEngine:
 
     @property
     def is_fully_synced(self) -> bool:
-        """Whether this node has all entries of its hash slots, and no drain may soon drop any."""
+        """Whether this node has all entries of its slots, and no drain may soon drop any."""
         self.store.watch_tiers()
         return self.replica_state.is_fully_synced and not self._drains.may_drop_entries
 
     # --- events -----------------------------------------------------------------------------------
 
     def handle(self, request: Request, origin: Origin, now: float) -> Answer | None:
-        """Answer a request that needs no lease: from a peer or operator, or about chunk files.
+        """Answer a request that needs no lease: from a peer or operator, or about parts.
 
         Returns:
             The answer, or None if a `LateAnswer` with ``origin`` will follow.
@@ -650,7 +650,7 @@ class ShardEngine:
     def _repair_counters(self, now: float) -> tuple[tuple[str, int], ...]:
         """Return the byte counts and copy rate from which the progress of a resync is estimated.
 
-        The sizes of the hash slots are measured only while some are incomplete or being copied.
+        The sizes of the slots are measured only while some are incomplete or being copied.
         """
         store = self.store
         incomplete = store.completeness.incomplete

@@ -88,7 +88,7 @@ class PeerReplied:
 
 @dataclass(slots=True)
 class ChannelArrived:
-    """A connection has been opened to transfer a chunk file of a large value.
+    """A connection has been opened to transfer a part of a large value.
 
     The socket's ``descriptor`` is valid only during this step.
 

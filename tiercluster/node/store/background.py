@@ -51,7 +51,7 @@ def work_of(size_bytes: int = 0, entries: int = 0, part_bytes: int = 0, checks: 
     Args:
         size_bytes: The bytes of entries that it moves.
         entries: The number of entries that it processes.
-        part_bytes: The bytes of large values' chunk files that it moves.
+        part_bytes: The bytes of large values' parts that it moves.
         checks: The number of lookups that it makes.
     """
     moving_s = size_bytes / BYTES_PER_S + part_bytes / PART_BYTES_PER_S

@@ -32,7 +32,7 @@ class ExtraCopies:
     """Discards the copies held for absent members or disks, when this disk is nearly full.
 
     Attributes:
-        on_parts_gone: Called with the ids of the large values whose chunk files were discarded.
+        on_parts_gone: Called with the ids of the large values whose parts were discarded.
     """
 
     def __init__(self, store: EntryStore, rule: SecondCopies) -> None:
@@ -48,7 +48,7 @@ class ExtraCopies:
 
     @property
     def is_freeing(self) -> bool:
-        """Whether the next database commit will free disk space by evicting extra copies."""
+        """Whether the next ledger commit will free disk space by evicting extra copies."""
         return bool(self._store.ledger.yielding) and self._store.ledger.is_open
 
     def includes(self, part: Part) -> bool:
@@ -58,8 +58,7 @@ class ExtraCopies:
     def give_way(self, needed_bytes: int = 0) -> None:
         """Evict copies held for absent nodes, until the disk has room for ``needed_bytes`` more.
 
-        Chunk files of large values are removed at once, and small entries by the next database
-        commit.
+        Parts of large values are removed at once, and small entries by the next ledger commit.
         """
         if not self._slots or self._store.is_sealed:
             return
@@ -70,8 +69,8 @@ class ExtraCopies:
     def _shortfall(self, needed_bytes: int) -> Callable[[int], int]:
         """Return a function that gives the bytes to free before extra copies may stay on the disk.
 
-        Its argument is the copies' priority class (band). Copies of a higher class may displace
-        more other values, and so need less freed.
+        Its argument is the copies' band. Copies of a higher band may displace more other values,
+        and so need less freed.
         """
         budget = self._store.budget
         ledger = self._store.ledger
@@ -99,7 +98,7 @@ class ExtraCopies:
         self.on_parts_gone([held.part.id for held in chosen])
 
     def _choose_rows(self, needed_bytes: int) -> None:
-        """Pick persistent entries held for absent nodes, for the next database commit to evict.
+        """Pick persistent entries held for absent nodes, for the next ledger commit to evict.
 
         The manifests of large values are skipped, because they free little space.
         """

@@ -151,7 +151,7 @@ class Losses:
     # --- slots ------------------------------------------------------------------------------------
 
     def answer(self, question: HadCustody) -> Answer:
-        """Tell a member in which hash slots this node can rule out unnoticed data loss.
+        """Tell a member in which slots this node can rule out unnoticed data loss.
 
         It can for a slot if it had all persistent values at the given map version, or knew which it
         lacked.
@@ -171,7 +171,7 @@ class Losses:
         return RowState.WANTED if may_return else RowState.LACKING
 
     def _judge_slots(self, version: int) -> Steps[None]:
-        """Find out whether data was lost in the hash slots that had no source at this map version.
+        """Find out whether data was lost in the slots that had no source at this map version.
 
         A slot counts as a possible loss if no member can account for its persistent values
         (`tables/custody.py`). The members are asked even while some are absent, because a member
@@ -241,7 +241,7 @@ class Losses:
     # --- parts ------------------------------------------------------------------------------------
 
     def _judge_parts(self, parts: list[Part]) -> Steps[set[bytes]]:
-        """Ask the members for chunk files that this node has lost, and count the values now lost.
+        """Ask the members for parts that this node has lost, and count the values now lost.
 
         The result has the ids of the large values whose fate is still unknown. A member that
         wrongly reports a copy runs this check itself, once it finds that copy missing.
@@ -262,7 +262,7 @@ class Losses:
         return {part.id for part in parts if part in missing}
 
     def _is_moot(self, part: Part, entry: tuple[int, bytes] | None) -> bool:
-        """Return whether a missing chunk file need not be reported as a loss.
+        """Return whether a missing part need not be reported as a loss.
 
         That is so if its large value was overwritten or deleted, or is already known to be gone.
         """

@@ -78,7 +78,7 @@ class SecondCopies:
             self._moved = {slot for slot, (was, will) in pairs if set(was).isdisjoint(will)}
 
     def _extra_slots(self) -> set[int]:
-        """Return the hash slots that this node would store only in place of an unavailable node.
+        """Return the slots that this node would store only in place of an unavailable node.
 
         Such a slot has one usual holder that is unavailable and one that is healthy, and this node
         is neither. The usual holders are those after all faults and restarts have ended. Drains do
@@ -112,7 +112,7 @@ class SecondCopies:
         return {node for node, since in self._away_since.items() if now < since + SHORT_OUTAGE_S}
 
     def filled_first(self, node: str) -> set[int]:
-        """Return the hash slots in which this node's disk fills up before a larger replica's does.
+        """Return the slots in which this node's disk fills up before a larger replica's does.
 
         Weighting the ring cannot prevent that: beside one large disk, the small disks get all
         second copies.
@@ -168,7 +168,7 @@ def is_new(view: MapView, node: str) -> bool:
 
 
 def _handing_back(tier_map: TierMap) -> set[tuple[str, int]]:
-    """Return the (node, hash slot) pairs in which a node substitutes for a returning member."""
+    """Return the (node, slot) pairs in which a node substitutes for a returning member."""
     ring = ring_of(tier_map)
     returning = {
         m.id for m in tier_map.members if m.is_backfilling and not is_newcomer(tier_map, m)
@@ -187,7 +187,7 @@ def _handing_back(tier_map: TierMap) -> set[tuple[str, int]]:
 
 
 def _filling_first(tier_map: TierMap) -> dict[str, set[int]]:
-    """Return, by member, the hash slots in which its disk fills before a larger replica's does.
+    """Return, by member, the slots in which its disk fills before a larger replica's does.
 
     The result applies to the placement after any running rebalance has finished.
     """

@@ -31,10 +31,10 @@ def bytes_in_slots(store: EntryStore, slots: Sequence[int]) -> int:
 
 
 def _bytes_only_in_hot(store: EntryStore, slots: Sequence[int]) -> float:
-    """Estimate the bytes of keys and values in these hash slots that are only in the hot tier.
+    """Estimate the bytes of keys and values in these slots that are only in the hot tier.
 
-    Memory overhead is not counted, nor are entries that are also in the database of persistent
-    entries. The first key of each slot is taken as representative of the slot.
+    Memory overhead is not counted, nor are entries that are also in the ledger. The first key of
+    each slot is taken as representative of the slot.
     """
     hot = store.hot.policy
     count = 0

@@ -122,7 +122,7 @@ class Census:
     def report(self, now: float) -> NodeUsage:
         """Return the entries and bytes of each namespace, as last counted on this node.
 
-        The report is empty if there is no count yet, or the node owns other hash slots by now.
+        The report is empty if there is no count yet, or the node owns other slots by now.
         """
         if self._result is None or self._owned != self._store.directory.owned:
             return NodeUsage(is_counting=self.is_hurried)
@@ -329,10 +329,10 @@ class _Count:
             yield KEY_US * len(keys) + ROW_US * len(sizes)
 
     def _count_parts(self, value: LargeValue) -> Steps:
-        """Add the sizes of a large value's chunk files to its namespace's totals.
+        """Add the sizes of a large value's parts to its namespace's totals.
 
-        Only chunks in hash slots that this node owns are added. A chunk's offset gives a lower
-        bound on the value's size, so the node that has the last chunk knows the exact size.
+        Only parts in slots that this node owns are added. A part's offset gives a lower bound on
+        the value's size, so the node that has the last part knows the exact size.
         """
         store = self._store
         stored = [held.part for held in value.parts.values() if held.is_stored]

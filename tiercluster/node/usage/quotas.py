@@ -1,8 +1,8 @@
 """Enforces namespace quotas by evicting entries that exceed this node's fraction of each quota.
 
 A round is one pass that measures a namespace and evicts its excess. An entry's rank is its place in
-the eviction order. Its worth is the computing time that it saves per byte. The ledger is a node's
-on-disk database of persistent entries.
+the eviction order. Its worth is the computing time that it saves per byte. The ledger keeps a
+node's persistent entries on disk.
 
     writes add up --> a round: count --above the share--> evict large values, and then entries
                                 '--a sample of the ranks--> the rank up to which entries go
@@ -86,8 +86,8 @@ class Quotas:
     def use_map(self) -> None:
         """Recompute how many bytes of each cluster-wide namespace quota this node may store.
 
-        That is proportional to the hash slots that the node holds. Call this after the store has
-        learned its slots from the current tier map.
+        That is proportional to the slots that the node holds. Call this after the store has learned
+        its slots from the current tier map.
         """
         accounts = self._accounts
         tier_map = self._view.map

@@ -261,7 +261,7 @@ class _Child:
         return True
 
     def _tell_about_part(self, command: ColdPartCommand | ColdLedgerCommand) -> bool:
-        """Send the disk process a command about a large value's chunk file or persistent entries.
+        """Send the disk process a command about a large value's part or persistent entries.
 
         Return False if it cannot be sent. These commands have their own limit, so that they never
         crowd out the reads and writes of ordinary entries.
@@ -298,8 +298,8 @@ class _Child:
     def count_answer(self, answer: ColdAnswer) -> None:
         """Remove an answered command from the count of commands that the disk process has pending.
 
-        Commands are answered in the order in which they were sent, except those about chunk files
-        and persistent entries, which are matched by their tokens.
+        Commands are answered in the order in which they were sent, except those about parts and
+        persistent entries, which are matched by their tokens.
         """
         if (token := getattr(answer, "token", UNASKED)) in self._about_parts:
             self._about_parts.remove(token)

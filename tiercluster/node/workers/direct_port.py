@@ -121,7 +121,7 @@ class DirectPort:
         return Ticket(port, fingerprint, self._tokens.issue(key)) if fingerprint else None
 
     def channel_offer(self, port: int) -> ChannelOffer:
-        """Return what a client needs to open extra connections that carry chunks of large values.
+        """Return what a client needs to open extra connections that carry parts of large values.
 
         The offer is empty if the node has keys but no TLS certificate.
         """

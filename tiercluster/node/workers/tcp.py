@@ -51,7 +51,7 @@ class TcpClient(Connection):
         events: The events for which the socket is polled.
         is_broken: Whether the socket has failed, so that answers are thrown away.
         is_new: Whether its first bytes are still to come. They show whether the connection carries
-            requests, or transfers a chunk of a large value.
+            requests, or transfers a part of a large value.
     """
 
     __slots__ = (

@@ -107,7 +107,7 @@ def use_ledgers(tier_map: TierMap) -> Verdict:
 
 
 def void_ledger(tier_map: TierMap, command: VoidLedger) -> Verdict:
-    """Mark a member's on-disk database of persistent entries (its ledger) as outdated.
+    """Mark a member's ledger as outdated.
 
     This applies only to a ledger that was last written under tier map version ``command.known`` or
     earlier. So a late duplicate of the command does not affect a newer ledger.

@@ -238,7 +238,7 @@ def _committed(before: TierMap, verdict: Verdict, command: Command) -> TierMap:
 
 
 def _may_move(before: TierMap, after: TierMap) -> bool:
-    """Return whether this change of the tier map may give any hash slot other owners or replicas.
+    """Return whether this change of the tier map may give any slot other owners or replicas.
 
     While the whole cluster is stopped, only the change that resumes the cluster does.
     """
@@ -248,7 +248,7 @@ def _may_move(before: TierMap, after: TierMap) -> bool:
 
 
 def _moves_of_slots(before: TierMap, after: TierMap) -> tuple[bool, bool]:
-    """Determine whether a change of the tier map may move hash slots of members that keep serving.
+    """Determine whether a change of the tier map may move slots of members that keep serving.
 
     While the cluster is stopped, owners change only if a member's saved disk has become invalid.
 
@@ -265,7 +265,7 @@ def _moves_of_slots(before: TierMap, after: TierMap) -> tuple[bool, bool]:
 
 
 def _may_displace(before: TierMap, after: TierMap) -> bool:
-    """Return whether this map change may take a hash slot from a member that keeps serving.
+    """Return whether this map change may take a slot from a member that keeps serving.
 
     The answer sets `TierMap.displaced_in`, from which a node that missed some map versions learns
     whether its entries are still current. If other members only go DOWN or begin to copy entries, a
@@ -293,7 +293,7 @@ def _may_displace(before: TierMap, after: TierMap) -> bool:
 
 
 def _ends_visit(before: TierMap, after: TierMap) -> bool:
-    """Return whether this map change ends a member's role as an extra replica of some hash slot.
+    """Return whether this map change ends a member's role as an extra replica of some slot.
 
     Only a member that gives up the role voluntarily counts; see `Visit`.
     """
@@ -302,7 +302,7 @@ def _ends_visit(before: TierMap, after: TierMap) -> bool:
 
 
 def _may_release_temporary_replicas(before: TierMap, after: TierMap) -> bool:
-    """Return whether this map change may take a hash slot away from a temporary replica.
+    """Return whether this map change may take a slot away from a temporary replica.
 
     A temporary replica substitutes for a regular replica that the slot's owner cannot reach, or
     that is still catching up on missed writes.

@@ -108,7 +108,7 @@ def rebalanced(tier_map: TierMap, command: Rebalanced) -> Verdict:
 
 
 def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
-    """Let members that are stopping or being drained give up their hash slots.
+    """Let members that are stopping or being drained give up their slots.
 
     The command is rejected as stale if the remaining members may lack some of their entries.
     """
@@ -202,7 +202,7 @@ def replica_in_sync(tier_map: TierMap, command: ReplicaInSync) -> Verdict:
 
 
 def visit(tier_map: TierMap, command: Visit) -> Verdict:
-    """Record the hash slots of which a returning member is temporarily an extra replica.
+    """Record the slots of which a returning member is temporarily an extra replica.
 
     If an outdated command arrives late, the member corrects the map with another command.
     """

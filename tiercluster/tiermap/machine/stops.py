@@ -269,8 +269,7 @@ def _while_stopped(was: Member | None, member: Member, has_ledgers: bool) -> Mem
 
     Going DOWN with a valid disk does not complete a drain, which continues after the restart. The
     saved disk stops being valid if its contents are invalidated, if the member is removed, or if it
-    becomes unreadable. A failed disk stays valid if it may still hold the database of persistent
-    entries (``has_ledgers``).
+    becomes unreadable. A failed disk stays valid if it may still hold the ledger (``has_ledgers``).
     """
     if was is None:
         return member

@@ -30,7 +30,7 @@ class SharedVotes(NamedTuple):
 
 
 def slots_in_one_domain(tier_map: TierMap) -> list[tuple[str, int]]:
-    """Find the machines, or else zones, that hold all copies of some hash slots.
+    """Find the machines, or else zones, that hold all copies of some slots.
 
     Returns:
         Pairs of a domain's label and its number of such slots, the highest number first. Slots with

@@ -141,7 +141,7 @@ class BackfillStatus(NamedTuple):
 
     @property
     def text(self) -> str:
-        """A description to print after the node's name; empty if no hash slot is incomplete."""
+        """A description to print after the node's name; empty if no slot is incomplete."""
         if not self.slots:
             return ""
         slots = "1 slot" if self.slots == 1 else f"{self.slots} slots"

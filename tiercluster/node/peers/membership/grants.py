@@ -45,8 +45,8 @@ class Grants:
     """Tracks the leases that this node has granted, to tell when previous owners have stopped.
 
     A *grantor* is a node that grants the leases which members need in order to serve. It *confirms*
-    a tier map once no member can still use its lease to serve under an older assignment of hash
-    slots. New owners wait for these confirmations.
+    a tier map once no member can still use its lease to serve under an older assignment of slots.
+    New owners wait for these confirmations.
 
     - ``is_grantor``: this process is UP, and one of the map's grantors.
     - ``confirms``: no node that needs our grant serves under an earlier ring than that of our map.
@@ -206,8 +206,7 @@ class Grants:
     def granted(self, member: Member, until: float) -> None:
         """Record that this node has granted the member a lease that ends at ``until``.
 
-        If the member is removed, this node does not approve the takeover of its hash slots before
-        then.
+        If the member is removed, this node does not approve the takeover of its slots before then.
         """
         holder = self._holder(member)
         holder.granted_until = max(holder.granted_until, until + DRIFT_S)

@@ -262,9 +262,9 @@ class Heartbeats:
     def _asks(self) -> bool:
         """Whether this node needs to know if all other members have all their entries.
 
-        It does before it hands over its hash slots, drains a tier or completes a rebalance. So does
-        a member that is still receiving its entries: once the others are complete, it may serve
-        even without room for all of its own.
+        It does before it hands over its slots, drains a tier or completes a rebalance. So does a
+        member that is still receiving its entries: once the others are complete, it may serve even
+        without room for all of its own.
         """
         me = self._view.me
         return self.hands_over or self._is_waiting_for_all or (me is not None and me.is_backfilling)

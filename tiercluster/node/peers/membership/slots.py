@@ -26,7 +26,7 @@ from tiercluster.tiermap.types import half_of
 
 
 class SlotState(IntEnum):
-    """Whether this node serves a hash slot, is waiting to take it over, or does not own it."""
+    """Whether this node serves a slot, is waiting to take it over, or does not own it."""
 
     NOT_MINE = 0  # refuses it with the newer map
     HANDOFF = 1  # asks the client to retry: the previous owner may still be serving
@@ -34,7 +34,7 @@ class SlotState(IntEnum):
 
 
 class SlotEvent(StrEnum):
-    """An event that changes whether this node owns, or may serve, a hash slot."""
+    """An event that changes whether this node owns, or may serve, a slot."""
 
     ASSIGNED = auto()  # a new ring names this node as the owner
     UNASSIGNED = auto()  # it names another, or this node's incarnation no longer serves
@@ -93,7 +93,7 @@ class SlotOwnership:
 
     @property
     def is_handoff_complete(self) -> bool:
-        """Whether none of this node's hash slots still waits for its previous owner to stop."""
+        """Whether none of this node's slots still waits for its previous owner to stop."""
         return self._required == 0
 
     @property
@@ -113,7 +113,7 @@ class SlotOwnership:
         return self.slots[slot] != SlotState.NOT_MINE
 
     def use_map(self, new: TierMap, now: float) -> bool:
-        """Apply a newer tier map: stop serving the lost hash slots, and prepare the gained ones.
+        """Apply a newer tier map: stop serving the lost slots, and prepare the gained ones.
 
         A gained slot is served only once its previous owner is known to have stopped.
 
@@ -171,7 +171,7 @@ class SlotOwnership:
     def _use_grantors(self, new: TierMap) -> None:
         """Take the set of lease-granting nodes from a new tier map.
 
-        If the set has changed, hash slots that this node is still taking over need the new set to
+        If the set has changed, slots that this node is still taking over need the new set to
         confirm this map.
         """
         before = self._grantors
@@ -208,9 +208,9 @@ class SlotOwnership:
     def confirm(self, node: str, incarnation: str, version: int, now: float) -> None:
         """Record a lease grantor's promise that no owner from before map ``version`` still serves.
 
-        With enough such promises, this node starts serving the hash slots that it has gained. One
-        about a tier map newer than ours counts only once we have applied that map, which may return
-        those slots to their previous owner.
+        With enough such promises, this node starts serving the slots that it has gained. One about
+        a tier map newer than ours counts only once we have applied that map, which may return those
+        slots to their previous owner.
         """
         known = self._confirmed.get(node)
         if known is not None and known[0] == incarnation and known[1] >= version:
@@ -229,7 +229,7 @@ class SlotOwnership:
                 self._confirmed[node] = (incarnation, version)
 
     def _complete_handoff(self, now: float) -> None:
-        """Start serving the gained hash slots, if their previous owners have certainly stopped.
+        """Start serving the gained slots, if their previous owners have certainly stopped.
 
         That is certain once half of the lease-granting nodes have confirmed the tier map.
         """

@@ -64,8 +64,8 @@ _SELF = ""  # the node of the job in which the owner backfills itself
 class _BackfillJob:
     """The progress of copying missing entries to one node, a page of keys at a time.
 
-    - ``tickets``: the hash slots still to copy. Each has the receiver's loss counter at the time of
-      the request, because the copying repairs only earlier losses.
+    - ``tickets``: the slots still to copy. Each has the receiver's loss counter at the time of the
+      request, because the copying repairs only earlier losses.
     - ``page``: the slots of the current page, which ends at ``position``.
     - ``keys``: the keys of that page that are still to be copied.
     - ``seen``: records that the listing has read from disk, so that the lookup need not read them
@@ -92,7 +92,7 @@ class _BackfillJob:
 
 
 class Backfill:
-    """Copies missing entries of the hash slots that this node owns, to or from their replicas.
+    """Copies missing entries of the slots that this node owns, to or from their replicas.
 
     At most one backfill runs for each receiving node.
 
@@ -238,8 +238,8 @@ class Backfill:
     def _advance_repair(self, job: _BackfillJob, now: float) -> None:
         """Start to copy the next batch of the individual keys that a node has requested.
 
-        These valuable keys have priority. A copy of whole hash slots to the same node pauses
-        meanwhile, and afterwards asks again which entries that node has.
+        These valuable keys have priority. A copy of whole slots to the same node pauses meanwhile,
+        and afterwards asks again which entries that node has.
         """
         if backfill := self._jobs.get(job.node):
             backfill.due = now + REPAIRS_S
@@ -439,7 +439,7 @@ class Backfill:
             self._intake.take(found.record(key), slot, found.expires, now)
 
     def _end_page(self, job: _BackfillJob) -> None:
-        """Finish a page of keys: tell the receiver which hash slots are now completely copied."""
+        """Finish a page of keys: tell the receiver which slots are now completely copied."""
         done = tuple(slot for slot in job.page if (slot + 1) << WORD_BITS <= job.position)
         job.page = job.page[len(done) :]
         if job.check and job.position >= job.check.end:

@@ -62,8 +62,8 @@ class Barriers:
     def await_logs(self, stream: Stream, slots: frozenset[int], position: int) -> None:
         """Delay responses about logged keys until the replica has confirmed receiving the logs.
 
-        A hash slot's change log lists the keys that changed while one of its nodes was away. The
-        logs of ``slots`` must have just been queued in the stream.
+        A slot's change log lists the keys that changed while one of its nodes was away. The logs of
+        ``slots`` must have just been queued in the stream.
         """
         names = partial(self._is_logged, slots)
         self._raise(Barrier(stream, names, stream.seq, position, slots=slots))

@@ -206,7 +206,7 @@ class Checks:
     def keep(self, keep: Keep) -> None:
         """As a replica, unhide the entries on disk that the owner has confirmed to be current.
 
-        If any of them has been evicted or lost meanwhile, mark the hash slot as incomplete again.
+        If any of them has been evicted or lost meanwhile, mark the slot as incomplete again.
         """
         count = self._versions.confirm(*keep)
         self.kept += count

@@ -30,7 +30,7 @@ class Contact:
         self._version, self._version_at = _NO_MAP
         # By member: the map version under which it has reported itself fully synced, or 0.
         self.fully_synced_in: dict[str, int] = {}
-        # By member, the last commit number that it has reported for its persistent store.
+        # By member, the last commit number that it has reported for its ledger.
         self.commits: dict[str, int] = {}
         # By member, whether its last ping said that it has hidden persistent values to restore.
         self.has_suspended: dict[str, bool] = {}
@@ -69,7 +69,7 @@ class Contact:
             self.handing_over.add(node)
 
     def note_commit(self, node: str, commit: int) -> None:
-        """Record the highest commit number that a member has reported for its persistent store.
+        """Record the highest commit number that a member has reported for its ledger.
 
         If the member returns with a disk that lacks this commit, the disk is an outdated copy.
         """

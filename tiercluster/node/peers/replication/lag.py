@@ -1,6 +1,6 @@
 """Tracks replicated changes that an owner or a replica has applied but not yet committed to disk.
 
-If that node crashes, its ledger (the durable store of persistent values) still has the older
+If that node crashes, its ledger (which keeps the persistent entries on disk) still has the older
 values. So the other node remembers those changes until they are durable, to list them in the change
 log of `peering`. This concerns only keys that already had a persistent value, so most messages
 report nothing.
@@ -46,8 +46,8 @@ class OwnLag:
     def report(self, ledger: LedgerTable) -> LedgerLag | None:
         """Describe for the peer which applied messages are not on this disk yet; None if all are.
 
-        The result is also None if this node's persistent store has been declared invalid, because
-        it then has nothing left to commit.
+        The result is also None if this node's ledger has been declared invalid, because it then has
+        nothing left to commit.
         """
         if self.due <= ledger.durable or not (ledger.dirty or ledger.cleared):
             self.due = self._awaited = 0

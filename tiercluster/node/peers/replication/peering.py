@@ -45,9 +45,9 @@ LINGER_S = 10.0  # for which the logs stay after the last member is back
 class Peering:
     """Logs which keys change while a node is away, so that it can reuse the rest of its disk.
 
-    There is one log for each hash slot. When the node returns, it restores the persistent values
-    whose keys are not in the log. A log is divided into *intervals*: a new one begins whenever the
-    slot changes its owner or loses a replica.
+    There is one log for each slot. When the node returns, it restores the persistent values whose
+    keys are not in the log. A log is divided into *intervals*: a new one begins whenever the slot
+    changes its owner or loses a replica.
     """
 
     def __init__(
@@ -78,12 +78,12 @@ class Peering:
     def unsettled(
         self, lagging: Container[str] = (), *, only_rows: bool = False
     ) -> defaultdict[int, Changes]:
-        """Return, by hash slot, the changes that may not have reached every copy or its disk.
+        """Return, by slot, the changes that may not have reached every copy or its disk.
 
         Args:
             lagging: Replicas whose uncommitted changes are included although no answer waits for
                 them.
-            only_rows: Include only the keys that have a value in this node's persistent store.
+            only_rows: Include only the keys that have a value in this node's ledger.
         """
         store = self._store
         found = defaultdict[int, Changes](Changes)
@@ -131,7 +131,7 @@ class Peering:
     # --- the map ----------------------------------------------------------------------------------
 
     def suspend(self) -> None:
-        """Set aside the persistent values of hash slots in which this node may miss writes.
+        """Set aside the persistent values of slots in which this node may miss writes.
 
         The values are about to be hidden as possibly stale. They stay on disk, so that those whose
         keys do not change can be restored later.
@@ -146,7 +146,7 @@ class Peering:
             store.suspend(dict.fromkeys(logged, Baseline(self._held_in)), self.unsettled())
 
     def _surely_logged(self) -> set[int]:
-        """Return the hash slots for which the new tier map surely makes other nodes log changes.
+        """Return the slots for which the new tier map surely makes other nodes log changes.
 
         Only in those slots can this node find out later which writes it has missed.
         """
@@ -188,7 +188,7 @@ class Peering:
         return self._share({*owned, *self._note_losses()})
 
     def _use_holders(self, old: TierMap, new: TierMap) -> list[int]:
-        """Start, extend or drop each hash slot's change log after a change of owners or replicas.
+        """Start, extend or drop each slot's change log after a change of owners or replicas.
 
         Return the slots that have a log and whose owner or replicas may have changed.
         """
@@ -233,7 +233,7 @@ class Peering:
         return new.follows(old) or (has_run_on and new.previous_holders_version <= old.version)
 
     def _begin_interval(self, slot: int, last: int, *, is_anew: bool) -> SlotLog:
-        """Start a new section in a hash slot's log of changed keys, and return the log.
+        """Start a new section in a slot's log of changed keys, and return the log.
 
         A section (*interval*) begins whenever the slot changes its owner or loses a replica.
 
@@ -279,8 +279,8 @@ class Peering:
     def tick(self, now: float) -> None:
         """Discard the change logs once no absent member needs them, and announce new losses.
 
-        If a hash slot that this node owns has just lost entries, its log is sent to the replicas,
-        which then restore any unchanged values that they have set aside.
+        If a slot that this node owns has just lost entries, its log is sent to the replicas, which
+        then restore any unchanged values that they have set aside.
         """
         if self._unshared and not self._sender.unpeered():
             self._unshared = {}
@@ -325,7 +325,7 @@ class Peering:
         """As a replica, adopt an owner's logs of changed keys, and restore unchanged values.
 
         These are persistent values that this node hid as possibly stale, because it was away. They
-        become readable again only if the log says that an owner of their hash slot has been missing
+        become readable again only if the log says that an owner of their slot has been missing
         entries, and so may be unable to resend them.
         """
         slots = []
@@ -353,7 +353,7 @@ class Peering:
 
 
 def stood_in_for(node: str, tier_map: TierMap) -> frozenset[int]:
-    """Return the hash slots that ``node`` replicates for an owner without a usable disk.
+    """Return the slots that ``node`` replicates for an owner without a usable disk.
 
     In these slots it is the replica's disk that makes persistent writes durable.
     """
@@ -374,7 +374,7 @@ def _departed(was: Sequence[str], nodes: Sequence[str], stayed: set[str]) -> tup
 
 
 def _begins_interval(was: Sequence[str], nodes: Sequence[str], stayed: set[str]) -> bool:
-    """Return whether a hash slot has a new owner, or one of its nodes has left or restarted.
+    """Return whether a slot has a new owner, or one of its nodes has left or restarted.
 
     Either starts a new section in the slot's log of changed keys.
     """

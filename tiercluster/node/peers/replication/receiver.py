@@ -102,8 +102,8 @@ class ReplicationReceiver:
     """The replica's side of replication: applies owners' changes, and requests missing entries.
 
     - ``is_asking``: a backfill was due at the last tick, so the shard should keep ticking.
-    - ``is_put_off``: some incomplete hash slots are not being copied, because the member that
-      usually stores them is only restarting.
+    - ``is_put_off``: some incomplete slots are not being copied, because the member that usually
+      stores them is only restarting.
     """
 
     def __init__(
@@ -166,7 +166,7 @@ class ReplicationReceiver:
         self.is_asking = True
 
     def use_min_epochs(self) -> None:
-        """Forget the changes kept for resending in hash slots whose local copy was invalidated.
+        """Forget the changes kept for resending in slots whose local copy was invalidated.
 
         A changed minimum epoch shows that the slot's entries have been hidden as possibly stale.
         They must not be sent to other replicas if this node becomes the owner.
@@ -178,7 +178,7 @@ class ReplicationReceiver:
             )
 
     def _source_of_slot(self) -> Callable[[int], str]:
-        """Return a function from a hash slot to its owner's membership id, or "" for no owner.
+        """Return a function from a slot to its owner's membership id, or "" for no owner.
 
         `UncommittedSuffix`, which keeps recent changes for resending after a failover, uses it to
         recognize the changes of previous owners.
@@ -187,7 +187,7 @@ class ReplicationReceiver:
         return lambda slot: sources.get(self._replica_state.owner_of(slot), "")
 
     def use_owners(self, now: float) -> None:
-        """Have hash slots resynchronized where this replica has writes that a new owner may lack.
+        """Have slots resynchronized where this replica has writes that a new owner may lack.
 
         These are a previous owner's last changes, which were not known to have reached all
         replicas. They are marked as divergent, so that the resynchronization overwrites or removes
@@ -513,7 +513,7 @@ class ReplicationReceiver:
                 self._outbox.append(ToPeer(owner, Kind.BACKFILL, fields, b"", 0))
 
     def put_off(self, now: float) -> set[int]:
-        """Return the hash slots not worth copying here, as their usual node is only restarting."""
+        """Return the slots not worth copying here, as their usual node is only restarting."""
         return self.temporary_replicas.slots(self._view.map, self._contact.handing_over, now)
 
     @property
@@ -603,7 +603,7 @@ class TemporaryReplicas:
         return ring_of(tier_map).best(among, tier_map.copies, tier_map.unplaced)
 
     def slots(self, tier_map: TierMap, leaving: set[str], now: float) -> set[int]:
-        """Return the hash slots not to copy now, as a restarting member will take them back.
+        """Return the slots not to copy now, as a restarting member will take them back.
 
         Args:
             tier_map: The current map.

@@ -1,6 +1,6 @@
-"""Shares reads and evictions among a hash slot's nodes, and re-replicates costly values.
+"""Shares reads and evictions among a slot's nodes, and re-replicates costly values.
 
-A *row* is a small persistent value, and a *holder* is the owner or a replica of its hash slot.
+A *row* is a small persistent value, and a *holder* is the owner or a replica of its slot.
 
 - **Reads.** Only the owner sees them, so it tells the replicas.
 - **Evictions.** The replicas follow those of the owner, through the stream. A replica, or an owner
@@ -194,7 +194,7 @@ class Reconciler:
     def _rows(self, slots: set[int], with_lacking: bool) -> Amount:
         """Return the count and size of the costly or often-read persistent values in these slots.
 
-        If ``with_lacking`` is true, add such values of other hash slots that may lack a copy.
+        If ``with_lacking`` is true, add such values of other slots that may lack a copy.
         """
         worths = self._ledger.worths
         whole = worths.valuable.of(slots)
@@ -350,9 +350,8 @@ class Reconciler:
     def _doubt_misses(self) -> None:
         """Once this disk has been full, make cache misses ask the replicas with larger disks.
 
-        Those may still have what this node has evicted or declined. Marking a hash slot only at
-        each eviction would be too late: a read can find a value gone before its eviction is
-        reported.
+        Those may still have what this node has evicted or declined. Marking a slot only at each
+        eviction would be too late: a read can find a value gone before its eviction is reported.
         """
         store = self._store
         slots = self._rule.filled_first(self._view.node).difference(store.completeness.thinned)
@@ -433,7 +432,7 @@ class Reconciler:
 class _Offers:
     """Repeatedly offers other nodes the persistent entries (rows) of which they may lack a copy.
 
-    The ``evict`` callback takes a key and its hash slot. It removes the local copy of an entry that
+    The ``evict`` callback takes a key and its slot. It removes the local copy of an entry that
     another node has evicted.
 
     Attributes:
@@ -516,7 +515,7 @@ class _Offers:
             self._undecided[id] = self._now + YOUNG_S
 
     def use_holders(self, table: Sequence[tuple[str, ...]]) -> None:
-        """Update which other disks should store each hash slot, and recheck the changed slots.
+        """Update which other disks should store each slot, and recheck the changed slots.
 
         A leaving node needs only one copy on a member that stays, which then makes the others.
         """

@@ -46,7 +46,7 @@ WATCH_S = 1.0  # a backfilling member watches writes this long: a client's defau
 
 
 class CopyState(StrEnum):
-    """Whether this process stores a copy of a hash slot now, did so earlier, or never has."""
+    """Whether this process stores a copy of a slot now, did so earlier, or never has."""
 
     # Nothing that it has stored itself. Any entries come from the disk of an earlier process, and
     # `maintenance.restart` decides about those. So gaining the slot hides nothing.
@@ -61,7 +61,7 @@ class CopyState(StrEnum):
 
 
 class CopyEvent(StrEnum):
-    """An event that changes the state (`CopyState`) of this node's copy of a hash slot.
+    """An event that changes the state (`CopyState`) of this node's copy of a slot.
 
     The GAINED events usually mean that a new tier map assigns the slot to this node. They also
     occur for a slot that the node already stores, if it has skipped tier map versions during which
@@ -105,7 +105,7 @@ TRANSITIONS: Mapping[CopyEvent, Mapping[CopyState, CopyState]] = {
 
 
 def next_state(state: CopyState, event: CopyEvent) -> CopyState:
-    """Return the state of a hash slot's local copy after an event, according to `TRANSITIONS`.
+    """Return the state of a slot's local copy after an event, according to `TRANSITIONS`.
 
     Raise `InvariantError` if the event cannot happen in this state.
     """
@@ -116,7 +116,7 @@ def next_state(state: CopyState, event: CopyEvent) -> CopyState:
 
 
 class ReplicaState:
-    """Tracks which hash slots this node owns or replicates, and which entries may be stale.
+    """Tracks which slots this node owns or replicates, and which entries may be stale.
 
     Each entry is stamped with the *epoch*, a local counter, in which it was stored. Raising a
     slot's minimum epoch therefore hides all its older entries at once.
@@ -138,7 +138,7 @@ class ReplicaState:
         self._node = node
         self._token = token
         self._map = TierMap()
-        # This process's incarnation while it stores any hash slot; otherwise empty.
+        # This process's incarnation while it stores any slot; otherwise empty.
         self.incarnation = ""
         self._signature: object = None
         self.table: Choices = ((),) * SLOTS
@@ -231,7 +231,7 @@ class ReplicaState:
         """Record data loss where a departed node had values that did not fit on this node's disk.
 
         A drained member causes no such loss, because a drain hands those values over or reports
-        them. ``before`` lists the nodes that stored each hash slot under the previous tier map.
+        them. ``before`` lists the nodes that stored each slot under the previous tier map.
         """
         gone = {m.id for m in self._map.members if not m.serves and _keeps_disk(m)}
         slots = [
@@ -295,7 +295,7 @@ class ReplicaState:
     def _lost_slots(
         self, before: Choices, incarnations: set[str], has_gap: bool, copies: int
     ) -> list[int]:
-        """Return the hash slots that are incomplete here, and whose other copies are all gone.
+        """Return the slots that are incomplete here, and whose other copies are all gone.
 
         A slot that is new to this node is counted only if the node owns it. With ``replicas = 1``,
         losing the only copy is expected and not counted.
@@ -321,7 +321,7 @@ class ReplicaState:
         return lost
 
     def _drop_all(self, old: TierMap) -> bool:
-        """Stop storing all hash slots, and return whether this process stored any until now."""
+        """Stop storing all slots, and return whether this process stored any until now."""
         if not self.incarnation:
             return False
         self.incarnation = ""
@@ -333,7 +333,7 @@ class ReplicaState:
         return True
 
     def _compare(self, before: Choices, has_gap: bool, old: TierMap) -> None:
-        """Update this node's copy of each hash slot after the owners or replicas have changed.
+        """Update this node's copy of each slot after the owners or replicas have changed.
 
         An affected copy is dropped, or starts from scratch. If another replica has merely become
         the owner, the entries stay, but the writes seen so far no longer serve to recognize
@@ -397,14 +397,14 @@ class ReplicaState:
     # --- transitions ----------------------------------------------------------------------------
 
     def _release(self, slot: int, old: TierMap) -> None:
-        """Stop storing a hash slot: hide its local entries, and stop requesting missing ones."""
+        """Stop storing a slot: hide its local entries, and stop requesting missing ones."""
         if self.states[slot] in _KEPT_STATES:
             self.states[slot] = next_state(self.states[slot], CopyEvent.RELEASED)
             self.min_epochs[slot] = NOBODYS
             self._completeness.release((slot,), old.version)
 
     def _enter_epoch(self, slot: int, event: CopyEvent) -> None:
-        """Apply an event to the state of a hash slot's local copy, and record when it happened.
+        """Apply an event to the state of a slot's local copy, and record when it happened.
 
         The moment is saved in ``since`` as the current epoch, the local counter with which stored
         entries are stamped. The caller must have raised that counter first.
@@ -415,7 +415,7 @@ class ReplicaState:
         self.since[slot] = self.epoch
 
     def _forget_writes(self, slot: int, event: CopyEvent) -> None:
-        """Apply an event to a hash slot, and stop using its past writes to deduplicate retries.
+        """Apply an event to a slot, and stop using its past writes to deduplicate retries.
 
         The stored entries are not affected. But after the event, the copy may gain writes that this
         node never saw, or lose writes that it saw. A retry that was judged by the earlier writes
@@ -445,7 +445,7 @@ class ReplicaState:
     # --- what the node knows of earlier writes --------------------------------------------------
 
     def note_time(self, now: float) -> None:
-        """Record the time of a change of the epoch, or of the hash slots' owners and replicas.
+        """Record the time of a change of the epoch, or of the slots' owners and replicas.
 
         Call this after every such change. The time later tells whether a retried write can have
         been applied without this node seeing it.
@@ -469,7 +469,7 @@ class ReplicaState:
         return any(now - self._began.get(self.since[slot], -math.inf) < NEW_S for slot in slots)
 
     def began_empty(self, slots: Sequence[int]) -> bool:
-        """Return whether all these hash slots started empty here, in a cluster without replicas.
+        """Return whether all these slots started empty here, in a cluster without replicas.
 
         Such slots contain only writes that this node has applied itself, so it can safely apply a
         retried write of which it has no record.
@@ -515,7 +515,7 @@ def _keeps_disk(member: Member) -> bool:
 
 
 def _source(replicas: list[str], slot: int, owner: str, old: TierMap) -> str:
-    """Choose which replica keeps its copy of a hash slot whose new owner had no copy.
+    """Choose which replica keeps its copy of a slot whose new owner had no copy.
 
     The replicas may differ in the last writes of the previous owner, ``owner``, so all others start
     from scratch. The choice avoids the following replicas, the worst first:
@@ -546,7 +546,7 @@ def _may_differ(node: str, was: tuple[str, ...], owner: str) -> bool:
 
 
 class DeduplicationWindow:
-    """Tracks, for each hash slot, since when this node would recognize the retry of any write.
+    """Tracks, for each slot, since when this node would recognize the retry of any write.
 
     ``since`` has that time, in monotonic seconds. A write first sent later either reached this node
     or was never visible to any client, so an unknown retry of it is safe to apply.
@@ -570,7 +570,7 @@ class DeduplicationWindow:
         self.written_at = -math.inf  # when a client's write last came in a stream
 
     def ready_at(self, agreed_at: float) -> float:
-        """Return when a syncing member may take over its hash slots without making retries fail.
+        """Return when a syncing member may take over its slots without making retries fail.
 
         The earliest time is ``agreed_at``, since which no previous owner can be serving. If clients
         are writing, the member first observes the replicated writes for up to WATCH_S more, so that
@@ -603,7 +603,7 @@ class DeduplicationWindow:
         return all(began > max(self._sure_since[slot], self.since[slot]) for slot in slots)
 
     def begin(self, slot: int) -> None:
-        """Record that this node can no longer recognize every retried write to a hash slot.
+        """Record that this node can no longer recognize every retried write to a slot.
 
         The slot's copy may now contain writes that this node never saw. The next message from the
         slot's owner starts a new period in which all writes are seen.
@@ -633,7 +633,7 @@ class DeduplicationWindow:
         self.message_from(self._node, now)
 
     def closed(self) -> dict[str, list[int]]:
-        """Return the hash slots stored here whose writes may not all reach this node yet, by owner.
+        """Return the slots stored here whose writes may not all reach this node yet, by owner.
 
         A message from the owner ends that uncertainty (see `message_from`).
         """
@@ -645,7 +645,7 @@ class DeduplicationWindow:
         return self._closed
 
     def message_from(self, owner: str, now: float) -> None:
-        """Record that this node sees every write to this owner's hash slots from ``now`` on.
+        """Record that this node sees every write to this owner's slots from ``now`` on.
 
         Slots for which that was already known keep their earlier time. Call this only for a message
         which proves that the owner agrees with this node on who the replicas are.

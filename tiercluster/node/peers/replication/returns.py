@@ -32,7 +32,7 @@ AGAIN_S = 0.5  # between two attempts
 class Returns:
     """Tells other nodes when entries that could not be copied to them are readable again.
 
-    The copying (backfill) skips entries in a failed tier, and notes their hash slots in
+    The copying (backfill) skips entries in a failed tier, and notes their slots in
     `Completeness.passed_over`. The notices go out once all tiers with entries are back in service.
     """
 
@@ -51,8 +51,8 @@ class Returns:
     def use_map(self) -> None:
         """Count as lost the entries that are stuck in a failed tier when their slot moves away.
 
-        These entries were skipped when the hash slot was copied to other nodes, and this node can
-        no longer pass them on.
+        These entries were skipped when the slot was copied to other nodes, and this node can no
+        longer pass them on.
         """
         store = self._store
         slots = self._completeness.passed_over

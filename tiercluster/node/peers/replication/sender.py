@@ -70,7 +70,7 @@ _op = partial(tuple.__new__, Op)  # half the time of a named tuple's own constru
 
 
 class OwnedSlots:
-    """The hash slots that ``node`` owns, and the nodes that replicate them.
+    """The slots that ``node`` owns, and the nodes that replicate them.
 
     - ``replicas``: by owned slot, its replicas.
     - ``peers``: the nodes that replicate any owned slot. Each needs a stream.
@@ -362,7 +362,7 @@ class ReplicationSender:
 
     @property
     def durable(self) -> int:
-        """The number of the last completed commit of this node's persistent store."""
+        """The number of the last completed commit of this node's ledger."""
         return self._ledger.durable
 
     @property
@@ -413,7 +413,7 @@ class ReplicationSender:
                 self._barriers.await_logs(stream, slots, self._position)
 
     def unpeered(self) -> set[int]:
-        """Return the hash slots whose log of changed keys some replica has not confirmed yet.
+        """Return the slots whose log of changed keys some replica has not confirmed yet.
 
         With that log the replica may restore values that it has hidden, so until then a miss there
         does not prove that a key is absent.

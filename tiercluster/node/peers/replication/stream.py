@@ -117,7 +117,7 @@ class Message:
     - ``held``: the responses to clients that wait for its confirmation.
     - ``position``: the sender's count of queued bytes (`Stream.position`) when the message was
       opened.
-    - ``backfilled``: the hash slots that are completely copied once this message is applied.
+    - ``backfilled``: the slots that are completely copied once this message is applied.
     - ``sent_at``: 0 until it is sent, and again if the connection did not take it.
     """
 

@@ -1,4 +1,4 @@
-"""Lets a returning member pass its persistent values to the nodes that took over its hash slots.
+"""Lets a returning member pass its persistent values to the nodes that took over its slots.
 
     suspended while the member is away --it serves, but does not hold the slot--> Visit in the map
     a guest --the holders have fetched what it has restored--> Visit without that slot
@@ -41,8 +41,8 @@ class Visits:
     chooses the slots to visit, and answers the guests of this node's own slots.
 
     Attributes:
-        brought: The hash slots whose persistent values this node has kept through an absence, and
-            which other nodes may lack.
+        brought: The slots whose persistent values this node has kept through an absence, and which
+            other nodes may lack.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ class Visits:
 
     @property
     def wanted(self) -> tuple[int, ...]:
-        """The hash slots that this node wants to join as a temporary extra replica.
+        """The slots that this node wants to join as a temporary extra replica.
 
         They moved away while this node was absent, and their new nodes may lack values on this
         disk.
@@ -98,7 +98,7 @@ class Visits:
     def tick(self, now: float) -> None:
         """Ask the next node whether it has fetched the values that this node returned with.
 
-        Once all have, this node stops being a temporary replica of those hash slots.
+        Once all have, this node stops being a temporary replica of those slots.
         """
         if not self.brought:
             return

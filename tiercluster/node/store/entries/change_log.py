@@ -23,7 +23,7 @@ MAX_EVENTS = 64  # the same, for its intervals and departures together
 
 @dataclass(slots=True)
 class SlotLog:
-    """The keys that have changed in one hash slot, recorded so that absent nodes can catch up.
+    """The keys that have changed in one slot, recorded so that absent nodes can catch up.
 
     Changes are grouped into intervals. A new interval begins whenever the slot loses a holder or
     changes its owner.
@@ -127,7 +127,7 @@ class SlotLog:
 
 
 class ChangeLog:
-    """Records which keys change in each hash slot while a node that stored the slot is away.
+    """Records which keys change in each slot while a node that stored the slot is away.
 
     The dict ``slots`` is empty in a healthy cluster, so writes test it first.
     """

@@ -34,7 +34,7 @@ class Mark:
     """
 
     prefix: bytes
-    slots: bytearray  # by hash slot, 1 if the delete applies there
+    slots: bytearray  # by slot, 1 if the delete applies there
     version: int
     cut: list[Leaf] = field(default_factory=list)
     ledger_cut: list[Cut] = field(default_factory=list)
@@ -94,7 +94,7 @@ class Clears:
         )
 
     def forget_slots(self, slots: Iterable[int]) -> None:
-        """Stop applying tombstones to these hash slots, which their owners are about to refill."""
+        """Stop applying tombstones to these slots, which their owners are about to refill."""
         if not self.count:
             return
         for slot in slots:

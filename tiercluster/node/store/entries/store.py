@@ -104,11 +104,11 @@ class EntryStore:
     """The entries of all tiers of this node, and the rules for which of them may be read.
 
     An entry outside the hot tier has an *address*. It is positive in ``packed`` (compressed
-    blocks), and negative in ``ledger`` (the database of persistent entries).
+    blocks), and negative in ``ledger``.
 
     Attributes:
         budget: The room on the disk, which ``log``, ``ledger`` and ``parts`` share.
-        unchecked: The hash slots with possibly outdated entries, which stay hidden until the slot's
+        unchecked: The slots with possibly outdated entries, which stay hidden until the slot's
             owner validates them. In any other slot such entries are removed.
         left: Counts the entries that were evicted or lost, by REASONS.
         unpacked_bytes: Measures the work of reads from blocks in memory.
@@ -250,7 +250,7 @@ class EntryStore:
         )
 
     def refuses_changes(self, slots: Iterable[int]) -> bool:
-        """Return whether writes to these hash slots must wait until their disk index is loaded.
+        """Return whether writes to these slots must wait until their disk index is loaded.
 
         Changes to such slots are buffered. If the buffer overflowed, the node would have to discard
         the slots' persistent entries.
@@ -435,7 +435,7 @@ class EntryStore:
     def set_slots(
         self, ring_version: int, min_epochs: Sequence[int], epoch: int, owned: bytes
     ) -> None:
-        """Set which hash slots this node stores and owns, after the hash ring has changed.
+        """Set which slots this node stores and owns, after the hash ring has changed.
 
         Args:
             ring_version: The new ring's version. New entry versions are derived from it, so that
@@ -471,7 +471,7 @@ class EntryStore:
         self.doubt(hidden)
 
     def hidden_by(self, min_epochs: Sequence[int]) -> list[int]:
-        """Return the hash slots whose entries `set_min_epochs` would hide as possibly outdated.
+        """Return the slots whose entries `set_min_epochs` would hide as possibly outdated.
 
         These are the slots whose number in ``min_epochs`` is above their current minimum.
         """
@@ -479,7 +479,7 @@ class EntryStore:
         return [slot for slot, min_epoch in enumerate(min_epochs) if min_epoch > before[slot]]
 
     def doubt(self, slots: Sequence[int]) -> None:
-        """Hide these hash slots' entries in the lower tiers, until their owners validate them."""
+        """Hide these slots' entries in the lower tiers, until their owners validate them."""
         for slot in self.packed.index.leaves.keys() & slots:
             self.packed.index.doubt(slot)
             self.unchecked.add(slot)
@@ -488,7 +488,7 @@ class EntryStore:
         self.missing.forget_slots(slots)  # their keys may have changed unseen
 
     def suspend(self, baselines: Mapping[int, Baseline], unsettled: Mapping[int, Changes]) -> None:
-        """Hide these hash slots' persistent entries, so that unchanged ones can be restored later.
+        """Hide these slots' persistent entries, so that unchanged ones can be restored later.
 
         Call this before `doubt`. By slot, ``baselines`` says up to when the entries are current,
         and ``unsettled`` names keys that must not be restored.
@@ -512,7 +512,7 @@ class EntryStore:
             self.ledger.suspended[slot].note(Changes(prefixes={prefix: version}))
 
     def end_checks(self, slots: Collection[int]) -> None:
-        """Discard the hidden entries of these hash slots that no owner has confirmed as current."""
+        """Discard the hidden entries of these slots that no owner has confirmed as current."""
         self.unchecked.difference_update(slots)
         self.ledger.give_up(slots)
 
@@ -624,7 +624,7 @@ class EntryStore:
             self.completeness.lose(self.directory.kept if slots is None else slots)
 
     def note_missing(self, value: LargeValue, cause: Loss) -> None:
-        """Record that this node is about to lose its chunk files of a large value, and why."""
+        """Record that this node is about to lose its parts of a large value, and why."""
         self.missing.note_parts([held.part for held in value.parts.values()], value.band, cause)
 
     def note_evicted(self, count: int, now: float, slots: Iterable[int] | None = None) -> None:
@@ -690,7 +690,7 @@ class EntryStore:
         self.lose((slot,), "unreadable", self.ledger.discard_damaged(slot, address, words))
 
     def give_up_unloaded(self, slots: Sequence[int]) -> None:
-        """Discard the persistent entries of hash slots whose index cannot be loaded from disk."""
+        """Discard the persistent entries of slots whose index cannot be loaded from disk."""
         self.missing.custody.forget(slots)
         self.ledger.doubt(slots)
         self.lose(set(slots).intersection(self.directory.kept), "unreadable", len(slots))
@@ -735,8 +735,8 @@ class EntryStore:
     def _abandon_entries(self, place: int) -> None:
         """Permanently discard a tier's entries, and count them as lost.
 
-        Entries in the hot tier become invisible, and are removed in the background. The chunk files
-        of large values stay, because they never change and each read verifies them.
+        Entries in the hot tier become invisible, and are removed in the background. The parts of
+        large values stay, because they never change and each read verifies them.
         """
         count = self.count(place)
         self.left["tier_lost"] += count
@@ -754,7 +754,7 @@ class EntryStore:
 
 
 class Directory:
-    """The index of the hot tier's keys by hash slot, and which slots this node keeps and owns.
+    """The index of the hot tier's keys by slot, and which slots this node keeps and owns.
 
     Attributes:
         rows: For each slot, a dict from its keys to their positions in the hot tier's arrays.
@@ -816,7 +816,7 @@ class Directory:
 
 
 class Completeness:
-    r"""Tracks the hash slots in which this node may lack entries that another node has.
+    r"""Tracks the slots in which this node may lack entries that another node has.
 
     Such a slot is incomplete until a backfill has copied the missing entries to this node.
 
@@ -867,7 +867,7 @@ class Completeness:
         self.backfillable.update(self._note(slots, place))
 
     def expect(self, slots: Iterable[int]) -> None:
-        """Mark hash slots for a resync, because another node has recovered entries in them.
+        """Mark slots for a resync, because another node has recovered entries in them.
 
         This is not counted as data loss, even if that node lacks some entries itself.
         """
@@ -887,7 +887,7 @@ class Completeness:
         self.postponed |= dict.fromkeys(self._note(slots, GONE), until)
 
     def resume(self, slots: Iterable[int]) -> None:
-        """Let these hash slots fetch their missing entries again, as there may be room now.
+        """Let these slots fetch their missing entries again, as there may be room now.
 
         This ends the delay that `postpone` has set.
         """
@@ -913,7 +913,7 @@ class Completeness:
         return lost
 
     def lost_since(self, ticket: int) -> list[int]:
-        """Return the hash slots that have lost entries since the loss counter was at ``ticket``.
+        """Return the slots that have lost entries since the loss counter was at ``ticket``.
 
         Slots that have been repaired since are included.
         """
@@ -931,7 +931,7 @@ class Completeness:
         self._written_off &= self.incomplete
 
     def complete(self, slots: Iterable[int], ticket: int | None = None) -> None:
-        """Mark hash slots as fully synced, unless they lost entries after their resync began.
+        """Mark slots as fully synced, unless they lost entries after their resync began.
 
         The ``ticket`` is the value of the loss counter at that beginning. With None, all losses
         count as repaired.
@@ -942,7 +942,7 @@ class Completeness:
         self.custody.begin(lacking - self.incomplete)
 
     def complete_alone(self, slots: Collection[int]) -> None:
-        """Mark hash slots as fully synced, because no other node has entries to copy into them."""
+        """Mark slots as fully synced, because no other node has entries to copy into them."""
         self.custody.write_off(slots)
         self._clear(set(slots), None)
         self.custody.begin(slots)
@@ -988,6 +988,6 @@ class Completeness:
         return len(new)
 
     def due(self, now: float) -> list[int]:
-        """Return the sorted hash slots whose missing entries should be fetched from peers now."""
+        """Return the sorted slots whose missing entries should be fetched from peers now."""
         again = (slot for slot in self.incomplete if self.postponed.get(slot, now) <= now)
         return sorted(self.backfillable.keys() - self.visited or set(again) - self.visited)

@@ -63,7 +63,7 @@ class ExpirySweep:
             self._index_due += (self._release() or next(self._pruning)) / ROWS_PER_S
 
     def sweep_slot(self, now: float) -> int:
-        """Remove dead hot-tier entries in the next hash slot. Return the number of keys checked.
+        """Remove dead hot-tier entries in the next slot. Return the number of keys checked.
 
         A large slot takes several calls.
         """
@@ -84,7 +84,7 @@ class ExpirySweep:
         return len(keys)
 
     def _release(self) -> int:
-        """Free the space of some entries of discarded hash slots, by marking them as dead.
+        """Free the space of some entries of discarded slots, by marking them as dead.
 
         The result is the work done, in units of scanning one index record; 0 if there was none.
         """

@@ -377,7 +377,7 @@ class Verbs:
         return self._change(keys, change, origin, now, heads=not moves_up)
 
     def is_disk_behind(self, slots: Sequence[int]) -> bool:
-        """Return whether writes to these hash slots must be refused until a disk catches up.
+        """Return whether writes to these slots must be refused until a disk catches up.
 
         That is so if memory is full here or on a replica, or if too many changes are waiting for
         the slots' index to be loaded from the disk.

@@ -54,7 +54,7 @@ class Orphans:
     """Finds persistent metadata entries whose values are gone, and makes them expire.
 
     These are the manifests of large values, and the catalog's records of cached function results.
-    Each node searches the hash slots that it owns.
+    Each node searches the slots that it owns.
 
     Args:
         node: This node's id.
@@ -129,7 +129,7 @@ class Orphans:
     def _rows(self) -> Iterator[tuple[int, int, int, float]]:
         """Yield the persistent entries of this node's own slots, from where the search stopped.
 
-        Each item has the hash slot, the key hash, the address and the expiry.
+        Each item has the slot, the key hash, the address and the expiry.
         """
         ledger = self._store.ledger
         owned = self._store.directory.owned
@@ -168,8 +168,7 @@ class Orphans:
     def _manifests(self, rows: list[Record]) -> Steps[list[_Orphan]]:
         """Return the manifests among these entries whose large values no longer exist.
 
-        Only a value's first chunk file is looked for: if any other is lost, the first is removed
-        too.
+        Only a value's first part is looked for: if any other is lost, the first is removed too.
         """
         asked: dict[Part, Record] = {}
         for row in rows:

@@ -22,7 +22,7 @@ TURN_ROWS = 8192  # restored in one turn, and the rest of their slot
 class Restorer:
     """Unhides the persistent entries that are still current after this node has missed writes.
 
-    It works through the hash slots in `LedgerTable.restoring`, first those for which requests wait.
+    It works through the slots in `LedgerTable.restoring`, first those for which requests wait.
     """
 
     def __init__(self, store: EntryStore, reads: BlockReads) -> None:
@@ -41,7 +41,7 @@ class Restorer:
         return not (self._ledger.restoring and can_read)
 
     def tick(self, now: float) -> None:
-        """Restore the hidden entries of the next hash slots, pausing when a disk read is needed."""
+        """Restore the hidden entries of the next slots, pausing when a disk read is needed."""
         if self.is_idle or self._is_reading:
             return
         rows = 0
@@ -58,7 +58,7 @@ class Restorer:
             self._restore(suspension)
 
     def _next(self) -> Suspension | None:
-        """Return the hidden entries of the next hash slot to restore; None if none is loaded."""
+        """Return the hidden entries of the next slot to restore; None if none is loaded."""
         ledger = self._ledger
         if (
             self._slot not in ledger.restoring

@@ -86,7 +86,7 @@ _LATE = Refusal("the disk has not recorded a change of a persistent key in time"
 
 
 class LedgerState(Enum):
-    """The health of the ledger, the database of persistent entries.
+    """The health of the ledger.
 
     The state says whether a restarted node would trust the ledger's content, and whether the disk
     currently accepts commits.
@@ -103,14 +103,14 @@ class Rules(NamedTuple):
     """How the writer of persistent entries behaves in one `LedgerState`.
 
     Attributes:
-        is_trusted: A restart would trust the database, so an answer that reveals a change must wait
+        is_trusted: A restart would trust the ledger, so an answer that reveals a change must wait
             until the change is committed (invariant I8).
-        takes_rows: New persistent entries are written to the database, and their clients may be
+        takes_rows: New persistent entries are written to the ledger, and their clients may be
             slowed down for that.
-        writes_header: Each commit includes a header, which declares the database up to date.
-            Answers must wait from the moment that a header may be on the disk. If each attempt on a
-            faulty disk had one, they would wait for each to fail, and for the cluster to invalidate
-            it again.
+        writes_header: Each commit includes a header, which declares the ledger up to date. Answers
+            must wait from the moment that a header may be on the disk. If each attempt on a faulty
+            disk had one, they would wait for each to fail, and for the cluster to invalidate it
+            again.
     """
 
     is_trusted: bool
@@ -131,9 +131,9 @@ class NewHeader(NamedTuple):
     """The metadata saved with a commit, from which a restart decides which entries to trust.
 
     Attributes:
-        map: The tier map under which the database of persistent entries is up to date.
-        stands_in: The hash slots for which this disk keeps the durable copy, as their owners have
-            no disk.
+        map: The tier map under which the ledger is up to date.
+        stands_in: The slots for which this disk keeps the durable copy, as their owners have no
+            disk.
         is_provisional: The header excludes some keys whose changes are not settled, so another
             commit should follow soon.
     """
@@ -160,7 +160,7 @@ class _Held:
 
 
 class LedgerWriter:
-    """Commits changes to the ledger (the database of persistent entries) in batches.
+    """Commits changes to the ledger in batches.
 
     It sends each commit to the disk process, and delays the answers that depend on it.
 
@@ -236,14 +236,14 @@ class LedgerWriter:
         self.before_commit: Callable[[], None] = lambda: None
 
     def note_found(self, found: FoundLedger) -> None:
-        """Remember the last commit of the database that was found on the disk at startup.
+        """Remember the last commit of the ledger that was found on the disk at startup.
 
-        If the disk process restarts before `adopt` is called, it then keeps that database.
+        If the disk process restarts before `adopt` is called, it then keeps that ledger.
         """
         self._found_commits = found.commit, found.commit + 1
 
     def adopt(self, found: FoundLedger, claim: TierMap | None, count: int, shift_s: float) -> None:
-        """Take over the ledger (database of persistent entries) that an earlier process has left.
+        """Take over the ledger that an earlier process has left.
 
         Args:
             found: What the cold store has found on the disk.
@@ -285,7 +285,7 @@ class LedgerWriter:
 
     @property
     def state(self) -> LedgerState:
-        """The database's health, derived on each call from the tier map and the disk's state."""
+        """The ledger's health, derived on each call from the tier map and the disk's state."""
         if not self._is_void:
             return LedgerState.FAILING if self._is_failing else LedgerState.VALID
         if self._is_failing:
@@ -514,7 +514,7 @@ class LedgerWriter:
         return bool(self._store.directory.kept) and not self._store.is_sealed
 
     def _max_bytes(self, is_growing: bool) -> int:
-        """Return the size limit of the database, given the space for large values and the log.
+        """Return the size limit of the ledger, given the space for large values and the log.
 
         ``is_growing`` says that entries are being added. Then, or while a large value waits for
         space, the limit for new writes applies instead of the limit for keeping existing data.
@@ -527,7 +527,7 @@ class LedgerWriter:
         return max(room_bytes - budget.file_bytes, budget.least_bytes)
 
     def _is_too_large(self, now: float) -> bool:
-        """Return whether the database must evict entries to get within its size limit.
+        """Return whether the ledger must evict entries to get within its size limit.
 
         It need not while a large value ranks below all its entries, as that value is evicted first.
         """
@@ -708,10 +708,10 @@ class LedgerWriter:
                 store.completeness.lose((id >> ROW_BITS,))
 
     def _evicted(self, id: int, word: int, key: bytes, yielded: Container[int], now: float) -> Keys:
-        """Handle a persistent entry that the database has evicted.
+        """Handle a persistent entry that the ledger has evicted.
 
         A copy in the hot tier is evicted too, unless the disk is short of space, or the copy has
-        been read lately; in the latter case it is written to the database again.
+        been read lately; in the latter case it is written to the ledger again.
 
         Args:
             id: The entry's row id.
@@ -747,7 +747,7 @@ class LedgerWriter:
     # --- displaced entries ------------------------------------------------------------------------
 
     def _fetch_displaced(self, now: float) -> None:
-        """Read a batch of persistent entries that the database still lacks, so as to add them."""
+        """Read a batch of persistent entries that the ledger still lacks, so as to add them."""
         table = self._table
         # Entries that a burst of writes has displaced are the clients' own work.
         is_paced = self._has_backlog and not self._store.is_sealed

@@ -1,1 +1,1 @@
-"""Parts, the chunk files of large values: disk space, transfers, replication and removal. Pure."""
+"""Parts, the files of large values: disk space, transfers, replication and removal. Pure."""

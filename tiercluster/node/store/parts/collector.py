@@ -1,4 +1,4 @@
-"""Removes the chunk files (parts) of large values that were deleted, replaced, expired or lost.
+"""Removes the parts of large values that were deleted, replaced, expired or lost.
 
 Nobody is told when a manifest goes. Instead each node asks about the values of which it holds
 parts, a few at a time and for ever, and removes its own parts if nobody can read them any more:
@@ -172,7 +172,7 @@ class Collector:
         return [value for value in values if value.is_finished]
 
     def _look_for(self, parts: list[Part]) -> Steps[None]:
-        """Search the cluster for these chunk files, and mark a value as lost if one is nowhere."""
+        """Search the cluster for these parts, and mark a value as lost if one is nowhere."""
         for part in (yield from self.nowhere(parts, (PartState.ABSENT, PartState.NO_DISK))):
             value = self._table.values.get(part.id)
             if value is None:  # its parts here have gone meanwhile, which `Losses` looks into
@@ -182,7 +182,7 @@ class Collector:
             self.end(part.id, "large_values_lost")
 
     def gone(self, parts: list[Part]) -> Steps[list[Part]]:
-        """Return those of these parts (chunk files of large values) that are permanently gone.
+        """Return those of these parts that are permanently gone.
 
         A part is gone if a member knows that its value was deleted, replaced or lost. It is also
         gone if no member has it, and no disk that might have it is unavailable.
@@ -194,7 +194,7 @@ class Collector:
         return [part for part in parts if has_ended(part.id) or (is_sure and part in nowhere)]
 
     def nowhere(self, parts: list[Part], lacks: Container[int]) -> Steps[list[Part]]:
-        """Ask all members for these chunk files, and return the files that none of them has.
+        """Ask all members for these parts, and return those that none of them has.
 
         A member lacks a file if it reports a `PartState` in ``lacks``. Only answers under one
         version of the tier map count, and the result is empty while any member is down.
@@ -270,7 +270,7 @@ def _has_changed(tokens: dict[bytes, bytes], found: dict[bytes, Entry]) -> bool:
 
 
 def _samples(value: LargeValue, manifest: Manifest) -> list[Part]:
-    """Return the next few chunk files of a large value to spot-check on other members.
+    """Return the next few parts of a large value to spot-check on other members.
 
     Successive calls rotate through all files. A small sample is enough, because a lost node takes
     many of a value's files with it.

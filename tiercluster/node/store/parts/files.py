@@ -1,4 +1,4 @@
-"""Sends the disk process commands about parts (large values' chunk files), and handles results.
+"""Sends the disk process commands about parts (the files of large values), and handles results.
 
 Each result counts toward the health of the cold tier, except a failure of the network.
 """
@@ -50,7 +50,7 @@ _NAME = re.compile(rb"(?P<id>[0-9a-f]+)-(?P<number>[0-9]+)\S*")
 
 
 class Moving(NamedTuple):
-    """A running transfer of a chunk file, with its requester and the permission that it needs."""
+    """A running transfer of a part, with its requester and the permission that it needs."""
 
     sender: Sender
     needed: Right
@@ -58,7 +58,7 @@ class Moving(NamedTuple):
 
 
 class PartFiles:
-    """Keeps the chunk files of large values (parts) consistent with their in-memory table.
+    """Keeps the files of parts consistent with their in-memory table.
 
     Attributes:
         is_starting: Tells whether the node has yet to decide between keeping and wiping its disk.
@@ -126,7 +126,7 @@ class PartFiles:
     # --- one part ---------------------------------------------------------------------------------
 
     def create(self, held: HeldPart, done: Done, now: float, sender: Sender) -> None:
-        """Create the chunk file for which space was just reserved, and then call ``done``.
+        """Create the file of a part for which space was just reserved, and then call ``done``.
 
         The callback gets a `ColdPartDone`, or None on failure.
         """
@@ -226,7 +226,7 @@ class PartFiles:
     def _failed(
         self, held: HeldPart, failure: Failure, operation: FailedOperation, now: float
     ) -> None:
-        """Handle a disk error on a chunk file: remove the file if it is incomplete or corrupt.
+        """Handle a disk error on a part: remove its file if it is incomplete or corrupt.
 
         The error is reported to the tier's recovery only afterwards. Recovery shrinks a full tier
         based on its current size, which must not include the space reserved for the failed file.

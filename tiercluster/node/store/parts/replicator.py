@@ -76,7 +76,7 @@ States = dict[tuple[str, Part], int]  # by member and part; no key: not known
 
 
 class _Search(Enum):
-    """The stage of the search for a member with disk space for a copy of a chunk file.
+    """The stage of the search for a member with disk space for a copy of a part.
 
     Only a node that is leaving gets beyond ASKING.
 
@@ -92,7 +92,7 @@ class _Search(Enum):
 
 @dataclass(frozen=True, slots=True)
 class _Repair:
-    """The retry state of a chunk file that could not be replicated for lack of disk space.
+    """The retry state of a part that could not be replicated for lack of disk space.
 
     Attributes:
         state: What the next copy may evict, or that no member is left to ask.
@@ -108,7 +108,7 @@ _UNTRIED = _Repair()
 
 @dataclass(slots=True)
 class _Pass:
-    """The progress of checking the chunk files' replicas since the cluster last changed.
+    """The progress of checking the parts' replicas since the cluster last changed.
 
     Attributes:
         seen_bytes: The size of the files that have been checked, out of ``total_bytes``.
@@ -127,12 +127,12 @@ class _Pass:
 
 
 def work_of_part(part: Part) -> float:
-    """Estimate the seconds of background work that sending or receiving this chunk file takes."""
+    """Estimate the seconds of background work that sending or receiving this part takes."""
     return FILE_S + work_of(part_bytes=part.size_bytes)
 
 
 class Replicator:
-    """Replicates this node's parts (chunk files of large values) to the members that lack them.
+    """Replicates this node's parts (the files of large values) to the members that lack them.
 
     It works in rounds. Each round takes parts from three queues, so that none starves another:
     those whose receivers were busy, those not checked yet, and those due for another check. For
@@ -192,7 +192,7 @@ class Replicator:
 
     @property
     def sole_parts(self) -> int:
-        """The number of chunk files that might be lost if this node's disk were removed now.
+        """The number of parts that might be lost if this node's disk were removed now.
 
         That is found out only once the tier map says that the disk is leaving. Until then all files
         count.
@@ -206,7 +206,7 @@ class Replicator:
 
     @property
     def _unverified(self) -> int:
-        """The number of chunk files whose replicas are yet to be checked.
+        """The number of parts whose replicas are yet to be checked.
 
         It may be too high while files are still being queued after a cluster change.
         """
@@ -243,8 +243,7 @@ class Replicator:
     def at_risk(self) -> Amount:
         """The number of costly or often-read large values that lack replicas, and their bytes.
 
-        Only the under-replicated chunk files on this node count, and none if its disk is
-        unreadable.
+        Only the under-replicated parts on this node count, and none if its disk is unreadable.
         """
         return self._table.at_risk.amount if self._files.is_readable else Amount(0, 0)
 
@@ -267,7 +266,7 @@ class Replicator:
     # --- what sets it to work ---------------------------------------------------------------------
 
     def use_map(self) -> None:
-        """Recheck all chunk files' replicas after a cluster change, which may lose or move some."""
+        """Recheck all parts' replicas after a cluster change, which may lose or move some."""
         if self._version != self._view.version:
             self._version = self._view.version
             self._start_over()
@@ -306,7 +305,7 @@ class Replicator:
                 self._table.unverified[held] = None
 
     def doubt(self, value: LargeValue) -> None:
-        """Treat the value's chunk files as under-replicated until their replicas are checked."""
+        """Treat the value's parts as under-replicated until their replicas are checked."""
         self._table.unverified |= {held: None for held in value.parts.values() if held.is_stored}
 
     def recheck(self, value: LargeValue) -> None:
@@ -353,7 +352,7 @@ class Replicator:
         return self._repairs.get(held, _UNTRIED)
 
     def _record(self, held: HeldPart, repair: _Repair | None) -> None:
-        """Set a chunk file's retry state, or clear it with None.
+        """Set a part's retry state, or clear it with None.
 
         This also updates ``stranded``, the number of files that no other member will take.
         """
@@ -433,7 +432,7 @@ class Replicator:
         self._start_copies(self._task.now)
 
     def _decide(self, held: HeldPart, placement: Placement, states: States) -> None:
-        """Use the members' answers to mark a chunk file as replicated, or to queue its copies."""
+        """Use the members' answers to mark a part as replicated, or to queue its copies."""
         table = self._table
         repair = self._repair_of(held)
         if repair.state is _Search.STRANDED:
@@ -452,7 +451,7 @@ class Replicator:
             table.unverified[held] = None
 
     def _to_ask(self, held: HeldPart, placement: Placement, states: States) -> list[str]:
-        """Return the members to ask whether they have a chunk file: at first, those that should.
+        """Return the members to ask whether they have a part: at first, those that should.
 
         If their answers (``states``) show too few copies of a costly or often-read value, the
         result includes the members to which the client may have uploaded the file instead.
@@ -466,7 +465,7 @@ class Replicator:
         return targets
 
     def _likely(self, part: Part, placement: Placement) -> list[str]:
-        """Return the other members that probably have the chunk file, and count as its replicas."""
+        """Return the other members that probably have the part, and count as its replicas."""
         takers = placement.takers(part)[: len(placement.holders(part)) + MAX_STAND_INS]
         return [
             node
@@ -479,7 +478,7 @@ class Replicator:
         return found.count(PartState.STORED) < others_needed(self._view.me, placement.map)
 
     def _count_copies(self, held: HeldPart, placement: Placement, states: States) -> None:
-        """Record whether the chunk file is under-replicated, unless a copy may be on its way."""
+        """Record whether the part is under-replicated, unless a copy may be on its way."""
         part = held.part
         targets = self._targets(held, placement, states)
         said = {states[node, part] for node in targets}
@@ -490,7 +489,7 @@ class Replicator:
             self._table.note_copies(held, is_short=True)
 
     def _targets(self, held: HeldPart, placement: Placement, states: States) -> list[str]:
-        """Return the other members that should have a copy of this chunk file.
+        """Return the other members that should have a copy of this part.
 
         These are the members to which it is assigned, except those that are full or have no working
         disk. If that leaves none and this node is leaving, it is the next member that can take it.
@@ -507,7 +506,7 @@ class Replicator:
         return holders or (takers[:1] if self._is_leaving else [])
 
     def _order_copies(self, held: HeldPart, placement: Placement, states: States) -> bool:
-        """Queue transfers to the members that lack a chunk file. Return True if no work remains."""
+        """Queue transfers to the members that lack a part. Return True if no work remains."""
         part = held.part
         targets = self._targets(held, placement, states)
         lacking = [node for node in targets if states[node, part] != PartState.STORED]
@@ -542,9 +541,9 @@ class Replicator:
         return not lacking
 
     def _is_surplus(self, part: Part, placement: Placement) -> bool:
-        """Return whether this node may delete a chunk file because it is assigned to other nodes.
+        """Return whether this node may delete a part because it is assigned to other nodes.
 
-        It may not while it is out of sync with an owner, since it will get those hash slots back.
+        It may not while it is out of sync with an owner, since it will get those slots back.
         """
         is_in_sync = self._view.me is not None and not self._view.me.out_of_sync
         is_holder = self._view.node in placement.holders(part)
@@ -593,7 +592,7 @@ class Replicator:
                 self._round_at = 0.0
 
     def _copy(self, task: Task, node: str, held: HeldPart, evicts: Evicts) -> Steps[int]:
-        """Upload a chunk file to a member as a client would, and return its `PartState` there.
+        """Upload a part to a member as a client would, and return its `PartState` there.
 
         ``evicts`` says which values that member may evict to make room.
         """
@@ -642,7 +641,7 @@ class Replicator:
         return answer.state
 
     def _send(self, task: Task, node: str, held: HeldPart, ticket: bytes) -> Steps[int | None]:
-        """Send a chunk file to a member over a dedicated TCP connection.
+        """Send a part to a member over a dedicated TCP connection.
 
         The result is a `PartState`, or None if no connection could be opened.
         """

@@ -1,4 +1,4 @@
-"""Frees disk space for a part (a large value's chunk file), evicting whole values in this order.
+"""Frees disk space for a part (one file of a large value), evicting whole values in this order.
 
 1. values that have ended: those known as such, then those that the collector finds at once
 2. the log's dead bytes, and what it has beyond its share (`DiskBudget.log_share`)
@@ -51,7 +51,7 @@ MAX_WAITING = 1024  # parts
 
 
 class Room:
-    """Decides whether a part (a large value's chunk file) fits on the disk, and evicts for it.
+    """Decides whether a part fits on the disk, and evicts for it.
 
     Args:
         full_bytes: The configured size of the disk tier.
@@ -172,9 +172,8 @@ class Room:
     def lend(self, max_bytes: int) -> None:
         """Let the disk tier temporarily grow to ``max_bytes``, or end that allowance with 0.
 
-        If chunk files still need the extra space, the allowance ends only once they have moved to
-        other nodes. The supervisor asks too early for them, as soon as the small entries have
-        moved.
+        If parts still need the extra space, the allowance ends only once they have moved to other
+        nodes. The supervisor asks too early for them, as soon as the small entries have moved.
         """
         budget = self._budget
         is_needed = budget.ranked_bytes + budget.log_share() > self._full_bytes
@@ -201,8 +200,7 @@ class Room:
         """Return whether live values may now be evicted, as garbage collection was tried first.
 
         The first call starts a collection. The result is True once that finds no more garbage, or
-        takes too long. The ``part`` is the chunk file that needs space; None if the disk is simply
-        too full.
+        takes too long. ``part`` is the one that needs space; None if the disk is simply too full.
         """
         since, last = self._waiting.pop(part, (now, now))
         since = since if now < last + POLL_S else now
@@ -223,10 +221,10 @@ class Room:
     def _evict_for(
         self, value: LargeValue, needed: int, max_bytes: int, evicts: int, now: float
     ) -> PartState | None:
-        """Evict live large values to make room for a new chunk file of ``value``.
+        """Evict live large values to make room for a new part of ``value``.
 
         Eviction stops where a small persistent entry ranks lower than the next large value. The
-        database of those entries then frees the rest.
+        ledger then frees the rest.
 
         Args:
             value: The large value that is being written.
@@ -284,7 +282,7 @@ class Room:
     def _victims(
         self, value: LargeValue, needed: int, max_bytes: int, now: float
     ) -> tuple[list[LargeValue], Rank]:
-        """Choose what to evict for a new chunk file of ``value`` that takes ``needed`` bytes.
+        """Choose what to evict for a new part of ``value`` that takes ``needed`` bytes.
 
         The existing files must shrink to ``max_bytes``.
 
@@ -375,7 +373,7 @@ class Room:
     def _make_in_share(
         self, account: Account, value: LargeValue, part: Part, evicts: int, now: float
     ) -> PartState | None:
-        """Evict a namespace's large values until a new chunk file fits its quota on this node.
+        """Evict a namespace's large values until a new part fits its quota on this node.
 
         The result is None on success, BUSY if the writer should ask again, or OVER_QUOTA.
         """
@@ -401,9 +399,9 @@ class Room:
     def _counted(self, values: list[LargeValue], moving_until: float) -> dict[LargeValue, int]:
         """Return the bytes of each large value that count against its namespace's quota, if any.
 
-        During a rebalance, chunk files in hash slots that this node no longer holds do not count if
-        they were written by the time ``moving_until``. Their share of the quota has moved with the
-        slots, and a rebalance must not cause evictions.
+        During a rebalance, parts in slots that this node no longer holds do not count if they were
+        written by the time ``moving_until``. Their share of the quota has moved with the slots, and
+        a rebalance must not cause evictions.
         """
         if not (values and self._are_moving()):
             return {value: value.size_bytes for value in values}

@@ -1,4 +1,4 @@
-"""Serves requests to find, read, write and drop parts, the chunk files of large values.
+"""Serves requests to find, read, write and drop parts, the files of large values.
 
 The shard decides on each request, and the cold process moves the bytes.
 
@@ -83,7 +83,7 @@ class ChannelOffer:
 
 
 class _Ticket(NamedTuple):
-    """An authorized transfer of a chunk file, for which the requester has yet to connect."""
+    """An authorized transfer of a part, for which the requester has yet to connect."""
 
     expires: float
     held: HeldPart
@@ -147,7 +147,7 @@ class PartService:
 
     @property
     def hits(self) -> int:
-        """The number of reads of large values that have found chunk files on this node."""
+        """The number of reads of large values that have found parts on this node."""
         return self._table.counts["hits"]
 
     def use_offer(self, offer: ChannelOffer) -> None:
@@ -169,8 +169,8 @@ class PartService:
     def _end_upload(self, value: LargeValue) -> None:
         """Abort a large value's upload even if its writer is active, and remove incomplete files.
 
-        Complete chunk files are left to the garbage collector, because the writer may just have
-        made the value readable by storing its manifest.
+        Complete parts are left to the garbage collector, because the writer may just have made the
+        value readable by storing its manifest.
         """
         self._table.note_finished(value)
         for held in [arriving for arriving in value.parts.values() if not arriving.is_stored]:
@@ -186,7 +186,7 @@ class PartService:
 
     @property
     def sole_parts(self) -> int:
-        """The number of chunk files to copy elsewhere before this node stops; 0 if unreadable."""
+        """The number of parts to copy elsewhere before this node stops; 0 if unreadable."""
         return self.replicator.sole_parts if self._table.held and self._files.is_readable else 0
 
     @property
@@ -275,7 +275,7 @@ class PartService:
         return Status.OK, PartStates(states, self._files.takes_parts), b""
 
     def _checked(self, args: MovePart, body: bytes) -> Part:
-        """Validate a request to read or write a chunk file, and return the file's description.
+        """Validate a request to read or write a part, and return its description.
 
         Raises:
             SerializationError: No correct client would send this request.
@@ -396,7 +396,7 @@ class PartService:
     def _answer_late(self, origin: Origin, answer: Answer) -> None:
         """Send the answer to a request that has waited for the disk, without awaiting replicas.
 
-        Chunk files never change, so neither replication nor a new owner can invalidate the answer.
+        Parts never change, so neither replication nor a new owner can invalidate the answer.
         """
         self._outbox.append(Release(origin, answer, is_good=True))
 

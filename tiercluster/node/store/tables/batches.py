@@ -1,4 +1,4 @@
-"""The messages with which a node writes and loads its ledger (database of persistent entries).
+"""The messages with which a node writes and loads its ledger.
 
 A batch may have thousands of rows, so it is one string of CBOR inside its message. A row's *id* is
 ``slot << ROW_BITS | number``, and no number is used twice. Times are on the ledger's own clock,
@@ -21,7 +21,7 @@ PartRow = tuple[bytes, float, int, float, int]  # see `PartTable.row_of`
 
 
 class Put(NamedTuple):
-    """A persistent entry to insert into the on-disk database (the ledger).
+    """A persistent entry to insert into the ledger.
 
     Attributes:
         word: The hash by which the index sorts the key (`key_hashes.py`).
@@ -46,17 +46,17 @@ class Put(NamedTuple):
 
 
 class Commit(NamedTuple):
-    """A batch of changes to the ledger (database of persistent entries), for one transaction.
+    """A batch of changes to the ledger, for one transaction.
 
     It may repeat the changes of an earlier commit whose outcome is unknown. A row is one entry, and
-    a part is a chunk file of a large value.
+    a part is one file of a large value.
 
     Attributes:
         number: Higher than that of any earlier commit.
         is_new: Replace whatever ledger the disk has.
         header: What the next process needs to adopt the rows; empty to keep the last header.
         process: The token of the node's process.
-        gaps: The hash slots in which the node may have missed writes. Their existing rows become
+        gaps: The slots in which the node may have missed writes. Their existing rows become
             unchecked: hidden as possibly outdated.
         expiries: By id, a new expiry, which also ends the unchecked state; None deletes the row.
         parts: By file name, the part and whether its file is synced; None if it has gone.
@@ -103,13 +103,13 @@ class Commit(NamedTuple):
 
 
 class Committed(NamedTuple):
-    """The result of a database `Commit`: the rows that it has removed, and the state afterwards.
+    """The result of a `Commit`: the rows that it has removed, and the state afterwards.
 
     One commit removes only a limited number of rows.
 
     Attributes:
         swept: The rows that were removed as expired or possibly outdated.
-        gaps: The hash slots that may still have rows hidden as possibly outdated.
+        gaps: The slots that may still have rows hidden as possibly outdated.
         earliest: The first expiry of any row.
         lowest: The `Rank` of the next row to evict.
         clock: The clock of the `Ranking` after the evictions.
@@ -125,7 +125,7 @@ class Committed(NamedTuple):
 
 
 class SlotRows(NamedTuple):
-    """The index of one hash slot's persistent entries, as loaded from the disk.
+    """The index of one slot's persistent entries, as loaded from the disk.
 
     Attributes:
         columns: The bytes of the arrays of a `packed_index.Leaf`.
@@ -142,13 +142,13 @@ class SlotRows(NamedTuple):
 
 
 class FoundLedger(NamedTuple):
-    """A summary of the database of persistent entries that was found on the disk at startup.
+    """A summary of the ledger that was found on the disk at startup.
 
     Attributes:
         commit: The number of the last commit.
         last_row: The highest number that a row has had.
         processes: The ids of the process that wrote the header, and of those that have opened the
-            database since.
+            ledger since.
         parts: The recorded parts whose files are complete.
         ranking: The ``clock`` and ``written`` of the `Ranking`.
         lowest: The eviction `Rank` of the next row to evict.

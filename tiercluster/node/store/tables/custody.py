@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 
 class _Span(NamedTuple):
-    """The range of tier map versions in which a node could detect data loss in a hash slot.
+    """The range of tier map versions in which a node could detect data loss in a slot.
 
     In that period it had all the slot's persistent values, or knew which it lacked.
     """
@@ -29,7 +29,7 @@ _NEVER = _Span(inf, -inf)
 
 
 class Custody:
-    """Tracks for which hash slots this node can tell whether persistent values were lost.
+    """Tracks for which slots this node can tell whether persistent values were lost.
 
     The node has custody of a slot while it has all the slot's persistent values, or knows which it
     lacks. The latest such period is kept for each slot.
@@ -48,7 +48,7 @@ class Custody:
         return self._spans.get(slot, _NEVER).until == inf
 
     def begin(self, slots: Iterable[int]) -> None:
-        """Record that from now on this node has all persistent values of these hash slots."""
+        """Record that from now on this node has all persistent values of these slots."""
         self._spans |= {slot: _Span(self.version) for slot in slots if not self._has(slot)}
 
     def end(self, slots: Iterable[int], version: int) -> None:
@@ -57,7 +57,7 @@ class Custody:
             self._spans[slot] = _Span(self._spans[slot].since, version)
 
     def resume(self, slots: Iterable[int], version: int) -> None:
-        """Record that these hash slots' entries, hidden since this map version, were restored.
+        """Record that these slots' entries, hidden since this map version, were restored.
 
         The node then counts as having accounted for their values without interruption.
         """
@@ -66,7 +66,7 @@ class Custody:
             self._spans[slot] = _Span(min(span.since if span.until >= version else inf, version))
 
     def forget(self, slots: Iterable[int]) -> None:
-        """Record that this node cannot tell which persistent values these hash slots have lost."""
+        """Record that this node cannot tell which persistent values these slots have lost."""
         for slot in slots:
             self._spans.pop(slot, None)
 
@@ -79,7 +79,7 @@ class Custody:
         return span.since < version <= span.until
 
     def write_off(self, slots: Iterable[int]) -> None:
-        """Flag hash slots as possibly having lost data, as no available node can refill them.
+        """Flag slots as possibly having lost data, as no available node can refill them.
 
         Slots in which this node knows exactly which values it lacks are not flagged.
         """

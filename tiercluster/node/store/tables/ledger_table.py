@@ -1,4 +1,4 @@
-"""The in-memory index of the ledger (database of persistent entries), and uncommitted changes.
+"""The in-memory index of the ledger, and uncommitted changes.
 
     new --> pending, in memory --a commit--> on disk --changed, expired or evicted--> gone
 
@@ -86,9 +86,9 @@ class Cut:
 
 @dataclass(slots=True)
 class Rows:
-    """Tells which keys the database of persistent entries may contain.
+    """Tells which keys the ledger may contain.
 
-    These are the keys in ``index``, and any key in the hash slots that are still ``unloaded``.
+    These are the keys in ``index``, and any key in the slots that are still ``unloaded``.
     """
 
     index: PackedIndex
@@ -118,7 +118,7 @@ class LedgerTable:
         dirty: The keys whose older values the disk may have.
         cleared: The deleted prefixes under which the disk may still have values.
         expiries: By id, the new expiry of a row, or None to delete it.
-        gaps: The hash slots whose rows are to be marked on disk as possibly outdated.
+        gaps: The slots whose rows are to be marked on disk as possibly outdated.
         yielding: The ids of the rows held for absent nodes that are to be evicted first.
         durable: The number of the last commit that the disk is known to have.
         awaited: The last commit for which another node is delaying its answers.
@@ -212,7 +212,7 @@ class LedgerTable:
         ranking.lowest_row = Rank(*found.lowest)
 
     def abandon(self) -> None:
-        """Discard the database's entries, because its disk was emptied or is no longer trusted."""
+        """Discard the ledger's entries, because its disk was emptied or is no longer trusted."""
         if self.is_used:
             for copies in self._copies.values():
                 for id, key in copies.items():
@@ -332,7 +332,7 @@ class LedgerTable:
     # --- new entries ------------------------------------------------------------------------------
 
     def keep(self, record: Record, slot: int, expires: float, is_in_hot: bool) -> bool:
-        """Queue a persistent entry for writing to the database (ledger), unless it is there.
+        """Queue a persistent entry for writing to the ledger, unless it is there.
 
         Returns:
             Whether the entry can be read from the ledger. If not, a tier must hold it.
@@ -384,14 +384,14 @@ class LedgerTable:
         return id
 
     def displace(self, key: bytes) -> None:
-        """Remember that a persistent entry is not in the database yet, so it is written later."""
+        """Remember that a persistent entry is not in the ledger yet, so it is written later."""
         if len(self.displaced) < MAX_DISPLACED:
             self.displaced.setdefault(key, 0)
         else:
             self.counts["not_persisted"] += 0 if key in self.displaced else 1
 
     def copy_left(self, key: bytes, slot: int) -> None:
-        """Record that a persistent entry has left the hot tier, and is now only in the database."""
+        """Record that a persistent entry has left the hot tier, and is now only in the ledger."""
         if found := self.find(key, slot):
             self._drop_copy(found[0])
 
@@ -468,7 +468,7 @@ class LedgerTable:
     def _change_unseen(self, key: bytes, slot: int, expires: float | None) -> None:
         """Record a change to a key that may be on the disk without being in the in-memory index.
 
-        That is possible while its slot's index is not loaded, or after the database was discarded.
+        That is possible while its slot's index is not loaded, or after the ledger was discarded.
         ``expires`` is a new expiry, or None for a write or delete.
         """
         if slot in self.unloaded:
@@ -558,7 +558,7 @@ class LedgerTable:
         """Record a discarded entry as a possible data loss, to be checked against other nodes.
 
         The entry is at position ``at`` of the index section ``leaf``. ``expires`` is on the
-        database's own clock.
+        ledger's own clock.
         """
         worth = self.worths.get(slot << ROW_BITS | leaf.locations[at] & ROW_MASK)
         self.missing.note_row(slot, leaf.words[at], worth, expires + self.index.shift_s, cause)
@@ -599,7 +599,7 @@ class LedgerTable:
     # --- suspended rows ---------------------------------------------------------------------------
 
     def suspend(self, slot: int, baseline: Baseline, changed: Changes) -> None:
-        """Hide a hash slot's persistent entries as possibly outdated, to be restored later.
+        """Hide a slot's persistent entries as possibly outdated, to be restored later.
 
         They are current up to the point ``baseline``. The keys in ``changed`` are never restored.
         """
@@ -619,7 +619,7 @@ class LedgerTable:
         self.index.doubt(slot)
 
     def show(self, slot: int, ended: Iterable[int], doubtful: Iterable[int] = ()) -> None:
-        """Unhide a hash slot's persistent entries whose keys have not changed; delete the rest.
+        """Unhide a slot's persistent entries whose keys have not changed; delete the rest.
 
         Args:
             slot: A slot in ``restoring``.
@@ -641,7 +641,7 @@ class LedgerTable:
         self._delete_unchecked(slot)
 
     def give_up(self, slots: Iterable[int]) -> None:
-        """Delete these hash slots' hidden entries that were kept in the hope of restoring them.
+        """Delete these slots' hidden entries that were kept in the hope of restoring them.
 
         Slots whose restoration is already scheduled are left alone.
         """
@@ -654,7 +654,7 @@ class LedgerTable:
             self._delete_unchecked(slot)
 
     def _delete_unchecked(self, slot: int) -> None:
-        """Delete a hash slot's entries that are still hidden, and stop waiting to restore them.
+        """Delete a slot's entries that are still hidden, and stop waiting to restore them.
 
         Both changes reach the disk in the same commit.
         """

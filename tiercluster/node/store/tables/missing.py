@@ -28,12 +28,12 @@ BLAME_S = 5.0  # for which a copy is taken for the cause of evictions
 
 @dataclass(slots=True)
 class _MissingRows:
-    """The persistent entries of one hash slot that this node has lost, and has not got back.
+    """The persistent entries of one slot that this node has lost, and has not got back.
 
     Attributes:
         single: The entries that were discarded one by one: by key hash, the cause and the expiry.
-        ledgers: The index and the usage statistics of each database that was discarded as a whole.
-            An entry is removed from the statistics once it is no longer missing.
+        ledgers: The index and the usage statistics of each ledger that was discarded as a whole. An
+            entry is removed from the statistics once it is no longer missing.
         cleared: The hashes of the namespaces that have had a prefix delete since.
     """
 
@@ -46,11 +46,11 @@ class Missing:
     """Tracks the costly values that this disk has lost, until it is known if other copies exist.
 
     Attributes:
-        slots: By hash slot, the persistent entries that were damaged, not restored, or discarded
-            with their database.
+        slots: By slot, the persistent entries that were damaged, not restored, or discarded with
+            their ledger.
         evicted: By key, the expiries of the entries that were evicted to make room for incoming
             replicas.
-        parts: The missing chunk files of large values, each with the cause.
+        parts: The missing parts of large values, each with the cause.
         custody: Tracks the slots in which this node cannot even tell which entries are missing.
         excused: The number of costly values that ordinary writes have evicted meanwhile. As many
             evictions for replicas are not counted as losses.
@@ -69,9 +69,9 @@ class Missing:
         self._copied_at = -inf
 
     def note_parts(self, parts: Iterable[Part], band: int, cause: Loss) -> None:
-        """Record a large value's chunk files as missing, if the value is costly or often read.
+        """Record a large value's parts as missing, if the value is costly or often read.
 
-        The value's priority class, ``band``, decides that.
+        The value's ``band`` decides that.
         """
         if is_valuable(band) and len(self.parts) < MAX_MISSING:
             self.parts |= dict.fromkeys(parts, cause)
@@ -83,7 +83,7 @@ class Missing:
             self.slots[slot].single[word] = cause, expires
 
     def note_given_up(self, index: PackedIndex, worths: RowWorths) -> None:
-        """Record all entries of a discarded database as missing.
+        """Record all entries of a discarded ledger as missing.
 
         This object takes ownership of ``worths``, the entries' usage statistics, and modifies it.
         """
@@ -113,7 +113,7 @@ class Missing:
             del self.slots[slot]
 
     def rows_in(self, slot: int, now: float) -> tuple[Counter[Loss], int]:
-        """Count a hash slot's missing entries by cause, except expired and deleted ones.
+        """Count a slot's missing entries by cause, except expired and deleted ones.
 
         The second result is the number of records examined, by which the caller paces its work.
         """

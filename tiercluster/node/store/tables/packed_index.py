@@ -185,7 +185,7 @@ class PackedIndex:
         return row is not None
 
     def load(self, slot: int, columns: Sequence[bytes]) -> None:
-        """Load the index of a hash slot that is still empty, from serialized, sorted arrays."""
+        """Load the index of a slot that is still empty, from serialized, sorted arrays."""
         if not columns:
             return
         first = Leaf(earliest=UNCHECKED)

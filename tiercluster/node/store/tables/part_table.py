@@ -1,4 +1,4 @@
-"""The table of this node's parts (chunk files of large values), and their eviction order.
+"""The table of this node's parts (the files of large values), and their eviction order.
 
     reserved --its file is created--> being written --all bytes are there--> stored --> removed
 
@@ -49,7 +49,7 @@ SORTED_PER_ITEM = 4
 
 @dataclass(slots=True, eq=False)
 class LargeValue:
-    """A large value of which this node stores parts (chunk files). Times are monotonic seconds.
+    """A large value of which this node stores parts. Times are monotonic seconds.
 
     Attributes:
         key: The encoded key of its manifest.
@@ -154,10 +154,10 @@ class ValueSizes:
 
 
 class PartTotals:
-    """Running totals of the disk space that the chunk files (parts) of large values take.
+    """Running totals of the disk space that the parts of large values take.
 
     Attributes:
-        by_band: The space, by the values' priority classes.
+        by_band: The space, by the values' bands.
         bytes_by_namespace: The same, by namespace.
         valuable: The values that are costly or much read.
         ended: The dead values whose files are not removed yet.
@@ -177,7 +177,7 @@ class PartTotals:
         self._precious: dict[LargeValue, int] = {}  # the band in which each is counted
 
     def add(self, value: LargeValue, size_bytes: int) -> None:
-        """Add a new chunk file's size to its value and the totals; negative for a removed file."""
+        """Add a new part's size to its value and the totals; negative for a removed part."""
         value.size_bytes += size_bytes
         self.by_band.add(value.band, size_bytes)
         self.note_worth(value)
@@ -203,7 +203,7 @@ class PartTotals:
 
 
 class SavedParts:
-    """The decoded records of the chunk files that an earlier process left on the disk.
+    """The decoded records of the parts that an earlier process left on the disk.
 
     Decoding is slow, so it is done before the node joins the cluster. `PartTable.restore` then
     adopts the collections as they are; `PartTable` documents them.
@@ -246,7 +246,7 @@ class SavedParts:
 
 
 class PartTable:
-    """The in-memory table of the parts (chunk files of large values) on this node's disk.
+    """The in-memory table of the parts on this node's disk.
 
     Attributes:
         values: By id, in the order in which the collector is to check them.
@@ -258,8 +258,8 @@ class PartTable:
         ended: The deleted, replaced or lost values, whose files stay until their last readers
             finish or the space is needed.
         unlinked: The names of the files that the cold process has yet to be told to remove.
-        unrecorded: The parts whose changes the ledger (the on-disk database) lacks, each with the
-            number of the commit that writes the change, or 0. Empty if there is no ledger.
+        unrecorded: The parts whose changes the ledger lacks, each with the number of the commit
+            that writes the change, or 0. Empty if there is no ledger.
         unsynced: The stored parts that a power cut may tear, the oldest first. Empty if there is no
             ledger.
         needs_listing: The disk may have other files than the table, or lack some.
@@ -324,7 +324,7 @@ class PartTable:
         return self._totals.by_band.total
 
     def held_by_worth(self) -> Iterator[HeldPart | None]:
-        """Yield all chunk files, those of the values that are most worth keeping first.
+        """Yield all parts, those of the values that are most worth keeping first.
 
         Sorting all at once would stall the node. So the generator sorts in batches, and yields None
         items in proportion to that work, which lets the caller pause.
@@ -549,9 +549,9 @@ class PartTable:
     # --- the ledger's record of the parts ---------------------------------------------------------
 
     def begin_records(self, recorded: Iterable[PartRow]) -> None:
-        """Start tracking which changes of chunk files must be written to the on-disk database.
+        """Start tracking which changes of parts must be written to the ledger.
 
-        The database already lists the files in ``recorded``. Any differences from this table are
+        The ledger already lists the files in ``recorded``. Any differences from this table are
         queued for the next commit.
         """
         stored = {held.part.pack(): held for held in self.held.values() if held.is_stored}
@@ -596,7 +596,7 @@ class PartTable:
         return rows if self.changes else None
 
     def restore(self, saved: SavedParts) -> None:
-        """Replace the table's content with the chunk files (parts) that an earlier process left.
+        """Replace the table's content with the parts that an earlier process left.
 
         Parts never change, so it does not matter what this node has missed meanwhile: the collector
         removes those whose values have ended.

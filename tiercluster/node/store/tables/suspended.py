@@ -126,12 +126,12 @@ def _common_length(first: bytes, second: bytes) -> int:
 
 
 class Baseline(NamedTuple):
-    """The point in a hash slot's history up to which this node's persistent entries are current.
+    """The point in a slot's history up to which this node's persistent entries are current.
 
     Attributes:
         version: A map version in which this node held the slot. The rows reflect every change that
             was acknowledged from then until the node left the slot's holders.
-        commit: The number of the database's last commit, which reveals an older copy of the
+        commit: The number of the ledger's last commit, which reveals an older copy of the
             directory, such as a backup.
         is_lagging: The node has crashed, and writes had been acknowledged without waiting for its
             disk. So the entries may lack the last of those changes.
@@ -144,7 +144,7 @@ class Baseline(NamedTuple):
 
 @dataclass(slots=True)
 class Suspension:
-    """A hash slot's persistent entries (rows) that are hidden because writes may have been missed.
+    """A slot's persistent entries (rows) that are hidden because writes may have been missed.
 
     They are restored once it is known which keys have changed meanwhile.
 

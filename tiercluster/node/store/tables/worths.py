@@ -68,7 +68,7 @@ def bytes_in(worth: int) -> int:
 
 @cache
 def band_in(worth: int) -> int:
-    """Return an entry's priority class, by the computing time that each of its bytes saves.
+    """Return an entry's band, by the computing time that each of its bytes saves.
 
     The argument is the entry's packed size, cost and hits (`worth_of`).
     """
@@ -96,7 +96,7 @@ def _seconds_in(worth: int) -> float:
 
 
 class SlotTally:
-    """Counts a set of persistent entries and their bytes, by hash slot."""
+    """Counts a set of persistent entries and their bytes, by slot."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -161,7 +161,7 @@ class RowWorths:
         self._tally(id >> ROW_BITS, rows[-1], 1)
 
     def load(self, slot: int, column: bytes) -> None:
-        """Load the packed sizes, costs and hits of an empty hash slot from a serialized array."""
+        """Load the packed sizes, costs and hits of an empty slot from a serialized array."""
         if column:
             self._slots[slot] = rows = array("Q", column)
             for row, count in Counter(map((MAX_WORTH | _IS_MANIFEST).__and__, rows)).items():
@@ -214,7 +214,7 @@ class RowWorths:
             self.lacking.add(slot, rows[at] & MAX_WORTH, 1)
 
     def lacking_in(self, slot: int) -> tuple[list[tuple[int, int]], int]:
-        """Return the id and priority class of a slot's entries that another replica may lack.
+        """Return the id and band of a slot's entries that another replica may lack.
 
         The second result is the number of entries examined, by which the caller paces its work.
         """

@@ -44,10 +44,10 @@ NOT_TO_FOLLOW = 0, True
 
 
 def highest_evicted(band: int, evicts: int) -> int:
-    """Return the highest priority class of values that may be evicted for an incoming replica.
+    """Return the highest band of values that may be evicted for an incoming replica.
 
     Args:
-        band: The priority class of the incoming replica.
+        band: The band of the incoming replica.
         evicts: `Evicts.CHEAP` or `Evicts.LESSER`.
     """
     return highest_lesser(min(band, MUCH_LESS) if evicts == Evicts.CHEAP else band)
@@ -56,8 +56,8 @@ def highest_evicted(band: int, evicts: int) -> int:
 class DiskBudget:
     """Divides the disk tier's space among its three stores.
 
-    The log holds ordinary entries, the ledger holds persistent entries (rows), and part files hold
-    the chunks of large values.
+    The log holds ordinary entries, the ledger holds persistent entries (rows), and parts hold large
+    values.
 
     Each of these three stores keeps its own sizes up to date here. All sizes are in bytes.
 
@@ -188,7 +188,7 @@ class DiskBudget:
         return bool(self.file_bytes or self.wanted_bytes or self.ledger_bytes)
 
     def want(self, size_bytes: int, value_bytes: int) -> None:
-        """Record that a large value's chunk file (part) is waiting for disk space to be freed.
+        """Record that a large value's part is waiting for disk space to be freed.
 
         Args:
             size_bytes: The size of the part; 0 if none is waiting.
@@ -271,7 +271,7 @@ class DiskBudget:
     def lowest_row(self) -> Rank:
         """The eviction rank of the next persistent entry that may be evicted for a large value.
 
-        It is LAST (none) if the database is down to its minimum size, which it needs for the
+        It is LAST (none) if the ledger is down to its minimum size, which it needs for the
         manifests of large values.
         """
         return self.ranking.lowest_row if self.ledger_bytes > self.least_bytes else LAST
@@ -291,7 +291,7 @@ class DiskBudget:
         return max(self.ranked_room() - self.valuable_bytes, 0)
 
     def _bytes_up_to(self, highest: int) -> int:
-        """Return the disk space used by the values in priority classes up to ``highest``."""
+        """Return the disk space used by the values in bands up to ``highest``."""
         ranking = self.ranking
         return ranking.parts.up_to(highest) + self.room_of_rows(ranking.rows.up_to(highest))
 
@@ -302,11 +302,11 @@ class DiskBudget:
         return row_bytes * (self.ledger_bytes + self.pending_bytes) // self.ranking.rows.total
 
     def admits(self, size_bytes: int, band: int, evicts: int) -> bool:
-        """Return whether the disk accepts a replica of a persistent entry or of a chunk file.
+        """Return whether the disk accepts a replica of a persistent entry or of a part.
 
         Args:
             size_bytes: The disk space that the copy needs.
-            band: The value's priority class.
+            band: The value's band; see `store/ranking.py`.
             evicts: What may be evicted for it, as an `Evicts`.
         """
         if self.crowds_newcomers(size_bytes, band, evicts):
@@ -319,9 +319,9 @@ class DiskBudget:
     def crowds_newcomers(self, size_bytes: int, band: int, evicts: int) -> bool:
         """Return whether an incoming replica would use up the space reserved for new writes.
 
-        This applies only if its priority class (``band``) is that of a costly or often-read value,
-        and it is safe on another disk (``evicts`` is CHEAP). Recent writes are protected from
-        eviction, so without that reserve even cheap ones would displace costly values.
+        This applies only if its ``band`` is that of a costly or often-read value, and it is safe on
+        another disk (``evicts`` is CHEAP). Recent writes are protected from eviction, so without
+        that reserve even cheap ones would displace costly values.
         """
         if evicts != Evicts.CHEAP or not is_valuable(band):
             return False
@@ -343,7 +343,7 @@ class DiskBudget:
         return value_bytes if stamp >= self.ranking.oldest_newcomer(self.limit) else 0
 
     def _room_up_to(self, highest: int) -> int:
-        """Return the bytes that are free, or can be freed by evicting up to this priority class."""
+        """Return the bytes that are free, or can be freed by evicting up to this band."""
         row_bytes = self.ranking.rows.up_to(highest)
         part_bytes = self.ranking.parts.up_to(highest)
         # Newcomers are not evicted, and any of the lesser values may be one. As rows they may take
@@ -357,8 +357,8 @@ class DiskBudget:
     def extra_room(self, band: int) -> int:
         """Return the bytes that can be written before copies held for absent nodes must go.
 
-        The result applies to such copies in the priority class ``band`` (`extra_copies.py`). They
-        never displace a very costly value, and a costly one only if its priority is much lower.
+        The result applies to such copies in this ``band`` (`extra_copies.py`). They never displace
+        a very costly value, and a costly one only if its priority is much lower.
         """
         precious = self.ranking.rows.precious + self.ranking.parts.precious
         return self._room_up_to(highest_lesser(min([max(band, MUCH_LESS), *precious])))
@@ -389,7 +389,7 @@ class DiskBudget:
           not empty a healthy one.
 
         Args:
-            band: The value's priority class.
+            band: The value's band; see `store/ranking.py`.
             their_limit: The other disk's size limit.
             is_short: Whether that limit is below the other disk's configured size.
         """

@@ -233,7 +233,7 @@ class CrowdedRows(dict[bytes, int]):
 def tidy_crowded(
     by_slot: list[dict[bytes, int]], word_of: Callable[[bytes], int], now: float
 ) -> None:
-    """Prepare hash slots with very many keys for scans, and free scan buckets no longer in use.
+    """Prepare slots with very many keys for scans, and free scan buckets no longer in use.
 
     A slot's dict is converted to `CrowdedRows` as soon as it exceeds CROWDED_KEYS, while copying it
     is still cheap.
