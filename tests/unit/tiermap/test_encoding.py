@@ -57,7 +57,7 @@ FAILED = TierFailed(
 
 def test_the_frame_of_a_known_command_never_changes() -> None:
     assert cbor2.loads(encode_command(FAILED)) == [
-        2,
+        3,
         "tier_failed",
         "c1",
         "n2",
@@ -79,7 +79,7 @@ def test_the_kinds_of_commands_stay_as_the_logs_on_disk_have_them() -> None:
     )
     for kind in kinds.split():
         with pytest.raises(ValueError, match=r"has \d+ fields"):
-            decode_command(frame(2, kind))
+            decode_command(frame(3, kind))
 
 
 def test_equal_commands_have_equal_frames_whatever_number_type_they_were_made_with() -> None:
@@ -126,32 +126,32 @@ STRANGE = {
     "no array": frame()[:0] + cbor2.dumps({"a": 1}),
     "an empty array": frame(),
     "no kind": frame(2),
-    "a kind that is a number": frame(2, 7),
-    "an unknown kind": frame(2, "explode", "c1", "n2", 1.5),
+    "a kind that is a number": frame(3, 7),
+    "an unknown kind": frame(3, "explode", "c1", "n2", 1.5),
     "a version that is true": frame(True, "barrier", "b", "n1", 0.0),
     "a version that is a fraction": frame(2.0, "barrier", "b", "n1", 0.0),
-    "a field too few": frame(2, "barrier", "b", "n1"),
-    "a field too many": frame(2, "barrier", "b", "n1", 0.0, 0),
-    "no id": frame(2, "barrier", "", "n1", 0.0),
-    "a long id": frame(2, "barrier", "b" * 129, "n1", 0.0),
-    "a time that is none": frame(2, "barrier", "b", "n1", float("nan")),
-    "a time without end": frame(2, "barrier", "b", "n1", float("inf")),
-    "a time that is true": frame(2, "drain", "b", "n1", "now", "n1", [], False),
-    "a node with a slash": frame(2, "drain", "b", "n1", 0.0, "a/b", [], False),
-    "a node without end": frame(2, "drain", "b", "n1", 0.0, "n" * 65, [], False),
-    "a node with a line end": frame(2, "drain", "b", "n1", 0.0, "n1\n", [], False),
-    "a tier that is none": frame(2, "drain", "b", "n1", 0.0, "n1", ["tepid"], False),
-    "a tier that is a list": frame(2, "drain", "b", "n1", 0.0, "n1", [["hot"]], False),
-    "four tiers": frame(2, "drain", "b", "n1", 0.0, "n1", ["hot"] * 4, False),
-    "a flag that is a number": frame(2, "drain", "b", "n1", 0.0, "n1", [], 0),
-    "bytes for text": frame(2, "drain", "b", "n1", 0.0, b"n1", [], False),
-    "a tag": cbor2.dumps([2, "barrier", "b", "n1", cbor2.CBORTag(1, 0)]),
-    "a big number": frame(2, "barrier", "b", "n1", 2**70),
+    "a field too few": frame(3, "barrier", "b", "n1"),
+    "a field too many": frame(3, "barrier", "b", "n1", 0.0, 0),
+    "no id": frame(3, "barrier", "", "n1", 0.0),
+    "a long id": frame(3, "barrier", "b" * 129, "n1", 0.0),
+    "a time that is none": frame(3, "barrier", "b", "n1", float("nan")),
+    "a time without end": frame(3, "barrier", "b", "n1", float("inf")),
+    "a time that is true": frame(3, "drain", "b", "n1", "now", "n1", [], False),
+    "a node with a slash": frame(3, "drain", "b", "n1", 0.0, "a/b", [], False),
+    "a node without end": frame(3, "drain", "b", "n1", 0.0, "n" * 65, [], False),
+    "a node with a line end": frame(3, "drain", "b", "n1", 0.0, "n1\n", [], False),
+    "a tier that is none": frame(3, "drain", "b", "n1", 0.0, "n1", ["tepid"], False),
+    "a tier that is a list": frame(3, "drain", "b", "n1", 0.0, "n1", [["hot"]], False),
+    "four tiers": frame(3, "drain", "b", "n1", 0.0, "n1", ["hot"] * 4, False),
+    "a flag that is a number": frame(3, "drain", "b", "n1", 0.0, "n1", [], 0),
+    "bytes for text": frame(3, "drain", "b", "n1", 0.0, b"n1", [], False),
+    "a tag": cbor2.dumps([3, "barrier", "b", "n1", cbor2.CBORTag(1, 0)]),
+    "a big number": frame(3, "barrier", "b", "n1", 2**70),
     "an array of unknown length": b"\x9f\x01\xff",
     "a text of unknown length": b"\x81\x7f\x61a\xff",
     "an array longer than its frame": b"\x9b\x00\x00\x00\xff\xff\xff\xff\xff",
     "a text longer than its frame": b"\x81\x7b\x00\x00\x00\xff\xff\xff\xff\xff",
-    "a text that is no UTF-8": b"\x85\x02\x67barrier\x61b\x61\xff\x00",
+    "a text that is no UTF-8": b"\x85\x03\x67barrier\x61b\x61\xff\x00",
     "deep nesting": b"\x81" * 50_000 + b"\x00",
     "bytes behind the frame": encode_command(FAILED) + b"\x00",
     "null": b"\xf6",
@@ -174,7 +174,7 @@ def test_a_malformed_frame_is_a_value_error(name: str) -> None:
         (b"\x9f\x01\xff", "unknown length"),
         (b"\xc1\x00", "type 6"),
         (b"\xa1\x00\x00", "type 5"),
-        (frame(2, "barrier", "b"), "Barrier has 3 fields"),
+        (frame(3, "barrier", "b"), "Barrier has 3 fields"),
     ],
 )
 def test_the_error_of_a_malformed_frame_names_its_fault(strange: bytes, words: str) -> None:
@@ -183,9 +183,9 @@ def test_the_error_of_a_malformed_frame_names_its_fault(strange: bytes, words: s
 
 
 def test_another_version_is_named() -> None:
-    told = "tier map format 3, not 2: upgrade this reader"
+    told = "tier map format 4, not 3: upgrade this reader"
     with pytest.raises(ValueError, match=told):
-        decode_command(frame(3, "barrier", "b", "n1", 0.0, "more"))
+        decode_command(frame(4, "barrier", "b", "n1", 0.0, "more"))
 
 
 def test_a_frame_of_another_kind_is_named() -> None:

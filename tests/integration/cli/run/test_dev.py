@@ -335,7 +335,7 @@ def test_port_zero_chooses_ports_that_are_free(
     monkeypatch.setattr("tiercluster.common.ports.is_free", lambda port: not tried.append(port))
     assert run("dev", "--port", "0", *flags).code == 0
     used = {int(port) for plan in made for port in re.findall(r"127\.0\.0\.1:(\d+)", str(plan))}
-    assert len(used) == 12
+    assert len(used) == 9
     assert used <= set(tried)
 
 
