@@ -53,7 +53,8 @@ from .ports import free_ports
 
 RECORDED = Path(__file__).with_suffix(".json")
 PYTHON = f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}"
-RUNS, SHORT_RUNS = 2, 20
+RUNS = 2
+SHORT_RUNS = 20
 COUNTED = str(Path(tiercluster.__file__).parent), "<string>"  # which dataclasses generate
 BULK = 100
 VALUE = bytes(100)  # so that the reply to a bulk get arrives in one piece
@@ -116,7 +117,9 @@ class Tracer:
         return taken
 
 
-clock, in_client, in_nodes = Clock(), Tracer(), Tracer()
+clock = Clock()
+in_client = Tracer()
+in_nodes = Tracer()
 is_counting = threading.Event()
 
 
@@ -150,7 +153,8 @@ def start_shards(directory: Path) -> MemoryCluster:
         replace(joined(node), address=f"127.0.0.1:{port}", replicas=2)
         for node, port in zip(("n1", "n2", "n3"), free_ports(3), strict=True)
     ]
-    cluster, workers = MemoryCluster(joins), []
+    cluster = MemoryCluster(joins)
+    workers = []
     for member in cluster.map.members:
         settings = NodeSettings(id=member.id, listen=member.address, data=directory / member.id)
         settings = replace(settings, credentials=directory / "keys")
@@ -159,8 +163,10 @@ def start_shards(directory: Path) -> MemoryCluster:
             workers.append(ShardWorker(settings, member.process, lambda report: True, keys))
         workers[-1].bind()
     for worker in workers:
-        worker.orders.tell(Withhold(frozenset(), True))
-        worker.orders.tell(ConsensusReport("n1", True, True, "", is_first_hand=True))
+        worker.orders.tell(Withhold(frozenset(), ready=True))
+        worker.orders.tell(
+            ConsensusReport("n1", quorum=True, voting=True, note="", is_first_hand=True)
+        )
         for state in cluster.log[1:]:
             worker.orders.tell(UseMap(state))
         worker.start()
@@ -176,7 +182,8 @@ def samples_of(call: Callable[[], object]) -> Iterator[tuple[Counts, Counts]]:
         sys.settrace(None)
         clock.calls += 1
         with turn_lock:
-            client, nodes = in_client.take(), in_nodes.take()
+            client = in_client.take()
+            nodes = in_nodes.take()
         if nodes["DirectPort.reply"]:
             yield client, nodes
         else:
@@ -210,7 +217,8 @@ def measure(directory: Path) -> Iterator[tuple[str, Counts]]:
     clock.install()
     cluster = start_shards(directory)
     keys = list(islice((k for n in count() if cluster.owner(k := f"key{n}") == "n1"), BULK))
-    address, credentials = cluster.member("n1").address, directory / "keys"
+    address = cluster.member("n1").address
+    credentials = directory / "keys"
     with Client(address, timeout=TIMEOUT_S, credentials=credentials) as client:
         client.set_many(dict.fromkeys(keys, VALUE))
         for _ in range(WARM_UP_CALLS):
@@ -229,7 +237,11 @@ def measure(directory: Path) -> Iterator[tuple[str, Counts]]:
             ("hit", lambda: cached(known), SHORT_RUNS, 1),
         ):
             in_clients, in_shards = zip(*islice(samples_of(call), runs * calls), strict=True)
-            assert all(one["ShardWorker.send_peer"] for one in in_shards if "replicated" in name)
+            assert all(
+                shard_counts["ShardWorker.send_peer"]
+                for shard_counts in in_shards
+                if "replicated" in name
+            )
             yield f"{name}, client", cheapest_mean(in_clients, calls)
             yield f"{name}, nodes", cheapest_mean(in_shards, calls)
 

@@ -51,8 +51,10 @@ class Caller:
                 time.sleep(PAUSE_S)
 
     def _step(self) -> None:
-        client, record = self._client, self._recorder.record
-        key, counter = self._rng.choice(VALUES), self._rng.choice(COUNTERS)
+        client = self._client
+        record = self._recorder.record
+        key = self._rng.choice(VALUES)
+        counter = self._rng.choice(COUNTERS)
         new = self._numbers.next()
         match self._rng.choices("rwcdinRW", (5, 4, 2, 1, 2, 1, 1, 1))[0]:
             case "r":

@@ -214,13 +214,15 @@ class ClusterUnderTest(Cluster):
         """The status once nothing has been decided for CALM_S. Nodes that start together on few
         cores may report each other as silent, and withdraw that only after they are ready."""
         with self.admin() as admin:
-            version, since = 0, time.monotonic()
+            version = 0
+            since = time.monotonic()
 
             def is_calm() -> bool:
                 nonlocal version, since
                 now = admin.hello()
                 if now.version != version or any(_is_in_doubt(m) for m in now.members):
-                    version, since = now.version, time.monotonic()
+                    version = now.version
+                    since = time.monotonic()
                 return time.monotonic() - since > CALM_S
 
             wait_until(is_calm, "nothing more is decided")

@@ -89,7 +89,10 @@ def invalidated_results(history: History) -> list[Result]:
     return [
         result
         for result in history.results
-        if any(one.version > result.version and one.at < result.at for one in by_item[result.item])
+        if any(
+            change.version > result.version and change.at < result.at
+            for change in by_item[result.item]
+        )
     ]
 
 
@@ -134,8 +137,12 @@ class Contender:
         self, process: int, name: str, strict: Any, soft: Any, directory: Path, flaw: str
     ) -> None:
         name = f"p{process}{name}"
-        self._name, self._strict, self._soft, self._flaw = name, strict, soft, flaw
-        self._directory, self._random = directory, Random(name)
+        self._name = name
+        self._strict = strict
+        self._soft = soft
+        self._flaw = flaw
+        self._directory = directory
+        self._random = Random(name)
         self.history = History()
         is_async = isinstance(strict, AsyncClient)
         # A tracked source would make results miss by itself, and so hide a lost invalidation.
@@ -154,12 +161,14 @@ class Contender:
     def _pick(self) -> tuple[str, int, object, str]:
         """A call, and the name of its result among those of this kind of client."""
         number = self._random.randrange(ITEMS)
-        rate, shape = self._random.choice((1, 2)), self._random.choice(SHAPES)
+        rate = self._random.choice((1, 2))
+        shape = self._random.choice(SHAPES)
         item = repr((number, rate, shape, type(self._strict).__name__))
         return str(self._directory / f"source{number}"), rate, shape, item
 
     async def _call(self) -> None:
-        (source, rate, shape, item), began = self._pick(), monotonic()
+        source, rate, shape, item = self._pick()
+        began = monotonic()
         version, result_of = await _done(self._functions[rate](source, shape))
         self.history.results.append(Result(item, version, began, repr((rate, shape)), result_of))
 
@@ -174,8 +183,10 @@ class Contender:
 
     async def _log_out(self) -> None:
         """Read a session, and then end or replace it. Whether that succeeds is not looked at."""
-        client, least = self._soft, self.history.least
-        key, value = f"{self._name}:{self._random.randrange(SESSIONS)}", next(self._values)
+        client = self._soft
+        least = self.history.least
+        key = f"{self._name}:{self._random.randrange(SESSIONS)}"
+        value = next(self._values)
         if (found := await _done(client.get(key))) is not None:
             self.history.readings.append(Reading(key, found, least[key]))
         least[key] = value
@@ -211,8 +222,8 @@ async def _contend(addresses: str, directory: Path, number: int, flaw: str) -> l
 
             await asyncio.gather(
                 asyncio.to_thread(end),
-                *(asyncio.to_thread(asyncio.run, one.work(over)) for one in threads),
-                *(one.work(over) for one in tasks),
+                *(asyncio.to_thread(asyncio.run, contender.work(over)) for contender in threads),
+                *(contender.work(over) for contender in tasks),
             )
     return threads + tasks
 

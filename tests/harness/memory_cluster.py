@@ -76,7 +76,8 @@ Answer = tuple[Status, Result, bytes]
 Script = Callable[[Request], Answer | list[bytes] | None]
 
 MAX_ROUNDS = 10_000  # of turns at one instant; more mean that a core never comes to rest
-_TEST, _PEER = b"the test", b"peer "  # identities; a peer's is followed by its id
+_TEST = b"the test"  # the identity of the test's own requests
+_PEER = b"peer "  # a peer's identity is this, followed by its id
 _NOBODY = bytes(CLIENT_ID_BYTES)
 _KIND_OF = {spec.request: kind for kind, spec in KINDS.items()}
 
@@ -173,7 +174,8 @@ class MemoryCluster:
                 self.state = with_voters_ready(self.state, but=self.unable_to_vote())
             for member in self.map.members:
                 if member.is_backfilling:
-                    known, incarnation = self.map.version, member.incarnation
+                    known = self.map.version
+                    incarnation = member.incarnation
                     self._follow_up(
                         NodeBackfilled, node=member.id, incarnation=incarnation, known=known
                     )
@@ -192,7 +194,8 @@ class MemoryCluster:
     def restart(self, node: str) -> None:
         """The node's process is killed, and a new one joins."""
         with self.lock:
-            old, tier_map = self.member(node), self.map
+            old = self.member(node)
+            tier_map = self.map
             self.commit(
                 replace(
                     joined(node),
@@ -242,7 +245,9 @@ class MemoryNode:
     ``seen``: the requests of clients in the order of arrival. ``drained``: its ended drains."""
 
     def __init__(self, cluster: MemoryCluster, member: Member) -> None:
-        self.id, self.address, self.process = member.id, member.address, member.process
+        self.id = member.id
+        self.address = member.address
+        self.process = member.process
         self.is_running = True
         self.seen: list[Request] = []
         self.drained: list[DrainDone] = []
@@ -291,9 +296,17 @@ class MemoryNode:
         """A request of the test itself, which passes no hook. If the answer is held, ``wait`` is
         called once, to move the clock."""
         with self._cluster.lock:
-            kind, version = _KIND_OF[type(fields)], self._cluster.map.version
+            kind = _KIND_OF[type(fields)]
+            version = self._cluster.map.version
             request = Request(
-                kind, next(self._cluster.rids), version, 0, _TEST, False, fields, body
+                kind,
+                next(self._cluster.rids),
+                version,
+                0,
+                _TEST,
+                retry=False,
+                fields=fields,
+                body=body,
             )
             return self._reply_to(request, wait)
 
@@ -314,7 +327,8 @@ class MemoryNode:
         answer = self.scripts[request.kind](request)
         self._cluster.turn()
         if isinstance(answer, tuple):
-            version, clock_ms = self._cluster.map.version, int(self._cluster.now * 1000)
+            version = self._cluster.map.version
+            clock_ms = int(self._cluster.now * 1000)
             reply = Reply(request.kind, request.rid, version, clock_ms, *answer)
             self.outgoing.append((identity, reply))
         elif answer is not None:
@@ -331,15 +345,16 @@ class MemoryNode:
     def _start(self) -> ShardCore:
         self._core = ShardCore(self._settings, self.process, self._cluster.now)
         self.step(Started())
-        self.step(Withhold(frozenset(), True))
-        self.step(ConsensusReport("n1", True, True, "", is_first_hand=True))
+        self.step(Withhold(frozenset(), ready=True))
+        self.step(ConsensusReport("n1", quorum=True, voting=True, note="", is_first_hand=True))
         return self._core
 
     def end_turn(self) -> None:
-        missed, self._applied = self._cluster.log[self._applied :], len(self._cluster.log)
+        missed = self._cluster.log[self._applied :]
+        self._applied = len(self._cluster.log)
         for state in missed:
             self.step(UseMap(state))
-        self.step(TurnEnded(True))
+        self.step(TurnEnded(is_answered=True))
 
     @property
     def is_at_rest(self) -> bool:
@@ -364,7 +379,7 @@ class MemoryNode:
         peer = self._cluster.nodes.get(node)
         if peer is None or not peer.is_running:
             return False
-        request = Request(kind, rid, version, 0, _NOBODY, False, fields, body)
+        request = Request(kind, rid, version, 0, _NOBODY, retry=False, fields=fields, body=body)
         self._cluster.post(peer, Requested(_PEER + self.id.encode(), request))
         return True
 

@@ -71,7 +71,8 @@ class Memory:
         for key in self._keys:
             peeked = self.cluster["n1"].ask(Peek((key,))).fields
             assert isinstance(peeked, Peeked)
-            (version,), (ttl,) = peeked.versions, peeked.ttls
+            (version,) = peeked.versions
+            (ttl,) = peeked.ttls
             if version > 0:
                 found[key] = Entry(version, None if ttl is None else round(self.now + ttl, 6))
         return found
@@ -121,7 +122,8 @@ class Memory:
 
     def run_all(self, procedures: list[Procedure[Any]], timeout: float = 1.0) -> list[Outcome]:
         """Run all scripts concurrently; their functions return `Takes`."""
-        order, outcomes = itertools.count(), dict[int, Outcome]()
+        order = itertools.count()
+        outcomes = dict[int, Outcome]()
         waiting: list[Any] = [(self.now, next(order), i, None) for i in range(len(procedures))]
         contexts = [copy_context() for _ in procedures]  # as each thread or task has its own
         while waiting:
@@ -154,7 +156,9 @@ class Going:
     if the script returned one; errors are raised."""
 
     def __init__(self, memory: Memory, procedure: Procedure[Any], answer: Any = None) -> None:
-        self._memory, self._procedure, self._answer = memory, procedure, answer
+        self._memory = memory
+        self._procedure = procedure
+        self._answer = answer
         self._context = copy_context()
         self.is_done = False
         self.result: Any = None
@@ -170,7 +174,8 @@ class Going:
             else:
                 step = self._procedure.send(self._answer)
         except StopIteration as stop:
-            self.is_done, self.result = True, stop.value
+            self.is_done = True
+            self.result = stop.value
             return
         try:
             self._answer = self._memory.carry_out(step)

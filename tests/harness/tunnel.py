@@ -16,7 +16,8 @@ from tiercluster.common.addresses import split
 HOST = "127.0.0.2"  # not that of the nodes, so that their direct ports are not found beside it
 CHUNK_BYTES = 16_384
 WINDOW_CHUNKS = 128  # the 2 MiB that ssh takes from a sender, whatever the link carries
-UP, DOWN = 0, 1
+UP = 0
+DOWN = 1
 
 
 class Tunnel:
@@ -31,7 +32,9 @@ class Tunnel:
     def __init__(
         self, target: str | Mapping[str, str], round_trip_s: float = 0.0, bytes_per_s: float = 1e10
     ) -> None:
-        self.target, self.round_trip_s, self.bytes_per_s = target, round_trip_s, bytes_per_s
+        self.target = target
+        self.round_trip_s = round_trip_s
+        self.bytes_per_s = bytes_per_s
         self.carried = [0, 0]
         self.stalls_at = [float("inf"), float("inf")]
         self.stalled_at = 0.0

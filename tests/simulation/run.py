@@ -132,10 +132,14 @@ def _run_one(seed: int, trace: bool, kind: Kind) -> int:
 
 def _run_many(arguments: argparse.Namespace, kind: Kind) -> int:
     """Print a line for each world that fails, and a summary."""
-    first, count = arguments.seed, arguments.count
-    alarms, survivors, started = 0, 0, time.process_time()
+    first = arguments.seed
+    count = arguments.count
+    alarms = 0
+    survivors = 0
+    started = time.process_time()
     reached: set[str] = set()
-    for seed, world, alarm in run_seeds(arguments, lambda seed, _: _world(seed, False, kind)):
+    runs = run_seeds(arguments, lambda seed, _: _world(seed, trace=False, kind=kind))
+    for seed, world, alarm in runs:
         if alarm:
             alarms += 1
             print(f"seed {seed}: {alarm}", flush=True)

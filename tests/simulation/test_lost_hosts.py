@@ -12,7 +12,8 @@ from tests.simulation.worlds.plan import domains_plan, plan_of
 from tests.simulation.worlds.world import World, small_ring
 
 SHARDS = int(os.environ.get("TIERCLUSTER_SHARDS", "4"))
-EVEN, HALF = "123" * SHARDS, "123" + "1" * (2 * SHARDS - 1) + "23" * (SHARDS - 1)
+EVEN = "123" * SHARDS
+HALF = "123" + "1" * (2 * SHARDS - 1) + "23" * (SHARDS - 1)
 
 
 @pytest.mark.slow

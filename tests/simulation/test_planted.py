@@ -21,7 +21,8 @@ MORE = 25  # worlds tried until a planted bug is found, from the one that found 
 
 
 def seed_that_finds(name: str) -> int:
-    bug, others = BUGS[name], set()
+    bug = BUGS[name]
+    others = set()
     for seed in range(bug.seed, bug.seed + MORE):
         found = found_in(name, seed)
         assert found != "raises", f"{name}: a core raises in world {seed}"

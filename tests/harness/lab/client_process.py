@@ -33,7 +33,8 @@ class OwnKeys:
     def __init__(
         self, plan: ClientPlan, number: int, client: Client, owners: dict[str, str]
     ) -> None:
-        self._plan, self._client = plan, client
+        self._plan = plan
+        self._client = client
         self._rng = random.Random(f"{plan.seed}/{plan.name}/own/{number}")
         self._own = plan.own[number :: plan.threads]
         self._numbers = dict.fromkeys(self._own, 0)
@@ -115,7 +116,8 @@ class OwnKeys:
     def _made(
         self, f: str, asked: dict[str, int | None], call: Callable[[], dict[str, int | None]]
     ) -> None:
-        start, error = time.monotonic(), ""
+        start = time.monotonic()
+        error = ""
         told: dict[str, int | None] = {}
         try:
             told = call()
@@ -131,7 +133,9 @@ class SharedKeys:
     """One thread that sets, gets, deletes, compares-and-sets and counts on the keys of all."""
 
     def __init__(self, plan: ClientPlan, number: int, client: Client, thread: int) -> None:
-        self._plan, self._client, self._thread = plan, client, thread
+        self._plan = plan
+        self._client = client
+        self._thread = thread
         self._rng = random.Random(f"{plan.seed}/{plan.name}/shared/{number}")
         self._count = 0
         self.ops: list[HistoryOp] = []
@@ -184,7 +188,9 @@ class SharedKeys:
         return self._count * 1000 + self._thread
 
     def _made(self, key: str, f: str, arg: Any, call: Callable[[], Any]) -> Any:
-        start, out, error = time.monotonic(), None, ""
+        start = time.monotonic()
+        out = None
+        error = ""
         try:
             out = call()
         except TierclusterError as raised:
@@ -201,7 +207,8 @@ class Host:
     """Runs the threads of this process. Any error other than the client's own fails it."""
 
     def __init__(self, plan: ClientPlan) -> None:
-        self._plan, self._stopping = plan, threading.Event()
+        self._plan = plan
+        self._stopping = threading.Event()
         # the first map may take longer than any call later on
         with Client(plan.nodes, credentials=plan.keys or None, timeout=FIRST_MAP_S) as early:
             self._owners = {key: early.explain(key).owner for key in plan.all_own}

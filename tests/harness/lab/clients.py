@@ -18,8 +18,10 @@ from tests.harness.process import NodeProcess, environment
 
 from .records import ClientHistory, ClientPlan
 
-CLIENT_READY_S, CLIENT_STOP_S = 180.0, 60.0
-SHARED_KEYS, COUNTERS = 24, 16
+CLIENT_READY_S = 180.0
+CLIENT_STOP_S = 60.0
+SHARED_KEYS = 24
+COUNTERS = 16
 
 
 @dataclass(frozen=True, slots=True)

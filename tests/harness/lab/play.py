@@ -11,7 +11,9 @@ from .cluster import LabCluster
 from .stage import Scenario, Stage, complaints
 from .verdict import CutOff, Verdict, judge
 
-WARM_S, AFTER_S, START_S = 1.5, 2.0, 30.0
+WARM_S = 1.5
+AFTER_S = 2.0
+START_S = 30.0
 
 
 @dataclass(slots=True)

@@ -32,8 +32,12 @@ from .stage import Fault, Stage, complaints
 from .verdict import CutOff, Verdict, judge
 
 OUTCOME = "soak.json"
-SAMPLE_S, BACK_S, ROUND_S, HOLD_S = 1.0, 60.0, 60.0, (2.0, 12.0)
-WARM_SHARE, LAST_SHARE = 0.25, 0.75  # of the time: the second quarter begins, the last one does
+SAMPLE_S = 1.0
+BACK_S = 60.0
+ROUND_S = 60.0
+HOLD_S = (2.0, 12.0)
+WARM_SHARE = 0.25  # of the time, when the second quarter begins
+LAST_SHARE = 0.75  # when the last quarter begins
 # three clients write 108 MB, three nodes hold 72: something is evicted all the time
 NEAR_CAPACITY = Load(
     keys=4500,
@@ -89,7 +93,8 @@ class Watch(threading.Thread):
         super().__init__(daemon=True)
         self.samples: dict[str, list[Sample]] = {node: [] for node in nodes}
         self._pids = {node: cluster.processes[node].pid for node in nodes}
-        self._began, self._stopping = time.monotonic(), threading.Event()
+        self._began = time.monotonic()
+        self._stopping = threading.Event()
 
     def run(self) -> None:
         while not self._stopping.wait(SAMPLE_S):
@@ -141,7 +146,9 @@ def soak(minutes: float, seed: int, directory: Path) -> SoakOutcome:
 def _round(stage: Stage) -> tuple[str, CutOff]:
     """One fault and the recovery, within ROUND_S. Returns the fault, its target, and the clients
     that it cut off."""
-    began, rng, last = time.monotonic(), stage.rng, stage.cluster.ids[-1]
+    began = time.monotonic()
+    rng = stage.rng
+    last = stage.cluster.ids[-1]
     fault = rng.choice([*OF_ANY, *OF_THE_LAST])
     stage.victim = last if fault in OF_THE_LAST else rng.choice(stage.cluster.ids)
     with fault(stage) as away:

@@ -136,7 +136,8 @@ def _judge_own(histories: Sequence[ClientHistory], verdict: Verdict) -> None:
 
 def _judge_read(client: str, call: Call, numbers: Numbers, verdict: Verdict) -> None:
     assert call.number is not None
-    floor, begun = numbers.floor(call.start), numbers.begun(call.end)
+    floor = numbers.floor(call.start)
+    begun = numbers.begun(call.end)
     if call.number > begun:
         verdict.invented += 1
         _example(verdict, f"{client} read {call} when {begun} was the last to be written")
@@ -194,16 +195,22 @@ def longest_window(history: ClientHistory, cuts: Sequence[CutOff] = ()) -> float
 
 
 def _longest(calls: Iterable[Call], is_cut_off: Callable[[Call], bool]) -> float:
-    longest, answered, has_failed, end = 0.0, None, False, 0.0
+    longest = 0.0
+    answered = None
+    has_failed = False
+    end = 0.0
     for call in sorted(calls, key=lambda c: c.end):
         if is_cut_off(call):
-            answered, has_failed = None, False
+            answered = None
+            has_failed = False
             continue
-        longest, end = max(longest, call.end - call.start), call.end
+        longest = max(longest, call.end - call.start)
+        end = call.end
         if call.error or (call.f == "w" and not call.stored):
             has_failed = True
             continue
         if has_failed and answered is not None:
             longest = max(longest, call.end - answered)
-        answered, has_failed = call.end, False
+        answered = call.end
+        has_failed = False
     return max(longest, end - answered) if has_failed and answered is not None else longest

@@ -92,13 +92,17 @@ def clearing(node: SimNode) -> tuple[bytes, ...]:
 
 def ledger_work(node: SimNode) -> list[str]:
     """What keeps its ledger from being valid, and equal to its index of it."""
-    engine, ledger = _engine(node), node.disk.ledger
-    store, table = engine.store, engine.store.ledger
+    engine = _engine(node)
+    ledger = node.disk.ledger
+    store = engine.store
+    table = engine.store.ledger
     if not table.is_used:
         return []
     names = "pending displaced dirty cleared expiries gaps deferred unloaded former pending_bytes"
     work = {name: getattr(table, name) for name in names.split()}
-    rows = (row for slot in table.index.leaves for row in table.rows(slot, ALL_WORDS, True))
+    rows = (
+        row for slot in table.index.leaves for row in table.rows(slot, ALL_WORDS, with_copied=True)
+    )
     on_disk = {put.id for put in ledger.rows()} if ledger else set()
     work["other rows"] = on_disk ^ {id_at(address) for _, address, _ in rows}
     stored = {part.name for part, held in store.parts.held.items() if held.is_stored}
@@ -145,7 +149,8 @@ def last_version(node: SimNode) -> int:
 def visible(node: SimNode, key: bytes) -> Found | None:
     """The entry that the node would serve from its own tiers if it owned the key."""
     store: EntryStore = _engine(node).store
-    slot, now = slot_of(key), node.clock()
+    slot = slot_of(key)
+    now = node.clock()
     if store.is_sealed:  # this process will never own it
         return None
     entry = store.directory.get(key, slot)
@@ -165,7 +170,8 @@ def is_loading(node: SimNode) -> bool:
 
 def _visible_at(node: SimNode, key: bytes, address: int, expires: float) -> Found | None:
     store: EntryStore = _engine(node).store
-    slot, now = slot_of(key), node.clock()
+    slot = slot_of(key)
+    now = node.clock()
     place, serial, _ = store.locate(address)
     if expires <= now or place == GONE or store.tier_health.live[place] == NOT_LIVE:
         return None
@@ -222,8 +228,11 @@ def watch_ledger(
 ) -> None:
     """``waits`` gets the keys of each answer that is held, unless one of them has changed before
     the index was read back. ``overflows`` is called when too many have."""
-    writer, store, unseen = core.engine.ledger, core.engine.store, set[bytes]()
-    holds, change_unseen = writer.holds, store.ledger._change_unseen
+    writer = core.engine.ledger
+    store = core.engine.store
+    unseen = set[bytes]()
+    holds = writer.holds
+    change_unseen = store.ledger._change_unseen
 
     def watched_holds(origin: Origin, *rest: Any) -> bool:
         is_held: bool = holds(origin, *rest)
@@ -237,7 +246,8 @@ def watch_ledger(
         if store.ledger.defers_too_many:
             overflows()
 
-    writer.holds, store.ledger._change_unseen = watched_holds, watched_change
+    writer.holds = watched_holds
+    store.ledger._change_unseen = watched_change
 
 
 def watch_declines(core: Any, declined: Callable[[list[bytes]], None]) -> None:

@@ -103,7 +103,8 @@ class Checkers:
 
     def committed(self, command: Command, state: MapState) -> None:
         """One more command in the log."""
-        old, new = self._newest, state.map
+        old = self._newest
+        new = state.map
         if new == old:
             return
         self._newest = self.copies.newest_map = new
@@ -114,7 +115,8 @@ class Checkers:
             for node in (command.node, *command.along):
                 for tier in command.tiers:
                     self._out_since.pop(TierRef(node, tier), None)
-        self._digests[new.version], self._maps[new.version] = new.digest, new
+        self._digests[new.version] = new.digest
+        self._maps[new.version] = new
         self._loop.note("map", f"{new.version}: {_brief(command)}")
         self.copies.judge_ledgers()
         if isinstance(command, RecoverVoters) and new.version > old.version:
@@ -140,14 +142,17 @@ class Checkers:
     def _judge_holders(self, old: TierMap, new: TierMap) -> None:
         """A node that skips this map will trust that it took no slot from a serving member."""
         serving = {m.id for m in new.serving if m.out_of_sync_version < new.version}
-        before, after = holders_and_guests(old), holders_and_guests(new)
-        for was, now in set(zip(before, after, strict=True)) if before is not after else ():
-            if lost := serving.intersection(was).difference(now):
-                raise Violation(GAPS_ARE_KNOWN, f"map {new.version} displaces {min(lost)}")
+        before = holders_and_guests(old)
+        after = holders_and_guests(new)
+        if before is not after:
+            for was, now in set(zip(before, after, strict=True)):
+                if lost := serving.intersection(was).difference(now):
+                    raise Violation(GAPS_ARE_KNOWN, f"map {new.version} displaces {min(lost)}")
 
     def _judge_vote(self, old: TierMap, new: TierMap, command: ReportUnreachable) -> None:
         """A report has taken effect."""
-        by, named = old.member(command.by), set(command.about)
+        by = old.member(command.by)
+        named = set(command.about)
         is_by = by is not None and by.incarnation == command.by_incarnation
         reported = [
             was
@@ -165,7 +170,8 @@ class Checkers:
     def _judge_lease(self, node: SimNode, old: TierMap, new: TierMap) -> None:
         """A member that is voted out has no lease, if its map has the grantors that voted."""
         core: Any = node.core
-        was, now = old.member(node.name), new.member(node.name)
+        was = old.member(node.name)
+        now = new.member(node.name)
         if core is None or was is None or now is None or was.state is now.state:
             return
         if now.reason == STOPPED:  # a stop of all had waited for this vote
@@ -244,20 +250,18 @@ class Checkers:
         was written to or not. An owner need not notice as long as it had a tier: nobody else
         served."""
         core: Any = node.core
-        name, before, min_epochs = (
-            node.name,
-            self._min_epochs[node.name],
-            core.engine.replica_state.min_epochs,
-        )
+        name = node.name
+        before = self._min_epochs[node.name]
+        min_epochs = core.engine.replica_state.min_epochs
         if old.recovered_in != new.recovered_in:
             return
         kept = [slot for slot in self._slots if before[slot] == min_epochs[slot] != NOBODYS]
-        for version in range(old.version + 1, new.version) if kept else ():
+        if not kept:
+            return
+        for version in range(old.version + 1, new.version):
             skipped = self._maps[version]
-            me, tables = (
-                skipped.member(name),
-                [holders_and_guests(one) for one in (old, new, skipped)],
-            )
+            me = skipped.member(name)
+            tables = [holders_and_guests(tier_map) for tier_map in (old, new, skipped)]
             if me is None or old.is_stopped or skipped.is_stopped:
                 return
             for slot in kept:
@@ -364,7 +368,8 @@ class Checkers:
     def call_began(self, call: Call, timeout_s: float) -> None:
         call.began = self._loop.now
         for part in call.parts or (call,):
-            part.began, part.deadline = self._loop.now, self._loop.now + timeout_s
+            part.began = self._loop.now
+            part.deadline = self._loop.now + timeout_s
             if part.is_persistent:
                 self._volatile.discard(part.key)
             self.promises.began(part)
@@ -372,7 +377,8 @@ class Checkers:
         self._loop.note(call.client, f"{call.kind} {_named(call)}")
 
     def call_ended(self, call: Call, attempt: Attempt) -> None:
-        parts, call.error = call.parts or [call], attempt.error
+        parts = call.parts or [call]
+        call.error = attempt.error
         call.is_astray = any((call.client, rid) in self.by_strays for rid in attempt.rids)
         is_moved = any((call.client, rid) in self._moved for rid in attempt.rids)
         is_repeated = is_moved or attempt.rerouted > 0
@@ -397,7 +403,8 @@ class Checkers:
         said = ", ".join(map(_said, parts)) if outcome == "ok" else outcome
         self._loop.note(call.client, f"{call.kind} {_named(call)} -> {said}")
         for part in parts:
-            part.ended, part.outcome = self._loop.now, outcome
+            part.ended = self._loop.now
+            part.outcome = outcome
         if call.parts or call.kind not in ("clear", "scan"):
             self._judge(parts)
 
@@ -439,7 +446,9 @@ def _take_result(call: Call, attempt: Attempt, index: int) -> None:
         case GetOp():
             found = operation.found(index)
             if found is not None:
-                call.read, call.version, call.node = found.data, found.version, found.node
+                call.read = found.data
+                call.version = found.version
+                call.node = found.node
         case MergedRead():
             call.read = operation.reads[index].datas[0]
             if not operation.answered[index]:
@@ -454,7 +463,8 @@ def _take_result(call: Call, attempt: Attempt, index: int) -> None:
         case IncrOp():
             counter = operation.counter
             if counter is not None and counter.found and counter.integer:
-                call.number, call.version = counter.value, counter.version
+                call.number = counter.value
+                call.version = counter.version
                 call.has_stored = True
         case DeleteOp() | TouchOp():
             call.number = operation.found[index]

@@ -17,7 +17,9 @@ from . import internals
 from .excuses import LOOK_S, Excuses
 from .promises import FIRST, INF, Call, Promises, Violation
 
-LOST, ABSENT, COMPLETE = "nothing is lost", "absent stays absent", "complete means complete"
+LOST = "nothing is lost"
+ABSENT = "absent stays absent"
+COMPLETE = "complete means complete"
 COMPARE_S = 0.5  # between two comparisons while the status stays "complete"
 PLAIN_READS = ("get", "peek")
 READS = (*PLAIN_READS, "scan")
@@ -28,7 +30,9 @@ class Misses:
     def __init__(
         self, loop: Loop, keys: tuple[bytes, ...], promises: Promises, excuses: Excuses
     ) -> None:
-        self._loop, self._promises, self._excuses = loop, promises, excuses
+        self._loop = loop
+        self._promises = promises
+        self._excuses = excuses
         self._changes: dict[bytes, list[Call]] = {key: [] for key in keys}
         self._absences: defaultdict[bytes, list[Call]] = defaultdict(list)
         # Misses that a write under way may yet explain, by failing; with the write before them.
@@ -88,7 +92,8 @@ class Misses:
             return
         excuses = self._excuses
         excuses.look()
-        key, persisted_at = miss.key, self._persisted_at(write, miss)
+        key = miss.key
+        persisted_at = self._persisted_at(write, miss)
         if excuses.may_be_lost(key, write.began, persisted_at, miss.began):
             return
         if excuses.may_be_hidden(key, miss.began):
@@ -162,7 +167,8 @@ class Misses:
 
     def stepped(self) -> None:
         """After a step of any node."""
-        now, excuses = self._loop.now, self._excuses
+        now = self._loop.now
+        excuses = self._excuses
         if now < self._look_at:
             return
         self._look_at = now + LOOK_S
@@ -176,7 +182,8 @@ class Misses:
     def _compare(self) -> None:
         """Every key that must be there is on all its holders. One whose tier is sick just now may
         not know yet what it has lost."""
-        excuses, now = self._excuses, self._loop.now
+        excuses = self._excuses
+        now = self._loop.now
         nodes = {node.name: node for node in excuses.nodes if node.core is not None}
         if any(map(internals.is_loading, nodes.values())):
             return

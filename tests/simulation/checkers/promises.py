@@ -187,7 +187,8 @@ class Promises:
 
     def _judge_return(self, key: _Key, call: Call, write: Call) -> None:
         """A write has taken effect once its value is read, however long its call goes on."""
-        first, known = key.first_reads.setdefault(write, call), key.before(call.began)
+        first = key.first_reads.setdefault(write, call)
+        known = key.before(call.began)
         if not known or write.began <= self.unnamed_until:
             return
         began, newer = key.newest_began[known - 1]
@@ -254,7 +255,8 @@ class Promises:
     def _judge_step(self, key: _Key, low: tuple[int, int], high: tuple[int, int]) -> None:
         """From one acknowledged count to the next, the counter grows by one or restarts from FIRST,
         plus at most the number of calls of unknown outcome."""
-        before, after = key.count_calls[low[0]], key.count_calls[high[0]]
+        before = key.count_calls[low[0]]
+        after = key.count_calls[high[0]]
         unseen = sum(
             other.began < after.ended and other.latest > before.began for other in key.doubtful
         ) + _counted_again(key, after)
@@ -269,9 +271,12 @@ def _counted_again(key: _Key, after: Call) -> int:
     """The number of calls that were open when ``after`` ended and were answered after the counter
     restarted. Such a call may have counted twice: the names of the counted calls were lost with the
     counter, and the call was retried."""
-    again, has_restarted, newest = 0, False, after.number
+    again = 0
+    has_restarted = False
+    newest = after.number
     for version, number in key.counts[bisect_left(key.counts, (after.version + 1, 0)) :]:
-        has_restarted, newest = has_restarted or number <= newest, number
+        has_restarted = has_restarted or number <= newest
+        newest = number
         again += has_restarted and key.count_calls[version].began < after.ended
     return again
 

@@ -143,7 +143,8 @@ class Consensus:
         if self.leader is None and loop.now >= self._election_at:
             able = self._able()
             if able:
-                self.leader, self.term = loop.random.choice(able), self.term + 1
+                self.leader = loop.random.choice(able)
+                self.term = self.term + 1
                 loop.note(self.leader, f"leads, term {self.term}")
             self._election_at = loop.now + loop.uniform(*ELECTION_S)
         for seat in self.seats.values():
@@ -158,16 +159,18 @@ class Consensus:
         return self.term
 
     def _stand(self, seat: Seat) -> None:
-        voter, leader, term = seat.voter, self.leader, self._term_of(seat)
+        voter = seat.voter
+        leader = self.leader
+        term = self._term_of(seat)
         if not self._is_running(voter.name):
             return
         if self._hears_leader(seat):
             seat.heard_at = self._loop.now
-            status = LeaderStatus(leader, leader == voter.name, True, term)
+            status = LeaderStatus(leader, leader == voter.name, quorum=True, term=term)
         elif self._loop.now - seat.heard_at < self.fallback_s:
             return
         else:
-            status = LeaderStatus(None, False, False, term)
+            status = LeaderStatus(None, is_leader=False, quorum=False, term=term)
         if status != seat.told:
             seat.told = status
             voter.on_consensus_event(status)
@@ -280,7 +283,8 @@ class Consensus:
             news = self.states[seat.applied + 1 : target + 1]
             before = self.states[seat.applied]
             seat.applied = target
-            for state in news[-1:] if loop.chance(self.snapshots) else news:
+            delivered = news[-1:] if loop.chance(self.snapshots) else news
+            for state in delivered:
                 if state is not before:
                     seat.voter.on_consensus_event(Applied(state))
                 before = state
@@ -289,7 +293,7 @@ class Consensus:
             if token in seat.waiting:
                 del seat.waiting[token]
                 version = self.states[index].map.version
-                seat.voter.on_consensus_event(BarrierDone(token, True, version))
+                seat.voter.on_consensus_event(BarrierDone(token, ok=True, version=version))
 
     def _barrier_late(self, seat: Seat, boot: int, token: str) -> None:
         if seat.voter.boot == boot and token in seat.waiting:
@@ -304,8 +308,11 @@ class Consensus:
         """A process starts with the map ``saved``, and then catches up."""
         seat = self.seats[name]
         seat.applied = self._on_disk(seat, saved)
-        seat.told, seat.heard_at, seat.lags_until = None, self._loop.now, 0.0
-        seat.barriers, seat.waiting = [], {}
+        seat.told = None
+        seat.heard_at = self._loop.now
+        seat.lags_until = 0.0
+        seat.barriers = []
+        seat.waiting = {}
         if seat.applied:
             seat.voter.on_consensus_event(Applied(self.states[seat.applied]))
 

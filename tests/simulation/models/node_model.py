@@ -72,7 +72,9 @@ class SimNode:
         self.damage = ""  # a file that cannot be read
         self._saved_at = 0.0
         self.refusal = ""  # with which the last process has ended
-        self._loop, self._network, self._consensus = loop, network, consensus
+        self._loop = loop
+        self._network = network
+        self._consensus = consensus
         self._checkers = checkers
         self._uses_wire = uses_wire
         self._slow_close_s = slow_close_s
@@ -116,7 +118,8 @@ class SimNode:
         self._loop.note(self.name, f"starts, process {self.boot}")
         self.is_up = self.is_running = True
         self._is_asked_to_stop = False
-        token, settings = self.token, start.settings
+        token = self.token
+        settings = start.settings
         now = self.clock()
         self._to_control: deque[ControlMessage] = deque()
         self._control_due = self._is_held_up = False
@@ -193,14 +196,16 @@ class SimNode:
         """SIGSTOP."""
         if self.is_up and self.is_running:
             self._loop.note(self.name, "is stopped by a signal")
-            self.is_running, self._stopped_at = False, self._loop.now
+            self.is_running = False
+            self._stopped_at = self._loop.now
             self._network.look()
 
     def hold_up(self) -> bool:
         """Stall the process briefly; False if it is not running anyway."""
         if not (self.is_up and self.is_running):
             return False
-        self.is_running, self._stopped_at = False, self._loop.now
+        self.is_running = False
+        self._stopped_at = self._loop.now
         self._is_held_up = True
         self._loop.after(HEARD_S, self._look_if_late, self._stopped_at)
         return True
@@ -220,7 +225,8 @@ class SimNode:
         if not self.is_up or self.is_running:
             return
         self._loop.note(self.name, "goes on")
-        self.is_running, self._is_held_up = True, False
+        self.is_running = True
+        self._is_held_up = False
         assert self.cold is not None
         self._control_due = False
         self.cold.resume()
@@ -300,7 +306,8 @@ class SimNode:
     def _control_turn(self, boot: int) -> None:
         if self.control is None:
             return
-        loop, now = self.control.loop, self.clock()
+        loop = self.control.loop
+        now = self.clock()
         messages, self._to_control = self._to_control, deque()
         loop.turn(messages, now, self.wall())
         self._control_at = now + loop.pause_s(now)
@@ -316,7 +323,9 @@ class SimNode:
         assert self.control is not None
         state = self.control.coordinator.state
         if state.map.members and state.map is not self.saved.map:
-            self.saved, self.damage, self._saved_at = replace(state, outcomes=()), "", now
+            self.saved = replace(state, outcomes=())
+            self.damage = ""
+            self._saved_at = now
 
     # --- incoming messages ----------------------------------------------------------------------
 

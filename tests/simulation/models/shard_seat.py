@@ -53,8 +53,11 @@ class ShardSeat:
         checkers: Checkers,
         uses_wire: bool,
     ) -> None:
-        self._core, self._node = core, node
-        self._world_loop, self._network, self._checkers = loop, network, checkers
+        self._core = core
+        self._node = node
+        self._world_loop = loop
+        self._network = network
+        self._checkers = checkers
         self._uses_wire = uses_wire
         self._links: dict[str, Connection] = {}
         self._orders: deque[ShardOrder] = deque()
@@ -64,7 +67,8 @@ class ShardSeat:
         self._channels: deque[tuple[bytes, End]] = deque()
         self._socket: End | None = None  # of the channel that the core is deciding about
         self._turn_due = self._is_over = self._is_in_mid_turn = False
-        self._busy_until, self._ring_version = 0.0, 0
+        self._busy_until = 0.0
+        self._ring_version = 0
         never: Any = None  # a world's network takes any answer at once
         unread = UnreadAnswers({}, never)
         self.loop = ShardLoop(core, self._step, self, unread, node.clock, node.wall)
@@ -72,7 +76,8 @@ class ShardSeat:
     def resume(self, stopped_s: float, is_in_mid_turn: bool) -> None:
         """The process goes on after it was stopped for so long."""
         self._busy_until += stopped_s
-        self._is_in_mid_turn, self._turn_due = is_in_mid_turn, False
+        self._is_in_mid_turn = is_in_mid_turn
+        self._turn_due = False
         self._wake(self._node.hop())
 
     def _wake(self, delay_s: float = 0.0) -> None:
@@ -191,7 +196,7 @@ class ShardSeat:
         link = self._links.get(node)
         if link is None:
             return False
-        request = Request(kind, rid, version, 0, _NOBODY, False, fields, body)
+        request = Request(kind, rid, version, 0, _NOBODY, retry=False, fields=fields, body=body)
         self._checkers.peer_asked(self._node, node, request)
         return link.send(encode_request(request) if self._uses_wire else request)
 

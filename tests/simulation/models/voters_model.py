@@ -179,14 +179,16 @@ class ConsensusOfGroups(Consensus):
         super()._later(delay_s, act, node, command, *args)
 
     def _append(self, node: str, command: Command, token: str | None) -> None:
-        leader, group = self.leader, self._group
+        leader = self.leader
+        group = self._group
         super()._append(node, command, token)
         if leader is not None and self._group != group:
             self._end_log(leader, group)
 
     def _end_log(self, leader: str, group: int) -> None:
         """The next one begins with the same state, but for the outcomes."""
-        end, tier_map = len(self.log), self.state.map
+        end = len(self.log)
+        tier_map = self.state.map
         self._logs[group] = replace(self._logs[group], end=end)
         self.log.append(self.log[-1])
         self.states.append(replace(self.state, outcomes=()))
@@ -200,7 +202,8 @@ class ConsensusOfGroups(Consensus):
                 self._loop.after(delay_s, self._learn_end, name, group)
 
     def _learn_end(self, name: str, group: int) -> None:
-        seat, end = self.seats[name], self._logs[group].end
+        seat = self.seats[name]
+        end = self._logs[group].end
         if end is not None and self._is_running(name) and self._takes_part(name, group):
             while seat.applied < end:
                 self._catch_up(seat, end)
@@ -290,7 +293,8 @@ class ConsensusOfGroups(Consensus):
     # --- taking part in the next log --------------------------------------------------------------
 
     def use_voters(self, name: str, state: MapState, token: str) -> None:
-        part, group = self._parts[name], state.map.voters_since
+        part = self._parts[name]
+        group = state.map.voters_since
         if is_ours := state.map.recovered_in > self.state.map.version:
             self._recover(name, state)
         change = state.map.voter_change
@@ -305,15 +309,17 @@ class ConsensusOfGroups(Consensus):
         if not new.is_voter:
             if had_vote and not part.is_subscribed and part.on_disk is not None:
                 # The Raft worker is closed, which records all that it knows to be decided.
-                applied, end = self.seats[name].applied, self._logs[part.on_disk].end
+                applied = self.seats[name].applied
+                end = self._logs[part.on_disk].end
                 part.known = max(part.known, min(applied, end or applied))
-            self.set_subscribed(name, True)
+            self.set_subscribed(name, is_subscribed=True)
             return
-        part.on_disk, part.answered = group, set()
+        part.on_disk = group
+        part.answered = set()
         part.has_vote = new.may_begin
         self._loop.note(name, f"is among the voters of {group}, has a vote: {part.has_vote}")
         if part.has_vote:
-            self.set_subscribed(name, False)
+            self.set_subscribed(name, is_subscribed=False)
         else:
             part.known = self.seats[name].applied
             self.seats[name].voter.on_consensus_event(NO_VOTE_YET)
@@ -364,9 +370,12 @@ class ConsensusOfGroups(Consensus):
 
     def _on_disk(self, seat: Seat, saved: MapState) -> int:
         part = self._parts[seat.voter.name]
-        part.group, part.answered = NO_GROUP if part.on_disk is None else part.on_disk, set()
-        part.learns, part.reached = 0, None
-        part.is_subscribed, part.has_map = part.on_disk is None, False
+        part.group = NO_GROUP if part.on_disk is None else part.on_disk
+        part.answered = set()
+        part.learns = 0
+        part.reached = None
+        part.is_subscribed = part.on_disk is None
+        part.has_map = False
         if part.on_disk is None or not part.has_vote:
             return max(part.known, self._index_of(saved))
         log = self._logs[part.on_disk]

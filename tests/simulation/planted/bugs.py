@@ -131,9 +131,10 @@ def _takes_the_dead(original: Any) -> Any:
     """Every entry that was read from the disk is kept, whatever has become of its key since."""
 
     def arrived(self: SecondChance, wanted: Any, end: int, read: Any, now: float) -> None:
-        for record in () if isinstance(read, Failure) else filter(None, map(record_of, read)):
-            self._store.forget(record.key, slot_of(record.key))
-            self._tiering.move(record, slot_of(record.key), NEVER, now)
+        if not isinstance(read, Failure):
+            for record in filter(None, map(record_of, read)):
+                self._store.forget(record.key, slot_of(record.key))
+                self._tiering.move(record, slot_of(record.key), NEVER, now)
         original(self, wanted, end, read, now)
 
     return arrived

@@ -39,8 +39,12 @@ from tests.simulation.worlds.plan import (
 
 Plant = Callable[[ExitStack], None]
 
-OWNER, STALE, GROW = "one owner at a time", "stale read", "versions grow"
-COUNTED, CAS, EXPIRED = "counted once", "cas sees the newest", "expired read"
+OWNER = "one owner at a time"
+STALE = "stale read"
+GROW = "versions grow"
+COUNTED = "counted once"
+CAS = "cas sees the newest"
+EXPIRED = "expired read"
 WELL = "gets well"
 COPIES = (OLDER, KEPT, AGREE)
 # With many keys and room for them, a wrong entry is not overwritten or evicted before it is read.

@@ -30,7 +30,8 @@ from tiercluster.values.keys import Space
 pytestmark = pytest.mark.slow
 
 SIZES = (900,) * 7 + (3000,) * 2 + (4500,)  # the last is stored in parts
-VALUES, LATER_VALUES = 100, 20
+VALUES = 100
+LATER_VALUES = 20
 STEP_S = 12.0  # for anything that must not hang
 
 
@@ -59,10 +60,12 @@ class Cluster:
     """``n1``, ``n2``: two of the nodes. The disk that dies is that of n2."""
 
     def __init__(self, world: World) -> None:
-        self.world, self.loop = world, world.loop
+        self.world = world
+        self.loop = world.loop
         self.n1, self.n2 = world.nodes[:2]
         self.operators = Operators(world.loop, world.plan, world.clients)
-        self._scripts, self._random = Scripts(world.network), Random(0)
+        self._scripts = Scripts(world.network)
+        self._random = Random(0)
         options = cluster_options("", None, "cbor", 4 * CALL_S, "raise", persist=True)
         self._api = Api(options, Space(b"kept"), Traced(world.loop))
         self.values: dict[str, bytes] = {}
@@ -310,7 +313,8 @@ def test_a_disk_that_returns_is_sent_only_what_it_lacks() -> None:
     with cluster_of(3) as cluster:
         cluster.loop.run(cluster.loop.now + 1.0)  # until the ledgers have everything
         cluster.lose_disk()
-        entries, parts = cluster.count("backfilled_entries"), cluster.count("parts_copied")
+        entries = cluster.count("backfilled_entries")
+        parts = cluster.count("parts_copied")
         cluster.n2.disk.heal()
         cluster.wait(lambda: not cluster.map.unplaced)
         cluster.settle()

@@ -182,7 +182,8 @@ def clear(world: World, tier: Tier) -> str:
     cursor = count = 0
     while cursor >= 0:
         counted = world.ask(DeletePrefix(b"\0", cursor))
-        count, cursor = count + counted.count, counted.cursor
+        count = count + counted.count
+        cursor = counted.cursor
     return at(world, f"cleared-{count}")
 
 

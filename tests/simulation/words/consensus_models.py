@@ -18,7 +18,8 @@ class VotersThatReturn(ConsensusOfGroups):
     """While a voter subscribes to another member, its Raft worker still reports on the leader."""
 
     def _term_of(self, seat: Seat) -> int:
-        name, leader = seat.voter.name, self.leader
+        name = seat.voter.name
+        leader = self.leader
         is_back = self._may_vote(name) and leader is not None and self._hears(leader, name)
         return self.term if is_back else super()._term_of(seat)
 
@@ -37,7 +38,8 @@ class EtcdWithNonVoters(Etcd):
         self._asks_at.pop(name, None)
 
     def _stand(self, seat: Seat) -> None:
-        voter, now = seat.voter, self._loop.now
+        voter = seat.voter
+        now = self._loop.now
         if not self._is_running(voter.name):
             return
         timeout_s = self.fallback_s - EARLIER_S * list(self.seats).index(voter.name)
@@ -49,7 +51,7 @@ class EtcdWithNonVoters(Etcd):
             self._ask_another(seat)
         elif now - seat.heard_at > timeout_s:
             self._asks_at[voter.name] = now
-            seat.told = LeaderStatus(None, False, False, self.term)
+            seat.told = LeaderStatus(None, is_leader=False, quorum=False, term=self.term)
             voter.on_consensus_event(seat.told)
             voter.on_consensus_event(Sick("etcd cannot be used"))
 
@@ -59,11 +61,14 @@ class EtcdWithNonVoters(Etcd):
             return
         self._asks_at[name] = self._loop.now + RENEW_S
         others = [other for other in self.seats if other != name and self._hears(name, other)]
-        leader, quorum = None, False
+        leader = None
+        quorum = False
         if others:
             node: Any = self.seats[others[0]].voter
-            core, now = node.core, node.clock()
+            core = node.core
+            now = node.clock()
             report = core.status(now)
             status = decode_status(report)
-            leader, quorum = status.leader, status.quorum
-        seat.voter.on_consensus_event(LeaderStatus(leader, False, quorum, 0))
+            leader = status.leader
+            quorum = status.quorum
+        seat.voter.on_consensus_event(LeaderStatus(leader, is_leader=False, quorum=quorum, term=0))

@@ -58,7 +58,7 @@ BUGS = {
     ),
     "a restore does not probe": Bug(_steps(Step.DONE, _RESTORES, TierCondition.UP), 175, DONE),
     "status --wait overlooks tiers": Bug(_changed(findings.RULES, _NOT_AWAITED), 4, DONE),
-    "breakers are not read": Bug(set_to(TierReport, "is_tripped", False), 92, NAMED),
+    "breakers are not read": Bug(set_to(TierReport, "is_tripped", value=False), 92, NAMED),
     "a claim of a quorum is repeated": Bug(wrapped(status, "node_status", _repeats), 11, DONE),
     "nothing is ever found": Bug(
         lambda stack: stack.enter_context(patch(f"{__package__}.world.findings", lambda _: [])),

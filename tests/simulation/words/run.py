@@ -19,7 +19,8 @@ def main() -> int:
     parser.add_argument("--planted", choices=BUGS, help="with this bug")
     arguments = parser.parse_args()
     around = partial(planted, arguments.planted) if arguments.planted else nullcontext
-    alarms, codes = 0, Counter[int]()
+    alarms = 0
+    codes = Counter[int]()
     for seed, world, alarm in run_seeds(arguments, WordsWorld, around):
         if alarm:
             alarms += 1

@@ -52,7 +52,8 @@ class Terminal:
     waited or proposed: what it saw until then is of no use to it any more."""
 
     def __init__(self, world: World) -> None:
-        self._world, self._loop = world, world.loop
+        self._world = world
+        self._loop = world.loop
         self._ids = count(1)
         self._client: SimClient | None = None
         self._raised: Exception | None = None
@@ -115,7 +116,8 @@ class Terminal:
 
     def call(self, operation: Operation, timeout_s: float) -> None:
         assert self._client is not None
-        call, ended = Call(HOST, type(operation).__name__, b"-admin"), list[Call]()
+        call = Call(HOST, type(operation).__name__, b"-admin")
+        ended = list[Call]()
         self.on_call()
         self._client.begin(operation, call, timeout_s, ended.append)
         self._go_on(lambda: bool(ended))
@@ -145,7 +147,8 @@ class Terminal:
 
 class _SimAdmin(Admin):
     def __init__(self, terminal: Terminal) -> None:
-        self._timeout, self._terminal = connections.CALL_S, terminal
+        self._timeout = connections.CALL_S
+        self._terminal = terminal
         pool: Any = terminal  # it has the two calls of a pool that `Admin` makes
         self._pool = pool
 

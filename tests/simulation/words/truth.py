@@ -19,7 +19,8 @@ HEARD_S = 0.5  # beyond the consensus's own timeout, until every node has said t
 
 class Truth:
     def __init__(self, world: World) -> None:
-        self._world, self._consensus = world, world.consensus
+        self._world = world
+        self._consensus = world.consensus
         self._nodes = {node.name: node for node in world.nodes}
         self._quorum_at = world.loop.now
         self._watch()
@@ -57,7 +58,8 @@ class Truth:
                 node, _, tier = target.partition("/")
                 tiers = TIERS if tier in ("", "*") else (Tier(tier),)
                 shards = [name for name in self._nodes if name.startswith(f"{node}.")]
-                for name in [node, *shards] if noun == "node" else [node]:
+                targets = [node, *shards] if noun == "node" else [node]
+                for name in targets:
                     yield from self._of_tiers(f"{noun} {verb}", name, tiers, waits)
             case ["voter", "add" | "remove" as verb, node, *_]:
                 yield from self._votes({node: verb == "add"})
@@ -69,9 +71,11 @@ class Truth:
                 raise AssertionError(f"what does `{line}` promise?")
 
     def _of_tiers(self, command: str, name: str, tiers: tuple[Tier, ...], waits: bool) -> Untrue:
-        member, node = self._member(name), self._nodes[name]
+        member = self._member(name)
+        node = self._nodes[name]
         for tier in tiers:
-            ref, record = f"{name}/{tier}", member.tier(tier)
+            ref = f"{name}/{tier}"
+            record = member.tier(tier)
             is_called_up = member.state is NodeState.UP and record.health is Health.UP
             match command.split():
                 case [_, "drain"] if record.admin is AdminState.IN:
@@ -124,7 +128,8 @@ class Truth:
     # --- their parts ----------------------------------------------------------------------------
 
     def _works(self, name: str, tier: Tier) -> Untrue:
-        member, node = self._member(name), self._nodes[name]
+        member = self._member(name)
+        node = self._nodes[name]
         if member.state is not NodeState.UP or not member.tier(tier).is_usable:
             yield f"{name}/{tier} is not UP"
         if not node.is_running or not _uses(node, tier):

@@ -29,7 +29,9 @@ from .consensus_models import EtcdWithNonVoters, VotersThatReturn
 from .terminal import HOST, Ran, Terminal
 from .truth import Truth, is_broken
 
-DONE, WELL, NAMED = "exit 0 means done", "no findings means well", "a failing tier is named"
+DONE = "exit 0 means done"
+WELL = "no findings means well"
+NAMED = "a failing tier is named"
 SAID = "well is called well"
 WAIT = "--wait --timeout 4"
 CHECK = "check --timeout 3600"  # by the real clock
@@ -97,7 +99,8 @@ class Scene:
 def scene_of(seed: int) -> Scene:
     random = Random(f"words {seed}")
     round_, place = divmod(seed, len(COMMANDS))
-    command, fault = COMMANDS[place], FAULTS[(round_ + place) % len(FAULTS)]
+    command = COMMANDS[place]
+    fault = FAULTS[(round_ + place) % len(FAULTS)]
     is_for_the_dead = command.startswith(("node remove", "node replace"))
     node = "n4" if command.startswith(("node remove", "voter add")) else "n2"
     return Scene(
@@ -204,12 +207,12 @@ class WordsWorld(World):
             case "disk" | "hung disk":
                 node.disk.plan = FaultPlan("eio" if fault == "disk" else "hang", 1500.0)
             case "all disks":  # the guard lets one go, and not this node's
-                for one in (*others, node):
-                    one.disk.plan = FaultPlan("eio")
+                for victim in (*others, node):
+                    victim.disk.plan = FaultPlan("eio")
                     self._pass(0.5)
             case "all memories":
-                for one in (*others, node):
-                    self._run(f"fault inject {one.name}/hot --kind eio")
+                for victim in (*others, node):
+                    self._run(f"fault inject {victim.name}/hot --kind eio")
                     self._pass(0.5)
             case "crash":
                 node.crash()
@@ -222,8 +225,8 @@ class WordsWorld(World):
             case "another crashes":
                 others[0].crash()
             case "no majority":
-                for one in others[:2]:
-                    one.crash()
+                for victim in others[:2]:
+                    victim.crash()
             case "no etcd":
                 self._etcd_pauses(float("inf"))
 
@@ -290,7 +293,7 @@ class WordsWorld(World):
             view = self._terminal.look(self._everybody)
         except TierclusterError:
             return
-        named = {subject for one in findings(view) for subject in one.subjects}
+        named = {subject for finding in findings(view) for subject in finding.subjects}
         if not named and wrong:
             raise Violation(WELL, ", ".join(sorted(wrong)))
         heard = {f"{node}/{tier}" for node in view.statuses for tier in TIERS}

@@ -64,7 +64,8 @@ class Cap(int):
 
     def __new__(cls, value: int, name: str, reached: set[str]) -> Cap:
         cap = super().__new__(cls, value)
-        cap.name, cap.reached = name, reached
+        cap.name = name
+        cap.reached = reached
         return cap
 
     def _meets(self, other: int) -> int:
@@ -114,7 +115,9 @@ def small_caps(reached: set[str]) -> Iterator[None]:
             for module in _users(constant, original):
                 stack.enter_context(patch.object(module, constant, cap))
                 for init in _inits(module, original):
-                    defaults = tuple(cap if one is original else one for one in init.__defaults__)
+                    defaults = tuple(
+                        cap if default is original else default for default in init.__defaults__
+                    )
                     stack.callback(setattr, init, "__defaults__", init.__defaults__)
                     init.__defaults__ = defaults
         stack.enter_context(patch.object(stream, "islice", _islice))
@@ -133,9 +136,11 @@ def _users(constant: str, original: int) -> list[ModuleType]:
 
 def _inits(module: ModuleType, original: int) -> list[Any]:
     """The constructors of the module's classes that have this very number as a default."""
-    inits = [vars(one).get("__init__") for one in vars(module).values() if isinstance(one, type)]
+    inits = [
+        vars(value).get("__init__") for value in vars(module).values() if isinstance(value, type)
+    ]
     return [
         init
         for init in inits
-        if any(one is original for one in getattr(init, "__defaults__", None) or ())
+        if any(default is original for default in getattr(init, "__defaults__", None) or ())
     ]

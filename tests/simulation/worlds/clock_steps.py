@@ -23,7 +23,10 @@ class ClockSteps:
     """No clock is set right at the end: a cluster must get well while its clocks are wrong."""
 
     def __init__(self, loop: Loop, plan: Plan, nodes: list[SimNode], promises: Promises) -> None:
-        self._loop, self._plan, self._nodes, self._promises = loop, plan, nodes, promises
+        self._loop = loop
+        self._plan = plan
+        self._nodes = nodes
+        self._promises = promises
         self._random = Random(f"clock steps {plan.seed}")
         self._stepped: set[str] = set()  # the nodes whose clock has ever been stepped
         for node in nodes:

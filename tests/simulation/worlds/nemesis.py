@@ -44,12 +44,17 @@ class Nemesis:
         operators: Operators,
         checkers: Checkers,
     ) -> None:
-        self._loop, self._plan = loop, plan
-        self._network, self._consensus = network, consensus
-        self._nodes, self._clients, self._operators = nodes, clients, operators
+        self._loop = loop
+        self._plan = plan
+        self._network = network
+        self._consensus = consensus
+        self._nodes = nodes
+        self._clients = clients
+        self._operators = operators
         self._checkers = checkers
         self._hosts = [node.name for node in nodes] + [ETCD] * plan.is_on_etcd
-        self._is_on, self.is_restarting = True, False
+        self._is_on = True
+        self.is_restarting = False
         self._target: SimNode | None = None  # of the fault that is being injected
         self._host = BusyHost(loop, nodes)
 
@@ -143,7 +148,8 @@ class Nemesis:
 
     def _in_a_transfer(self) -> None:
         """Something befalls a node while its disk reads or writes a piece of a large value."""
-        node, fault = self._node(), self._loop.random.choice(IN_A_TRANSFER)
+        node = self._node()
+        fault = self._loop.random.choice(IN_A_TRANSFER)
 
         def moved(name: str) -> None:
             if name == node.name and self._loop.chance(0.2):
@@ -163,7 +169,8 @@ class Nemesis:
     def _two(self) -> None:
         """The second node dies while the cluster recovers from the first."""
         for node in self._loop.random.sample(self._nodes, min(2, len(self._nodes))):
-            boot, delay_s = node.boot, self._loop.uniform(0.0, 1.2)
+            boot = node.boot
+            delay_s = self._loop.uniform(0.0, 1.2)
             self._loop.after(
                 delay_s,
                 lambda node=node, boot=boot: (
@@ -243,7 +250,8 @@ class Nemesis:
             self._operators.stop_cluster()
             spread_s = 1.5
         for node in self._nodes:
-            at_s, boot = self._loop.uniform(0.0, spread_s), node.boot
+            at_s = self._loop.uniform(0.0, spread_s)
+            boot = node.boot
             self._loop.after(at_s, self._stop_one, node, boot)
             self._loop.after(
                 at_s + self._loop.uniform(0.5, 2.5),
@@ -320,7 +328,8 @@ class Nemesis:
         self._cut_all(halves(self._loop, self._hosts + [c.name for c in self._clients]))
 
     def _cut_client(self) -> None:
-        client, node = self._loop.random.choice(self._clients).name, self._node().name
+        client = self._loop.random.choice(self._clients).name
+        node = self._node().name
         one_path = self._loop.random.choice(([(client, node)], [(node, client)]))
         self._cut_all(one_path if self._loop.chance(0.5) else [(client, node), (node, client)])
 
@@ -406,10 +415,10 @@ class Nemesis:
 
     def _domain(self) -> list[SimNode]:
         """The nodes of one zone, or of one host."""
-        one = self._node()
-        level = "zone" if one.settings.zone and self._loop.chance(0.7) else "host"
-        name = getattr(one.settings, level)
-        nodes = [n for n in self._nodes if n is one or "" != name == getattr(n.settings, level)]
+        chosen = self._node()
+        level = "zone" if chosen.settings.zone and self._loop.chance(0.7) else "host"
+        name = getattr(chosen.settings, level)
+        nodes = [n for n in self._nodes if n is chosen or "" != name == getattr(n.settings, level)]
         self._loop.note("-", f"{level} {name}: {' '.join(node.name for node in nodes)}")
         return nodes
 

@@ -445,7 +445,8 @@ def stops_plan(plan: Plan) -> Plan:
 def crashes_plan(plan: Plan) -> Plan:
     """All nodes of a cluster of any shape crash, while most values are persistent. Every fourth
     world has all other faults too, on disks that may evict; every seventh has large values."""
-    seed, random = plan.seed, Random(f"crashes' plan {plan.seed}")
+    seed = plan.seed
+    random = Random(f"crashes' plan {plan.seed}")
     ((nodes, voters),) = random.choices([*CRASHING], [*CRASHING.values()])
     has_places = nodes > 2 and random.random() < 0.3
     plan = replace(
@@ -521,12 +522,12 @@ def quotas_plan(plan: Plan) -> Plan:
     """Six kinds of worlds by turns, in which some namespaces have quotas."""
     turn, kind = divmod(plan.seed, 6)
     kinds = users_plan, mixed_plan, crashes_plan, returns_plan, etcd_plan, large_plan
-    its = kinds[kind](plan_of(turn))
+    unlimited = kinds[kind](plan_of(turn))
     return replace(
-        its,
+        unlimited,
         seed=plan.seed,
         limited=(b"a", b"f", b"large") if turn % 3 else (b"", b"f"),
-        has_persistence=its.has_persistence or (kind < 4 and turn % 2 == 1),
+        has_persistence=unlimited.has_persistence or (kind < 4 and turn % 2 == 1),
         is_roomy=False,
     )
 
@@ -540,7 +541,8 @@ def claims_plan(plan: Plan) -> Plan:
 def large_plan(plan: Plan) -> Plan:
     """Clients write and read large values, in eight kinds of worlds by turns. In a third of them
     channels do not reach some of the nodes."""
-    seed, random = plan.seed, Random(f"large plan {plan.seed}")
+    seed = plan.seed
+    random = Random(f"large plan {plan.seed}")
     plan = _for_large_values(seed % 8, plan_of(seed // 8), random)
     channels = random.choices(CHANNELS if random.random() < 1 / 3 else CHANNELS[:1], k=plan.nodes)
     return replace(
@@ -697,7 +699,8 @@ def domains_plan(plan: Plan) -> Plan:
         plan = replace(plan, victims=victims, faults=(*plan.faults, *OF_A_DOMAIN * 3))
         plan = replace(plan, loses_domain=True)
     if plan.seed % 8 >= 6 and len({place.partition("/")[0] or place for place in places}) >= 3:
-        plan, voters = replace(plan, is_on_etcd=True), 0
+        plan = replace(plan, is_on_etcd=True)
+        voters = 0
     return replace(
         plan,
         nodes=len(places),

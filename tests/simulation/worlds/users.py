@@ -27,7 +27,9 @@ LOAD_EVERY_S = 0.04
 SURGE_EVERY_S = 3.0
 SURGE_KEYS = 60
 SURGE_READS = 3
-OWNED, COPIED = slice(1), slice(1, None)  # of a key's holders; several owners can overrun a replica
+# Slices of a key's holders. Several owners can overrun a replica.
+OWNED = slice(1)
+COPIED = slice(1, None)
 SIZES = ((10, 35), (200, 30), (900, 20), (1800, 7), (5000, 8))  # bytes, with their weights
 TTLS = (0.0, 0.3, 60.0, 60.0, 60.0, None, None)
 CALLS = (
@@ -55,8 +57,12 @@ class Users:
         nodes: list[SimNode],
         checkers: Checkers,
     ) -> None:
-        self._loop, self._clients, self._nodes, self._checkers = loop, clients, nodes, checkers
-        self._plan, self._random = plan, Random(f"users {plan.seed}")
+        self._loop = loop
+        self._clients = clients
+        self._nodes = nodes
+        self._checkers = checkers
+        self._plan = plan
+        self._random = Random(f"users {plan.seed}")
         self._keys = list(plan.fillers)
         self._recent = self._keys[:LOAD_KEYS]  # written or touched lately
         self._sizes = [(size, weight) for size, weight in SIZES if size <= plan.largest_bytes]
@@ -184,7 +190,8 @@ class Users:
         """Many keys of one node are read at once, written with the largest values, and read."""
         if not self._is_on:
             return
-        holders_of, name = self._checkers.excuses.holders_of, self._random.choice(self._nodes).name
+        holders_of = self._checkers.excuses.holders_of
+        name = self._random.choice(self._nodes).name
         ranks = self._random.choice(self._surge_ranks)
         keys = [key for key in self._keys if name in holders_of(key)[ranks]][:SURGE_KEYS]
         client = self._random.choice(self._clients)

@@ -130,7 +130,8 @@ class World:
         if plan.is_starved:  # a replica counts from when it hears of a value
             self.checkers.promises.ttl_slack_s += HELD_UP_S[-1][1]
         self.consensus = self._consensus()
-        self.consensus.lags, self.consensus.snapshots = self.plan.lags, self.plan.snapshots
+        self.consensus.lags = self.plan.lags
+        self.consensus.snapshots = self.plan.snapshots
         self.nodes = [self._node(name) for name in self.plan.names]
         self.checkers.nodes = self.checkers.copies.nodes = self.checkers.excuses.nodes = self.nodes
         self.clients = [self._client(i) for i in range(self.plan.clients)]
@@ -266,8 +267,9 @@ class World:
                 stack.enter_context(patch.object(backfill, "OUTAGE_S", OUTAGE_S))
             if self.plan.max_changes:
                 stack.enter_context(patch.object(change_log, "MAX_CHANGES", self.plan.max_changes))
-            for module in (second_copies, intake) if self.plan.begins_full else ():
-                stack.enter_context(patch.object(module, "SHORT_OUTAGE_S", SHORT_OUTAGE_S))
+            if self.plan.begins_full:
+                for module in (second_copies, intake):
+                    stack.enter_context(patch.object(module, "SHORT_OUTAGE_S", SHORT_OUTAGE_S))
             stack.enter_context(patch.object(claims, "chance", self.loop.random))
             if self.plan.has_parts:
                 stack.enter_context(scaled_down(self.loop))
@@ -298,9 +300,10 @@ class World:
             return  # that is a part of it
         is_calm = not self.plan.is_starved and self.plan.lags <= USUAL_LAGS
         self._wait(self._has_begun, JOIN_S if is_calm else BUSY_JOIN_S, "joining")
-        for node in () if self.plan.ordeals or self.plan.absence else late:
-            delay_s = self.loop.uniform(0.0, self.plan.rough_s / 2)
-            self.loop.after(delay_s, lambda node=node: None if node.is_up else node.start())
+        if not (self.plan.ordeals or self.plan.absence):
+            for node in late:
+                delay_s = self.loop.uniform(0.0, self.plan.rough_s / 2)
+                self.loop.after(delay_s, lambda node=node: None if node.is_up else node.start())
 
     def _taking_part(self) -> list[SimNode]:
         """All nodes except those that have yet to join."""
@@ -412,7 +415,8 @@ class World:
             left = count
             self.loop.run(self.loop.now + SWEPT_S)
         self.checkers.copies.judge_unchecked()
-        until, nodes = self.loop.now + SWEPT_S, self._taking_part()
+        until = self.loop.now + SWEPT_S
+        nodes = self._taking_part()
         while any(map(ledger_work, nodes)) and self.loop.now < until:
             self.loop.run(self.loop.now + 0.1)
         judge_settled(nodes)
