@@ -72,8 +72,11 @@ turn_lock = threading.Lock()
 
 
 class Clock:
-    """Replaces the package's clock. It advances only while the client's calls make no progress, as
-    when they wait for the nodes' first leases."""
+    """A replacement for the package's clock.
+
+    It advances only while the client's calls make no progress, as when they wait for the nodes'
+    first leases.
+    """
 
     def __init__(self) -> None:
         self.now = monotonic()
@@ -174,7 +177,7 @@ def start_shards(directory: Path) -> MemoryCluster:
 
 
 def samples_of(call: Callable[[], object]) -> Iterator[tuple[Counts, Counts]]:
-    """The counts in the client and in the nodes, for each call that used the direct connection."""
+    """Yield the client's and the nodes' counts for each call over the direct connection."""
     until = clock.now + TIMEOUT_S
     while True:
         sys.settrace(in_client)
@@ -192,7 +195,7 @@ def samples_of(call: Callable[[], object]) -> Iterator[tuple[Counts, Counts]]:
 
 
 def cheapest_mean(samples: Sequence[Counts], calls: int) -> Counts:
-    """The counts for one call, in the cheapest run of so many."""
+    """Return the mean counts per call in the cheapest run of ``calls`` samples."""
     runs = (sum(samples[at : at + calls], Counts()) for at in range(0, len(samples), calls))
     return Counts({name: n / calls for name, n in min(runs, key=Counter.total).items()})
 

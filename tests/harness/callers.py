@@ -104,7 +104,7 @@ class Caller:
 
 
 def _stored(done: bool) -> bool:
-    """A write that was refused may or may not have left the old value: unknown."""
+    """Raise if a write was refused, because the old value may or may not remain."""
     if not done:
         raise RuntimeError("not stored")
     return True

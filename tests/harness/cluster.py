@@ -84,7 +84,7 @@ class ClusterUnderTest(Cluster):
     # --- where a node runs: on this host, unless a laboratory says otherwise ----------------------
 
     def launcher(self, node: str) -> list[str]:
-        """A prefix of its command that keeps the pid."""
+        """Return a prefix for the node's command. The prefix must keep the pid."""
         return []
 
     def environment(self, node: str) -> dict[str, str]:
@@ -111,14 +111,14 @@ class ClusterUnderTest(Cluster):
         self.wait_ready(*self.ids)
 
     def join(self, node: str) -> None:
-        """Starts one more node, which has no vote yet, and waits until it is ready."""
+        """Start one more node, which has no vote yet, and wait until it is ready."""
         self.ids.append(node)
         self.ports |= self._choose_ports([node])
         self._non_voters.add(node)
         self.restart(node)
 
     def move(self, node: str) -> None:
-        """A node that is not running gets other ports, and --join in place of --peer."""
+        """Give a stopped node other ports, and --join in place of --peer."""
         self.ports |= self._choose_ports([node])
         self._non_voters.add(node)
 
@@ -141,12 +141,12 @@ class ClusterUnderTest(Cluster):
         self.processes[node].send(signal.SIGCONT)
 
     def restart(self, node: str) -> None:
-        """Starts a node that is not running and waits until it is ready."""
+        """Start a node that is not running and wait until it is ready."""
         self.launch(node)
         self.wait_ready(node)
 
     def wipe(self, node: str) -> None:
-        """Empties the data directory of a node that is not running."""
+        """Empty the data directory of a node that is not running."""
         shutil.rmtree(self.data(node))
 
     # --- inspection -----------------------------------------------------------------------------
@@ -161,7 +161,7 @@ class ClusterUnderTest(Cluster):
         )
 
     def _known(self, node: str) -> str:
-        """Tests add processes of their own to ``processes``, under any name."""
+        """Accept any name, because tests add processes of their own to ``processes``."""
         return node
 
     def _admin(self, nodes: Sequence[str]) -> Admin:
@@ -211,8 +211,11 @@ class ClusterUnderTest(Cluster):
         return self.cli("status", "--json", at=at).json
 
     def wait_until_stable(self) -> Any:
-        """The status once nothing has been decided for CALM_S. Nodes that start together on few
-        cores may report each other as silent, and withdraw that only after they are ready."""
+        """Return the status once nothing has been decided for CALM_S.
+
+        Nodes that start together on few cores may report each other as silent, and withdraw that
+        only after they are ready.
+        """
         with self.admin() as admin:
             version = 0
             since = time.monotonic()
@@ -255,7 +258,7 @@ def with_keys(
     sizes: Mapping[str, str] = SIZES,
     env: dict[str, str] | None = None,
 ) -> Iterator[ClusterUnderTest]:
-    """A cluster whose keys are in ``directory``/keys, with those of these applications."""
+    """Run a cluster with keys for its nodes and these applications in ``directory``/keys."""
     keys = directory / "keys"
     env = {"TIERCLUSTER_CREDENTIALS": str(keys)} | (env or {})
     cluster = ClusterUnderTest(directory, nodes=nodes, sizes=sizes, env=env, program=program)
@@ -272,8 +275,11 @@ def _is_in_doubt(member: Member) -> bool:
 def wait_until(
     condition: Callable[[], bool], what: str, timeout_s: float = WAIT_TIMEOUT_S
 ) -> float:
-    """Poll until the condition holds and return the seconds it took; AssertionError if it never
-    does. Pass a limit only if the product promises it: a busy machine is not a failure."""
+    """Poll until the condition holds, and return the seconds that it took.
+
+    Raises AssertionError on a timeout. Pass a timeout only if the product promises it: a busy
+    machine is not a failure.
+    """
     began = time.monotonic()
     while not _holds(condition):
         assert time.monotonic() - began < timeout_s, f"not within {timeout_s} s: {what}"

@@ -62,6 +62,8 @@ class Reading(NamedTuple):
 
 @dataclass(slots=True)
 class History:
+    """The combined records of all contending processes."""
+
     changes: list[Change] = field(default_factory=list)
     results: list[Result] = field(default_factory=list)
     readings: list[Reading] = field(default_factory=list)
@@ -115,7 +117,7 @@ def _version_of(source: str) -> int:
 
 
 def _function(rate: int, is_async: bool) -> Callable[..., Any]:
-    """A closure, which takes a while after it has read its source."""
+    """Return a closure that reads its source and then takes a while to finish."""
 
     def compute(source: str, shape: object) -> tuple[int, str]:
         version = _version_of(source)
@@ -159,7 +161,7 @@ class Contender:
             await asyncio.sleep(0.005)
 
     def _pick(self) -> tuple[str, int, object, str]:
-        """A call, and the name of its result among those of this kind of client."""
+        """Choose a call's arguments, and name its result for this kind of client."""
         number = self._random.randrange(ITEMS)
         rate = self._random.choice((1, 2))
         shape = self._random.choice(SHAPES)

@@ -1,5 +1,7 @@
-"""A scenario's measurements: printed, and appended as a JSON line to the file named by
-TIERCLUSTER_FIGURES, which docs/reliability.md quotes."""
+"""Reports a scenario's measurements, which docs/reliability.md quotes.
+
+They are printed, and appended as a JSON line to the file named by TIERCLUSTER_FIGURES.
+"""
 
 from __future__ import annotations
 

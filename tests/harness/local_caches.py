@@ -37,7 +37,7 @@ def wait_until(condition: Callable[[], object]) -> None:
 
 @contextmanager
 def program(code: str, place: Path, **options: Any) -> Iterator[subprocess.Popen[str]]:
-    """A script that has ``place``; it is killed at the end of the block."""
+    """Run a script in which ``place`` is defined, and kill it at the end of the block."""
     script = f"import os, sys, tiercluster\nplace = {str(place)!r}\n{code}"
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with subprocess.Popen(

@@ -26,8 +26,11 @@ SIZES = {"hot": "16MiB", "warm": "16MiB", "cold": "256MiB"}
 
 
 class Machines(ClusterUnderTest):
-    """``shards`` and ``own_flags`` are by node, and may be changed between its starts; 0 shards is
-    a node without the flag."""
+    """A cluster under test whose nodes run several shards.
+
+    ``shards`` and ``own_flags`` are indexed by node, and may be changed between starts. A node with
+    0 shards is started without --shards.
+    """
 
     def __init__(self, directory: Path, nodes: int, shards: int, **options: Any) -> None:
         super().__init__(directory, nodes=nodes, **{"sizes": SIZES, **options})
@@ -51,12 +54,12 @@ class Machines(ClusterUnderTest):
         self._reserved.close()
 
     def lines(self, node: str, event: str) -> list[dict[str, Any]]:
-        """The lines of the machine's log about this event, of all its starts."""
+        """Return the lines of the machine's log about this event, of all its starts."""
         text = self.log(node).splitlines()
         return [json.loads(line) for line in text if f'"event": "{event}"' in line]
 
     def pids(self, node: str) -> dict[str, int]:
-        """The processes of the machine's shards that run now."""
+        """Return the pid of each running shard of this machine."""
         newest = {line["shard"]: line["pid"] for line in self.lines(node, "shard_started")}
         return {shard: pid for shard, pid in newest.items() if is_running(pid)}
 
@@ -71,7 +74,7 @@ class Machines(ClusterUnderTest):
         wait_until(lambda: not any(map(is_running, pids)), "the shards have ended")
 
     def get(self, node: str, path: str) -> tuple[int, str]:
-        """The status and the body at the machine's HTTP port."""
+        """Request a path from the machine's HTTP port, and return the status and the body."""
         url = f"http://127.0.0.1:{self.ports[node].http}{path}"
         try:
             with urllib.request.urlopen(url, timeout=WAIT_TIMEOUT_S) as response:
@@ -100,7 +103,7 @@ class Machines(ClusterUnderTest):
 
 
 def is_running(pid: int) -> bool:
-    """An orphan that nobody has reaped does not count."""
+    """Return whether a process exists and is not a zombie."""
     try:
         os.kill(pid, 0)
         stat = Path(f"/proc/{pid}/stat")

@@ -83,7 +83,7 @@ _KIND_OF = {spec.request: kind for kind, spec in KINDS.items()}
 
 
 def joined(node: str) -> NodeJoined:
-    """The first process of the voter n1, n2, ... joins."""
+    """Return the command by which the first process of voter n1, n2, ... joins."""
     number = int(node[1:])
     return NodeJoined(
         id=f"join-{node}",
@@ -110,8 +110,10 @@ def failed(ref: str, generation: int = 1) -> TierFailed:
 
 
 class MemoryCluster:
-    """The nodes that ``joins`` bring in. ``settings`` are those of every node; ``clock`` is their
-    monotonic clock. Safe to share between threads."""
+    """A thread-safe cluster of the nodes that ``joins`` bring in.
+
+    All nodes share ``settings`` and the monotonic ``clock``.
+    """
 
     def __init__(
         self,
@@ -141,7 +143,7 @@ class MemoryCluster:
 
     @state.setter
     def state(self, state: MapState) -> None:
-        """The nodes apply it in their next turn. A process that has joined begins to run."""
+        """Set the state that nodes apply in their next turn, and start newly joined processes."""
         self.log.append(state)
         for member in state.map.members:
             node = self.nodes.get(member.id)
@@ -158,16 +160,18 @@ class MemoryCluster:
         return member
 
     def owner(self, key: str) -> str:
-        """The owner of a key of the empty namespace."""
+        """Return the owner of a key of the empty namespace."""
         return Router(self.map).owner_of(namespaced_key(b"", key.encode())) or ""
 
     def key_of(self, node: str, start: int = 0) -> str:
-        """A key of the empty namespace that this node owns."""
+        """Return a key of the empty namespace that this node owns."""
         return next(f"key{i}" for i in range(start, 10_000) if self.owner(f"key{i}") == node)
 
     def commit(self, command: Command) -> None:
-        """Apply a command, and those that the nodes would propose because of it. No node waits for
-        its entries: those that it lacks, it reads from the others."""
+        """Apply a command, and those that the nodes would propose because of it.
+
+        No node waits for a backfill: it reads the entries that it lacks from the other nodes.
+        """
         with self.lock:
             self.state = committed(self.state, command)
             if self.map.voter_change.since:
@@ -183,16 +187,16 @@ class MemoryCluster:
                 self._follow_up(Rebalanced, by="n1", known=self.map.version)
 
     def unable_to_vote(self) -> Collection[str]:
-        """The members that never say that they are ready to vote."""
+        """Return the members that never say that they are ready to vote."""
         return [name for name, node in self.nodes.items() if not node.is_running]
 
     def down(self, node: str) -> None:
-        """The map has the node DOWN, whether its process runs or not."""
+        """Mark the node DOWN in the map, whether its process runs or not."""
         with self.lock:
             self._follow_up(NodeStopped, node=node, incarnation=self.member(node).incarnation)
 
     def restart(self, node: str) -> None:
-        """The node's process is killed, and a new one joins."""
+        """Kill the node's process, and let a new one join."""
         with self.lock:
             old = self.member(node)
             tier_map = self.map
@@ -286,15 +290,17 @@ class MemoryNode:
         return [request for request in self.seen if request.kind in kinds]
 
     def answer(self, request: Request) -> Answer:
-        """The core's answer: with this a script lets a request through."""
+        """Return the real core's answer. A script calls this to let a request through."""
         reply = self._reply_to(request)
         return reply.status, reply.fields, reply.body
 
     def ask(
         self, fields: Fields, body: bytes = b"", wait: Callable[[], None] | None = None
     ) -> Reply:
-        """A request of the test itself, which passes no hook. If the answer is held, ``wait`` is
-        called once, to move the clock."""
+        """Send a request from the test itself, bypassing all hooks.
+
+        If the answer is held, ``wait`` is called once, to move the clock.
+        """
         with self._cluster.lock:
             kind = _KIND_OF[type(fields)]
             version = self._cluster.map.version
@@ -319,7 +325,7 @@ class MemoryNode:
     # --- the shell ------------------------------------------------------------------------------
 
     def receive(self, identity: bytes, request: Request) -> None:
-        """A client's request. What it brings about goes to `outgoing`."""
+        """Handle a client's request, and put the resulting messages in `outgoing`."""
         self.seen.append(request)
         if request.kind not in self.scripts:
             self._serve(identity, request)
@@ -407,7 +413,7 @@ class MemoryNode:
             self._cluster.post(self, order)
 
     def _decide(self, asked: AdminRequested) -> Sequence[AdminAnswer | RunProbe]:
-        """A proposal is committed at once."""
+        """Handle an admin request, committing a proposal at once."""
         fields = asked.request.fields
         if isinstance(fields, Propose):
             self._cluster.commit(decode_command(fields.command))

@@ -1,5 +1,4 @@
-"""Carries out the scripts of calls on one node in memory, one step at a time, on a clock that tests
-move."""
+"""Runs the scripts of calls on one node in memory, step by step, on a clock that tests move."""
 
 from __future__ import annotations
 
@@ -23,12 +22,14 @@ from .memory_cluster import MemoryCluster, joined
 
 
 def calls(on_error: str = "raise", timeout: float = 1.0) -> Api:
-    """The calls of one more client."""
+    """Return the `Api` of a new client."""
     options = cluster_options("", None, "cbor", timeout, on_error)
     return Api(options, Space(b""), Swallowed())
 
 
 class Entry(NamedTuple):
+    """The version and expiry time of a stored entry."""
+
     version: int
     ends: float | None
 
@@ -43,14 +44,23 @@ class Takes:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
+    """The result of a script, and when the script ended."""
+
     at: float
     result: Any
 
 
 class Memory:
-    """``steps``: the steps carried out; ``made``: the results of the functions called.
-    ``fails``: the error of the next operations of a kind; ``late_s``: how late answers come;
-    ``is_silent``: in `run_all`, none come; ``silent_kinds``: none for these operations."""
+    """One client and one node in memory, with faults that a test can set.
+
+    Attributes:
+        steps: The steps carried out.
+        made: The results of the functions called.
+        fails: The error for the next operations of each kind.
+        late_s: The delay of answers.
+        is_silent: In `run_all`, no answers come.
+        silent_kinds: The kinds of operations that get no answer.
+    """
 
     def __init__(self, on_error: str = "raise") -> None:
         self.api = calls(on_error)
@@ -152,8 +162,10 @@ class Memory:
 
 
 class Going:
-    """A script that is carried out step by step, among others. ``result`` may be an exception only
-    if the script returned one; errors are raised."""
+    """A script that is carried out step by step, among others.
+
+    ``result`` may be an exception only if the script returned one; errors are raised.
+    """
 
     def __init__(self, memory: Memory, procedure: Procedure[Any], answer: Any = None) -> None:
         self._memory = memory

@@ -90,5 +90,5 @@ def asserting(code: str) -> str:
 
 def python_of(page: Path) -> str:
     """With the hidden set-up, as one program that asserts what the page says."""
-    blocks = [one for one in blocks_of(page) if one.language == "python"]
+    blocks = [block for block in blocks_of(page) if block.language == "python"]
     return asserting("\n".join(block.code for block in blocks))

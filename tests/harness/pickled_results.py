@@ -13,6 +13,8 @@ LOADED: list[str] = []
 
 
 class Box:
+    """An object of a user's class that holds any value."""
+
     def __init__(self, held: Any = None) -> None:
         self.held = held
 
@@ -23,6 +25,8 @@ def note_load() -> str:
 
 
 class Canary:
+    """An object that calls `note_load` when it is unpickled."""
+
     def __reduce__(self) -> tuple[Any, ...]:
         return note_load, ()
 

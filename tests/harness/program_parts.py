@@ -10,7 +10,12 @@ from typing import NamedTuple
 
 
 class Part(NamedTuple):
-    """``read``: an expression that depends on the number. ``change``: sets it in place."""
+    """Source code that holds a number in one particular way.
+
+    Attributes:
+        read: An expression that depends on the number.
+        change: A statement that sets the number in place.
+    """
 
     definition: str
     read: str

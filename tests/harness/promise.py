@@ -24,13 +24,15 @@ def value_of(key: str, number: int, filling: str | bytes = "") -> list[Any]:
 
 
 def number_in(key: str, value: Any) -> int | None:
-    """The number in a value read for this key; None for a miss, FOREIGN for another key's value."""
+    """Return the number in a value: None for a miss, FOREIGN for another key's value."""
     if value is None:
         return None
     return int(value[0]) if value[1] == key else FOREIGN
 
 
 class Verdict(StrEnum):
+    """How a read compares with the writes before it."""
+
     FRESH = "fresh"
     MISS = "miss"
     LOST = "lost"
@@ -50,8 +52,10 @@ class Breach:
 
 @dataclass(slots=True)
 class Oracle:
-    """Counters by verdict and the first breaches. Each dictionary entry has one writing thread, so
-    reader threads need no lock."""
+    """Judges reads against the known writes, counts the verdicts and keeps the first breaches.
+
+    Each dictionary entry has one writing thread, so reader threads need no lock.
+    """
 
     counts: dict[Verdict, int] = field(default_factory=lambda: dict.fromkeys(Verdict, 0))
     breaches: list[Breach] = field(default_factory=list)
@@ -61,7 +65,7 @@ class Oracle:
     _deleted: dict[str, int] = field(default_factory=dict)
 
     def begin(self, key: str, *, deletes: bool = False) -> int:
-        """The number of the next write. ``deletes``: it is a delete, or makes the key expire."""
+        """Begin a write and return its number. Set ``deletes`` for a delete or an expiry."""
         number = self._begun.get(key, 0) + 1
         self._begun[key] = number
         if deletes:
@@ -72,7 +76,7 @@ class Oracle:
         self._acknowledged[key] = number
 
     def give_up(self, key: str, number: int) -> None:
-        """The write failed with ``on_error="miss"``, so its client goes on to delete the key."""
+        """Record that a write failed with ``on_error="miss"``, so its client deletes the key."""
         self._deleted[key] = number
 
     def may_be_given_up(self, key: str, floor: int) -> bool:
@@ -80,12 +84,14 @@ class Oracle:
         return key in self.writing and self._verdict(key, floor, None) is Verdict.LOST
 
     def floor(self, key: str) -> int:
-        """The least number that a read which starts now may return; 0: no write is known."""
+        """Return the least number that a read starting now may see; 0 if no write is known."""
         return self._acknowledged.get(key, 0)
 
     def judge(self, key: str, floor: int, value: int | None) -> Verdict:
-        """The verdict on a read that took ``floor`` before it started and returned ``value``.
-        A read that failed is no miss, and is not judged."""
+        """Judge a read that returned ``value``, given the key's ``floor`` from before the read.
+
+        A read that failed is no miss, and is not judged.
+        """
         verdict = self._verdict(key, floor, value)
         self.counts[verdict] += 1
         if verdict not in (Verdict.FRESH, Verdict.MISS):

@@ -14,7 +14,7 @@ from .ports import free_ports
 
 
 def redis_version() -> str:
-    """That of `redis-server` on the PATH, such as 7.0.15; empty if there is none."""
+    """Return the version of `redis-server` on the PATH, such as 7.0.15; empty if there is none."""
     program = shutil.which("redis-server")
     said = subprocess.check_output([program, "--version"], text=True) if program else ""
     return said.partition(" v=")[2].partition(" ")[0]
@@ -22,7 +22,7 @@ def redis_version() -> str:
 
 @contextmanager
 def real_redis(folder: Path, is_cluster: bool = False) -> Iterator[int]:
-    """The port of a new server, which saves no keys."""
+    """Run a Redis server that saves no keys, and yield its port."""
     port, bus = free_ports(2)
     command = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--save", ""]
     if is_cluster:

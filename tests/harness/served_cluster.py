@@ -22,9 +22,12 @@ REBIND_S = 5.0  # for a port whose socket closes in the background
 
 
 class ServedCluster(MemoryCluster):
-    """Nodes n1, n2, ... at free ports, or at ``addresses``. Their clock is this process's, ahead by
-    ``skew_s``. ``name`` is the cluster's; clusters with another ``life`` are strangers, even under
-    one name. Without ``replicas``, a node that is gone takes its keys along."""
+    """Nodes n1, n2, ... that listen on free ports, or at ``addresses``.
+
+    Their clock is ``skew_s`` ahead of this process's. Clusters with a different ``life`` are
+    unrelated, even if they have the same ``name``. Without ``replicas``, the keys of a node are
+    lost with the node.
+    """
 
     def __init__(
         self,
@@ -96,7 +99,7 @@ class ServedCluster(MemoryCluster):
                 time.sleep(0.01)
 
     def _run(self) -> None:
-        """The sockets are used only under the lock, so it waits on their descriptors."""
+        """Serve until closed, waiting on descriptors because the sockets need the lock."""
         while True:
             with self.lock:
                 if self._context.closed:

@@ -100,7 +100,7 @@ class Tunnel:
 
 
 def _socks(client: socket.socket) -> str:
-    """The address that a client asks for (RFC 1928)."""
+    """Perform a SOCKS handshake (RFC 1928), and return the address that the client asks for."""
 
     def read(count: int) -> bytes:
         if len(data := client.recv(count, socket.MSG_WAITALL)) < count:

@@ -34,7 +34,7 @@ ONCE_FAILED = [  # kinds and seeds
 
 
 class History(NamedTuple):
-    """``judged``: the number of calls, by verb."""
+    """The digest of a world's trace, and the number of checked calls by verb."""
 
     digest: int
     judged: dict[str, int]

@@ -27,8 +27,11 @@ COUNTER_STEP = 1_000_000  # between the values at which counters start: no count
 
 
 class OwnKeys:
-    """One thread that writes 1, 2, 3, ... to its keys and reads those of all. Half of its calls are
-    about keys of the node beside it: all that it reaches when the network is split."""
+    """A thread that writes 1, 2, 3, ... to its own keys and reads everybody's keys.
+
+    Half of its calls use keys of the node beside it, which is the only node that it reaches when
+    the network is split.
+    """
 
     def __init__(
         self, plan: ClientPlan, number: int, client: Client, owners: dict[str, str]
@@ -183,7 +186,7 @@ class SharedKeys:
             self._made(key, "c", cas, lambda: self._client.cas(key, new, versions[0]))
 
     def _fresh(self) -> int:
-        """A number that no other call of any client uses."""
+        """Return a number that no other call of any client uses."""
         self._count += 1
         return self._count * 1000 + self._thread
 

@@ -26,10 +26,14 @@ COUNTERS = 16
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """The clients' load. ``keys`` and ``threads`` are per client, which has that many threads for
-    its own keys and as many for the shared ones.
-    ``has_client_on_both_sides``: one more client runs on the operator's host, which no cut
-    affects."""
+    """The load that the clients put on the cluster.
+
+    Attributes:
+        keys: The number of keys that each client alone writes.
+        threads: Each client has this many threads for its own keys, and as many for the shared
+            keys.
+        has_client_on_both_sides: One more client runs on the operator's host, which no cut affects.
+    """
 
     keys: int = 100
     value_bytes: int = 200
@@ -54,13 +58,15 @@ def own_keys(client: str, load: Load) -> tuple[str, ...]:
 
 
 def here(_: str) -> list[str]:
-    """The program of a client that runs on this host."""
+    """Return the program of a client that runs on this host."""
     return [sys.executable]
 
 
 class Clients:
-    """One process for each client, with its records in ``directory``. ``program``: the start of a
-    client's command, ending with the interpreter."""
+    """The client processes of a run, which keep their records in ``directory``.
+
+    ``program`` returns the start of a client's command, up to and including the interpreter.
+    """
 
     def __init__(
         self,

@@ -18,8 +18,12 @@ START_S = 30.0
 
 @dataclass(slots=True)
 class Outcome:
-    """``back_s``: from the end of the fault until all members are UP and hold one map. ``broken``:
-    any other violations."""
+    """The result of playing one scenario.
+
+    Attributes:
+        back_s: The time from the end of the fault until all members are UP and hold one map.
+        broken: Any other violations.
+    """
 
     scenario: str
     seed: int

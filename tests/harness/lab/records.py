@@ -17,10 +17,14 @@ from tests.harness.linearizability import HistoryOp
 
 @dataclass(frozen=True, slots=True)
 class ClientPlan:
-    """The plan of one client process. ``own`` are the keys it alone writes, ``all_own`` those of
-    all clients, which it reads; ``shared`` are written by all.
-    ``pause_s``: between the calls of
-    one thread."""
+    """The plan of one client process.
+
+    Attributes:
+        own: The keys that only this client writes.
+        all_own: The own keys of all clients, which this client reads.
+        shared: The keys that all clients write.
+        pause_s: The pause between the calls of one thread.
+    """
 
     name: str
     nodes: str
@@ -47,8 +51,13 @@ class ClientPlan:
 
 
 class Call(NamedTuple):
-    """A call on a key with one writer. ``number``: the value written or found, None for a miss;
-    ``error``: the exception's name, empty if it was answered; ``stored``: for a write."""
+    """A call on a key with one writer.
+
+    Attributes:
+        number: The value written or found; None for a miss.
+        error: The exception's name; empty if the call was answered.
+        stored: Whether a write was stored.
+    """
 
     key: str
     f: str  # "r", "w" or "d"

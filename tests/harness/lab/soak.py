@@ -74,8 +74,11 @@ class Sample:
 
 @dataclass(slots=True)
 class SoakOutcome:
-    """``memory`` and ``files`` by node: the median of the second quarter of the time and of the
-    last one. Nodes that were restarted have none."""
+    """The result of a long run.
+
+    ``memory`` and ``files`` hold two medians for each node that was never restarted: of the second
+    quarter of the run, and of the last quarter.
+    """
 
     minutes: float
     seed: int
@@ -144,8 +147,10 @@ def soak(minutes: float, seed: int, directory: Path) -> SoakOutcome:
 
 
 def _round(stage: Stage) -> tuple[str, CutOff]:
-    """One fault and the recovery, within ROUND_S. Returns the fault, its target, and the clients
-    that it cut off."""
+    """Inject one fault and wait for the recovery, within ROUND_S.
+
+    Returns a description of the fault, and the clients that it cut off.
+    """
     began = time.monotonic()
     rng = stage.rng
     last = stage.cluster.ids[-1]

@@ -30,8 +30,13 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class Stage:
-    """``victim``: the node that the seed chose, for faults of one node. Client ci is the one that
-    stays on the side of node ni when the network is split."""
+    """Everything that a fault can act on.
+
+    When the network is split, client c1 stays on the side of node n1, and so on.
+
+    Attributes:
+        victim: The node that the seed chose for faults of one node.
+    """
 
     cluster: LabCluster
     network: Network
@@ -44,7 +49,7 @@ class Stage:
         self.victim = self.rng.choice(self.cluster.ids)
 
     def put(self, name: str, instrument: object) -> None:
-        """Keeps the result of a preparation for the fault that uses it."""
+        """Keep the result of a preparation for the fault that uses it."""
         self._instruments[name] = instrument
 
     def get(self, name: str, kind: type[T]) -> T:
@@ -60,7 +65,7 @@ class Stage:
         return [node for node in self.cluster.ids if node not in nodes]
 
     def client(self) -> Client:
-        """The operator's connection, which is never cut off."""
+        """Return a client on the operator's host, which is never cut off."""
         keys = self.cluster.client_keys
         return Client(self.cluster.addresses, credentials=keys, on_error="miss")
 
@@ -92,9 +97,15 @@ def nothing(_: Stage) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """``prepare`` is called before the nodes start, ``fault`` while clients work; it holds for
-    ``hold_s``, and within ``back_s`` of its end all must be as before. ``may_lose``: the fault can
-    take all copies of a key away, so a miss needs no other reason."""
+    """A fault, and the cluster and load under which it is injected.
+
+    Attributes:
+        fault: Entered while the clients work.
+        prepare: Called before the nodes start.
+        hold_s: How long the fault lasts.
+        back_s: How soon after the fault the cluster must have recovered.
+        may_lose: The fault can destroy all copies of a key, so a miss needs no other reason.
+    """
 
     name: str
     fault: Fault

@@ -32,6 +32,8 @@ class CutOff:
 
 
 class Cuts:
+    """The periods in which clients were cut off."""
+
     def __init__(self, cuts: Sequence[CutOff]) -> None:
         self._cuts = cuts
 
@@ -42,10 +44,15 @@ class Cuts:
 
 @dataclass(slots=True)
 class Verdict:
-    """``lost``: reads that found nothing where the newest write was acknowledged, the first of
-    them in ``missing``; the scenario knows whether its fault explains that. ``longest_s``: how
-    long, at most, a client that was not cut off went without an answer about the keys of one node,
-    or waited for it."""
+    """What the checks found in the histories of one run.
+
+    Attributes:
+        lost: The number of misses on keys whose newest write was acknowledged. The scenario knows
+            whether its fault explains them.
+        missing: The first of those misses.
+        longest_s: The longest time that a connected client went without an answer about the keys of
+            one node.
+    """
 
     ops: int = 0
     errors: dict[str, int] = field(default_factory=dict)
@@ -98,7 +105,7 @@ class Numbers:
         self._there: list[int] = []
 
     def wrote(self, call: Call) -> None:
-        """Calls of one thread, in their order; number i + 1 is the i-th."""
+        """Record the next write or delete. Calls must come in the order of their numbers."""
         self._begun_at.append(call.start)
         if call.stored and call.number is not None:
             self._known_at.append(call.end)
@@ -106,17 +113,17 @@ class Numbers:
             self._there.append(call.number if call.f == "w" else 0)
 
     def floor(self, at: float) -> int:
-        """The least number that a read which starts at this time may return."""
+        """Return the least number that a read which starts at this time may return."""
         known = bisect_left(self._known_at, at)
         return self._floors[known - 1] if known else 0
 
     def there(self, at: float) -> int:
-        """The number that was stored last by this time; 0 if it was deleted, or there was none."""
+        """Return the number last stored by this time; 0 if the key was absent."""
         known = bisect_left(self._known_at, at)
         return self._there[known - 1] if known else 0
 
     def begun(self, at: float) -> int:
-        """The greatest number that may have been written by this time."""
+        """Return the greatest number that may have been written by this time."""
         return bisect_right(self._begun_at, at)
 
 
@@ -178,9 +185,11 @@ def _judge_shared(histories: Sequence[ClientHistory], verdict: Verdict) -> None:
 
 
 def longest_window(history: ClientHistory, cuts: Sequence[CutOff] = ()) -> float:
-    """The longest time without an answer about the keys that one node owned at the start: from the
-    last answer before a failed call to the next one, or the length of one call. The time in which
-    the client was cut off itself does not count."""
+    """Return the longest time without an answer about the keys that one node first owned.
+
+    That is the time from the last answer before a failed call to the next answer, or the length of
+    one call. Time in which the client itself was cut off does not count.
+    """
     cut_off = Cuts(cuts)
     groups: dict[str, list[Call]] = defaultdict(list)
     for call in history.calls:

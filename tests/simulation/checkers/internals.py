@@ -33,13 +33,13 @@ Judge = Callable[[int], None]  # receives the place (`node/store/tiers/entry.py`
 
 
 def counters(node: SimNode) -> dict[str, int]:
-    """The counters of its status about lost entries and about replicas."""
+    """Return the node's counters of lost entries and of replicas."""
     engine = _engine(node)
     return dict(engine.receiver.counters(), **engine.store.left)
 
 
 def parts(node: SimNode) -> Collection[Part]:
-    """The parts of large values that it believes to have, or to be getting."""
+    """Return the parts that the node believes it has or is receiving."""
     held: Collection[Part] = _engine(node).store.parts.held
     return held
 
@@ -54,7 +54,7 @@ def is_copying_parts(node: SimNode) -> bool:
 
 
 def cold_capacity(node: SimNode) -> int:
-    """The limit in force, which sinks for a while when the disk was full."""
+    """Return the cold tier's current limit, which sinks for a while after the disk was full."""
     return int(_engine(node).store.budget.capacity)
 
 
@@ -86,12 +86,12 @@ def not_persisted(node: SimNode) -> int:
 
 
 def clearing(node: SimNode) -> tuple[bytes, ...]:
-    """The prefixes whose delete its ledger has yet to record."""
+    """Return the prefixes whose deletion the node's ledger has yet to record."""
     return tuple(_engine(node).store.ledger.cleared)
 
 
 def ledger_work(node: SimNode) -> list[str]:
-    """What keeps its ledger from being valid, and equal to its index of it."""
+    """Return what keeps the node's ledger from being valid and equal to its index in memory."""
     engine = _engine(node)
     ledger = node.disk.ledger
     store = engine.store
@@ -142,12 +142,12 @@ def replica_changes_s(node: SimNode) -> float:
 
 
 def last_version(node: SimNode) -> int:
-    """The newest version that it has given to a write."""
+    """Return the newest version that the node has given to a write."""
     return int(_engine(node).store.directory.version)
 
 
 def visible(node: SimNode, key: bytes) -> Found | None:
-    """The entry that the node would serve from its own tiers if it owned the key."""
+    """Return the entry that the node would serve from its own tiers if it owned the key."""
     store: EntryStore = _engine(node).store
     slot = slot_of(key)
     now = node.clock()
@@ -182,7 +182,7 @@ def _visible_at(node: SimNode, key: bytes, address: int, expires: float) -> Foun
 
 
 def keys_in(block: bytes) -> list[bytes]:
-    """The keys of all entries in a block of the disk, alive or not."""
+    """Return the keys of all entries in a block of the disk, alive or not."""
     plain = _PACKER.unpack(block)
     assert not isinstance(plain, Failure)
     records = takewhile(bool, (record_at(plain, at) for at in range(MAX_ENTRIES)))
@@ -216,8 +216,11 @@ def _engine(node: SimNode) -> Any:
 
 
 def watch_reads(core: Any, judge: Judge) -> None:
-    """``judge`` is called with every read whose value may be used, when it is made: a batch
-    waits for its slowest key, and may answer with what it read before the map changed."""
+    """Call ``judge`` at the moment of every read whose value may be used.
+
+    Checking the answer would be too late: a batch waits for its slowest key, and may answer with
+    what it read before the map changed.
+    """
     shard = core.engine
     _watch_finding(shard.store, judge)
     _watch_bulk(shard.verbs, judge)
@@ -226,8 +229,11 @@ def watch_reads(core: Any, judge: Judge) -> None:
 def watch_ledger(
     core: Any, waits: Callable[[Sequence[bytes]], None], overflows: Callable[[], None]
 ) -> None:
-    """``waits`` gets the keys of each answer that is held, unless one of them has changed before
-    the index was read back. ``overflows`` is called when too many have."""
+    """Report the answers that wait for the ledger.
+
+    ``waits`` gets the keys of each such answer, unless one of the keys changed before the index was
+    read back. ``overflows`` is called when too many keys have changed by then.
+    """
     writer = core.engine.ledger
     store = core.engine.store
     unseen = set[bytes]()
@@ -277,7 +283,7 @@ def _watch_finding(store: Any, judge: Judge) -> None:
 
 
 def _watch_bulk(verbs: Any, judge: Judge) -> None:
-    """A GET without meta takes values out of hot by itself, and counts them."""
+    """Watch GETs without metadata, which read the hot tier directly, through their hit count."""
     original = verbs.get
 
     def get(asked: Get, slots: Sequence[int], origin: Origin, now: float) -> Any:

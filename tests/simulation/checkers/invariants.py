@@ -140,7 +140,10 @@ class Checkers:
             raise Violation("members follow their lifecycle", illegal)
 
     def _judge_holders(self, old: TierMap, new: TierMap) -> None:
-        """A node that skips this map will trust that it took no slot from a serving member."""
+        """Check that the new map takes no slot from a serving member without saying so.
+
+        A node that skips this map relies on that.
+        """
         serving = {m.id for m in new.serving if m.out_of_sync_version < new.version}
         before = holders_and_guests(old)
         after = holders_and_guests(new)
@@ -150,7 +153,7 @@ class Checkers:
                     raise Violation(GAPS_ARE_KNOWN, f"map {new.version} displaces {min(lost)}")
 
     def _judge_vote(self, old: TierMap, new: TierMap, command: ReportUnreachable) -> None:
-        """A report has taken effect."""
+        """Check a report of unreachable members that has taken effect."""
         by = old.member(command.by)
         named = set(command.about)
         is_by = by is not None and by.incarnation == command.by_incarnation
@@ -168,7 +171,7 @@ class Checkers:
             self._judge_lease(node, old, new)
 
     def _judge_lease(self, node: SimNode, old: TierMap, new: TierMap) -> None:
-        """A member that is voted out has no lease, if its map has the grantors that voted."""
+        """Check that a voted-out member has no lease, if its map has the grantors that voted."""
         core: Any = node.core
         was = old.member(node.name)
         now = new.member(node.name)
@@ -202,7 +205,7 @@ class Checkers:
             raise Violation("hold-down", text)
 
     def reported(self, node: SimNode, report: object) -> None:
-        """A shard sends its control worker a message."""
+        """Record a message from a shard to its control worker."""
         if isinstance(report, TierTripped):
             self._loop.note(node.name, f"trips {report.tier} @{report.generation} {report.kind}")
             self._out_since[TierRef(node.name, report.tier)] = self._loop.now
@@ -246,9 +249,11 @@ class Checkers:
             raise Violation("one version, one map", f"{node.name} at {new.version}: {new.digest}")
 
     def _judge_skip(self, node: SimNode, old: TierMap, new: TierMap) -> None:
-        """A slot that the node did not hold in a skipped map has a new minimum epoch, whether it
-        was written to or not. An owner need not notice as long as it had a tier: nobody else
-        served."""
+        """Check that each slot that the node did not hold in a skipped map has a new minimum epoch.
+
+        This applies whether the slot was written to or not. An owner need not notice as long as it
+        had a tier: nobody else served.
+        """
         core: Any = node.core
         name = node.name
         before = self._min_epochs[node.name]
@@ -280,7 +285,7 @@ class Checkers:
                 raise Violation("one owner at a time", text)
 
     def _served(self, node: SimNode) -> int:
-        """A bit mask of the slots whose requests would pass the gate now."""
+        """Return a bit mask of the slots whose requests would pass the gate now."""
         core: Any = node.core
         if core is None or not core._gate.open:
             return 0
@@ -334,7 +339,7 @@ class Checkers:
             self._is_moment("answered", node.name)
 
     def read(self, node: SimNode, place: int) -> None:
-        """A value is taken out of a place, at this moment."""
+        """Check that the map allows the node to read from this place now."""
         _, me = self._me(node)
         if me is None:
             raise Violation("tiers as the map says", f"{node.name} reads and is no member")
@@ -398,7 +403,7 @@ class Checkers:
             self._is_moment("told", attempt.operation.answered_by)
 
     def ended(self, call: Call, outcome: str) -> None:
-        """A call of many steps has ended. Its results are filled in."""
+        """Record and check a call of several steps that has ended, with its results filled in."""
         parts = call.parts or [call]
         said = ", ".join(map(_said, parts)) if outcome == "ok" else outcome
         self._loop.note(call.client, f"{call.kind} {_named(call)} -> {said}")
@@ -421,8 +426,11 @@ class Checkers:
     # --- moments --------------------------------------------------------------------------------
 
     def at_next_write(self, moment: str, action: Callable[[str], None]) -> None:
-        """Call ``action(node)`` once, when a node takes or answers a write, or a client gets the
-        answer ("taken", "answered", "told"); or when a disk reads or writes a "piece"."""
+        """Call ``action(node)`` once, at the next such moment.
+
+        The moments are: a node has "taken" or "answered" a write, a client is "told" the answer, or
+        a disk reads or writes a "piece".
+        """
         self._moments[moment] = action
 
     def moves_piece(self, node: SimNode) -> None:

@@ -27,6 +27,8 @@ STORES = ("set", "add", "replace", "cas", "incr")
 
 
 class Misses:
+    """The checker that every miss has an explanation."""
+
     def __init__(
         self, loop: Loop, keys: tuple[bytes, ...], promises: Promises, excuses: Excuses
     ) -> None:
@@ -48,7 +50,7 @@ class Misses:
             self._changes[call.key].append(call)
 
     def judge(self, call: Call) -> None:
-        """A call has ended."""
+        """Check a call that has ended."""
         if call.key not in self._changes:
             return
         for miss, write in self._doubts.pop(call.key, ()):
@@ -113,7 +115,10 @@ class Misses:
         self._doubts[miss.key].append((miss, write))
 
     def _judge_return(self, read: Call) -> None:
-        """A conditional write that found no key has told its caller that the old value is gone."""
+        """Check that a read does not return a value that was reported absent.
+
+        A conditional write that found no key has told its caller that the old value is gone.
+        """
         absences = self._absences.get(read.key)
         if not absences:
             return
@@ -127,14 +132,14 @@ class Misses:
     # --- the history of a key -------------------------------------------------------------------
 
     def _newest_write(self, key: bytes, before: float) -> Call | None:
-        """The write that began last, of those that were acknowledged by then."""
+        """Return the write that began last, of those that were acknowledged by then."""
         for call in reversed(self._changes[key]):
             if call.has_stored and call.ended < before and _is_sure(call):
                 return call
         return None
 
     def _since(self, write: Call) -> Iterator[Call]:
-        """The write, and the calls that may have taken effect after it."""
+        """Return the write, and the calls that may have taken effect after it."""
         return (call for call in self._changes[write.key] if call.latest >= write.began)
 
     def _persisted_at(self, write: Call, miss: Call | None = None) -> float:
@@ -180,8 +185,10 @@ class Misses:
             self._compare()
 
     def _compare(self) -> None:
-        """Every key that must be there is on all its holders. One whose tier is sick just now may
-        not know yet what it has lost."""
+        """Check that every key that must exist is on all its holders.
+
+        A holder whose tier is failing just now may not know yet what it has lost.
+        """
         excuses = self._excuses
         now = self._loop.now
         nodes = {node.name: node for node in excuses.nodes if node.core is not None}
@@ -220,7 +227,10 @@ def _may_have_stored(call: Call) -> bool:
 
 
 def _may_remove(call: Call) -> bool:
-    """A write that no tier takes removes the old value, and one of unknown outcome may be such."""
+    """Return whether a call may have removed its key.
+
+    A write that no tier accepts removes the old value, and so may a write of unknown outcome.
+    """
     if call.kind.startswith("delete"):
         return True
     if call.kind not in STORES or call.outcome == "open":

@@ -104,7 +104,7 @@ class _Key:
         self.newest_began.append(began if began[0] > latest[0] else latest)
 
     def saw(self, read: Call, write: Call) -> None:
-        """A write whose value has been read counts as acknowledged."""
+        """Count a write as acknowledged, because its value has been read."""
         self._know(read.ended, (read.version, read), (write.began, write))
 
     def before(self, at: float) -> int:
@@ -134,7 +134,7 @@ class Promises:
             key.touches.append(call)
 
     def judge(self, call: Call) -> None:
-        """A call has ended."""
+        """Check a call that has ended."""
         key = self._keys[call.key]
         if call.outcome != "ok" or call.is_astray:
             return
@@ -186,7 +186,10 @@ class Promises:
         key.saw(call, write)
 
     def _judge_return(self, key: _Key, call: Call, write: Call) -> None:
-        """A write has taken effect once its value is read, however long its call goes on."""
+        """Check that a value does not come back after a newer write has replaced it.
+
+        A write has taken effect once its value is read, however long its call goes on.
+        """
         first = key.first_reads.setdefault(write, call)
         known = key.before(call.began)
         if not known or write.began <= self.unnamed_until:
@@ -246,15 +249,20 @@ class Promises:
                 self._judge_step(key, key.counts[first], key.counts[second])
 
     def judge_counts(self) -> None:
-        """Run when all calls have ended: those that were open while a count was checked have their
-        results now."""
+        """Check all counters again, once all calls have ended.
+
+        The calls that were open when a count was first checked have their results now.
+        """
         for key in self._keys.values():
             for low, high in pairwise(key.counts):
                 self._judge_step(key, low, high)
 
     def _judge_step(self, key: _Key, low: tuple[int, int], high: tuple[int, int]) -> None:
-        """From one acknowledged count to the next, the counter grows by one or restarts from FIRST,
-        plus at most the number of calls of unknown outcome."""
+        """Check the step from one acknowledged count to the next.
+
+        The counter grows by one or restarts from FIRST, plus at most the number of calls of unknown
+        outcome.
+        """
         before = key.count_calls[low[0]]
         after = key.count_calls[high[0]]
         unseen = sum(
@@ -268,9 +276,11 @@ class Promises:
 
 
 def _counted_again(key: _Key, after: Call) -> int:
-    """The number of calls that were open when ``after`` ended and were answered after the counter
-    restarted. Such a call may have counted twice: the names of the counted calls were lost with the
-    counter, and the call was retried."""
+    """Count the calls that were open when ``after`` ended, and answered after a counter restart.
+
+    Such a call may have counted twice: the names of the counted calls were lost with the counter,
+    and the call was retried.
+    """
     again = 0
     has_restarted = False
     newest = after.number
@@ -282,8 +292,11 @@ def _counted_again(key: _Key, after: Call) -> int:
 
 
 def _may_live(write: Call, touches: list[Call], at: float, slack_s: float) -> bool:
-    """Whether a call that begins ``at`` may read this write, given its own time to live or that of
-    a touch that no later touch is known to have replaced."""
+    """Return whether this write may be unexpired for a call that begins ``at`` this time.
+
+    The write's own time to live counts, and that of any touch, unless a later touch is known to
+    have replaced it.
+    """
     touches = [touch for touch in touches if touch.latest >= write.began]
     return any(
         (call.ttl is None or at <= call.latest + call.ttl + slack_s)

@@ -28,6 +28,8 @@ MIN_SLEEP_S = 0.002
 
 @dataclass(slots=True)
 class Running:
+    """A call in progress, with the callback for its end."""
+
     call: Call
     attempt: Attempt
     done: Callable[[Call], None] | None

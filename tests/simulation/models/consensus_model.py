@@ -123,16 +123,16 @@ class Consensus:
         return 2 * near > len(self.seats)
 
     def _able(self) -> list[str]:
-        """The members that may be elected."""
+        """Return the members that may be elected."""
         return [name for name in self.seats if self.has_majority(name)]
 
     def depose(self) -> None:
-        """The leader steps down for no visible reason."""
+        """Make the leader step down for no visible reason."""
         self.leader = None
         self._election_at = self._loop.now + self._loop.uniform(*ELECTION_S)
 
     def hold_up(self, name: str, for_s: float) -> None:
-        """This member's Raft worker is busy with something else."""
+        """Stall this member's Raft worker for a while."""
         self.seats[name].lags_until = self._loop.now + for_s
 
     def _tick(self) -> None:
@@ -178,13 +178,13 @@ class Consensus:
     # --- proposals ------------------------------------------------------------------------------
 
     def propose(self, node: str, frame: bytes) -> None:
-        """The outcome is not reported; it shows in the applied state."""
+        """Propose a command. The outcome shows only in the applied state."""
         command = decode_command(frame)
         assert encode_command(command) == frame
         self._send(node, command, None)
 
     def barrier(self, node: str, token: str) -> None:
-        """Ends in BarrierDone."""
+        """Start a barrier, which ends in `BarrierDone`."""
         seat = self.seats[node]
         boot = seat.voter.boot
         seat.waiting[token] = None
@@ -267,13 +267,13 @@ class Consensus:
     # --- applying -------------------------------------------------------------------------------
 
     def _sync(self, seat: Seat) -> None:
-        """The commands that the leader has sent this member so far."""
+        """Let a member catch up with the log, if it hears the leader."""
         is_late = self._loop.now < seat.lags_until
         if self._is_running(seat.voter.name) and not is_late and self._hears_leader(seat):
             self._catch_up(seat, len(self.log))
 
     def _catch_up(self, seat: Seat, last: int) -> None:
-        """This member learns of the first ``last`` commands, or of some of them."""
+        """Deliver the first ``last`` commands to a member, possibly in several steps."""
         loop = self._loop
         if seat.applied < last:
             target = last
@@ -305,7 +305,7 @@ class Consensus:
         return self._loop.random.randint(0, seat.applied)
 
     def restarted(self, name: str, saved: MapState) -> None:
-        """A process starts with the map ``saved``, and then catches up."""
+        """Reset a member for a new process, which starts with the map ``saved``."""
         seat = self.seats[name]
         seat.applied = self._on_disk(seat, saved)
         seat.told = None
@@ -319,20 +319,23 @@ class Consensus:
     # --- voters, who never change here ------------------------------------------------------------
 
     def files_of(self, settings: NodeSettings) -> DataFound:
-        """What the Raft files tell a new process of this node."""
+        """Return what the Raft files tell a new process of this node."""
         return DataFound(peers=settings.peers)
 
     def may_be_partitioned(self) -> list[str]:
-        """Members of which no two need each other. A member that does not hear the leader follows
-        another one, through a worker that is not simulated."""
+        """Return the members that may be cut off from each other without harm.
+
+        The leader is left out: a member that does not hear the leader follows another member,
+        through a worker that is not simulated.
+        """
         return [name for name in self.seats if name != self.leader]
 
     def why_not_fully_synced(self) -> str:
-        """The reason why not all voters vote yet; empty if they do."""
+        """Return the reason why not all voters vote yet; empty if they do."""
         return ""
 
     def use_voters(self, name: str, state: MapState, token: str) -> None:
-        """The process ``token`` of this node has learned the voters."""
+        """Record that the process ``token`` of this node has learned the voters."""
 
     def set_subscribed(self, name: str, is_subscribed: bool) -> None:
         """From now on this node gets its maps from another member, or from its Raft worker."""
@@ -361,5 +364,5 @@ class Etcd(Consensus):
         return name == ETCD and self.is_up
 
     def _hears(self, source: str, target: str) -> bool:
-        """Requests and answers need both ways."""
+        """Return whether the link works both ways, as requests and answers need."""
         return super()._hears(source, target) and not self._network.is_cut(target, source)

@@ -93,7 +93,7 @@ class SimNode:
     # --- clocks ---------------------------------------------------------------------------------
 
     def clock(self) -> float:
-        """The machine's monotonic clock, seconds."""
+        """Return the machine's monotonic time in seconds."""
         return self._offset + self._loop.now * self._rate
 
     def wall(self) -> float:
@@ -108,7 +108,7 @@ class SimNode:
     # --- life -----------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """A new process on the same data directory. ValueError if it refuses to start."""
+        """Start a new process on the same data directory. Raise ValueError if it refuses."""
         if self._network.servers[self.settings.listen] is not self:  # the port is in use
             return
         self.before_start(self)
@@ -220,8 +220,10 @@ class SimNode:
         return self.is_running or (self._is_held_up and self._loop.now - self._stopped_at < HEARD_S)
 
     def thaw(self) -> None:
-        """SIGCONT: every thread goes on, in no particular order, the shard's perhaps in the middle
-        of a turn."""
+        """Resume all threads in no particular order, as SIGCONT does.
+
+        The shard's thread may be in the middle of a turn.
+        """
         if not self.is_up or self.is_running:
             return
         self._loop.note(self.name, "goes on")
@@ -265,7 +267,7 @@ class SimNode:
             self.ended()
 
     def ended(self) -> None:
-        """The process is done with its clean stop."""
+        """End a process that has completed its clean stop."""
         self._loop.note(self.name, f"has stopped, marker {self.disk.marker}")
         assert self.control is not None
         self.refusal = self.control.loop.finish.refusal if self.control.loop.finish else ""

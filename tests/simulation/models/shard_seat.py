@@ -74,7 +74,7 @@ class ShardSeat:
         self.loop = ShardLoop(core, self._step, self, unread, node.clock, node.wall)
 
     def resume(self, stopped_s: float, is_in_mid_turn: bool) -> None:
-        """The process goes on after it was stopped for so long."""
+        """Continue after the process was frozen for ``stopped_s``."""
         self._busy_until += stopped_s
         self._is_in_mid_turn = is_in_mid_turn
         self._turn_due = False
@@ -108,7 +108,7 @@ class ShardSeat:
             self.tell_control(ShardStopped("stopped"))
 
     def _step(self, event: Event, now: float) -> None:
-        """The core's step, in sight of the checkers."""
+        """Pass an event to the core, showing each request to the checkers first."""
         if type(event) is TurnBegan and self._is_in_mid_turn:
             return
         if type(event) is Requested:

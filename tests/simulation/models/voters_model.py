@@ -44,9 +44,13 @@ class Log:
 
 @dataclass(slots=True)
 class Part:
-    """A member's part in it. ``on_disk``: the newest log in which it took part, None if in none;
-    ``group``: the newest that its process knows of; ``known``: how many commands its disk has, and
-    knows to be decided."""
+    """One member's state in the consensus.
+
+    Attributes:
+        on_disk: The newest log in which the member took part, if any.
+        group: The newest log that its process knows of.
+        known: How many commands its disk has, and knows to be decided.
+    """
 
     on_disk: int | None
     has_vote: bool
@@ -102,14 +106,14 @@ class ConsensusOfGroups(Consensus):
         return self._logs[self._group].voters
 
     def why_not_fully_synced(self) -> str:
-        """The reason why not all voters vote yet; empty if they do."""
+        """Return the reason why not all voters vote yet; empty if they do."""
         if self.state.map.voter_change.since:
             return f"{self.state.map.voter_change} waits"
         missing = [name for name in self.voters if not self._may_vote(name)]
         return f"{missing} of {self.voters} have no vote yet" if missing else ""
 
     def may_be_partitioned(self) -> list[str]:
-        """A lease needs a majority of the voters, which is all of two."""
+        """Leave out the voters if there are at most two, because a lease then needs them all."""
         names = super().may_be_partitioned()
         return names if len(self.voters) > 2 else [n for n in names if n not in self.voters]
 
@@ -134,8 +138,11 @@ class ConsensusOfGroups(Consensus):
         return 2 * len(near) > len(self.voters)
 
     def _hears_leader(self, seat: Seat) -> bool:
-        """Members of different logs do not talk to each other. A member that must ask all others
-        for its vote takes no part until then."""
+        """Return whether news from the leader reaches this member.
+
+        Members of different logs do not talk to each other. A member that must ask all others for
+        its vote takes no part until then.
+        """
         part = self._parts[seat.voter.name]
         takes_part = part.group == self._group and (part.has_vote or self._has_asked_all(part))
         takes_part &= seat.voter.name not in self.walled_in
@@ -146,11 +153,14 @@ class ConsensusOfGroups(Consensus):
         return len(part.answered) == len(self.voters) - 1
 
     def _term_of(self, seat: Seat) -> int:
-        """A member that subscribes to another hears of no term, unless its own Raft worker does."""
+        """Return the term that this member knows, or 0.
+
+        A member that subscribes to another hears of no term, unless its own Raft worker does.
+        """
         return 0 if self._is_subscriber(seat) and not self._may_vote(seat.voter.name) else self.term
 
     def _is_subscriber(self, seat: Seat) -> bool:
-        """The leader's own Raft worker always has a word for its node."""
+        """Return whether this member gets its maps from another member. The leader never does."""
         return self._parts[seat.voter.name].is_subscribed and seat.voter.name != self.leader
 
     # --- the end of a log -------------------------------------------------------------------------
@@ -186,7 +196,7 @@ class ConsensusOfGroups(Consensus):
             self._end_log(leader, group)
 
     def _end_log(self, leader: str, group: int) -> None:
-        """The next one begins with the same state, but for the outcomes."""
+        """End a log, and begin the next with the same state but without the outcomes."""
         end = len(self.log)
         tier_map = self.state.map
         self._logs[group] = replace(self._logs[group], end=end)
@@ -237,7 +247,7 @@ class ConsensusOfGroups(Consensus):
             self.seats[name].voter.on_consensus_event(reached)
 
     def _elect_once_more(self, name: str, group: int) -> None:
-        """A leader in a log that has ended learns that it has."""
+        """Let a member of an ended log win an election by chance, and so learn of the end."""
         voters = self._logs[group].voters
         left = [other for other in self._reach(name, voters) if self._takes_part(other, group)]
         if 2 * len(left) > len(voters) and self._loop.chance(TICK_S / ELECTION_S[1]):
@@ -274,8 +284,10 @@ class ConsensusOfGroups(Consensus):
         part.is_subscribed = is_subscribed or not part.has_raft_worker
 
     def _subscribe_to_others(self, name: str, part: Part) -> None:
-        """Any member's map will do, whether anybody leads or not. A node that has a map is told
-        each change since."""
+        """Fetch the map from any reachable member, whether there is a leader or not.
+
+        A node that has a map is told each change since.
+        """
         seat = self.seats[name]
         others = self._reach(name, tuple(other for other in self.seats if other != name))
         if not self.states[seat.applied].map.members:  # it knows no address but that of --join
@@ -325,8 +337,11 @@ class ConsensusOfGroups(Consensus):
             self.seats[name].voter.on_consensus_event(NO_VOTE_YET)
 
     def _ask_for_vote(self, name: str, part: Part) -> None:
-        """As `raft/admission.py` does: all others have answered, and their log is here. Of two
-        voters, the other one has all that was committed; before the first leader, nothing was."""
+        """Give a member its vote once all others have answered and it has their log.
+
+        This follows `raft/admission.py`. Of two voters, the other one has all that was committed;
+        before the first leader, nothing was.
+        """
         others = tuple(other for other in self.voters if other != name)
         near = self._reach(name, others)
         part.answered |= {other for other in near if self._takes_part(other, self._group)}
@@ -358,7 +373,7 @@ class ConsensusOfGroups(Consensus):
         self.seats[name].applied = files.applied
 
     def use_flags(self, settings: NodeSettings) -> None:
-        """A node that starts with --peer and no Raft directory makes an empty one."""
+        """Create an empty Raft directory for a node that starts with --peer and has none."""
         if settings.peers and self._parts[settings.id].on_disk is None:
             self.put_files(settings.id, RaftFiles(0))
 

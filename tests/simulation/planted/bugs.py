@@ -75,7 +75,7 @@ def _longer_lease(original: Any) -> Any:
 
 
 def _first_voters(original: Any) -> Any:
-    """Counts the voters of the settings, even after they have changed."""
+    """Count the voters in the settings, even after the voters have changed."""
 
     def needed(self: Any) -> Any:
         settings = self._settings
@@ -85,7 +85,7 @@ def _first_voters(original: Any) -> Any:
 
 
 def _those_up(original: Any) -> Any:
-    """A majority of only those grantors that are UP."""
+    """Require a majority of only those grantors that are UP."""
     return lambda self: (len(self._grantors) + 1) // 2
 
 
@@ -150,7 +150,7 @@ def _any_incarnation(original: Any) -> Any:
 
 
 def _forgetful(original: Any) -> Any:
-    """A client that repeats a request under a new id."""
+    """Make the client repeat a request under a new id."""
 
     def send(self: Any, attempt: Any, subcall: Any, now: float) -> Any:
         subcall.rid = 0
@@ -310,7 +310,7 @@ BUGS: dict[str, Bug] = (
 
 @contextmanager
 def planted(name: str) -> Iterator[None]:
-    """The cores have this bug."""
+    """Plant the named bug in the cores for the duration of the block."""
     with ExitStack() as stack:
         muted(*BUGS[name].mute)(stack)
         BUGS[name].plant(stack)
@@ -318,7 +318,7 @@ def planted(name: str) -> Iterator[None]:
 
 
 def found_in(name: str, seed: int) -> str:
-    """The invariant that a world with this bug breaks; empty if none."""
+    """Return the invariant that a world with this bug breaks; empty if none."""
     with planted(name):
         try:
             World(seed, plan=BUGS[name].plan(seed)).run()

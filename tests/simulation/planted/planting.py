@@ -93,9 +93,13 @@ def muted(*invariants: str) -> Plant:
 
 
 class Bug(NamedTuple):
-    """``seed``: a world that has found it; ``found``: the invariants that it breaks; ``mute``:
-    those that would fail first. The other fields describe the rough world that exposes it
-    quickly."""
+    """A bug to plant, and the kind of world that exposes it quickly.
+
+    Attributes:
+        seed: The seed of a world that has found the bug.
+        found: The invariants that the bug breaks.
+        mute: The invariants that are not checked, because they would fail first.
+    """
 
     plant: Plant
     seed: int

@@ -110,7 +110,7 @@ class Cluster(World):
             node.disk.heal()
 
     def lacking(self) -> list[tuple[str, str]]:
-        """The copies that their holders do not have."""
+        """Return the holder and the key of each missing copy."""
         nodes = {node.name: node for node in self.nodes}
         encoded = self.api.space.encode_key
         return [

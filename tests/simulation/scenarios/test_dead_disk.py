@@ -57,7 +57,7 @@ def calm_plan(nodes: int, late: int, replicas: int) -> Plan:
 
 
 class Cluster:
-    """``n1``, ``n2``: two of the nodes. The disk that dies is that of n2."""
+    """A simulated cluster in which the disk of node ``n2`` dies."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -261,8 +261,8 @@ IN_ANY_CLUSTER = (
 )
 # With three nodes the guard refuses these, because only one disk would be left.
 WITH_FOUR_NODES = disk_is_drained, node_is_drained
-EVENTS = [(3, one) for one in IN_ANY_CLUSTER] + [
-    (4, one) for one in IN_ANY_CLUSTER + WITH_FOUR_NODES
+EVENTS = [(3, event) for event in IN_ANY_CLUSTER] + [
+    (4, event) for event in IN_ANY_CLUSTER + WITH_FOUR_NODES
 ]
 
 

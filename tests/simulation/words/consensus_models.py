@@ -25,9 +25,11 @@ class VotersThatReturn(ConsensusOfGroups):
 
 
 class EtcdWithNonVoters(Etcd):
-    """While it is away the nodes follow each other, as `node/control/map_subscription.py` does.
-    They lose it all at once, so there is no newer map to pass on: only what each says of a
-    quorum."""
+    """A model of etcd during whose outages the nodes follow each other.
+
+    It imitates `node/control/map_subscription.py`. All nodes lose etcd at once, so there is no
+    newer map to pass on, only what each node says about a quorum.
+    """
 
     def __init__(self, *parts: Any) -> None:
         super().__init__(*parts)

@@ -19,7 +19,7 @@ from .world import DONE, NAMED, SAID, WELL
 
 
 class Bug(NamedTuple):
-    """``seed``: a world in which the invariant ``found`` finds it."""
+    """A bug to plant, which the invariant ``found`` catches in the world of ``seed``."""
 
     plant: Plant
     seed: int

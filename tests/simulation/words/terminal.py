@@ -42,14 +42,21 @@ for _name in ("check", "fault", "node", "status", "tier", "voter"):
 
 
 class Ran(NamedTuple):
+    """The exit code and output of a command."""
+
     code: int
     out: str
     err: str
 
 
 class Terminal:
-    """``on_call`` is called before and after each request, ``on_pause`` whenever the command has
-    waited or proposed: what it saw until then is of no use to it any more."""
+    """Runs CLI commands against a simulated world.
+
+    Attributes:
+        on_call: Called before and after each request.
+        on_pause: Called whenever the command has waited or proposed, which outdates what it has
+            seen so far.
+    """
 
     def __init__(self, world: World) -> None:
         self._world = world

@@ -18,6 +18,8 @@ HEARD_S = 0.5  # beyond the consensus's own timeout, until every node has said t
 
 
 class Truth:
+    """Lists the ways in which the world contradicts a command's claim of success."""
+
     def __init__(self, world: World) -> None:
         self._world = world
         self._consensus = world.consensus
@@ -101,7 +103,10 @@ class Truth:
             yield from self._serves(member)
 
     def all_is_well(self, *, may_drain: bool) -> Untrue:
-        """A broken tier that nothing has touched yet does not count: these commands only listen."""
+        """Yield whatever contradicts the claim that the cluster is healthy.
+
+        A broken tier that nothing has touched yet does not count: these commands only listen.
+        """
         yield from self.quorum()
         for member in self._map.present:
             kept = [r.tier for r in member.tiers if r.admin is AdminState.IN]
@@ -119,7 +124,7 @@ class Truth:
             yield "there has been no quorum for seconds"
 
     def unused_tiers(self, name: str) -> Iterator[str]:
-        """The tiers that this node has given up, although no operator wants that."""
+        """Yield the tiers that this node has given up, although no operator wants that."""
         node = self._nodes[name]
         for record in self._member(name).tiers:
             if node.core is not None and _tier(node, record.tier).tripped_in is not None:

@@ -83,8 +83,13 @@ ETCD_NOTICED_S = 4.0
 
 @dataclass(frozen=True, slots=True)
 class Scene:
-    """``after_s``: from the fault to the command. ``lasts_s``: from then to its end, if it has one.
-    ``through``: the only address that the operator gives, if not all."""
+    """The command, the fault and the starting state that a seed stands for.
+
+    Attributes:
+        after_s: The time from the fault to the command.
+        lasts_s: The time from the command to the end of the fault, if the fault ends.
+        through: The only address that the operator gives, if not all.
+    """
 
     command: str
     fault: str
@@ -116,8 +121,10 @@ def scene_of(seed: int) -> Scene:
 
 
 def words_plan(seed: int, scene: Scene) -> Plan:
-    """Three voters, and a non-voter where the command needs one, or as a second shard of n2. No
-    faults but that of the scene."""
+    """Plan a world with three voters, whose only fault is that of the scene.
+
+    A non-voter is added if the command needs one, or as a second shard of n2.
+    """
     is_on_etcd = "etcd" in scene.fault
     has_non_voter = "n4" in scene.command or "voter" in scene.command
     is_for_all = scene.command.startswith(("node drain", "node restore"))
@@ -144,7 +151,7 @@ def words_plan(seed: int, scene: Scene) -> Plan:
 
 
 class WordsWorld(World):
-    """``codes``: of the commands that were run, in order."""
+    """A world that plays one `Scene`, and collects its commands' exit codes in ``codes``."""
 
     def __init__(self, seed: int, keeps_trace: bool = False) -> None:
         self.scene = scene_of(seed)
@@ -258,8 +265,10 @@ class WordsWorld(World):
     # --- words against the world ----------------------------------------------------------------
 
     def _untrue_during(self, untrue: Callable[[], Iterable[str]]) -> set[str]:
-        """A set that holds what was untrue at every moment of the terminal's last look. A command
-        asks one node after the other, and cannot know what changes after it has asked."""
+        """Return a live set of what was untrue throughout the terminal's last look.
+
+        A command asks one node after the other, and cannot know what changes after it has asked.
+        """
         found: set[str] = set()
 
         def anew() -> None:

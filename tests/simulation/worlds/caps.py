@@ -56,8 +56,11 @@ CAPS = {
 
 
 class Cap(int):
-    """A number that notes its name in ``reached`` when something as large is compared with it, or
-    when it is used up as a budget. So the node needs no counter for the simulation's sake."""
+    """A limit that adds its name to ``reached`` when it is reached.
+
+    That happens when a number at least as large is compared with it, or when it is used up as a
+    budget. So the node needs no counter for the simulation's sake.
+    """
 
     name: str
     reached: set[str]
@@ -105,8 +108,7 @@ class Cap(int):
 
 @contextmanager
 def small_caps(reached: set[str]) -> Iterator[None]:
-    """Every cap has its small value: in its module, in those that have imported it, and where it is
-    the default of a field."""
+    """Patch every cap to its small value, also where it is imported or is a field's default."""
     with ExitStack() as stack:
         for name, value in CAPS.items():
             path, _, constant = name.rpartition(".")
@@ -125,7 +127,7 @@ def small_caps(reached: set[str]) -> Iterator[None]:
 
 
 def _islice(messages: Collection[Any], window: int) -> Iterator[Any]:
-    """The stream compares nothing with its window."""
+    """Slice like `islice`, but compare the length with the window, so that a `Cap` notices."""
     return islice(messages, min(window, len(messages)))
 
 
@@ -135,7 +137,7 @@ def _users(constant: str, original: int) -> list[ModuleType]:
 
 
 def _inits(module: ModuleType, original: int) -> list[Any]:
-    """The constructors of the module's classes that have this very number as a default."""
+    """Return the constructors in this module that have this very object as a default."""
     inits = [
         vars(value).get("__init__") for value in vars(module).values() if isinstance(value, type)
     ]

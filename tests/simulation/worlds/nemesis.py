@@ -102,7 +102,10 @@ class Nemesis:
         self._later()
 
     def _may_strike(self) -> bool:
-        """A roomy world must lose nothing: no fault while a victim holds the only copy."""
+        """Return whether a fault may be injected now.
+
+        A roomy world must lose nothing: no fault while a victim holds the only copy.
+        """
         if self.is_restarting:
             return False
         if self._plan.faults is PLANNED:
@@ -167,7 +170,7 @@ class Nemesis:
         self._checkers.at_next_write("piece", moved)
 
     def _two(self) -> None:
-        """The second node dies while the cluster recovers from the first."""
+        """Crash a node, and a second one while the cluster recovers from the first."""
         for node in self._loop.random.sample(self._nodes, min(2, len(self._nodes))):
             boot = node.boot
             delay_s = self._loop.uniform(0.0, 1.2)
@@ -183,7 +186,7 @@ class Nemesis:
         self._die_unheard(*self._loop.random.sample(self._nodes, 2))
 
     def _lopsided_twice(self) -> None:
-        """The replica that lacks the changes dies, too, just after it has taken over."""
+        """Crash a node, and then the replica that took over without its last changes."""
         node, other = self._loop.random.sample(self._nodes, 2)
         self._die_unheard(node, other)
         slots = internals.owned_count(other)
@@ -199,7 +202,7 @@ class Nemesis:
         )
 
     def _die_unheard(self, node: SimNode, other: SimNode) -> None:
-        """A node's last changes reach all its replicas but one, and then it dies."""
+        """Crash a node after its last changes have reached all replicas except ``other``."""
         heal = self._cut_now([(node.name, other.name)])
 
         def die() -> None:
@@ -224,8 +227,7 @@ class Nemesis:
         )
 
     def _come_back(self) -> None:
-        """A node stops, stays away for a while, and is started again. Something may befall it
-        while its disk is being checked."""
+        """Stop a node and start it later, perhaps with a fault while its disk is being checked."""
         node = self._node()
 
         def start() -> None:
@@ -243,8 +245,10 @@ class Nemesis:
             self._once(lambda: not node.is_up, lambda: self._heal_after(start, 1.0), inf)
 
     def _stop_all(self) -> None:
-        """By a command, at once or one after the other, while other faults go on. Each node is
-        started again, whatever the others are doing."""
+        """Stop all nodes: by a command, at once, or one after the other.
+
+        Other faults go on meanwhile. Each node is started again, whatever the others are doing.
+        """
         spread_s = self._loop.random.choice((0.05, 0.05, 1.5))
         if self._loop.chance(0.3):
             self._operators.stop_cluster()
@@ -282,7 +286,7 @@ class Nemesis:
     # --- network --------------------------------------------------------------------------------
 
     def _cut_now(self, paths: Paths) -> Callable[[], None]:
-        """Returns the action that heals them."""
+        """Cut these paths, and return a function that heals them."""
 
         def heal() -> None:
             for source, target in paths:
@@ -307,7 +311,7 @@ class Nemesis:
         self._cut_all([(a, b), (b, a)])
 
     def _flap(self) -> None:
-        """A link that is cut and heals, and is cut again."""
+        """Cut and heal one link repeatedly."""
         a, b = pair(self._loop, self._hosts)
         at = 0.0
         for turn in range(self._loop.random.randint(3, 9)):
@@ -346,7 +350,7 @@ class Nemesis:
             self._loop.after(LOOK_S, self._once, is_so, action, longest_s - LOOK_S)
 
     def _past(self) -> None:
-        """A node is voted out and serves again while requests to it are still in flight."""
+        """Have a node voted out and let back in, while requests to it are still in flight."""
         node = self._node()
         let_back = self._cut_now(around(node, self._nodes))
         let_through = self._cut_now([(client.name, node.name) for client in self._clients])
@@ -380,8 +384,10 @@ class Nemesis:
         self._once(lambda: not any(node.is_up for node in others), come_back)
 
     def _doubt(self) -> None:
-        """A node is heard again by a member that has reported it and learns the outcome late, while
-        the others are about to report it."""
+        """Reconnect a node to a member that has reported it unreachable.
+
+        That member learns the outcome late, and the others are about to report the node too.
+        """
         non_voters = [node for node in self._nodes if node.name != self._consensus.leader]
         node, first = self._loop.random.sample(non_voters, 2)
         others = [other for other in self._nodes if other is not first]
@@ -400,7 +406,7 @@ class Nemesis:
         self._loop.after(0.2, lambda: cut_others() if self._is_on else None)
 
     def _ousted(self) -> None:
-        """A node that has a lease is removed by force, and hears of it late."""
+        """Remove a node by force while it has a lease, and delay the news to it."""
         node = self._node()
         self._consensus.hold_up(node.name, DOUBT_S)
         self._operators.remove(node.name, force=True)
@@ -414,7 +420,7 @@ class Nemesis:
     # --- hosts and zones ------------------------------------------------------------------------
 
     def _domain(self) -> list[SimNode]:
-        """The nodes of one zone, or of one host."""
+        """Choose the nodes of one zone, or of one host."""
         chosen = self._node()
         level = "zone" if chosen.settings.zone and self._loop.chance(0.7) else "host"
         name = getattr(chosen.settings, level)
@@ -433,7 +439,7 @@ class Nemesis:
             self._start_later(node, self._loop.uniform(0.5, 2.5))
 
     def _move(self) -> None:
-        """A node starts again on another host."""
+        """Restart a node on another host."""
         node = self._node()
         node.crash()
         node.move(self._loop.random.choice(PLACES))
@@ -459,21 +465,24 @@ class Nemesis:
     # --- planned work ---------------------------------------------------------------------------
 
     def _drain(self) -> None:
-        """An operator takes a node out of service, and puts it back soon."""
+        """Drain a node, and restore it soon."""
         name = self._node().name
         self._operators.drain(name)
         self._heal_after(lambda: self._operators.restore(name))
 
     def _roll(self) -> None:
-        """A node is restarted, whatever the others are doing; never the last that serves."""
+        """Restart a node whatever the others are doing, unless it is the last that serves."""
         node = self._node()
         if node.is_up and any(other.serves_on for other in self._nodes if other is not node):
             node.stop()
             self._start_when_over(node, node.boot)
 
     def _restart_all(self) -> None:
-        """All are stopped, in any way, and started when the last has ended. Operators begin nothing
-        else meanwhile, and every node that has keys has its disk in service."""
+        """Stop all nodes in any way, and start them when the last has ended.
+
+        Operators begin nothing else meanwhile, and every node that has keys has its disk in
+        service.
+        """
         tier_map = self._consensus.state.map
         started = [node for node in self._nodes if node.boot]
         are_up = bool(started) and all(node.is_up and not node.is_stopping for node in started)
@@ -506,7 +515,7 @@ class Nemesis:
         self._consensus.depose()
 
     def _etcd(self) -> None:
-        """It is down for a while, or some do not reach it."""
+        """Pause etcd for a while, or cut some nodes off from it."""
         if self._loop.chance(0.3):
             self._consensus.pause(self._loop.uniform(0.3, 4.0))
         else:

@@ -204,7 +204,10 @@ class Plan:
         return tuple(namespaced_key(PRECIOUS, name.encode()) for name in names)
 
     def persists(self, key: bytes, value: bytes) -> bool:
-        """A quarter of the keys never do, a quarter always, and the others with most values."""
+        """Return whether this value is written as persistent.
+
+        A quarter of the keys never are, a quarter always, and the others with most values.
+        """
         return self.has_persistence and crc32(value) % 4 < (0, 2, 3, 4)[crc32(key) // 7 % 4]
 
     @property
@@ -225,7 +228,7 @@ class Plan:
         return tuple(namespaced_key(b"f", b"f%d" % i) for i in range(count))
 
     def place_of(self, name: str) -> tuple[str, str]:
-        """The zone and the host with which a node first starts."""
+        """Return the zone and the host with which a node first starts."""
         zone, _, host = (
             dict(zip(self.names, self.places, strict=False)).get(name, "").partition("/")
         )
@@ -250,7 +253,7 @@ def numbered_keys(count: int) -> tuple[bytes, ...]:
 
 
 def plan_of(seed: int) -> Plan:
-    """The same plan for the same seed."""
+    """Return the basic plan of a seed, which is the same on every call."""
     random = Random(f"plan {seed}")
     nodes = random.choices((1, 3, 5), (6, 84, 10))[0]
     keys = tuple(
@@ -274,7 +277,7 @@ def plan_of(seed: int) -> Plan:
 
 
 def usual_plan(seed: int) -> Plan:
-    """The world of a seed in a run without flags. The other kinds are made from `plan_of`."""
+    """Return the plan of a seed in a run without flags. Other kinds start from `plan_of`."""
     if seed >= FIRST_FULL_SEED and Random(f"begins full {seed}").random() < 0.5:
         return precious_plan(plan_of(seed))
     kind = {4: users_plan, 10: users_plan, 8: mixed_plan, 13: returns_plan}.get(seed % 16)
@@ -282,8 +285,10 @@ def usual_plan(seed: int) -> Plan:
 
 
 def sometimes_in_domains(plan: Plan) -> Plan:
-    """In a quarter of the worlds of each kind, the same nodes share hosts and zones by chance,
-    and some move to others."""
+    """Spread the nodes over random hosts and zones, for a quarter of the seeds.
+
+    Some of the nodes later move to other hosts.
+    """
     if plan.seed // 16 % 4 != 3:
         return plan
     random = Random(f"places {plan.seed}")
@@ -297,7 +302,7 @@ def sometimes_in_domains(plan: Plan) -> Plan:
 
 
 def _special(plan: Plan, seed: int) -> Plan:
-    """The traits shared by every n-th world."""
+    """Add the traits shared by every n-th world."""
     replicas = Random(f"copies {seed}").choices((1, 2, 3), (2, 6, 3))[0]
     plan = replace(plan, replicas=replicas)
     if seed % 8 == 7:
@@ -316,8 +321,10 @@ def _special(plan: Plan, seed: int) -> Plan:
 
 
 def roomy_plan(plan: Plan, late: int = 0) -> Plan:
-    """The same world, but no write may be lost: there is room for all, and every fault hits a
-    single node."""
+    """Change a plan so that no write may be lost.
+
+    There is room for all values, and every fault hits a single node.
+    """
     if late:  # some of many keys move between the others, too
         plan = replace(plan, keys=numbered_keys(MANY))
     return replace(
@@ -337,8 +344,10 @@ def roomy_plan(plan: Plan, late: int = 0) -> Plan:
 
 
 def planned_plan(plan: Plan, late: int = 0) -> Plan:
-    """The same roomy world with planned work only: operators drain, restore and restart nodes in
-    quick succession, without waiting."""
+    """Plan a roomy world with planned work only.
+
+    Operators drain, restore and restart nodes in quick succession, without waiting.
+    """
     return replace(
         roomy_plan(plan, late),
         faults=PLANNED,
@@ -350,13 +359,15 @@ def planned_plan(plan: Plan, late: int = 0) -> Plan:
 
 
 def moves_plan(plan: Plan) -> Plan:
-    """Planned work only, with `replicas = 1`: nodes join, are drained and restarted. Each value has
-    one copy, and none may be lost."""
+    """Plan a world with `replicas = 1` in which nodes only join, drain and restart.
+
+    Each value has one copy, and none may be lost.
+    """
     return replace(planned_plan(plan, late=plan.seed % 2), replicas=1)
 
 
 def mixed_plan(plan: Plan) -> Plan:
-    """The same faults, while users do all that they can do, with more than memory holds."""
+    """Add users who make all kinds of calls, with more data than memory holds."""
     random = Random(f"users' plan {plan.seed}")
     return replace(
         plan,
@@ -374,8 +385,10 @@ def mixed_plan(plan: Plan) -> Plan:
 
 
 def users_plan(plan: Plan) -> Plan:
-    """A cluster that is run by the book, on disks that may be slow. In every other such world
-    things also fail, one at a time. Nothing excuses a miss."""
+    """Plan a cluster that is operated as documented, on disks that may be slow.
+
+    In every other such world things also fail, one at a time. Nothing excuses a miss.
+    """
     random = Random(f"book {plan.seed}")
     late = int(random.random() < 0.25)
     plan = replace(
@@ -407,8 +420,11 @@ def users_plan(plan: Plan) -> Plan:
 
 
 def returns_plan(plan: Plan) -> Plan:
-    """Nodes stop cleanly and return with their disks, again and again, while users change what is
-    on them. Even seeds are run by the book. The others have all faults, and stops at any time."""
+    """Plan a world in which nodes repeatedly stop cleanly and return with their disks.
+
+    Meanwhile users change the values on those disks. Even seeds are operated as documented. Odd
+    seeds have all faults, and stops at any time.
+    """
     if plan.seed % 2 == 0:
         return replace(users_plan(plan), work=("restart",), rough_s=6.0, has_surges=False)
     plan = replace(mixed_plan(plan), nodes=max(3, plan.nodes), replicas=max(2, plan.replicas))
@@ -424,8 +440,10 @@ def returns_plan(plan: Plan) -> Plan:
 
 
 def stops_plan(plan: Plan) -> Plan:
-    """A cluster of any shape that is run by the book, and stopped as a whole again and again. In
-    worlds with odd seeds something befalls one node meanwhile."""
+    """Plan a cluster of any shape that is repeatedly stopped as a whole, as documented.
+
+    With an odd seed, a fault hits one node meanwhile.
+    """
     random = Random(f"stops' plan {plan.seed}")
     nodes, voters = random.choice(((1, 0), (2, 0), (2, 1), (3, 0), (3, 0), (3, 0), (4, 1), (4, 3)))
     return replace(
@@ -443,8 +461,11 @@ def stops_plan(plan: Plan) -> Plan:
 
 
 def crashes_plan(plan: Plan) -> Plan:
-    """All nodes of a cluster of any shape crash, while most values are persistent. Every fourth
-    world has all other faults too, on disks that may evict; every seventh has large values."""
+    """Plan a cluster of any shape whose nodes all crash, while most values are persistent.
+
+    Every fourth world has all other faults too, on disks that may evict; every seventh has large
+    values.
+    """
     seed = plan.seed
     random = Random(f"crashes' plan {plan.seed}")
     ((nodes, voters),) = random.choices([*CRASHING], [*CRASHING.values()])
@@ -484,8 +505,11 @@ def crashes_plan(plan: Plan) -> Plan:
 
 
 def absences_plan(plan: Plan) -> Plan:
-    """The last disks with some values go away and return, while users change other values. Any
-    five seeds in a row have each of ABSENCES; every seventh has large values and tags."""
+    """Plan a world in which the last disks with some values go away and return.
+
+    Meanwhile users change other values. Any five seeds in a row have each of ABSENCES; every
+    seventh has large values and tags.
+    """
     random = Random(f"absences' plan {plan.seed}")
     absence = list(ABSENCES)[plan.seed % len(ABSENCES)]
     nodes, voters, replicas = random.choice(ABSENCES[absence])
@@ -539,8 +563,10 @@ def claims_plan(plan: Plan) -> Plan:
 
 
 def large_plan(plan: Plan) -> Plan:
-    """Clients write and read large values, in eight kinds of worlds by turns. In a third of them
-    channels do not reach some of the nodes."""
+    """Plan one of eight kinds of worlds in which clients write and read large values.
+
+    In a third of the worlds, channels do not reach some of the nodes.
+    """
     seed = plan.seed
     random = Random(f"large plan {plan.seed}")
     plan = _for_large_values(seed % 8, plan_of(seed // 8), random)
@@ -588,9 +614,11 @@ def _for_large_values(kind: int, plan: Plan, random: Random) -> Plan:
 
 
 def clocks_plan(plan: Plan) -> Plan:
-    """Wall clocks are stepped, while nodes run and between their processes. By turns: nodes crash
-    again and again; the cluster is stopped by the book; all faults and stops; all nodes are killed.
-    In every other four of these worlds, machines also reboot."""
+    """Plan a world whose wall clocks jump, while nodes run and between their processes.
+
+    By turns: nodes crash again and again; the cluster is stopped by the book; all faults and stops;
+    all nodes are killed. In every other four of these worlds, machines also reboot.
+    """
     seed = plan.seed
     match seed % 4:
         case 0:
@@ -614,8 +642,10 @@ def full_plan(plan: Plan) -> Plan:
 
 
 def precious_plan(plan: Plan) -> Plan:
-    """Disks that are full from the start, with costly and much-read values among cheap ones. Even
-    seeds have ordeals, and odd seeds all faults."""
+    """Plan disks that start full, with costly and much-read values among cheap ones.
+
+    Even seeds have ordeals, and odd seeds all faults.
+    """
     random = Random(f"precious plan {plan.seed}")
     rough = replace(
         rough_plan(plan.seed),
@@ -645,8 +675,11 @@ def precious_plan(plan: Plan) -> Plan:
 
 
 def _with_ordeals(plan: Plan, random: Random) -> Plan:
-    """Any 9 even seeds in a row have each ordeal. There are four nodes where three are too few.
-    Beside a dead node the guard allows no drain."""
+    """Add ordeals to a plan, and enough nodes to survive them.
+
+    Any 9 even seeds in a row have each ordeal. There are four nodes where three are too few. Beside
+    a dead node the guard allows no drain.
+    """
     ordeals = (ORDEALS[plan.seed // 2 % len(ORDEALS)],)
     dead_node = () if ordeals[0].startswith("drain") else ("node",)
     dies_for_good = random.choice(("", "", "", "disk", "disk", "disk", *dead_node))
@@ -675,15 +708,19 @@ def _with_ordeals(plan: Plan, random: Random) -> Plan:
 
 
 def many_plan(plan: Plan) -> Plan:
-    """Ten members, among which pings are rarer and changes of replicas wait. With an odd seed,
-    only three are grantors at first."""
+    """Plan ten members, among which pings are rarer and changes of replicas wait.
+
+    With an odd seed, only three are grantors at first.
+    """
     return replace(plan, nodes=10, voters=3 * (plan.seed % 2))
 
 
 def domains_plan(plan: Plan) -> Plan:
-    """Nodes share hosts and zones, which fail as a whole. With an even seed all faults hit one
-    domain, and nothing may be lost; with an odd seed there are all other faults, too. Up to a
-    quarter have their map on etcd."""
+    """Plan a world whose nodes share hosts and zones, which fail as a whole.
+
+    With an even seed all faults hit one domain, and nothing may be lost; with an odd seed there are
+    all other faults, too. Up to a quarter have their map on etcd.
+    """
     random = Random(f"domains' plan {plan.seed}")
     voters, layout = random.choice(LAYOUTS)
     places = tuple(layout.split())
@@ -715,8 +752,7 @@ def domains_plan(plan: Plan) -> Plan:
 
 
 def starved_plan(plan: Plan) -> Plan:
-    """The same world on a busy host: every process is held up all the time, while members join, die
-    and return."""
+    """Put a world on a busy host, where processes keep stalling as members join, die and return."""
     return replace(
         plan,
         nodes=max(3, plan.nodes),
@@ -732,17 +768,17 @@ def starved_plan(plan: Plan) -> Plan:
 
 
 def direct_plan(plan: Plan) -> Plan:
-    """The same world, in which clients also have direct connections."""
+    """Give the clients direct connections as well."""
     return replace(plan, is_direct=True)
 
 
 def etcd_plan(plan: Plan) -> Plan:
-    """The same world with its map on etcd, which nodes lose like each other."""
+    """Keep the map on etcd, and add faults that cut nodes off from it."""
     return replace(plan, is_on_etcd=True, faults=(*plan.faults, ("etcd", 10)))
 
 
 def voters_plan(plan: Plan) -> Plan:
-    """The same world with more nodes, of which a few vote, and operators change the voters."""
+    """Plan more nodes, of which a few vote, and operators who change the voters."""
     random = Random(f"voters {plan.seed}")
     nodes, voters = random.choice(((3, 1), (3, 2), (4, 2), (4, 3), (5, 3), (5, 3), (5, 4)))
     nodes = max(plan.nodes, nodes)
@@ -760,7 +796,7 @@ def voters_plan(plan: Plan) -> Plan:
 
 
 def growth_plan(plan: Plan) -> Plan:
-    """The same world with one or two voters at first, to which the autopilot adds more."""
+    """Plan one or two voters at first, to which the autopilot adds more."""
     random = Random(f"growth {plan.seed}")
     nodes, voters = random.choice(((3, 1), (3, 1), (4, 1), (3, 2)))
     return replace(
@@ -773,8 +809,10 @@ def growth_plan(plan: Plan) -> Plan:
 
 
 def directories_plan(plan: Plan) -> Plan:
-    """Data directories are emptied, damaged and put back from copies, and nodes are started with
-    any flags. Even seeds have no other faults."""
+    """Plan a world whose data directories are emptied, damaged and restored from copies.
+
+    Nodes are started with any flags. Even seeds have no other faults.
+    """
     random = Random(f"directories' plan {plan.seed}")
     nodes, voters = random.choice(((3, 1), (4, 1), (4, 1), (3, 3), (4, 3)))
     faults = ("crash", "stop", "pause", "isolate", "cut", "one_way", "kill_all", "depose")
@@ -797,8 +835,10 @@ def directories_plan(plan: Plan) -> Plan:
 
 
 def idle_plan(plan: Plan) -> Plan:
-    """A world without any other fault, in which tiers fail one at a time. In some the disks have
-    room for all, and then nothing may be lost."""
+    """Plan a world whose only faults are tiers that fail one at a time.
+
+    In some of these worlds the disks have room for all values, and then nothing may be lost.
+    """
     nodes, is_spacious = Random(f"idle plan {plan.seed}").choice(
         ((1, False), (3, False), (3, True))
     )
@@ -820,8 +860,10 @@ def idle_plan(plan: Plan) -> Plan:
 
 
 def rough_plan(seed: int, *faults: str, victims: tuple[str, ...] = ()) -> Plan:
-    """A world in which much goes wrong (only ``faults``, if any are named) and everybody wants the
-    same few keys."""
+    """Plan a world with frequent faults, in which all clients use the same few keys.
+
+    If ``faults`` are named, no others occur.
+    """
     if unknown := set(faults) - dict(ALL_STOP + RARE).keys():
         raise ValueError(f"no such faults: {sorted(unknown)}")
     weights = tuple(fault for fault in ALL_STOP + RARE if fault[0] in faults) or FAULTS
@@ -854,7 +896,7 @@ def _routine_probe_s(plan: Plan) -> float:
 
 
 def settings_of(plan: Plan, name: str) -> NodeSettings:
-    """The settings of one node of this world."""
+    """Return the settings of one node of this world."""
     voters = plan.names[: plan.voters or plan.nodes]
     others = tuple((n, f"raft:{n}") for n in voters if n != name)
     joins = name not in voters
@@ -890,7 +932,7 @@ def settings_of(plan: Plan, name: str) -> NodeSettings:
 
 
 def _small(settings: TierSettings, capacity_bytes: int) -> TierSettings:
-    """A tier below the least size that a user may set."""
+    """Return tier settings with a capacity below the least that a user may set."""
     settings = replace(settings)
     object.__setattr__(settings, "capacity_bytes", capacity_bytes)
     return settings

@@ -1,5 +1,8 @@
-"""What users do beside `workload`: they fill the cache with values of all sizes, and then touch,
-scan and delete by prefix, also with merged reads."""
+"""The calls that users make in addition to those of `workload`.
+
+Users fill the cache with values of all sizes, and then touch, scan and delete by prefix, also with
+merged reads.
+"""
 
 from __future__ import annotations
 

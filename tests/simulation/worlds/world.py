@@ -77,8 +77,7 @@ PARTITIONED_S = 2.5  # until nobody waits for a node that its owner does not rea
 
 @contextmanager
 def small_ring(seed: int) -> Iterator[None]:
-    """Fewer slots, calls that ask no longer than any here does, the client's jitter from the
-    seed."""
+    """Patch in fewer slots, a shorter limit on calls, and client jitter drawn from the seed."""
     changed: list[tuple[Any, str, object]] = []
     for name in sorted(sys.modules):
         if name.startswith("tiercluster."):
@@ -311,8 +310,10 @@ class World:
         return [node for at, node in enumerate(self.nodes) if at < first or node.boot]
 
     def _has_begun(self) -> bool:
-        """Whether the cluster is healthy, which is not required on a busy host. A roomy world may
-        lose nothing, so it also needs replicas, which a new cluster may lack."""
+        """Return whether the cluster is healthy, which is not required on a busy host.
+
+        A roomy world may lose nothing, so it also needs replicas, which a new cluster may lack.
+        """
         is_copied = self.consensus.state.map.copies >= min(2, self.plan.replicas)
         return (self.plan.is_starved or self._is_well()) and (is_copied or not self.plan.is_roomy)
 
@@ -327,8 +328,7 @@ class World:
             self.loop.run(self.loop.now + 0.1)
 
     def _get_well(self, operators: Operators) -> None:
-        """Operators wait for their last requests, restart removed nodes, and put everything back in
-        service."""
+        """Wait for the operators' last requests, restart removed nodes, and restore everything."""
         healed_at = self.loop.now
         self.loop.run(healed_at + (FORGOTTEN_S if self.plan.compares else 0.6))
         self._wait(lambda: self._is_decided(operators, healed_at), DECIDED_S, "operators")
@@ -354,7 +354,7 @@ class World:
         self.loop.run(self.loop.now + CALM_S)
 
     def _is_back(self, removed: set[str]) -> bool:
-        """A node that ends because it was removed is started once it is restored."""
+        """Start removed nodes that have been restored, and return whether the cluster is back."""
         for node in self.nodes:
             member = self.consensus.state.map.member(node.name)
             if member is None or member.state is NodeState.LEFT:
@@ -367,8 +367,10 @@ class World:
         return self._is_well()
 
     def _is_decided(self, operators: Operators, healed_at: float) -> bool:
-        """Nothing is decided without a majority, so stopped nodes are started then. With two
-        voters, both are needed."""
+        """Return whether the operators' requests are decided, starting nodes if that needs them.
+
+        Nothing is decided without a majority. With two voters, both are needed.
+        """
         is_stuck = self.plan.voters or 2 * sum(n.is_up for n in self.nodes) <= len(self.nodes)
         for node in self.nodes:
             if is_stuck and not node.is_up:
@@ -428,7 +430,10 @@ class World:
             raise Violation("gets well", f"but calls fail: {failed}")
 
     def _try_all(self, rounds: tuple[int, ...]) -> list[str]:
-        """A round of 0 writes, one of 1 reads. Returns the calls that failed."""
+        """Have every client try every key, and return the calls that failed.
+
+        In ``rounds``, 0 stands for a round of writes and 1 for a round of reads.
+        """
         self._proofs: list[Call] = []
         for round_ in rounds:
             for client in self.clients:
