@@ -68,7 +68,9 @@ def test_the_index_of_the_decisions_lists_each_with_its_title() -> None:
 
 
 @pytest.mark.parametrize(
-    "page", [*PAGES, *ROOT.glob("*.md")], ids=lambda p: str(p.relative_to(ROOT))
+    "page",
+    [*PAGES, *ROOT.glob("*.md"), ROOT / "tests" / "README.md"],
+    ids=lambda p: str(p.relative_to(ROOT)),
 )
 def test_every_link_leads_somewhere(page: Path) -> None:
     for target, anchor in LINK.findall(_prose(page)):
