@@ -1,4 +1,7 @@
-"""The rules of style that ruff lacks. Usage: ``python -m tests.gates.style PATH...``."""
+"""The rules of style that ruff lacks. Usage: ``python -m tests.gates.style [--words] PATH...``.
+
+With ``--words``, it checks the vocabulary of Python and Markdown files instead of the code.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,15 @@ from collections.abc import Iterator
 from pathlib import Path
 
 PRONOUNS = frozenset(("one", "ones", "it", "its"))
+# The code's words, and the synonyms that they replace. A bare "chunk" has other meanings too.
+SYNONYMS = {
+    "part": "chunk (file|files)|chunks? of (a )?large values?",
+    "slot": "hash (slot|slots)",
+    "ledger": "persistent (value )?(store|database)s?|(store|database)s? of (the )?persistent",
+    "band": "priority (class|classes)",
+}
 
+_BETWEEN_WORDS = r"""[\s#"-]+"""  # also a line break within a comment or a string
 _STARTS_WITH_PARAMETER = re.compile(r"``\w+``((,| and) ``\w+``)*:")
 
 
@@ -38,17 +49,34 @@ def is_packed(node: ast.Assign) -> bool:
     return False
 
 
-def main(paths: list[Path]) -> int:
+def synonyms(text: str) -> Iterator[tuple[int, str]]:
+    """Yield the line and the advice for each synonym of one of the code's words."""
+    lowered = text.lower()
+    for word, pattern in SYNONYMS.items():
+        for found in re.finditer(rf"({pattern.replace(' ', _BETWEEN_WORDS)})\b", lowered):
+            yield lowered.count("\n", 0, found.start()) + 1, f"say {word!r}, as the code does"
+
+
+def main(paths: list[Path], *, checks_words: bool = False) -> int:
     """Print the violations in these files and directories, and return the exit status."""
+    check = synonyms if checks_words else findings
+    suffixes = (".py", ".md") if checks_words else (".py",)
     status = 0
-    for path in paths:
-        files = sorted(path.rglob("*.py")) if path.is_dir() else [path]
-        for file in files:
-            for line, advice in sorted(findings(file.read_text("utf-8"))):
-                print(f"{file}:{line}: {advice}")
-                status = 1
+    for file in files_in(paths, suffixes):
+        for line, advice in sorted(check(file.read_text("utf-8"))):
+            print(f"{file}:{line}: {advice}")
+            status = 1
     return status
 
 
+def files_in(paths: list[Path], suffixes: tuple[str, ...]) -> Iterator[Path]:
+    for path in paths:
+        if path.is_dir():
+            yield from sorted(file for file in path.rglob("*") if file.suffix in suffixes)
+        else:
+            yield path
+
+
 if __name__ == "__main__":
-    sys.exit(main([Path(name) for name in sys.argv[1:]]))
+    named = [Path(name) for name in sys.argv[1:] if name != "--words"]
+    sys.exit(main(named, checks_words="--words" in sys.argv))
