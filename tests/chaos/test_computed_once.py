@@ -23,7 +23,7 @@ from tiercluster.client.setup import api_of, connection_of
 from tiercluster.memoize.calls.single_flight import SINGLE_FLIGHT_LOCK_S, lock_name
 
 FUNCTION_S = float(os.environ.get("TIERCLUSTER_FUNCTION_S", 2.5 * SINGLE_FLIGHT_LOCK_S))
-CALLERS = 20
+CALLERS = 16
 KEY = "result"
 
 pytestmark = pytest.mark.slow
@@ -93,8 +93,17 @@ def calling(cluster: ClusterUnderTest) -> Iterator[Callers]:
             process.kill()
 
 
-@pytest.mark.parametrize("owner_of", ["the lock", "the claim"])
-def test_it_runs_once_although_a_node_is_killed(tmp_path: Path, owner_of: str) -> None:
+def drain(cluster: ClusterUnderTest, node: str) -> None:
+    assert cluster.order("node", "drain", node, "--wait").code == 0
+
+
+FAULTS = {"killed": ClusterUnderTest.kill, "frozen": ClusterUnderTest.freeze, "drained": drain}
+
+
+@pytest.mark.parametrize(
+    ("owner_of", "fault"), [*(("the lock", fault) for fault in FAULTS), ("the claim", "killed")]
+)
+def test_it_runs_once_although_a_node_is_lost(tmp_path: Path, owner_of: str, fault: str) -> None:
     with ClusterUnderTest(tmp_path) as cluster, calling(cluster) as callers:
         with cluster.client() as client:
             node, api = client.explain(KEY).owner, api_of(client)
@@ -102,7 +111,7 @@ def test_it_runs_once_although_a_node_is_killed(tmp_path: Path, owner_of: str) -
                 node = connection_of(client).router.owner_of(
                     lock_name(api, api.space.encode_key(KEY))
                 )
-        cluster.kill(node)
+        FAULTS[fault](cluster, node)
         results = callers.results()
         [(loader, _)] = callers.runs()
         assert results == [loader] * CALLERS

@@ -48,7 +48,8 @@ class Hold:
         ttl_s: How long the lock lasts after it was granted or last renewed.
         placeholder: The lock's value, whose random token tells it from those of other callers.
         relies_on: The encoded keys of entries that must not be evicted while the lock is renewed.
-            The caller may add to the list.
+            The caller may add to the list. It includes the lock: only the hot tier pins entries,
+            and that tier may be out of service.
         version: The version of our entry, which renewals keep; 0 if none was stored.
         is_held: The lock was granted, and the caller has neither released it nor given it up.
         has_lapsed: The lock was lost at some time, even if it has been regained.
@@ -61,7 +62,7 @@ class Hold:
         self.ttl_s = ttl_s
         self.is_renewed = is_renewed
         self.placeholder = claim_placeholder(chance.getrandbits(63))
-        self.relies_on: list[bytes] = []
+        self.relies_on = [encoded_key]
         self.version = 0
         self.is_held = False
         self.has_lapsed = False

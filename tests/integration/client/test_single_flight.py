@@ -8,8 +8,11 @@ from typing import Any
 
 import pytest
 
+from tests.harness.locks import take_lock
+from tests.harness.stores import StoreUnderTest
 from tests.integration.both_clients import Blocking, Make
 from tiercluster import errors
+from tiercluster.memoize.calls.single_flight import SINGLE_FLIGHT_LOCK_S
 
 
 def test_get_or_set_makes_the_value_once(client: Any) -> None:
@@ -50,6 +53,30 @@ def test_a_function_that_calls_itself_with_its_key_does_not_wait_for_itself(clie
         return inner.get_or_set("k", lambda: fetch("a", 2), lock=True)
 
     assert client.get_or_set("k", at_once if inner is client else later, lock=True) == "page"
+
+
+def test_a_lock_is_neither_listed_nor_cleared(client: Any, store: StoreUnderTest) -> None:
+    def look_around() -> int:
+        assert list(other.scan()) == []
+        assert len(other.mapping()) == 0
+        assert other.functions() == []
+        assert other.clear() == 0
+        assert not take_lock(other, "k")
+        return 1
+
+    with store.client() as other:
+        assert client.get_or_set("k", look_around, lock=True) == 1
+        assert take_lock(other, "k")
+
+
+@pytest.mark.slow
+def test_a_background_thread_renews_the_lock(client: Any, store: StoreUnderTest) -> None:
+    def is_still_locked() -> bool:
+        time.sleep(SINGLE_FLIGHT_LOCK_S + 1.0)
+        return not take_lock(other, "k")
+
+    with store.client() as other:
+        assert client.get_or_set("k", is_still_locked, lock=True)
 
 
 def test_results_of_functions_are_cached(make: Make, request: pytest.FixtureRequest) -> None:
