@@ -119,7 +119,7 @@ nav:
           - Local cache: api-local.md
           - Cached functions: api-functions.md
           - Archives: api-archives.md
-          - Locks and files: api-objects.md
+          - Files and mappings: api-objects.md
           - Result types: api-results.md
           - Exceptions: api-errors.md
           - Integrations: api-integrations.md
