@@ -114,7 +114,7 @@ class FileUpload:
 
     @property
     def _written_bytes(self) -> int:
-        """The bytes of the value that are already in files, without the latest chunk."""
+        """The bytes of the value that are already in files, without the latest part."""
         return self._manifest.numbers[-1] * self._manifest.part_bytes if self._begun else 0
 
     def _prepare(self, engine: Engine, wait_s: float) -> tuple[Engine, float, Folders]:
