@@ -1,5 +1,8 @@
-"""Has mutmut plant small bugs in the control plane and the admin commands, and counts those that
-the unit and CLI tests catch: `python -m tests.gates.mutation --help`."""
+"""Counts how many of mutmut's small bugs the unit and CLI tests catch.
+
+The bugs are planted in the control plane and the admin commands. See `python -m
+tests.gates.mutation --help`.
+"""
 
 from __future__ import annotations
 
@@ -50,12 +53,14 @@ CAUGHT = ("killed", "timeout")
 
 
 class Undecorate(ast.NodeTransformer):
-    """mutmut skips decorated functions, and so every command and every property. This spells
-    ``@d def f`` as ``def f`` and ``f = d(f)``."""
+    """Rewrites ``@d def f`` as ``def f`` and ``f = d(f)``.
+
+    Otherwise mutmut would skip decorated functions, and so every command and every property.
+    """
 
     def visit_FunctionDef(self, node: ast.FunctionDef) -> list[ast.stmt]:
         decorators, node.decorator_list = node.decorator_list, []
-        calls = [f"{node.name} = {ast.unparse(one)}({node.name})" for one in reversed(decorators)]
+        calls = [f"{node.name} = {ast.unparse(wrap)}({node.name})" for wrap in reversed(decorators)]
         return [node, *ast.parse("\n".join(calls)).body]
 
 
@@ -81,7 +86,10 @@ def mutmut(*arguments: str, stdout: int | None = None) -> str:
 
 
 def results(percent: int) -> dict[str, str]:
-    """The sample depends only on the mutants' names, and a larger one contains a smaller."""
+    """Return the results of a sample of the mutants, by name.
+
+    The sample depends only on the mutants' names, and a larger one contains a smaller.
+    """
     lines = mutmut("results", "--all", "true", stdout=subprocess.PIPE).splitlines()
     pairs = (line.strip().split(": ") for line in lines)
     return {name: result for name, result in pairs if zlib.crc32(name.encode()) % 100 < percent}
@@ -91,7 +99,7 @@ def results(percent: int) -> dict[str, str]:
 @click.option("--percent", default=100, help="Try only this share of the mutants.")
 @click.option("--jobs", default=1, help="Mutants that are tried at a time.")
 def main(percent: int, jobs: int) -> None:
-    """Tries the mutants that no earlier run has caught; remove build/mutation to begin anew."""
+    """Try the mutants that no earlier run has caught; remove build/mutation to begin anew."""
     copy_project()
     run = "run", f"--max-children={jobs}"
     mutmut(

@@ -1,8 +1,10 @@
-"""Runs the tests of arrays, tables and images with the oldest libraries that pyproject.toml allows:
-`python -m tests.gates.oldest [ARGUMENTS OF PYTEST]`. With ``-m ""`` they include the fuzzer of
-values. It needs Python 3.11 or 3.12, for which those versions have wheels.
+"""Tests arrays, tables and images with the oldest libraries that pyproject.toml allows.
 
-PyTorch is left out: its wheels on PyPI take several GB."""
+Usage: `python -m tests.gates.oldest [ARGUMENTS OF PYTEST]`. With ``-m ""`` they include the fuzzer
+of values. It needs Python 3.11 or 3.12, for which those versions have wheels.
+
+PyTorch is left out: its wheels on PyPI take several GB.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ TESTS = (
 def oldest_versions() -> list[str]:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
-    return sorted({one.replace(">=", "==") for name in LIBRARIES for one in extras[name]})
+    return sorted({spec.replace(">=", "==") for name in LIBRARIES for spec in extras[name]})
 
 
 def main() -> int:

@@ -118,7 +118,8 @@ def values_survive_a_drain() -> None:
 
 def the_dashboard_is_served() -> None:
     """Follows the references from the HTML to its scripts and styles, and on to their imports."""
-    seen, waiting = set(), {""}
+    seen = set()
+    waiting = {""}
     while waiting:
         seen.add(name := waiting.pop())
         waiting |= {*re.findall(r'"(?:\./)?(\w+\.(?:js|css|svg))"', fetched(name))} - seen
