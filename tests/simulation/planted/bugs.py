@@ -38,6 +38,7 @@ from tiercluster.tiermap import machine
 
 from .absences import ABSENCE_BUGS
 from .checks import CHECK_BUGS, NO_MIN_EPOCHS, SAME_VERSIONS
+from .clocks import CLOCK_BUGS
 from .copies import COPY_BUGS
 from .directories import DIRECTORY_BUGS
 from .domains import DOMAIN_BUGS
@@ -173,6 +174,7 @@ BUGS: dict[str, Bug] = (
     | RETURN_BUGS
     | ABSENCE_BUGS
     | STOP_BUGS
+    | CLOCK_BUGS
     | VOTER_BUGS
     | GRANTOR_BUGS
     | {
