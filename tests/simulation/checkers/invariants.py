@@ -64,7 +64,6 @@ if TYPE_CHECKING:
 
 __all__ = ["Call", "Checkers", "Violation"]
 
-MAX_DRIFT = 1e-3  # of a node's clock
 NO_LEASE = "voted out means without a lease"
 GAPS_ARE_KNOWN = "gaps are known"
 _NO_MAP = TierMap()
