@@ -39,7 +39,8 @@ def _cpu_s(work: Callable[[], object]) -> float:
 def _reference_work() -> None:
     """Format, hash and slice keys as a node does, but with none of our code.
 
-    It creates almost no containers, so it starts no garbage collection of the measured heap."""
+    It creates almost no containers, so it starts no garbage collection of the measured heap.
+    """
     for _ in range(ROUNDS):
         sizes = {b"key:%0100d" % number: number for number in range(1000)}
         for key in sorted(sizes):

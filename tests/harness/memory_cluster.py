@@ -246,7 +246,8 @@ class MemoryNode:
 
     ``scripts`` answer clients in place of the core, by kind: with an answer, with raw frames, or
     with None for silence. ``tamper`` may change what the core sends to clients, or lose it (None).
-    ``seen``: the requests of clients in the order of arrival. ``drained``: its ended drains."""
+    ``seen``: the requests of clients in the order of arrival. ``drained``: its ended drains.
+    """
 
     def __init__(self, cluster: MemoryCluster, member: Member) -> None:
         self.id = member.id

@@ -42,7 +42,8 @@ class NodeProcess(Process):
         """Send SIGSTOP, and wait until it has taken effect (on Linux).
 
         The kernel wakes one thread, which stops the others. Until that thread gets a core, the
-        others go on answering requests."""
+        others go on answering requests.
+        """
         self.send(signal.SIGSTOP)
         deadline = time.monotonic() + WAIT_TIMEOUT_S
         while self.is_alive and (states := thread_states(self.pid) - STOPPED_OR_DEAD):

@@ -14,7 +14,8 @@ MORE_FOR_A_RELEASE = 2
 def seeds(quick: int, total: int, first: int = 0) -> list[Any]:
     """Return ``total`` seeds from ``first`` on, of which the merge gate runs ``quick``.
 
-    ``TIERCLUSTER_SEEDS=FIRST:COUNT`` replaces them, in every test."""
+    ``TIERCLUSTER_SEEDS=FIRST:COUNT`` replaces them, in every test.
+    """
     if chosen := os.environ.get(VARIABLE):
         first, quick = map(int, chosen.split(":"))
         total = quick

@@ -21,7 +21,8 @@ RELAYED_PIECES = 2
 def small_parts(piece_bytes: int, *more: tuple[Any, str, Any]) -> Iterator[None]:
     """As in the product, a value of more than eight pieces is large; a part has at most four.
 
-    Only this process is patched, so the nodes must run in it. ``more``: other patches."""
+    Only this process is patched, so the nodes must run in it. ``more``: other patches.
+    """
     changes = [
         (parts, "PIECE_BYTES", piece_bytes),
         *((module, "PART_PIECES", PART_PIECES) for module in (parts, upload, disk_cache, service)),
