@@ -117,7 +117,7 @@ def values_survive_a_drain() -> None:
 
 
 def the_dashboard_is_served() -> None:
-    """Follows the references from the HTML to its scripts and styles, and on to their imports."""
+    """Follow the references from the HTML to its scripts and styles, and on to their imports."""
     seen = set()
     waiting = {""}
     while waiting:

@@ -88,7 +88,7 @@ class Browser:
         os.close(self._read)
 
     def call(self, method: str, **params: Any) -> Any:
-        """One command of the DevTools protocol."""
+        """Send one command of the DevTools protocol."""
         self._count += 1
         message = {"id": self._count, "method": method, "params": params}
         if self._session:

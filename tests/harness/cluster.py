@@ -106,7 +106,7 @@ class ClusterUnderTest(Cluster):
         self.start_all()
 
     def start_all(self) -> None:
-        """Until all are ready, whether or not the cluster is healthy."""
+        """Start all nodes and wait until they are ready, even if the cluster is not healthy."""
         self.launch(*self.ids)
         self.wait_ready(*self.ids)
 
@@ -125,7 +125,7 @@ class ClusterUnderTest(Cluster):
     # --- faults ---------------------------------------------------------------------------------
 
     def kill(self, *nodes: str) -> None:
-        """kill -9, all signals sent before the first is waited for."""
+        """Send SIGKILL to all these nodes, and only then wait for them to end."""
         for node in nodes:
             self.processes[node].send(signal.SIGKILL)
         for node in nodes:
@@ -152,7 +152,7 @@ class ClusterUnderTest(Cluster):
     # --- inspection -----------------------------------------------------------------------------
 
     def admin(self, *nodes: str, timeout_s: float = 2.0) -> Admin:
-        """Asks these members only; all of them by default."""
+        """Return an `Admin` that asks only these members, or all by default."""
         chosen = nodes or self.ids
         return Admin(
             map(self.address, chosen),
@@ -173,7 +173,7 @@ class ClusterUnderTest(Cluster):
         return Client(addresses, **{"timeout": WAIT_TIMEOUT_S, **options})
 
     def cli(self, *arguments: str, at: str | None = None) -> CliResult:
-        """One command, against all members or the one named; not from two threads at once."""
+        """Run a CLI command against all members, or the one named. This is not thread-safe."""
         where = ["--cluster", self.address(at) if at else self.addresses]
         if keys := self._env.get("TIERCLUSTER_CREDENTIALS"):
             where += ["--credentials", keys]
@@ -232,7 +232,7 @@ class ClusterUnderTest(Cluster):
         return self.status()
 
     def states(self, at: str | None = None) -> dict[str, str]:
-        """Node ids and tier refs to their states."""
+        """Return the state of each node and tier, by node id or tier ref."""
         with self.admin(*([at] if at else [])) as admin:
             members = admin.hello().members
         return {m.id: str(m.state) for m in members} | {

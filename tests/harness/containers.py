@@ -26,7 +26,7 @@ COMMAND_S = 600.0  # an image may be built
 
 @cache
 def missing() -> str | None:
-    """Why no containers can run here; None if they can."""
+    """Return why no containers can run here; None if they can."""
     if shutil.which("docker") is None:
         return "needs docker"
     for command in (["docker", "compose", "version"], ["docker", "info"]):
@@ -78,7 +78,7 @@ class ComposeProject:
         return self.sh(f"docker inspect -f '{where}' $(docker compose ps -q {node})").strip()
 
     def clients(self, *names: str, load: Load) -> Clients:
-        """Applications in containers of their own."""
+        """Start applications in containers of their own."""
         self._directory.chmod(0o777)  # they run as another user
         here = self._directory
         mounts = (f"{ROOT}:{ROOT}:ro", f"{here}:{here}", f"{self.name}_credentials:/credentials:ro")

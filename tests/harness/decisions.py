@@ -73,7 +73,7 @@ class Operator:
         return [v for v in self.versions if v >= oldest and seen.get(v) != self.ref]
 
     def allows(self, state: str) -> bool:
-        """Whether an acknowledged or in-flight command explains this state of the tier."""
+        """Return whether an acknowledged or in-flight command explains this state of the tier."""
         wishes = {self.acknowledged or IN, *self.unsure}
         return any(state in STATES[wish] for wish in wishes)
 
@@ -105,7 +105,7 @@ class Agreement:
 
 
 def agreements(cluster: ClusterUnderTest, nodes: Sequence[str]) -> list[Agreement]:
-    """Each of these members' own map."""
+    """Return the version and digest of each of these members' own map."""
     found = []
     for node in nodes:
         with cluster.admin(node) as admin:

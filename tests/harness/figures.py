@@ -30,7 +30,7 @@ def _short(value: object) -> object:
 
 
 def percentile(values: Iterable[float], share: float) -> float:
-    """Nearest rank; 0.0 if there are no values."""
+    """Return a percentile by the nearest-rank method; 0.0 if there are no values."""
     ordered = sorted(values)
     return ordered[min(len(ordered) - 1, int(share * len(ordered)))] if ordered else 0.0
 

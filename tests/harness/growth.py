@@ -22,12 +22,12 @@ def memory_bytes(pid: int) -> int:
 
 
 def is_grown(before: int, after: int) -> bool:
-    """Of the bytes of one process."""
+    """Return whether a process's memory, in bytes, has grown more than allowed."""
     return after > before * (1 + GROWTH) + GROWTH_BYTES
 
 
 def grown(before: Mapping[str, int], after: Mapping[str, int]) -> list[str]:
-    """One sentence for each process, by name, that has grown too much."""
+    """Return one sentence for each process, by name, that has grown too much."""
     return [
         f"{name} has grown from {before[name] / MIB:.1f} to {after[name] / MIB:.1f} MiB"
         for name in before
@@ -36,7 +36,7 @@ def grown(before: Mapping[str, int], after: Mapping[str, int]) -> list[str]:
 
 
 def resident_bytes(pid: int) -> int:
-    """With its children, as `ps` counts."""
+    """Return the resident memory of a process and its descendants."""
     tasks = Path(f"/proc/{pid}/task").glob("*/children")
     children = [int(child) for task in tasks for child in task.read_text().split()]
     return memory_bytes(pid) + sum(map(resident_bytes, children))

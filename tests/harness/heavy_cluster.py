@@ -14,7 +14,7 @@ class HeavyCluster(ClusterUnderTest):
     """A cluster under test with long timeouts, and disks that can be slowed down."""
 
     def new_disk(self, node: str, bytes_per_s: int = 0) -> SickDisk:
-        """For the node's `environment`."""
+        """Create a disk shim, whose variables belong in the node's `environment`."""
         (cold := self.data(node) / "cold").mkdir(exist_ok=True)
         return SickDisk(self.directory / f"disk-{node}", cold, bytes_per_s=bytes_per_s)
 

@@ -77,7 +77,7 @@ class History:
         return [op for recorder in self.recorders for op in recorder.all_ops()]
 
     def clash(self) -> tuple[str | int, list[HistoryOp]] | None:
-        """None if a cache that forgets but never lies explains all results."""
+        """Return None if a cache that forgets but never lies explains all results."""
         return check(self.ops())
 
     def before(self, clash: tuple[str | int, list[HistoryOp]]) -> str:

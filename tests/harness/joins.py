@@ -15,7 +15,7 @@ def joined(node: str, **fields: Any) -> NodeJoined:
 
 
 def committed(state: MapState, command: Command) -> MapState:
-    """`apply`. While there are no replicas, a node that joins has its keys in the same version."""
+    """Apply a command. Without replicas, a joining node gets its keys at once."""
     after = apply(state, command)
     new = after.map
     if not isinstance(command, NodeJoined) or new is state.map or new.copies > 1 or new.is_stopped:

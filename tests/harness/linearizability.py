@@ -48,7 +48,7 @@ class TooConcurrent(RuntimeError):
 
 
 def register(state: State, op: HistoryOp) -> tuple[bool, State]:
-    """Whether ``op`` could give its answer in ``state``, and the state after it."""
+    """Return whether ``op`` could give its answer in ``state``, and the state after it."""
     match op.f:
         case "w":
             return True, op.arg
@@ -207,7 +207,7 @@ def _needed_by(op: HistoryOp, seen: Iterable[State] = ()) -> list[State]:
 def check(
     history: Iterable[HistoryOp], model: Model = cache, init: State = None, engine: Engine = jit
 ) -> tuple[str | int, list[HistoryOp]] | None:
-    """None if the history is linearizable, else the key and the operations that clash."""
+    """Return None if the history is linearizable, else the key and the operations that clash."""
     pruned = prune_cache if model is cache else prune
     for key, ops in _by_key(history).items():
         clash = engine(pruned(ops), model, init)

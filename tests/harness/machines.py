@@ -64,7 +64,7 @@ class Machines(ClusterUnderTest):
         return {shard: pid for shard, pid in newest.items() if is_running(pid)}
 
     def kill_host(self, node: str) -> None:
-        """kill -9 of the supervisor and of all its shards."""
+        """Send SIGKILL to the supervisor and all its shards."""
         self.freeze(node)
         pids = self.pids(node).values()
         for pid in pids:
@@ -92,7 +92,7 @@ class Machines(ClusterUnderTest):
         assert result.code == 0, result.err
 
     def wait_for_stable_shards(self, node: str) -> None:
-        """Until the supervisor has recorded that the machine has its number of shards."""
+        """Wait until the supervisor has recorded that the machine has its number of shards."""
 
         def is_handoff_complete() -> bool:
             record = json.loads((self.data(node) / "shards/record.json").read_text())

@@ -272,7 +272,7 @@ class MemoryNode:
     # --- for tests ------------------------------------------------------------------------------
 
     def script(self, kind: Kind, script: Script | None) -> None:
-        """From now on ``script`` answers this kind of request; with None, the core does again."""
+        """Let ``script`` answer this kind of request; with None, the core answers again."""
         with self._cluster.lock:
             if script is None:
                 del self.scripts[kind]
@@ -280,7 +280,7 @@ class MemoryNode:
                 self.scripts[kind] = script
 
     def skip_maps(self) -> None:
-        """Of the maps that it has missed, the node gets only the newest, as by a snapshot."""
+        """Skip all missed maps except the newest, as a snapshot does."""
         self._applied = max(self._applied, len(self._cluster.log) - 1)
 
     @property
@@ -399,7 +399,7 @@ class MemoryNode:
         return True
 
     def tell_control(self, report: ShardReport) -> None:
-        """Only operators' requests are attended to, and a ledger that must become void."""
+        """Stand in for the control worker: handle admin requests, drains and void ledgers."""
         if isinstance(report, ShardTurn) and (known := report.ledger_to_void):
             self._cluster.commit(
                 VoidLedger(id=f"{self.id}@{known}", by=self.id, node=self.id, known=known)

@@ -124,7 +124,7 @@ class Nodes:
         return self.run(self.api.get(key, None))
 
     def has(self, key: str) -> bool:
-        """Unlike `get`, this counts as no use."""
+        """Return whether the key exists. Unlike `get`, this does not count as a use."""
         return bool(self.run(self.api.exists(key)))
 
     def sent_parts(self) -> list[Part]:
@@ -183,7 +183,7 @@ def three(make: Make) -> Nodes:
 
 
 def keep_disks_busy(monkeypatch: pytest.MonkeyPatch) -> None:
-    """To the clients of this process, every node seems to have no transfer free."""
+    """Make every node seem too busy for a transfer, to the clients of this process."""
 
     def read_busy(self: PartOp, *_: object) -> tuple[()]:
         self.result = PartMoved(PartState.BUSY)

@@ -73,7 +73,7 @@ class Ext4Disk:
         _run("mount", "-o", "loop", str(self.image), str(self.where))
 
     def cut_power(self) -> None:
-        """From now on every access fails, and what was not synced is lost."""
+        """Make every further access fail, and lose what was not synced."""
         import fcntl  # which Windows lacks
 
         handle = os.open(self.where, os.O_RDONLY)

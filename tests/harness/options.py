@@ -11,6 +11,6 @@ from tiercluster.store.options import Options, make_options
 def cluster_options(
     namespace: str, ttl: float | None, serializer: Any, timeout: float, *rest: Any, **named: Any
 ) -> Options:
-    """`make_options` for a cluster to which nobody connects."""
+    """Call `make_options` for a cluster to which nobody connects."""
     store = ClusterStore(("127.0.0.1:1",), timeout, disk_cache=named.get("disk_cache"))
     return make_options(store, namespace, ttl, serializer, timeout, *rest, **named)

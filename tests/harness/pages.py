@@ -83,12 +83,12 @@ ROW = re.compile(r"^\| .*? \| `(.+?)`(?: \(.*\))? \| `(.+)` \|$", re.MULTILINE)
 
 
 def asserting(code: str) -> str:
-    """With time-outs long enough for a busy machine."""
+    """Turn ``# ->`` comments into assertions, and lengthen timeouts for a busy machine."""
     code = re.sub(r"^( *)(.+?)  # -> (.+)$", r"\1assert (\2) == (\3)", code, flags=re.MULTILINE)
     return code.replace("timeout=0.5", f"timeout={WAIT_TIMEOUT_S}")
 
 
 def python_of(page: Path) -> str:
-    """With the hidden set-up, as one program that asserts what the page says."""
+    """Join a page's Python blocks, hidden ones too, into a program that asserts their results."""
     blocks = [block for block in blocks_of(page) if block.language == "python"]
     return asserting("\n".join(block.code for block in blocks))

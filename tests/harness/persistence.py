@@ -10,7 +10,7 @@ from tiercluster.store.operations import GetOp
 
 
 def persistence(client: Client, *keys: Any) -> list[bool | None]:
-    """For each key, whether it is persistent; None if it is absent."""
+    """Return whether each key is persistent; None for an absent key."""
     read = GetOp(api_of(client).space.encode_keys(keys), meta=True)
     connection_of(client).call(read, 30.0)
     return [found and found.is_persistent for found in map(read.found, range(len(keys)))]

@@ -80,7 +80,7 @@ class Oracle:
         self._deleted[key] = number
 
     def may_be_given_up(self, key: str, floor: int) -> bool:
-        """Whether a miss is a loss unless the write that is under way has failed."""
+        """Return whether a miss is a loss unless the write that is under way has failed."""
         return key in self.writing and self._verdict(key, floor, None) is Verdict.LOST
 
     def floor(self, key: str) -> int:

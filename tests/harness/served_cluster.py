@@ -66,7 +66,7 @@ class ServedCluster(MemoryCluster):
         self.close()
 
     def kill(self, node: str) -> None:
-        """Its socket closes, nobody says goodbye, and the map stays as it is."""
+        """Close a node's socket without warning, and leave the map as it is."""
         with self.lock:
             self[node].is_running = False
             if node in self._sockets:

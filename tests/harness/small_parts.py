@@ -19,9 +19,10 @@ RELAYED_PIECES = 2
 
 @contextmanager
 def small_parts(piece_bytes: int, *more: tuple[Any, str, Any]) -> Iterator[None]:
-    """As in the product, a value of more than eight pieces is large; a part has at most four.
+    """Shrink pieces to ``piece_bytes``, and apply the patches in ``more``.
 
-    Only this process is patched, so the nodes must run in it. ``more``: other patches.
+    As in the product, a value of more than eight pieces is large; a part has at most four. Only
+    this process is patched, so the nodes must run in it.
     """
     changes = [
         (parts, "PIECE_BYTES", piece_bytes),

@@ -85,7 +85,7 @@ class Stock(Crew):
                 self._insist(partial(self._read, client, keys))
 
     def verify_touches(self) -> None:
-        """Once the threads have ended: a touched key has the time that the touch gave it."""
+        """Find the keys that lost the time to live of a touch. The threads must have ended."""
         with self._client() as client:
             left = {key: client.ttl(key) or 0 for key in self._touched}
         self.forgotten_touches = [key for key, ttl in left.items() if ttl <= WRITTEN_TTL_S]

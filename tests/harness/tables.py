@@ -13,7 +13,7 @@ BERLIN = pandas.date_range("2026-10-25", periods=4, freq="h", tz="Europe/Berlin"
 
 
 def pandas_columns():
-    """Each has four cells."""
+    """Return a column of four cells for each kind of data."""
     texts = ["a", None, "", "é"]
     return {
         "int": numpy.arange(4),
@@ -154,7 +154,7 @@ def polars_values():
 
 
 def all_values():
-    """Made anew at each call."""
+    """Build the sample values of all libraries afresh, by name."""
     made = {"pandas": pandas_values(), "arrow": arrow_values(), "polars": polars_values()}
     return {
         f"{kind} {name}": value for kind, values in made.items() for name, value in values.items()

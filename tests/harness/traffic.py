@@ -82,7 +82,7 @@ class Traffic(Crew):
         return sorted((s for own in self._samples for s in own), key=lambda s: s.at)
 
     def seconds(self, keys: Iterable[str], since: float, until: float) -> list[float]:
-        """Durations of the reads of these keys that began in this time."""
+        """Return the durations of the reads of these keys that began in this time."""
         wanted = set(keys)
         return [
             s.seconds
@@ -184,7 +184,7 @@ def read_all(client: Client, oracle: Oracle, keys: Sequence[str]) -> int:
 
 
 def owned_by(client: Client, node: str, count: int, prefix: str = "k") -> list[str]:
-    """Keys whose owner is this node now."""
+    """Return keys whose owner is this node now."""
     found: list[str] = []
     number = 0
     while len(found) < count:

@@ -8,7 +8,7 @@ from tiercluster.tiermap import MapState, NodeState, VoterReady, apply
 
 
 def with_voters_ready(state: MapState, but: Collection[str] = ()) -> MapState:
-    """Each resulting voter that is UP says that it can vote, until the voters have changed."""
+    """Report each future voter that is UP as ready, until the voters have changed."""
     since = state.map.voter_change.since
     for m in state.map.next_voters:
         if state.map.voter_change.since and m.state is NodeState.UP and m.id not in but:

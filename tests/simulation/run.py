@@ -153,7 +153,7 @@ def _run_many(arguments: argparse.Namespace, kind: Kind) -> int:
 
 
 def never_reached(reached: set[str]) -> str:
-    """Two lines: the caps and the kinds of requests that are not among these."""
+    """List the caps and the kinds of requests that were not reached, on two lines."""
     requests = [kind.name for kind in RequestKind if kind.name not in PUSHES]
     requests.remove("RETIRE")  # a node sends it only to itself, past the network that counts
     requests += [

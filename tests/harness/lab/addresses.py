@@ -54,7 +54,7 @@ def name_of(node: str) -> str:
 
 
 def by_name(stage: Stage) -> None:
-    """Nodes that listen on all their addresses and advertise a name."""
+    """Make the nodes listen on all their addresses and advertise a name."""
     names = Names(stage)
     cluster = stage.cluster
     names.give({node: int(address_of(node).rpartition(".")[2]) for node in cluster.ids})
@@ -67,7 +67,7 @@ def by_name(stage: Stage) -> None:
 
 @contextmanager
 def moved_in_turn(stage: Stage) -> Iterator[frozenset[str]]:
-    """Each node in turn comes back at the previous node's old address."""
+    """Restart each node in turn at the previous node's old address."""
     cluster = stage.cluster
     names = stage.get("names", Names)
     free = 40

@@ -99,7 +99,7 @@ class OwnKeys:
         self._made("w", dict(numbers), call)
 
     def _delete(self) -> None:
-        """Any answer counts as done: afterwards the key is absent."""
+        """Delete a key. Any answer counts as success, because the key is absent afterwards."""
         key = self._rng.choice(self._own)
         number = self._next(key)
 

@@ -115,7 +115,7 @@ class Clients:
             process.kill()
 
     def stop(self) -> list[ClientHistory]:
-        """Each client's records. AssertionError if one raised an error that no client may."""
+        """Stop the clients, assert that each exits cleanly, and return their records."""
         for process, plan in zip(self._processes, self._plans, strict=True):
             code = process.stop(CLIENT_STOP_S)
             assert code == 0, f"{plan.name} ended with {code}:\n{process.tail()}"

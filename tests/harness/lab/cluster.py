@@ -77,7 +77,7 @@ class LabCluster(ClusterUnderTest):
             return None
 
     def is_fully_synced(self) -> bool:
-        """Whether all members hold one map, and in it all are UP with all their tiers."""
+        """Return whether all members hold one map, and in it all are UP with all their tiers."""
         maps = [self.map_of(node) for node in self.ids]
         held = {(m.version, m.digest) for m in maps if m is not None}
         return len(held) == 1 and all(m is not None and is_up(m) for m in maps)

@@ -19,7 +19,7 @@ def with_a_sick_disk(stage: Stage) -> None:
 
 
 def make_sick(stage: Stage, node: str) -> None:
-    """Lets faults be injected into its disk from its next start on."""
+    """Allow faults to be injected into a node's disk from its next start on."""
     below = stage.cluster.data(node) / "cold"
     below.mkdir(parents=True)
     disk = SickDisk(stage.directory / f"disk-{node}", below, stage.rng.randrange(1, 2**31))
@@ -52,12 +52,12 @@ def full(disk: SickDisk) -> None:
 
 
 def flipped(disk: SickDisk) -> None:
-    """One read in three has a wrong bit."""
+    """Flip a bit in about one read in three."""
     disk.set(Call.READ, errno.EIO, share=0.3, how=How.FLIP)
 
 
 def torn(disk: SickDisk) -> None:
-    """One write in five writes half and fails."""
+    """Make one write in five fail halfway."""
     disk.set(Call.WRITE, errno.EIO, share=0.2, how=How.TEAR)
 
 

@@ -49,7 +49,7 @@ class Emulator:
         self._links.clear()
 
     def arrivals(self, source: int, target: int, now: float, size_bytes: int = 0) -> list[float]:
-        """When each copy of a packet sent now arrives; empty if it is lost."""
+        """Return when each copy of a packet sent now arrives; empty if it is lost."""
         link = self._links.get((source, target))
         if link is None:
             return [now]

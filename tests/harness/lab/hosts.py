@@ -27,7 +27,7 @@ ENV = {"PATH": "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/root", 
 
 
 def missing() -> str | None:
-    """Why no machine can boot here; None if one can."""
+    """Return why no machine can boot here; None if one can."""
     if not Path("/lib/systemd/systemd").exists() or not _cgroups():
         return "needs systemd and cgroup2"
     return sandbox.missing()
@@ -84,12 +84,16 @@ class Host:
         return self._started[-1]
 
     def _shell(self, commands: str) -> list[str]:
-        """In a session of its own, as in a terminal: the kernel shares the CPU among sessions."""
+        """Return the command line that runs shell commands on this machine.
+
+        They get their own session, as in a terminal, because the kernel shares the CPU among
+        sessions.
+        """
         enter = ["nsenter", f"--target={self.pid}", "--all", "--", "setsid", "--wait"]
         return [*enter, "bash", "-eo", "pipefail", "-c", f"cd /srv\n{commands}"]
 
     def power_off(self) -> None:
-        """At once, as if the plug were pulled."""
+        """Stop the machine at once, as if the plug were pulled."""
         self._power.kill()
         if self._cgroup.exists():
             events = self._cgroup / "cgroup.events"

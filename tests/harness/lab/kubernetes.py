@@ -33,7 +33,7 @@ TOOLS = (
 
 
 def missing() -> str | None:
-    """Why no Kubernetes can run here; None if one can."""
+    """Return why no Kubernetes can run here; None if one can."""
     if absent := [tool for tool in TOOLS if shutil.which(tool) is None]:
         return f"not installed: {', '.join(absent)}"
     return sandbox.missing() if _network_plugins() else "not installed: the CNI plugins"
@@ -100,7 +100,7 @@ class Kubernetes(ExitStack):
         return output_of(shell, self._env, COMMAND_S)
 
     def clients(self, *names: str, load: Load, nodes: str, credentials: str) -> Clients:
-        """Applications that resolve names as a pod does. ``credentials``: within the checkout."""
+        """Start clients that resolve names like a pod. ``credentials`` is within the checkout."""
         program = [*self._enter, f"--wd={ROOT}", sys.executable]
         return Clients(
             names,

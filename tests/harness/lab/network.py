@@ -126,7 +126,7 @@ class BadLinks(Network):
         self._answer()
 
     def link(self, link: Link, pairs: Pairs) -> None:
-        """From now on, packets from the first host of each pair to the second use this link."""
+        """Use this link for packets from the first host of each pair to the second."""
         numbers = [(number_of(source), number_of(target)) for source, target in pairs]
         self._tell({"link": asdict(link), "pairs": numbers})
 

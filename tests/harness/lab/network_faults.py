@@ -59,19 +59,19 @@ def leader_without_peers(stage: Stage) -> AbstractContextManager[frozenset[str]]
 
 
 def unheard(stage: Stage) -> AbstractContextManager[frozenset[str]]:
-    """Packets from the victim's side are dropped; it still receives."""
+    """Drop the packets from the victim's side, which still receives."""
     side = side_of([stage.victim])
     return cut(stage, one_way(side, rest_of(stage, side)), [client_of(stage.victim)])
 
 
 def deaf(stage: Stage) -> AbstractContextManager[frozenset[str]]:
-    """Packets to the victim's side are dropped; it can still send."""
+    """Drop the packets to the victim's side, which can still send."""
     side = side_of([stage.victim])
     return cut(stage, one_way(rest_of(stage, side), side), [client_of(stage.victim)])
 
 
 def one_pair(stage: Stage) -> AbstractContextManager[frozenset[str]]:
-    """Two nodes do not reach each other; everybody else reaches both."""
+    """Cut two nodes off from each other, but from nobody else."""
     return cut(stage, between([stage.victim], [stage.rng.choice(stage.others(stage.victim))]))
 
 
@@ -95,7 +95,7 @@ def flapping(stage: Stage) -> Iterator[frozenset[str]]:
 
 
 def bad_links(link: Link) -> Fault:
-    """All links between all hosts, in both directions."""
+    """Return a fault that gives all links this quality, in both directions."""
 
     @contextmanager
     def fault(stage: Stage) -> Iterator[frozenset[str]]:

@@ -89,14 +89,14 @@ def _vote(order: str, stage: Stage, node: str) -> None:
 
 
 def on_a_disk(stage: Stage) -> None:
-    """All data directories on one ext4 of their own."""
+    """Put all data directories on one ext4 file system of their own."""
     disk = Ext4Disk(stage.directory / "disk.img", stage.cluster.directory / "data")
     stage.put("disk", disk)
 
 
 @contextmanager
 def powerless(stage: Stage) -> Iterator[frozenset[str]]:
-    """All nodes lose power at once; only synced data survives."""
+    """Cut the power of all nodes at once, so that only synced data survives."""
     disk = stage.get("disk", Ext4Disk)
     disk.cut_power()
     stage.cluster.kill(*stage.cluster.ids)

@@ -24,7 +24,7 @@ SEND = "import socket, sys; socket.socket(2, socket.SOCK_DGRAM).sendto(b'hello',
 
 
 def arrives(network: Network, source: str, target: str) -> bool:
-    """Whether a datagram arrives."""
+    """Return whether a datagram arrives."""
     python = [sys.executable, "-c"]
     listener = subprocess.Popen(
         [*network.entry(target), *python, LISTEN],

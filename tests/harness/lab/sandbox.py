@@ -35,7 +35,7 @@ ip -n trial tuntap add mode tun name tun0
 
 @cache
 def missing() -> str | None:
-    """Why no laboratory can be set up here; None if it can."""
+    """Return why no laboratory can be set up here; None if it can."""
     if os.geteuid() != 0:
         return "network namespaces need root"
     absent = [tool for tool in TOOLS if shutil.which(tool) is None]

@@ -92,7 +92,7 @@ Fault = Callable[[Stage], AbstractContextManager[frozenset[str]]]  # yields the 
 
 
 def nothing(_: Stage) -> None:
-    """No preparation."""
+    """Prepare nothing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +125,7 @@ def client_of(node: str) -> str:
 
 
 def complaints(cluster: LabCluster) -> list[str]:
-    """Violations that the nodes themselves count and log."""
+    """Return the violations that the nodes themselves count and log."""
     found = []
     for node in cluster.ids:
         found += [f"{node} counts {line}" for line in _alarms(cluster, node)]

@@ -67,7 +67,7 @@ class Switch:
             self._poll.register(fd, select.EPOLLIN)
 
     def serve(self) -> None:
-        """Until stdin ends."""
+        """Forward packets until stdin ends."""
         while True:
             self._deliver(time.monotonic())
             for fd, _ in self._poll.poll(self._pause_s()):

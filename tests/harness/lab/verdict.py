@@ -38,7 +38,7 @@ class Cuts:
         self._cuts = cuts
 
     def covers(self, client: str, start: float, end: float) -> bool:
-        """Whether a call of the client was open while it was cut off."""
+        """Return whether a call of the client was open while it was cut off."""
         return any(cut.covers(client, start, end) for cut in self._cuts)
 
 
@@ -80,7 +80,7 @@ class Verdict:
 
 
 def judge(histories: Sequence[ClientHistory], cuts: Sequence[CutOff] = ()) -> Verdict:
-    """``cuts`` count only for ``longest_s``: they excuse no result."""
+    """Check all histories. ``cuts`` affect only ``longest_s``, and excuse no result."""
     verdict = Verdict()
     for history in histories:
         verdict.ops += len(history.calls) + len(history.ops)

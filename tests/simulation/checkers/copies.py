@@ -152,7 +152,7 @@ class ReplicationReceiver:
     # --- stored entries -------------------------------------------------------------------------
 
     def checked(self, node: SimNode) -> None:
-        """Its next step may make unchecked entries visible, and is followed by a look at all."""
+        """Check all keys after the node's next step, which may make unchecked entries visible."""
         self._steps[node.name] = self._each - 1
 
     def looked_at(self, node: SimNode, has_new_map: bool) -> None:
@@ -165,7 +165,7 @@ class ReplicationReceiver:
             self._judge_audit(node)
 
     def judge_ledgers(self, keys: Iterable[bytes] = ()) -> None:
-        """For these keys, or for all."""
+        """Check the ledgers' rows for these keys, or for all keys."""
         ledger_checkers.judge_rows(self.nodes, self.newest_map, keys or self._least, self._least)
 
     def _judge_audit(self, node: SimNode) -> None:
@@ -224,7 +224,7 @@ class ReplicationReceiver:
         return sum(unchecked(node) for node in self.nodes if node.core is not None)
 
     def judge_unchecked(self) -> None:
-        """All slots have been complete for a while."""
+        """Check that no unchecked entries remain, once all slots have long been complete."""
         if count := self.count_unchecked():
             raise Violation(LEFT_OVER, f"{count} entries")
 

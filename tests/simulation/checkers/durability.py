@@ -101,12 +101,12 @@ class Durability:
     # --- questions ------------------------------------------------------------------------------
 
     def may_be_lost(self, number: int, began: float, ended: float) -> bool:
-        """Whether a persistent value may be gone that was stored between these times."""
+        """Return whether a persistent value may be gone that was stored between these times."""
         losses = self._losses[number].items()
         return any(ended > durable and began <= lost_at for durable, lost_at in losses)
 
     def is_disk_out(self, number: int, since: float) -> bool:
-        """Whether the disk of one of the slot's holders has been out of service since then."""
+        """Return whether any holder's disk has been out of service since then."""
         return any(self._nodes[name].disk_out_at >= since for name in self._slots[number].holders)
 
     def durable_until(self, number: int) -> float:
@@ -163,7 +163,7 @@ class Durability:
             self._stalled = self._ended | {other.token for other in nodes}
 
     def _has_majority(self, nodes: list[SimNode]) -> bool:
-        """Whether the processes that the map names as grantors are enough to grant a lease."""
+        """Return whether the map's grantor processes are enough to grant a lease."""
         running = [n for n in nodes if n.is_stable_process and n.name in self._map.grantors]
         return 2 * len(running) > len(self._map.grantors)
 
@@ -195,7 +195,7 @@ class Durability:
                 slot.durable.pop(names[0], None)
 
     def _judge_join(self, command: Command, old: TierMap, name: str) -> None:
-        """While nobody has a lease, a new process must not give up the last copies of a slot."""
+        """Check that no new process gives up a slot's last copies while nobody has a lease."""
         if not (isinstance(command, NodeJoined) and command.node == name and self._stalled):
             return
         if process_of(command.incarnation) in self._stalled or not old.has_ledgers:
@@ -207,7 +207,7 @@ class Durability:
                 raise Violation(STALLED, f"map {self._map.version} gives up the disk of {name}")
 
     def _judge_loss(self, command: Command, name: str) -> None:
-        """After a crash of all, the new processes must not go on without a valid ledger."""
+        """Check that the cluster does not abandon a valid ledger after all nodes crashed."""
         match command:
             case NodeJoined(incarnation=by) | ReportUnreachable(by_incarnation=by):
                 is_wrong = process_of(by) not in self._last_processes
@@ -269,7 +269,7 @@ class Durability:
 
 
 def _gives_way(names: tuple[str, ...], before: tuple[str, ...], new: TierMap) -> bool:
-    """Whether the owner among these holders has crashed, and one of the others is whole."""
+    """Return whether the owner among these holders has crashed, and one of the others is whole."""
     crashed = {m.id for m in new.members if m.has_crashed}
     whole = {m.id for m in new.members if m.whole_in}
     return bool(crashed.intersection(names[:1]) and whole.intersection(names, before))

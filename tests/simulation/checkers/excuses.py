@@ -140,18 +140,18 @@ class Excuses:
         return stored_at < INF and self._durability.disks.must_have(key, since, stored_at, asked_at)
 
     def may_be_unreachable(self, key: bytes, since: float) -> bool:
-        """Whether no copy may have been readable at some moment since then."""
+        """Return whether no copy may have been readable at some moment since then."""
         return self._slots[self._slot_of[key]].unreachable_at >= since and not self._plan.is_roomy
 
     def is_durable(self, key: bytes, since: float, persisted_at: float) -> bool:
-        """Whether the key's owner has been able to read it from its own disk since then."""
+        """Return whether the key's owner has been able to read it from its own disk since then."""
         number = self._slot_of[key]
         durability = self._durability
         is_stored = persisted_at <= durability.durable_until(number)
         return is_stored and not durability.is_disk_out(number, since - AFTER_S)
 
     def may_be_hidden(self, key: bytes, since: float) -> bool:
-        """Whether the last copy of a persistent value may have been on a disk that was out."""
+        """Return whether a persistent value's last copy may have been on a disk that was out."""
         return self._may_hide(self._slots[self._slot_of[key]], since)
 
     def _may_hide(self, slot: _Slot, since: float) -> bool:
@@ -159,14 +159,14 @@ class Excuses:
         return is_out and not self._plan.is_roomy
 
     def may_lose_any(self, since: float, persisted_at: float = INF) -> bool:
-        """`may_be_lost` for a value that has parts in all slots, on disks that evict nothing."""
+        """Like `may_be_lost`, for a value with parts in all slots, on disks that evict nothing."""
         lost_at = max(self._parts.lost_at, *[slot.lost_at for slot in self._slots.values()])
         slots = self._parts, *self._slots.values()
         is_volatile = any(self._is_volatile(slot, since, persisted_at) for slot in slots)
         return lost_at >= since and is_volatile and not self._plan.is_roomy
 
     def may_miss_any(self, since: float) -> bool:
-        """`may_be_unreachable` for such a value."""
+        """Like `may_be_unreachable`, for a value with parts in all slots."""
         unreachable_at = max(slot.unreachable_at for slot in self._slots.values())
         is_hidden = any(self._may_hide(slot, since) for slot in self._slots.values())
         return (unreachable_at >= since or is_hidden) and not self._plan.is_roomy
@@ -174,7 +174,7 @@ class Excuses:
     def may_be_destroyed(
         self, key: bytes, is_large: bool, since: float, stored_at: float, asked_at: float
     ) -> bool:
-        """`may_be_lost` for a persistent value of high rank, for which there is always room."""
+        """Like `may_be_lost`, for a persistent value of high rank, which always has room."""
         if not is_large and self._is_brought_back(key, since, stored_at, asked_at):
             return False
         slots = self._slots_of_value(key, is_large)
@@ -182,7 +182,7 @@ class Excuses:
         return is_volatile and any(slot.destroyed_at >= since for slot in slots)
 
     def may_be_out_of_reach(self, key: bytes, is_large: bool, since: float) -> bool:
-        """`may_be_unreachable` or `may_be_hidden`, for such a value."""
+        """Return whether a persistent value of high rank may be unreachable or hidden."""
         return any(
             slot.unreachable_at >= since
             or (slot.destroyed_at >= since and self._may_hide(slot, since))
@@ -201,7 +201,7 @@ class Excuses:
         return self.holders[self._slot_of[key]]
 
     def is_complete(self) -> bool:
-        """Whether the status says that the replicas are complete (`node/monitoring/health/`)."""
+        """Return whether the status reports complete replicas (`node/monitoring/health/`)."""
         serving = {node.name for node in self.nodes if node.is_serving}
         members = [member for member in self.map.members if member.has_tier]
         members = [m for m in members if not _is_stood_in_for(m)] or members
@@ -465,14 +465,14 @@ class Excuses:
             self._durability.may_lose(slot.number)
 
     def _can_be_spread(self, owner: str) -> tuple[bool, bool]:
-        """Whether the owner's copies can be in several domains, and on several machines."""
+        """Return whether the owner's copies can be in several domains, and on several machines."""
         if not self._plan.places or self.map.old_ring:
             return False, False
         reached = [m for m in self.map.serving if owner not in m.out_of_sync]
         return len({m.domain for m in reached}) > 1, len({m.machine for m in reached}) > 1
 
     def _is_one(self, slot: _Slot) -> bool:
-        """Whether all that were out are one domain, beside which the slot must have had a copy."""
+        """Return whether only one domain was out, and the slot must have had a copy elsewhere."""
         if not any(slot.is_spread) or slot.is_single or NOBODY in slot.out:
             return False
         out = [member for member in self.map.members if member.id in slot.out]
@@ -480,7 +480,7 @@ class Excuses:
         return any(map(all, zip(slot.is_spread, are_one, strict=True)))
 
     def _may_lose(self, slot: _Slot, names: tuple[str, ...], out: set[str]) -> None:
-        """Only while a holder is out: what is written afterwards is on all that there are."""
+        """Allow a loss only while a holder is out, because later writes reach all holders."""
         if not names or not out.isdisjoint(names):
             self._lose(slot)
         elif self._plan.has_persistence:
@@ -548,7 +548,7 @@ class Excuses:
 
 
 def _is_stood_in_for(member: Member) -> bool:
-    """Whether the status ignores what the member lacks."""
+    """Return whether the status ignores what the member lacks."""
     return not member.is_placed and not has_working_disk(member)
 
 

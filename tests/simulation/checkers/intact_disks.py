@@ -98,7 +98,7 @@ class IntactDisks:
         self._given_up_at: dict[bytes, float] = {}  # keys that had changed when a copy came back
 
     def must_have(self, key: bytes, began: float, ended: float, asked_at: float) -> bool:
-        """Whether a persistent value stored between two times had to be back at ``asked_at``."""
+        """Return whether a persistent value from this period had to be back at ``asked_at``."""
         slot = self._slots[slot_of(key)]
         if asked_at <= slot.repaid_at or began <= self._given_up_at.get(key, -INF):
             return False
@@ -114,7 +114,7 @@ class IntactDisks:
             slot.owe(safe_until, slot.copies, self._loop.now)
 
     def not_persisted(self, number: int) -> None:
-        """Any of the slot's values may never have reached a disk."""
+        """Record that any of the slot's values may never have reached a disk."""
         self._slots[number].owe(-INF, (), self._loop.now)
 
     def changed(self, keys: Iterable[bytes]) -> None:

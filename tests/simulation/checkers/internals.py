@@ -49,7 +49,7 @@ def has_parts_without_room(node: SimNode) -> bool:
 
 
 def is_copying_parts(node: SimNode) -> bool:
-    """Whether its status says that some of its parts may lack a copy."""
+    """Return whether its status says that some of its parts may lack a copy."""
     return bool(node.core and parts(node) and dict(_engine(node).parts.counters())["parts_to_copy"])
 
 
@@ -59,7 +59,7 @@ def cold_capacity(node: SimNode) -> int:
 
 
 def uses_all_tiers(node: SimNode) -> bool:
-    """Whether it writes to each of its tiers. It may stop before any map says so."""
+    """Return whether it writes to each of its tiers. It may stop before any map says so."""
     return len(_engine(node).tier_health.writable) == len(TIERS)
 
 
@@ -68,7 +68,7 @@ def uses_disk(node: SimNode) -> bool:
 
 
 def has_decided_on_disk(node: SimNode) -> bool:
-    """Whether it has adopted or wiped what the last process left."""
+    """Return whether it has adopted or wiped what the last process left."""
     return not _engine(node).startup.is_undecided
 
 
@@ -77,7 +77,7 @@ def has_slots(node: SimNode) -> bool:
 
 
 def max_changed_keys() -> int:
-    """How many changed keys of one slot a node remembers for the disks that are away."""
+    """Return how many changed keys of one slot a node remembers for the disks that are away."""
     return change_log.MAX_CHANGES
 
 
@@ -112,29 +112,29 @@ def ledger_work(node: SimNode) -> list[str]:
 
 
 def has_let_go(node: SimNode) -> bool:
-    """Whether it stops, and takes no more changes."""
+    """Return whether it stops, and takes no more changes."""
     return bool(_engine(node).store.is_sealed)
 
 
 def is_checking(node: SimNode) -> bool:
-    """Whether it waits for owners to say which of its entries are current."""
+    """Return whether it waits for owners to say which of its entries are current."""
     return node.core is not None and bool(_engine(node).store.unchecked)
 
 
 def owned_count(node: SimNode) -> int:
-    """How many slots it owns."""
+    """Return how many slots the node owns."""
     return len(_engine(node).sender.owned.replicas) if node.core else 0
 
 
 def unchecked(node: SimNode) -> int:
-    """How many unchecked entries take room in its indexes."""
+    """Return how many unchecked entries take room in the node's indexes."""
     store = _engine(node).store
     slots = *store.packed.index.leaves.values(), *store.ledger.index.leaves.values()
     return sum(part.expiries.count(UNCHECKED) for parts in slots for part in parts)
 
 
 def replica_changes_s(node: SimNode) -> float:
-    """For how long its `ReplicaDamper` needs a stable map; 0 if no replica is out of sync."""
+    """Return how long the node's `ReplicaDamper` needs a stable map; 0 if all are in sync."""
     if node.control is None:
         return 0.0
     health = node.control.coordinator._replicas
@@ -164,7 +164,7 @@ def visible(node: SimNode, key: bytes) -> Found | None:
 
 
 def is_loading(node: SimNode) -> bool:
-    """Whether some of its ledger's index has yet to be read back."""
+    """Return whether some of its ledger's index has yet to be read back."""
     return node.core is not None and bool(_engine(node).store.ledger.unloaded)
 
 
@@ -257,7 +257,7 @@ def watch_ledger(
 
 
 def watch_declines(core: Any, declined: Callable[[list[bytes]], None]) -> None:
-    """``declined`` gets the key of each copy that a full disk does not take."""
+    """Call ``declined`` with the key of each copy that a full disk does not take."""
     intake = core.engine.receiver._intake
     take = intake.take
 

@@ -101,7 +101,7 @@ class Checkers:
     # --- commits --------------------------------------------------------------------------------
 
     def committed(self, command: Command, state: MapState) -> None:
-        """One more command in the log."""
+        """Check the effect of a newly committed command on the map."""
         old = self._newest
         new = state.map
         if new == old:
@@ -183,7 +183,7 @@ class Checkers:
             raise Violation(NO_LEASE, f"{node.name} is {now.state}: {now.reason}")
 
     def _must_bump(self, ref: TierRef, command: Command) -> int:
-        """1 if this applied command hides the tier's contents, else 0."""
+        """Return 1 if this applied command hides the tier's contents, else 0."""
         match command:
             case TierRecovered(ref=about, keep=keep):
                 return int(about == ref and not keep)
@@ -217,7 +217,7 @@ class Checkers:
             self._out_since.pop(TierRef(node.name, tier), None)
 
     def node_changed(self, node: SimNode) -> None:
-        """After a node's step: check its map, and which nodes serve now."""
+        """Check a node's map after its step, and which nodes serve now."""
         self.steps += 1
         core: Any = node.core
         if core is None:

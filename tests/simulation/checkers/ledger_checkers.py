@@ -49,7 +49,7 @@ def judge_wait(node: SimNode, keys: Iterable[bytes], volatile: set[bytes]) -> No
 
 
 def judge_settled(nodes: list[SimNode]) -> None:
-    """For a cluster that has been well and at rest for a while."""
+    """Check that no ledger has work left, once the cluster has been healthy and idle."""
     for node in nodes:
         if work := internals.ledger_work(node):
             raise Violation(SETTLED, f"{node.name} is left with {work}")

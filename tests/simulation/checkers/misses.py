@@ -80,7 +80,7 @@ class Misses:
                 return False
 
     def _is_newest(self, swap: Call) -> bool:
-        """Whether the version that a cas names is certainly the last that was written."""
+        """Return whether the version that a cas names is certainly the last that was written."""
         write = self._newest_write(swap.key, swap.began)
         if write is None or not 0 < write.version == swap.expected:
             return False
@@ -143,7 +143,7 @@ class Misses:
         return (call for call in self._changes[write.key] if call.latest >= write.began)
 
     def _persisted_at(self, write: Call, miss: Call | None = None) -> float:
-        """By when the key's value was stored, if that is certainly persistent; otherwise INF."""
+        """Return by when the key's value was stored, or INF unless it is surely persistent."""
         if not write.is_persistent:
             return INF
         others = (c for c in self._since(write) if c is not miss or miss.is_repeated)
@@ -171,7 +171,7 @@ class Misses:
     # --- the status -----------------------------------------------------------------------------
 
     def stepped(self) -> None:
-        """After a step of any node."""
+        """Run the periodic checks if they are due. This is called after each step of a node."""
         now = self._loop.now
         excuses = self._excuses
         if now < self._look_at:

@@ -22,7 +22,7 @@ OVER_LOOKS = 12  # in a row: files give way to a growing log only afterwards
 
 
 def judge_files(nodes: list[SimNode], tier_map: TierMap, readable: Collection[Part]) -> None:
-    """For a cluster that is well and at rest. ``readable``: the parts of all values that hit."""
+    """Check the files of a healthy, idle cluster against the parts of all readable values."""
     placement = Placement(tier_map)
     lacking = {
         part: [n for n in nodes if n.name in placement.holders(part) and not _has(n, part)]
@@ -43,7 +43,7 @@ def _has(node: SimNode, part: Part) -> bool:
 
 
 def _has_room(node: SimNode, part: Part) -> bool:
-    """Files can claim half of a disk, whatever its log holds."""
+    """Return whether the part fits into the half of the disk that files can always claim."""
     return node.disk.file_bytes + file_bytes(part) <= internals.cold_capacity(node) / 2
 
 
@@ -64,7 +64,7 @@ def _left_behind(
 
 
 def watch_size(loop: Loop, node: SimNode, looks: int = 0) -> None:
-    """From now on. Only the time counts in which the node can remove files."""
+    """Keep checking that a disk does not stay overfull while its node can remove files."""
     used_bytes = node.disk.used_bytes
     max_bytes = node.settings.cold.capacity_bytes
     is_able = node.is_running and not node.disk.is_sick and internals.uses_all_tiers(node)

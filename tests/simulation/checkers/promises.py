@@ -108,7 +108,7 @@ class _Key:
         self._know(read.ended, (read.version, read), (write.began, write))
 
     def before(self, at: float) -> int:
-        """How many of these ended before ``at``."""
+        """Return how many of the recorded calls ended before ``at``."""
         return bisect_left(self.ended, at)
 
 

@@ -133,7 +133,7 @@ class _ClientChannel:
 
 
 def run_job(network: Network, client: Host, job: Job) -> Thread[None]:
-    """As `Job.run`."""
+    """Run a transfer as `Job.run` does, over a simulated channel."""
     try:
         end = yield from connect(network, client, job.address, job.ticket, job.timeouts)
     except NotOpened as error:

@@ -111,7 +111,7 @@ class SimClient:
     # --- the pump -------------------------------------------------------------------------------
 
     def wake(self) -> None:
-        """Something arrived."""
+        """Schedule a turn of the session, because something has arrived."""
         self._pump_soon(self._loop.now)
 
     def _pump_soon(self, at: float) -> None:

@@ -102,7 +102,7 @@ class Disk:
         return self.size_bytes + self.file_bytes + (self.ledger.used_bytes if self.ledger else 0)
 
     def block(self, number: int, heads: bool = False) -> bytes | None:
-        """Of the log, or with a negative number of the ledger."""
+        """Return a block of the log, or of the ledger if the number is negative."""
         if number < 0 and self.ledger:
             return self.ledger.block(-number, heads)
         return self.blocks.get(number)
@@ -118,13 +118,13 @@ class Disk:
         self.empty_log()
 
     def empty_log(self) -> None:
-        """Only a ledger keeps the parts."""
+        """Discard the log, and also the parts unless there is a ledger."""
         self.blocks.clear()
         if self.ledger is None:
             self.files.clear()
 
     def verify(self, packed_part: bytes) -> bool:
-        """Whether the part's file is complete; it is synced then."""
+        """Return whether the part's file is complete; it is synced then."""
         file = self.files.get(read_part(packed_part).name)
         if file is not None:
             file.is_synced = file.is_whole
@@ -326,7 +326,10 @@ class ColdModel:
         return Failure(kind, "injected") if kind and (writes or plan.kind == "eio") else None
 
     def _failure_of_probe(self) -> Failure | None:
-        """One that opens the store of an earlier process empties its log first."""
+        """Return the failure of a probe, if any.
+
+        A probe that opens the store of an earlier process empties its log first.
+        """
         kept_bytes = self.disk.used_bytes - self.disk.size_bytes if self.disk.ledger else 0
         size_bytes = self.disk.used_bytes if self._is_known else kept_bytes
         return self.failure(writes=True, reads=True) or self.no_room(size_bytes + 1)

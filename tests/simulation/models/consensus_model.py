@@ -222,7 +222,7 @@ class Consensus:
         self._under_way[command.id] -= 1
 
     def is_under_way(self, command_id: str) -> bool:
-        """Whether a copy of the command may still be committed, as far as it was proposed."""
+        """Return whether an already proposed copy of the command may still be committed."""
         return self._under_way[command_id] > 0
 
     def _arrive(self, node: str, command: Command, token: str | None, term: int) -> None:
@@ -301,7 +301,7 @@ class Consensus:
             seat.voter.on_consensus_event(BarrierDone(token, ok=False))
 
     def _on_disk(self, seat: Seat, saved: MapState) -> int:
-        """How much a new process has applied by its snapshot and a part of its journal."""
+        """Choose how many commands a new process recovers from its snapshot and journal."""
         return self._loop.random.randint(0, seat.applied)
 
     def restarted(self, name: str, saved: MapState) -> None:
@@ -338,7 +338,7 @@ class Consensus:
         """Record that the process ``token`` of this node has learned the voters."""
 
     def set_subscribed(self, name: str, is_subscribed: bool) -> None:
-        """From now on this node gets its maps from another member, or from its Raft worker."""
+        """Set whether this node gets its maps from another member instead of its Raft worker."""
 
 
 class Etcd(Consensus):

@@ -215,7 +215,7 @@ class Network:
         self.look()
 
     def slow(self, source: str, target: str, delay_s: float) -> None:
-        """Every message takes that much longer; 0 ends it."""
+        """Delay every message on this path by ``delay_s``; 0 ends the delay."""
         self._slow[source, target] = delay_s
 
     def delay(self, source: str, target: str) -> float:
@@ -254,7 +254,7 @@ class Network:
             wire.connection.on_message(message)
 
     def reply(self, identity: bytes, message: Any) -> None:
-        """From a server to a connection; dropped, as a ROUTER does, if there is none any more."""
+        """Send a server's message to a client. Like a ROUTER, drop it if the client is gone."""
         wire = self.wires.get(identity)
         if wire is not None and wire.is_open:
             self.carry(wire, wire.down, message)
@@ -270,7 +270,7 @@ class Network:
     # --- broken connections ---------------------------------------------------------------------
 
     def look(self) -> None:
-        """Something changed: connections over a cut path or to a silent process will be lost."""
+        """Start the timeouts of connections over a cut path or to a silent process."""
         for connection in tuple(self.connections):
             if self._is_broken(connection):
                 if connection.broken_since is None:

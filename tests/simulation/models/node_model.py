@@ -100,7 +100,7 @@ class SimNode:
         return WALL + self._loop.now + self._wall_skew + self.wall_error_s
 
     def reboot(self, uptime_s: float) -> None:
-        """Between two processes: the machine gets a new boot id and a new monotonic clock."""
+        """Give the machine a new boot id and a new monotonic clock, between two processes."""
         self._loop.note(self.name, "is rebooted")
         self.reboots += 1
         self._offset = uptime_s - self._loop.now * self._rate
@@ -162,18 +162,18 @@ class SimNode:
         return f"{self.name}-{self.boot}"
 
     def bound(self, tell: Callable[[Any], None]) -> Callable[[Any], None]:
-        """``tell`` for messages to this process only."""
+        """Wrap ``tell`` so that it drops messages once the current process has ended."""
         boot = self.boot
         return lambda message: tell(message) if self.boot == boot and self.is_up else None
 
     def move(self, place: str) -> None:
-        """Its next process runs in "ZONE/HOST"."""
+        """Run the node's next process at ``place``, which has the form "ZONE/HOST"."""
         zone, _, host = place.partition("/")
         self._loop.note(self.name, f"moves to {place}")
         self.settings = replace(self.settings, zone=zone, host=host)
 
     def crash(self) -> None:
-        """kill -9: memory and connections are gone, the disk stays without a marker."""
+        """Kill the process: memory and connections are lost, and the disk gets no marker."""
         if not self.is_up:
             return
         self._loop.note(self.name, "crashes")
@@ -193,7 +193,7 @@ class SimNode:
         self._checkers.process_ended(self)
 
     def pause(self) -> None:
-        """SIGSTOP."""
+        """Freeze the process, as SIGSTOP does."""
         if self.is_up and self.is_running:
             self._loop.note(self.name, "is stopped by a signal")
             self.is_running = False
@@ -248,7 +248,7 @@ class SimNode:
         return is_on and member is not None and member.serves
 
     def stop(self) -> None:
-        """SIGTERM: a clean stop."""
+        """Begin a clean stop, as SIGTERM does."""
         if self.is_up and self.control is not None:
             self._loop.note(self.name, "is asked to stop")
             self._checkers.excuses.asked_to_stop(self)
@@ -321,7 +321,7 @@ class SimNode:
             self.ended()
 
     def _save(self, now: float) -> None:
-        """As `node/workers/saved_map.py` does, but at once."""
+        """Save the map as `node/workers/saved_map.py` does, but at once."""
         assert self.control is not None
         state = self.control.coordinator.state
         if state.map.members and state.map is not self.saved.map:
@@ -340,7 +340,7 @@ class SimNode:
             self._wake_control()
 
     def on_consensus_event(self, event: ConsensusEvent[MapState]) -> None:
-        """From the Raft worker's thread."""
+        """Queue an event from the Raft worker for the control worker."""
         if self.is_up:
             self._to_control.append(event)
             self._wake_control()

@@ -49,7 +49,7 @@ class Scripts:
             self._loop.run(self._loop.now + 0.1)
 
     def _run_jobs(self, client: SimClient, procedure: Any, together: Any) -> None:
-        """In place of `transfer._run_together`."""
+        """Run transfers concurrently, in place of `transfer._run_together`."""
         (jobs,) = together.args
         ended = count(1)
 

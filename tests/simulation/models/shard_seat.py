@@ -86,7 +86,7 @@ class ShardSeat:
             self._world_loop.after(delay_s, self.turn)
 
     def turn(self, ticks: bool = False) -> None:
-        """One turn of the shard's loop."""
+        """Run one turn of the shard's loop."""
         if self._node.shard is not self or not self._node.is_running or self._is_over:
             return
         if not ticks:
@@ -156,7 +156,7 @@ class ShardSeat:
     # --- incoming messages ------------------------------------------------------------------------
 
     def arrived(self, identity: bytes, message: Any) -> None:
-        """Something for the ROUTER socket."""
+        """Queue a message that has reached the ROUTER socket."""
         self._requests.append((identity, message))
         if self._node.is_running:
             self._wake()

@@ -128,7 +128,7 @@ class ConsensusOfGroups(Consensus):
         return self._takes_part(name, self._group) and self._parts[name].has_vote
 
     def _reach(self, name: str, others: tuple[str, ...]) -> list[str]:
-        """Those that hear this member, and that it hears."""
+        """Return those of ``others`` that this member can talk to in both directions."""
         return [o for o in others if self._hears(name, o) and self._hears(o, name)]
 
     def has_majority(self, name: str) -> bool:
@@ -177,7 +177,7 @@ class ConsensusOfGroups(Consensus):
         command: Command,
         *args: object,
     ) -> None:
-        """Proposals in flight when the log ends have no effect."""
+        """Schedule a step of a proposal, which has no effect if the log ends first."""
 
         def act(*told: object) -> None:
             if self._group == group:
@@ -233,7 +233,7 @@ class ConsensusOfGroups(Consensus):
                 self._learn(name, part)
 
     def _learn(self, name: str, part: Part) -> None:
-        """As in `workers/raft_learner.py`, voters that know of the learner answer its hellos."""
+        """Let voters that know of a learner answer it, as in `workers/raft_learner.py`."""
         voters = () if name in self.walled_in else self._logs[part.group].voters
         knowing = (
             other

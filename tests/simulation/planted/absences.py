@@ -15,7 +15,7 @@ from .planting import STALE, Bug, Plant, only, set_to
 
 
 def _forgets_one_delete(stack: ExitStack) -> None:
-    """In a whole world, one removal of a key that an absent member may have is not logged."""
+    """Fail to log, once per world, the removal of a key that an absent member may have."""
     original = Verbs._remove
     forgotten = []
 

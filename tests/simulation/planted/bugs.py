@@ -129,7 +129,7 @@ def _any_map(original: Any) -> Any:
 
 
 def _takes_the_dead(original: Any) -> Any:
-    """Every entry that was read from the disk is kept, whatever has become of its key since."""
+    """Keep every entry that was read from the disk, whatever has become of its key since."""
 
     def arrived(self: SecondChance, wanted: Any, end: int, read: Any, now: float) -> None:
         if not isinstance(read, Failure):

@@ -24,7 +24,7 @@ from .planting import COPIES, GROW, LASTING, STALE, Bug, all_of, only, wrapped
 
 
 def _no_min_epochs(original: Any) -> Any:
-    """Old entries are visible. The store still knows which slots it keeps."""
+    """Leave old entries visible. The store still knows which slots it keeps."""
 
     def set_min_epochs(self: EntryStore, min_epochs: Any, epoch: int) -> None:
         original(self, [0] * len(min_epochs), epoch)
@@ -79,7 +79,7 @@ def _open_to_one_key(original: Any) -> Any:
 
 
 def _one_version_a_turn(stack: ExitStack) -> None:
-    """All writes in one turn of the shard get the same version."""
+    """Give all writes in one turn of the shard the same version."""
     given: set[Directory] = set()
 
     def made(original: Any) -> Any:

@@ -23,7 +23,7 @@ CUTS = ("cut", "one_way", "flap", "isolate", "kill")
 
 
 def _in_any_order(original: Any) -> Any:
-    """Any message is accepted as the next in order."""
+    """Accept any message as the next in order."""
 
     def replicate(self: ReplicationReceiver, request: Any, *rest: Any) -> Any:
         asked = request.fields

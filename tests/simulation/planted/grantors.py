@@ -12,7 +12,7 @@ from .planting import OWNER, Bug, only, set_to, wrapped
 
 
 def _first_members(original: Any) -> Any:
-    """On etcd the first members observe, wherever they are."""
+    """Choose the first members as grantors on etcd, wherever they are."""
     return lambda members: {m.id for m in sorted(members, key=lambda m: m.machine)[:3]}
 
 

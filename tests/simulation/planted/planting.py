@@ -63,14 +63,18 @@ JUDGES: dict[str, tuple[tuple[type, str], ...]] = {
 
 
 def set_to(owner: Any, name: str, value: Any) -> Plant:
-    """TypeError if a function's parameters differ from the original's: that is another bug."""
+    """Return a patch that replaces an attribute.
+
+    Raises TypeError if a function's parameters differ from the original's, because that would plant
+    a different bug.
+    """
     if isfunction(value):
         signature(value).bind(*signature(getattr(owner, name)).parameters)
     return lambda stack: stack.enter_context(patch.object(owner, name, value))
 
 
 def wrapped(owner: Any, name: str, made: Callable[[Any], Any]) -> Plant:
-    """``made`` takes the original and returns its replacement."""
+    """Return a patch that replaces an attribute by ``made(original)``."""
     return lambda stack: stack.enter_context(patch.object(owner, name, made(getattr(owner, name))))
 
 

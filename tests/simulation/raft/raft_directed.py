@@ -263,7 +263,7 @@ class Bench:
         self.tick(*names)
 
     def deliver(self, a: str, b: str) -> bool:
-        """One message from a to b; False if there is none."""
+        """Deliver one message from ``a`` to ``b``. Return False if there is none."""
         queue = self.net.queues[a, b]
         if not queue or b not in self.members:
             return False
@@ -302,7 +302,7 @@ class Bench:
                     self.net.connect(a, b)
 
     def stand(self, name: str) -> None:
-        """Its election timeout passes."""
+        """Make a member's election timeout expire."""
         self.members[name]._SyncObj__raftElectionDeadline = self.clock.now - 1
 
     def elect(self, name: str, names: str | None = None, seconds: float = 0.8) -> None:

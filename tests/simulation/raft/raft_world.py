@@ -254,7 +254,7 @@ class World:
         return 0
 
     def commands_of(self, name: str) -> Commands:
-        """All that this member has applied."""
+        """Return all commands that this member has applied."""
         return self.members[name].consensus.state
 
     def check(self, name: str) -> None:
@@ -288,7 +288,7 @@ class World:
             self.step(0.85)
 
     def live(self, steps: int) -> None:
-        """`run`, `heal`, and close in any case."""
+        """Run with faults, heal, and close in any case."""
         try:
             self.run(steps)
             self.heal()
@@ -296,7 +296,7 @@ class World:
             self.close()
 
     def heal(self, limit_s: float = 60.0) -> None:
-        """Everybody is back and hears everybody; then all agree on one more command."""
+        """End all faults, and check that all members agree on one more command."""
         self.cut.clear()
         self.slow.clear()
         self.weather = Weather(crash=0, compact=0, blip=0, usurp=0)

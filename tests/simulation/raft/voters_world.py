@@ -37,7 +37,7 @@ class State(NamedTuple):
 
 
 def _apply(state: State, frame: bytes) -> State:
-    """``+d#7`` gives d a vote, whose process 7 runs; ``-a`` takes that of a."""
+    """Apply a command: ``+d#7`` gives d, running as process 7, a vote; ``-a`` removes a's."""
     command = frame.decode()
     commands = (*state.commands, command)
     name, _, process = command[1:].partition("#")
@@ -174,7 +174,7 @@ class VotersWorld(World):
             self._propose_voters()
 
     def _propose_voters(self) -> None:
-        """Now and then two changes at once."""
+        """Propose a change of the voters, and sometimes two at once."""
         for _ in range(self.rng.choice((1, 1, 2))):
             name = self.rng.choice(list(self.processes))
             change = f"-{name}" if name in self.newest.voters else f"+{name}#{self.processes[name]}"
@@ -190,7 +190,7 @@ class VotersWorld(World):
                 self.groups[name] = state.since
 
     def _learn(self, name: str) -> None:
-        """From its own Raft worker, or from that of another node."""
+        """Update a node's state from its own Raft worker, or from another node."""
         states = [self.known[name]]
         if name in self.members:
             states.append(self.members[name].consensus.state)

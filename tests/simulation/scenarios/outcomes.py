@@ -117,7 +117,7 @@ hand-off    5@cold          5@warm          5@cold          miss            miss
 
 
 def own_table(text: str) -> dict[tuple[str, str, str], str]:
-    """As `table`, with one column for each state."""
+    """Parse like `table`, but with one column for each state."""
     head, *lines = [line.split() for line in text.strip().splitlines()]
     states = [tuple(state.split("/")) for state in head]
     return {
@@ -128,7 +128,7 @@ def own_table(text: str) -> dict[tuple[str, str, str], str]:
 
 
 def table(text: str) -> dict[tuple[str, str, str], str]:
-    """(verb, row, column) to the cell."""
+    """Parse a table into a mapping from (verb, row, column) to the cell."""
     cells: dict[tuple[str, str, str], str] = {}
     verb = ""
     for line in text.strip().splitlines():

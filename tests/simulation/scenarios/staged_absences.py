@@ -62,7 +62,7 @@ def come_back(cluster: Cluster, numbers: str) -> None:
 
 
 def judge(cluster: Cluster, may_miss: tuple[str, ...] = ()) -> None:
-    """No value is stale, and none is lost, except under the prefixes in ``may_miss``."""
+    """Assert that no value is stale, and none is lost outside the prefixes in ``may_miss``."""
     found = {key: cluster.call(cluster.api.get(key, None)) for key in cluster.values}
     wrong = [key for key, value in cluster.values.items() if found[key] != value]
     stale = {key: found[key] for key in wrong if found[key] is not None}

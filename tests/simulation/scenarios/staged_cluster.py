@@ -53,7 +53,7 @@ class Cluster(World):
         self._random = Random(0)
 
     def call(self, procedure: Procedure[Any]) -> Any:
-        """Its result, or its error."""
+        """Run a client procedure, and return its result or its error."""
         results = []
 
         def script() -> Procedure[None]:

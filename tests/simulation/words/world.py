@@ -310,7 +310,10 @@ class WordsWorld(World):
             raise Violation(NAMED, f"no finding is about {', '.join(sorted(unnamed))}")
 
     def _hear_that_it_is_well(self) -> None:
-        """Commands that never exit 0 would keep all the other promises."""
+        """Check that commands succeed on a healthy cluster.
+
+        Commands that never exit 0 would keep all the other promises.
+        """
         for line in (f"node restore {self.scene.node} {WAIT}", f"status {WAIT}", CHECK):
             ran = self._run(line)
             if ran.code == Code.UNREACHABLE:  # a member may lag for longer than a decision may take

@@ -86,7 +86,7 @@ class Crashes:
     # --- the crash and the start ------------------------------------------------------------------
 
     def _crash(self, node: SimNode) -> None:
-        """Half of the crashes are power cuts."""
+        """Crash a node, half of the time by a power cut."""
         node.crash()
         if self._random.random() < 0.5:
             node.reboot(self._random.uniform(1.0, 2000.0))
@@ -122,7 +122,7 @@ class Crashes:
                 yield self._random.uniform(0.0, spread_s / len(nodes))
 
     def _nothing(self, node: SimNode, meanwhile: Callable[[], None] = lambda: None) -> Work:
-        """``meanwhile`` is called when all are down."""
+        """Crash and restart all nodes with no other fault. Call ``meanwhile`` in between."""
         yield from self._crash_all(self._random.choice(MOMENTS))
         meanwhile()
         yield from self._start_all()
@@ -229,7 +229,7 @@ class Crashes:
         heal()
 
     def _blind_scan(self, node: SimNode) -> Work:
-        """Keys are scanned and deleted while a disk that has some of them is out."""
+        """Scan and delete keys while a disk that has some of them is out."""
         space = Space(self._random.choice(NAMESPACES))
         keys = [key for key in self._plan.all_keys if key.startswith(space.starting_with("g1"))]
         self._kill_cold(node)
@@ -239,7 +239,7 @@ class Crashes:
         yield from self._nothing(node)
 
     def _slots_return(self, node: SimNode) -> Work:
-        """While its commits hang, some of its slots go to another member, change, and come back."""
+        """Move slots away from a node whose commits hang, change them, and move them back."""
         if (other := next((peer for peer in self._nodes if peer is not node), None)) is None:
             yield from self._slow_commits(node)
             return
@@ -259,7 +259,7 @@ class Crashes:
         yield from self._nothing(node, node.disk.heal)
 
     def _majority(self, node: SimNode) -> Work:
-        """So many crash that the others have no lease. All may crash soon after the start."""
+        """Crash so many nodes that the rest have no lease, and perhaps all after the restart."""
         grantors = set(self._excuses.map.grantors)
         nodes = self._nodes
         running = set(grantors)
@@ -321,7 +321,7 @@ class Crashes:
         return is_calm and self._excuses.map.copies > 1 and self._is_complete()
 
     def _alone(self, node: SimNode) -> Work:
-        """Only this node crashes."""
+        """Crash only this node."""
 
         def absence() -> Work:
             self._crash(node)
@@ -331,7 +331,7 @@ class Crashes:
         return self._spared(node, absence())
 
     def _left_behind(self, node: SimNode) -> Work:
-        """Nothing crashes. This node is frozen until the others have gone on without it."""
+        """Freeze this node until the others have gone on without it."""
 
         def absence() -> Work:
             node.pause()
@@ -343,7 +343,7 @@ class Crashes:
         return self._spared(node, absence())
 
     def _spared(self, node: SimNode, absence: Work) -> Work:
-        """After its absence, the node must not be sent the large things that it has, again."""
+        """Check that after its absence a node is not sent the large values that it still has."""
         before = _large_things(node) if self._is_judged and not self._excuses.faulty else {}
         yield from absence
         yield from self._until(self._is_complete)

@@ -303,7 +303,7 @@ class Directories:
         self._world.network.servers[node.settings.listen] = node
 
     def _is_in_reach(self, stray: Stray) -> bool:
-        """Whether a voter that serves with a quorum has the stray's member out, and can call it."""
+        """Return whether a serving voter with a quorum has the stray out, and can call it."""
         network = self._world.network
         tier_map = self._consensus.state.map
         for node in self._world.nodes:

@@ -65,7 +65,7 @@ CALLS = {
 
 
 def scaled_down(loop: Loop) -> AbstractContextManager[None]:
-    """Small parts and short times; the scripts have the world's clock, and ids from the seed."""
+    """Patch in small parts, short times, the world's clock, and ids drawn from the seed."""
     seeded = SimpleNamespace(urandom=loop.random.randbytes)
     return small_parts(
         PIECE_BYTES,
@@ -144,7 +144,7 @@ class LargeUsers:
         self._is_on = False
 
     def finish(self) -> None:
-        """When all is well again, the disks hold just the values that can be read."""
+        """Check that the recovered cluster's disks hold just the values that can be read."""
         self._scripts.wait()
         until = self._loop.now + COLLECTED_S
         while True:
@@ -308,7 +308,10 @@ class LargeUsers:
                 raise Violation(STALE, f"{write} is read at {began:.4f}, after {other}")
 
     def _watch_lasting(self) -> None:
-        """Where nothing may be lost, not even for the moment until a node is back with its disk."""
+        """Keep checking that some member has each lasting part, in worlds that allow no loss.
+
+        A part may not even be missing until a node is back with its disk.
+        """
         self._loop.after(LOOK_S, self._watch_lasting)
         disks = [node.disk.files for node in self._nodes if node.is_stable_member]
         if self._excuses.map.is_stopped:
@@ -333,7 +336,7 @@ class LargeUsers:
         return is_lost or self._excuses.may_miss_any(began)
 
     def _was_evicted(self, change: Change) -> bool:
-        """Whether a full file system has cost the only copy of a part (decision 0035)."""
+        """Return whether a full file system has cost the only copy of a part (decision 0035)."""
         names = {part.name for part in change.parts}
         disks = [node.disk for node in self._nodes]
         return self._excuses.map.copies == 1 and any(names & d.unlinked_when_full for d in disks)
@@ -345,7 +348,7 @@ class LargeUsers:
         return self._plan.evicts_large_values or self._excuses.may_lose_any(since, persisted_at)
 
     def _judge_miss(self, key: str, began: float, ended: float) -> None:
-        """At the end, when it is known how the writes have ended that were under way."""
+        """Check a miss at the end, when the outcomes of concurrent writes are known."""
         seen = self._candidates(key, began, ended)
         tagged = min((c.began for c in seen if c.value and c.has_tag), default=inf)
         is_invalid = any(c.has_tag and not c.value and c.latest >= tagged for c in self._of(key))

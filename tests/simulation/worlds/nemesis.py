@@ -68,11 +68,11 @@ class Nemesis:
             self._later()
 
     def starve(self) -> None:
-        """Other programs use the CPU most of the time; after `stop`, only briefly."""
+        """Let other programs use the CPU most of the time; after `stop`, only briefly."""
         self._host.start()
 
     def stop(self) -> None:
-        """No more faults; the network and the disks are well, every process runs."""
+        """End all faults: heal the network and the disks, and thaw every process."""
         self._is_on = self._host.is_busy = False
         self._loop.note("-", "everything is healed")
         self._network.heal_all()
@@ -133,7 +133,7 @@ class Nemesis:
         self._heal_after(lambda: None if node.is_up else node.start())
 
     def _kill(self) -> None:
-        """Around a write: it was taken, or answered, or its client has been told."""
+        """Kill a node when it takes or answers a write, or when the client gets the answer."""
         moment = self._loop.random.choice(MOMENTS)
         self._checkers.at_next_write(moment, self._kill_soon)
 
@@ -150,7 +150,7 @@ class Nemesis:
         self._heal_after(lambda: None if node.is_up else node.start())
 
     def _in_a_transfer(self) -> None:
-        """Something befalls a node while its disk reads or writes a piece of a large value."""
+        """Strike a node while its disk reads or writes a piece of a large value."""
         node = self._node()
         fault = self._loop.random.choice(IN_A_TRANSFER)
 
@@ -362,7 +362,7 @@ class Nemesis:
         self._once(lambda: not node.is_stable_member, come_back)
 
     def _alone(self) -> None:
-        """All others stop, and come back and vote while the last one hears nothing of it."""
+        """Restart all nodes but one, and let them vote while that node hears nothing of it."""
         last = self._node()
         others = [node for node in self._nodes if node is not last]
         self.is_restarting = True
@@ -455,7 +455,7 @@ class Nemesis:
             self._loop.after(pause_s, node.thaw)
 
     def _isolate_domain(self) -> None:
-        """Its nodes still reach each other."""
+        """Cut off a host or zone, whose nodes still reach each other."""
         inside = [node.name for node in self._domain()]
         others = [host for host in self._hosts if host not in inside]
         if self._loop.chance(0.4):
@@ -501,7 +501,10 @@ class Nemesis:
             self._loop.after(pause_s, self._go_on, restart)
 
     def _start_when_over(self, node: SimNode, boot: int) -> None:
-        """Only that process is replaced: a later one may have ended in a stop of all."""
+        """Start the node once its process number ``boot`` has ended.
+
+        A later process is not replaced, because it may have ended in a stop of the whole cluster.
+        """
         if node.boot != boot:
             return
         if not node.is_up:
@@ -535,7 +538,7 @@ class Nemesis:
         self._heal_after(well, 2.0)
 
     def _fill(self) -> None:
-        """Another program takes all free space of a disk."""
+        """Fill all free space of a disk for a while, as another program might."""
         disk = self._node().disk
         disk.room_bytes = disk.used_bytes
         self._heal_after(lambda: setattr(disk, "room_bytes", inf), 2.0)

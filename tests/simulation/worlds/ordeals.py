@@ -105,7 +105,7 @@ class Ordeals:
         self._wait(self._is_ready, f"the replicas are complete after {after}")
 
     def _is_ready(self) -> bool:
-        """As `status --wait`, for an operator who knows what has died for good."""
+        """Return whether `status --wait` would succeed, apart from permanent failures."""
         self._excuses.look()
         for node in self._nodes:
             member = self._excuses.map.member(node.name)
@@ -195,7 +195,7 @@ class Ordeals:
         yield
 
     def _remove(self, _: SimNode) -> Ordeal:
-        """Of the last node that works, which has no vote unless all have one."""
+        """Remove the last working node, which has no vote unless all nodes do."""
         node = [node for node in self._nodes if node.is_up and node is not self._dead][-1]
         self._stop(node)
 

@@ -17,13 +17,13 @@ def around(node: SimNode, others: Sequence[SimNode]) -> Paths:
 
 
 def pair(loop: Loop, hosts: list[str]) -> tuple[str, str]:
-    """Two hosts, or the only one and a client."""
+    """Choose two hosts, or the only one and a client."""
     a, b = loop.random.sample(hosts, 2) if len(hosts) > 1 else (hosts[0], "c1")
     return a, b
 
 
 def one_way(loop: Loop, hosts: list[str]) -> Paths:
-    """One direction of one link, or of all links of a host."""
+    """Choose one direction of one link, or of all links of a host."""
     a, b = pair(loop, hosts)
     if not loop.chance(0.5):
         return [(a, b)]

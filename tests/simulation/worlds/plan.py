@@ -538,12 +538,12 @@ def absences_plan(plan: Plan) -> Plan:
 
 
 def sometimes_persistent(plan: Plan) -> Plan:
-    """In a fifth of the worlds of a kind, most values are persistent."""
+    """Make most values persistent, for a fifth of the seeds."""
     return replace(plan, has_persistence=plan.seed % 5 == 1)
 
 
 def quotas_plan(plan: Plan) -> Plan:
-    """Six kinds of worlds by turns, in which some namespaces have quotas."""
+    """Plan one of six kinds of worlds in which some namespaces have quotas."""
     turn, kind = divmod(plan.seed, 6)
     kinds = users_plan, mixed_plan, crashes_plan, returns_plan, etcd_plan, large_plan
     unlimited = kinds[kind](plan_of(turn))
@@ -557,7 +557,7 @@ def quotas_plan(plan: Plan) -> Plan:
 
 
 def claims_plan(plan: Plan) -> Plan:
-    """Clients call cached functions, and do little else."""
+    """Plan a world whose clients call cached functions, and do little else."""
     rough = rough_plan(plan.seed)
     return replace(rough, has_claims=True, replicas=plan.replicas, uses_wire=True, call_every_s=0.3)
 
@@ -588,7 +588,10 @@ def large_plan(plan: Plan) -> Plan:
 
 
 def _for_large_values(kind: int, plan: Plan, random: Random) -> Plan:
-    """Odd kinds have planned work, even ones faults. In 3, 4 and 7 no loss is ever excused."""
+    """Plan the faults of one kind of world with large values.
+
+    Odd kinds have planned work, even ones faults. In 3, 4 and 7 no loss is ever excused.
+    """
     rough = rough_plan(plan.seed, *OF_ONE_NODE, "cut", "one_way", "pause_client")
     rough = replace(rough, replicas=plan.replicas, uses_wire=plan.uses_wire, fault_every_s=1.5)
     late = random.randrange(2)
@@ -635,7 +638,7 @@ def clocks_plan(plan: Plan) -> Plan:
 
 
 def full_plan(plan: Plan) -> Plan:
-    """Full disks, which leave entries out and give second chances."""
+    """Plan full disks, which leave entries out and give second chances."""
     if plan.is_roomy:
         return plan
     return replace(plan, is_full=True, call_every_s=0.02, fault_every_s=1.2, touches=True)

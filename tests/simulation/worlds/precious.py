@@ -95,7 +95,7 @@ class PreciousUsers:
         self.audited: set[str] = set()  # the keys that an audit has demanded, and found
 
     def fill(self) -> None:
-        """Half of the costly values come to empty disks, and half to full ones."""
+        """Fill the disks, writing half of the costly values before and half afterwards."""
         for node in self._excuses.nodes:
             watch_size(self._loop, node)
         for key in (*COSTLY[::2], *POPULAR):
@@ -123,7 +123,7 @@ class PreciousUsers:
         self.audit("all was healed")
 
     def audit(self, after: str) -> None:
-        """Each value of high rank can be read now, or within AUDIT_S."""
+        """Check that each value of high rank can be read now, or within AUDIT_S."""
         self._loop.note("-", f"audit after {after}")
         waiting = {*COSTLY, *POPULAR}
         until = self._loop.now + AUDIT_S
@@ -164,7 +164,7 @@ class PreciousUsers:
         yield from self._get(key)
 
     def _change(self) -> Procedure[None]:
-        """Half of the costly values are never written again, or writes would hide their loss."""
+        """Keep rewriting half of the costly values. Rewriting all would hide losses."""
         while self._is_on:
             yield Pause(CHANGE_EVERY_S)
             yield from self._set_precious(self._random.choice(COSTLY[:3] * 2 + COSTLY[-1:]))
@@ -231,7 +231,7 @@ class PreciousUsers:
             raise Violation(STAYS, f"{text}\n  after  {self._writes[key][-1]}")
 
     def _is_owed(self, key: str, began: float) -> bool:
-        """Whether the key must have had a value since then."""
+        """Return whether the key must have had a value since then."""
         writes = self._writes[key]
         known = [write.began for write in writes if write.is_stored and write.latest < began]
         seen = [write for write in writes if known and write.latest >= max(known)]

@@ -27,7 +27,7 @@ def clear(
     keys: list[bytes],
     by_scan: bool = False,
 ) -> None:
-    """One `delete_prefix` or `delete_matching`; ``keys`` count as deleted when it has ended."""
+    """Start a `delete_prefix` or `delete_matching`, after which ``keys`` count as deleted."""
     parts = [Call(client.name, "delete", key, number=1) for key in keys]
     call = Call(client.name, "clear", space.starting_with(prefix), parts=parts)
     checkers.call_began(call, STEP_S)
@@ -40,7 +40,7 @@ def clear(
 def scan(
     client: SimClient, checkers: Checkers, space: Space, prefix: str, keys: list[bytes]
 ) -> None:
-    """One scan, which must list those of ``keys`` that exist throughout."""
+    """Start one scan, which must list those of ``keys`` that exist throughout."""
     parts = [Call(client.name, "scan", key) for key in keys]
     call = Call(client.name, "scan", space.starting_with(prefix), parts=parts)
 
@@ -56,7 +56,7 @@ def _api(space: Space) -> Api:
 
 
 def _scanned(api: Api, prefix: str) -> Procedure[list[str]]:
-    """As `Client.scan` does it."""
+    """List the keys with a prefix, as `Client.scan` does."""
     scanning = KeyScan(api, prefix, None, None)
     listed = []
     while not scanning.is_done:

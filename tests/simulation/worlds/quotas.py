@@ -49,7 +49,7 @@ class Quotas:
         self._is_on = False
 
     def finish(self) -> None:
-        """When all is well: the limits that the faults have left hold, and so do lower ones."""
+        """Check that the recovered cluster keeps its current quotas, and then lower ones."""
         self._judge()
         self._limit_all(self._random.choice(LIMITS[1:3]))
         self._judge()
@@ -84,7 +84,7 @@ class Quotas:
                     loop.run(loop.now + 0.2)
 
     def _held(self, node: SimNode, name: bytes) -> int:
-        """From what can be read and what is on the disk, not from the node's own figures."""
+        """Measure a namespace's bytes on a node, without using the node's own figures."""
         keys = [key for key in self._world.plan.all_keys if namespace_of(key) == name]
         parts = [file.part for file in node.disk.files.values()]
         in_files = sum(part.size_bytes for part in parts if namespace_of(part.key) == name)

@@ -111,7 +111,7 @@ class Rota:
         self._operators.restore(node.name)
 
     def _remove(self, node: SimNode) -> Work:
-        """Only where enough members stay to keep replicas. The node joins again afterwards."""
+        """Remove a node and let it join again, if enough members stay to keep replicas."""
         if len(self._excuses.map.present) < 4:
             return
         self._operators.remove(node.name)

@@ -50,7 +50,7 @@ class Trials:
         self._prove()
 
     def walled_in(self) -> None:
-        """Nobody reaches one node's Raft port, and an operator changes the voters."""
+        """Change the voters while one node's Raft port is unreachable."""
         random = self._loop.random
         if not (names := self._non_voters + self._voters * (len(self._voters) > 2)):
             return
@@ -68,7 +68,7 @@ class Trials:
         self._prove()
 
     def most_die(self) -> None:
-        """All nodes die but a bare majority of the voters."""
+        """Crash all nodes except a bare majority of the voters."""
         dead = self._non_voters + self._loop.random.sample(
             self._voters, (len(self._voters) - 1) // 2
         )
@@ -78,7 +78,7 @@ class Trials:
         self._prove()
 
     def minority(self) -> None:
-        """Most voters die. The others stop serving, and one of them dies before those return."""
+        """Crash most voters, and perhaps one of the survivors before those voters return."""
         random = self._loop.random
         dead = random.sample(self._voters, (len(self._voters) + 1) // 2)
         for name in dead:
@@ -112,7 +112,7 @@ class Trials:
         self._prove()
 
     def recovery(self) -> None:
-        """Half of the voters or more die. The survivors keep what they have."""
+        """Crash at least half of the voters, and recover with the survivors' data."""
         random = self._loop.random
         count = len(self._voters)
         dead = random.sample(self._voters, random.randint((count + 1) // 2, count))
@@ -120,7 +120,7 @@ class Trials:
         self._recover(dead, keeps=True)
 
     def recovery_after_a_cut(self) -> None:
-        """One node is cut off, the others go on without it, and then die. It has to forget."""
+        """Recover from a node that was cut off before all others died, and must drop its data."""
         if not (names := self._consensus.may_be_partitioned()):
             return
         node = self._nodes[self._loop.random.choice(names)]
@@ -155,7 +155,7 @@ class Trials:
         self._prove()
 
     def _ask(self, node: SimNode, command: Command) -> None:
-        """At this node, twice, as a proposal may be lost in an election."""
+        """Propose a command at this node, twice, because an election may lose a proposal."""
         fields = Propose(encode_command(command))
         request = Request(Kind.PROPOSE, 1, 0, 0, bytes(8), retry=False, fields=fields)
         node.shard_says(AdminRequested(-1, request))

@@ -179,7 +179,7 @@ class Users:
         self._by_prefix(procedures.scan, client, self._random.choice(("g", "g1")))
 
     def _delete_prefix(self, client: SimClient) -> None:
-        """Half of the prefixes have no keys."""
+        """Delete a random prefix. Half of the prefixes have no keys."""
         by_scan = self._plan.has_persistence and self._random.random() < 0.5
         clear = partial(procedures.clear, by_scan=by_scan)
         self._by_prefix(clear, client, f"g{self._random.randrange(2 * GROUPS)}/")
@@ -190,7 +190,7 @@ class Users:
         procedure(client, self._checkers, space, prefix, keys)
 
     def _surge(self) -> None:
-        """Many keys of one node are read at once, written with the largest values, and read."""
+        """Read many keys of one node at once, write the largest values to them, and read again."""
         if not self._is_on:
             return
         holders_of = self._checkers.excuses.holders_of

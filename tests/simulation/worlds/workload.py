@@ -98,7 +98,7 @@ class Workload:
         self._later(client)
 
     def call(self, client: SimClient) -> None:
-        """One call of any kind."""
+        """Make one call of any kind."""
         random = self._loop.random
         timeout_s = random.choice(TIMEOUTS_S)
         operation: Operation
@@ -129,7 +129,7 @@ class Workload:
             procedures.clear(client, self._checkers, space, "", keys)
 
     def _filler_call(self, client: SimClient) -> tuple[Operation, Call]:
-        """Many keys at once, so that the memory of the nodes is full."""
+        """Build a call on many keys at once, to fill the memory of the nodes."""
         random = self._loop.random
         name = client.name
         keys = random.sample(self._fillers, 12)
@@ -145,7 +145,7 @@ class Workload:
         return store_of(self._plan, call), call
 
     def _read_through(self, client: str, any_keys: list[bytes]) -> tuple[list[bytes], bool]:
-        """By turns: read some popular keys and some others; store those others."""
+        """Alternate between reading popular and other keys, and storing those other keys."""
         if client in self._unpopular:
             return self._unpopular.pop(client), False
         popular = self._loop.random.sample(self._fillers[::POPULAR_EACH], 6)
@@ -190,7 +190,7 @@ class Workload:
                 return store_of(self._plan, call), call
 
     def _value(self, key: bytes) -> bytes:
-        """Unlike any other; of any length. It begins with as much of its key's end as fits."""
+        """Return a unique value of random length, with as much of its key's end as fits."""
         self._count += 1
         rest = self._loop.random.randbytes(self._loop.random.choice((3, 100, 400, 900)))
         return b"#%d;" % self._count + (key[-len(rest) :] + rest)[: len(rest)]
@@ -211,7 +211,7 @@ class Operators:
         self._asked: dict[str, float] = {}  # ids of the commands that take something out, and when
 
     def act(self) -> None:
-        """Something an operator may do at any time."""
+        """Take a random action that an operator may take at any time."""
         random = self._loop.random
         node = random.choice(self._plan.names)
         tiers = tuple(TIERS) if random.random() < 0.25 else (random.choice(TIERS),)
@@ -281,7 +281,7 @@ class Operators:
         self.propose(StopCluster(**self._envelope()))
 
     def inject(self, node: str, tier: Tier, kind: str) -> None:
-        """Every access to the tier fails in this way; ``kind`` "" ends that."""
+        """Make every access to the tier fail in this way. An empty ``kind`` ends the fault."""
         self._ask(Kind.FAULT, node, Fault(tier, kind, 0.0, 1.0))
 
     def restore(self, node: str) -> None:
@@ -322,7 +322,7 @@ class Operators:
         return self._loop.now < answered_at + PROPOSED_S
 
     def propose(self, command: Command, done: Callable[[Call], None] | None = None) -> None:
-        """Through any node that a client reaches."""
+        """Propose a command through any node that a client reaches."""
         if not isinstance(command, Restore):
             self._asked[command.id] = self._loop.now
         node = self._loop.random.choice(self._plan.names)

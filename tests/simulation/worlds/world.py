@@ -305,7 +305,7 @@ class World:
                 self.loop.after(delay_s, lambda node=node: None if node.is_up else node.start())
 
     def _taking_part(self) -> list[SimNode]:
-        """All nodes except those that have yet to join."""
+        """Return all nodes except those that have yet to join."""
         first = len(self.nodes) - self.plan.late
         return [node for at, node in enumerate(self.nodes) if at < first or node.boot]
 
@@ -405,7 +405,7 @@ class World:
         return self.checkers.copies.why_not_fully_synced() or self.consensus.why_not_fully_synced()
 
     def _prove(self) -> None:
-        """Every client writes and reads every key, without an error."""
+        """Check that every client can write and read every key without an error."""
         self._call_all()
         self.loop.run(self.loop.now + CALM_S)
         # The last decision may have only just arrived, and replication follows it.
@@ -446,7 +446,7 @@ class World:
         return [str(call) for call in self._proofs if call.outcome != "ok"]
 
     def _prove_partitioned(self) -> None:
-        """Two nodes do not reach each other, and all others do: after a while nobody waits."""
+        """Check that calls soon succeed although two nodes cannot reach each other."""
         names = self.consensus.may_be_partitioned()
         if len(names) < 2:
             return
