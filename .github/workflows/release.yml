@@ -76,7 +76,7 @@ jobs:
           python-version: "3.11"
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0   # for the demo's disk
       - run: sudo apt-get update
-      - run: sudo apt-get install -y nftables redis-server etcd-server etcd-client
+      - run: sudo apt-get install -y nftables redis-server ccache etcd-server etcd-client
       - run: sudo env "PATH=$PATH" ./dev release   # real faults need root
       - if: always()
         uses: actions/upload-artifact@v4

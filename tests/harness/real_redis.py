@@ -21,12 +21,10 @@ def redis_version() -> str:
 
 
 @contextmanager
-def real_redis(folder: Path, is_cluster: bool = False) -> Iterator[int]:
+def real_redis(folder: Path) -> Iterator[int]:
     """Run a Redis server that saves no keys, and yield its port."""
-    port, bus = free_ports(2)
+    (port,) = free_ports(1)
     command = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--save", ""]
-    if is_cluster:
-        command += ["--cluster-enabled", "yes", "--cluster-port", str(bus)]
     server = subprocess.Popen([*command, "--dir", str(folder)], stdout=subprocess.DEVNULL)
     try:
         wait_until(lambda: _accepts(port), "Redis serves")

@@ -162,6 +162,7 @@ CASES = {
     f"{N1} credentials --peer": Case(peers_of_n1, shows="ready id=n1", keys=CTRL_C),
     "start --id n9": Case(secured, shows="ready id=n9", keys=CTRL_C, launcher=ON_N9),
     "dev": Case(nothing, shows="ready", keys=CTRL_C),
+    "gateway": Case(shows="ready", keys=CTRL_C),
     "stop": Case(healthy, shows="[y/N]", keys="y\n"),
     "stop --yes": Case(healthy),
     "demo": Case(nothing),

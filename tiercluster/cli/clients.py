@@ -5,14 +5,17 @@ Unlike `connections`, this imports nothing of a cluster, so commands with --loca
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager, closing
 from functools import partial
+from typing import TypeVar
 
 from tiercluster import Client, local
 
 from .exit_codes import Code, Stop
 from .invocation import ClientLike, Invocation
+
+C = TypeVar("C")
 
 
 def open_client(
@@ -30,23 +33,27 @@ def open_client(
     """
     if invocation.make_client is not None:
         return invocation.make_client(invocation, namespace, timeout_s)
-    return _client(invocation, namespace, timeout_s)
+    return closing(connect(Client, local, invocation, namespace, timeout_s))
 
 
-@contextmanager
-def _client(invocation: Invocation, namespace: str, timeout_s: float) -> Iterator[ClientLike]:
-    connect = (
-        partial(
-            Client, invocation.addresses, credentials=invocation.credentials, proxy=invocation.proxy
+def connect(
+    to_cluster: Callable[..., C],
+    to_directory: Callable[..., C],
+    invocation: Invocation,
+    namespace: str,
+    timeout_s: float,
+) -> C:
+    """Create a client with whichever of two constructors the flags call for, as `open_client`."""
+    if invocation.local is None:
+        create = partial(
+            to_cluster,
+            invocation.addresses,
+            credentials=invocation.credentials,
+            proxy=invocation.proxy,
         )
-        if invocation.local is None
-        else partial(local, invocation.local, on_error="raise")
-    )
+    else:
+        create = partial(to_directory, invocation.local, on_error="raise")
     try:
-        client = connect(namespace=namespace, timeout=timeout_s)
+        return create(namespace=namespace, timeout=timeout_s)
     except ValueError as error:  # invalid namespace or unreadable keys
         raise Stop(Code.USAGE, str(error)) from error
-    try:
-        yield client
-    finally:
-        client.close()

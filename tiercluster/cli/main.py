@@ -76,6 +76,7 @@ SECTIONS = {
         ("incr", "data:incr", "Increment a counter."),
         ("scan", "data:scan", "List keys."),
         ("locate", "admin.locate:locate", "Show where a key is stored, and why."),
+        ("gateway", "gateway:gateway", "Serve the cache to Redis clients, for other languages."),
     ),
     "Operator Commands": (
         ("keygen", "run.keygen:keygen", "Create credentials for nodes, clients and the operator."),

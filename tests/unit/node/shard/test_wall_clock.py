@@ -28,6 +28,7 @@ PACKAGE = Path(tiercluster.__file__).parent
 # changed or made. A local cache needs it for expiry across reboots, and pruning for the time of
 # the last use.
 WALL_CLOCK = {
+    "gateway/arguments.py",  # for EXPIREAT
     "node/workers/control.py",
     "node/workers/http.py",
     "node/workers/shard.py",

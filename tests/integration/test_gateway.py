@@ -1,0 +1,280 @@
+"""The gateway, as redis-py and hostile clients see it.
+
+tests/compatibility/gateway compares its commands with those of Redis.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+from click.testing import CliRunner
+
+from tests.harness.cluster import ClusterUnderTest, wait_until
+from tests.harness.gateways import Connection, encoded, gateway_process, gateway_thread
+from tests.harness.pages import DOCS
+from tests.harness.process import WAIT_TIMEOUT_S
+from tests.harness.stores import StoreUnderTest, cluster_only
+from tiercluster import AsyncClient, Client, local
+from tiercluster.cli.main import cli
+from tiercluster.gateway import keys, memory, server, strings
+from tiercluster.gateway.commands import COMMANDS
+
+MiB = 2**20
+
+
+def redis_at(port: int, **options: Any) -> redis.Redis:
+    return redis.Redis("127.0.0.1", port, socket_timeout=WAIT_TIMEOUT_S, retry=None, **options)
+
+
+@pytest.fixture
+def port(store: StoreUnderTest, caplog: pytest.LogCaptureFixture) -> Iterator[int]:
+    with gateway_thread(store.async_client()) as port:
+        yield port
+    assert not caplog.get_records("call")
+
+
+@pytest.fixture
+def gateway(port: int) -> Iterator[redis.Redis]:
+    with redis_at(port) as client:
+        yield client
+
+
+@pytest.fixture
+def cache(store: StoreUnderTest) -> Iterator[Client]:
+    with store.client() as cache:
+        yield cache
+
+
+def assert_closed(connection: Connection) -> None:
+    with pytest.raises(ConnectionError):
+        connection.read()
+
+
+# --- commands -------------------------------------------------------------------------------------
+
+
+def test_python_reads_strings_as_bytes_and_shares_counters(
+    gateway: redis.Redis, cache: Client
+) -> None:
+    gateway.set("n", 5, ex=1000)
+    assert cache.get("n") == b"5"
+    assert (gateway.incr("n"), cache.incr("n"), gateway.get("n")) == (6, 7, b"7")
+    assert 900 < gateway.ttl("n") <= 1000
+
+
+def test_only_bytes_text_and_numbers_are_served(gateway: redis.Redis, cache: Client) -> None:
+    cache.set_many({"text": "grüße", "float": 1.5, "dict": {}})
+    assert gateway.mget("text", "float", "dict", "absent") == ["grüße".encode(), b"1.5", None, None]
+    with pytest.raises(redis.ResponseError, match=r"WRONGTYPE.*a Python dict"):
+        gateway.get("dict")
+
+
+def test_a_value_in_parts_is_served_whole_and_by_range(gateway: redis.Redis, cache: Client) -> None:
+    value = os.urandom(9 * MiB)
+    gateway.set("large", value)
+    assert gateway.get("large") == value == cache.get("large")
+    assert (gateway.strlen("large"), gateway.getrange("large", -3, -1)) == (len(value), value[-3:])
+
+
+def test_appends_through_two_gateways_are_all_kept(store: StoreUnderTest, port: int) -> None:
+    def append(port: int) -> list[int]:
+        with redis_at(port) as client:
+            return [client.append("log", "x") for _ in range(10)]
+
+    with gateway_thread(store.async_client()) as other, ThreadPoolExecutor(4) as pool:
+        lengths = [length for some in pool.map(append, [port, other] * 2) for length in some]
+    assert sorted(lengths) == list(range(1, 41))
+
+
+@cluster_only
+def test_an_update_that_always_loses_says_so(
+    gateway: redis.Redis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def lose(*arguments: object) -> bool:
+        return False
+
+    monkeypatch.setattr(AsyncClient, "add", lose)
+    with pytest.raises(redis.ResponseError, match="nothing was applied"):
+        gateway.append("log", "x")
+
+
+@cluster_only
+def test_nothing_of_a_transaction_is_applied(gateway: redis.Redis) -> None:
+    with pytest.raises(redis.ResponseError, match=r"pipeline\(transaction=False\)"):
+        gateway.pipeline().set("a", 1).incr("b").execute()
+    assert gateway.exists("a", "b") == 0
+    with pytest.raises(redis.ResponseError, match="'hset': it is not supported"):
+        gateway.hset("a", "b", "c")
+
+
+def test_any_connection_continues_a_scan_until_newer_ones_replace_it(
+    gateway: redis.Redis, port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(keys, "MAX_SCANS", 2)
+    gateway.mset({"a": 1, b"\xff": 2})
+    (oldest, _), (cursor, first), _ = (gateway.scan(count=1) for _ in range(3))
+    with redis_at(port) as other:
+        end, second = other.scan(cursor)
+    assert (end, sorted(first + second)) == (0, [b"a", b"\xff"])
+    with pytest.raises(redis.ResponseError, match="start the scan again"):
+        gateway.scan(oldest)
+
+
+def test_an_outage_is_an_error_and_not_a_miss() -> None:
+    with gateway_thread(AsyncClient("127.0.0.1:1", timeout=0.05)) as port, redis_at(port) as client:
+        for read in (client.get, client.mget):
+            with pytest.raises(redis.ResponseError):
+                read("a")
+        assert client.ping()
+
+
+def test_the_guide_lists_exactly_the_commands() -> None:
+    rows = re.findall(r"^\| \w+ \| (`.*)", (DOCS / "gateway.md").read_text(), re.MULTILINE)
+    assert set(re.findall(r"`([A-Z]+)`", " ".join(rows))) == set(map(str.upper, COMMANDS))
+
+
+# --- connections ----------------------------------------------------------------------------------
+
+
+@cluster_only
+@pytest.mark.parametrize(
+    "noise",
+    [
+        b"\x16\x03\x01",
+        b"GET / HTTP/1.1\r\n\r\n",
+        b"POST / HTTP/1.1\r\n\r\n",
+        b"*99999999999\r\n",
+        b"*1\r\n$99999999999\r\n",
+        b"*1\r\n$-1\r\n",
+        b"*1\r\n$1\r\nab\r\n",
+        b"*" + b"1" * 40,
+    ],
+)
+def test_noise_closes_its_connection_alone(port: int, noise: bytes) -> None:
+    with Connection(port) as good, Connection(port) as bad:
+        bad.socket.sendall(noise + encoded(b"SET", b"a", b"1"))
+        assert bad.read().text.startswith(b"ERR Protocol error")
+        assert_closed(bad)
+        assert good.ask(b"EXISTS", b"a").text == b"0"
+
+
+@cluster_only
+def test_long_pipelines_that_exceed_the_budget_all_end(
+    port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(memory, "BUDGET_BYTES", 2 * MiB)
+    word = os.urandom(MiB)
+
+    def send_and_then_read(count: int) -> bool:
+        with Connection(port) as connection:
+            connection.socket.sendall(count * encoded(b"ECHO", word))
+            connection.socket.shutdown(socket.SHUT_WR)
+            return all(connection.read().text == word for _ in range(count))
+
+    with ThreadPoolExecutor(3) as pool:
+        assert all(pool.map(send_and_then_read, [24] * 3))
+
+
+@cluster_only
+def test_a_stalled_client_is_closed_and_an_idle_one_is_not(
+    port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "STALL_S", 0.05)
+    monkeypatch.setattr(server, "MAX_REQUEST_BYTES", MiB)
+    with Connection(port) as idle, Connection(port) as silent, Connection(port) as deaf:
+        idle.ask(b"PING")
+        silent.socket.sendall(b"*1\r\n$1000\r\n")
+        assert_closed(silent)
+        with pytest.raises(ConnectionError):
+            deaf.socket.sendall(500 * encoded(b"ECHO", bytes(MiB // 8)))
+        assert idle.ask(b"PING").text == b"PONG"
+
+
+@cluster_only
+def test_replies_and_strings_have_a_limit(
+    gateway: redis.Redis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "MAX_VALUE_BYTES", 10)
+    monkeypatch.setattr(strings, "MAX_VALUE_BYTES", 10)
+    gateway.set("a", "sixsix")
+    with pytest.raises(redis.ResponseError, match="read fewer keys"):
+        gateway.mget("a", "a")
+    with pytest.raises(redis.ResponseError, match="maximum allowed size"):
+        gateway.append("a", "sixsix")
+    assert gateway.get("a") == b"sixsix"
+
+
+@cluster_only
+def test_connections_have_a_limit(store: StoreUnderTest) -> None:
+    def is_served() -> bool:
+        with Connection(port) as connection:
+            return connection.ask(b"PING").text == b"PONG"
+
+    with gateway_thread(store.async_client(), max_connections=1) as port:
+        with Connection(port), Connection(port) as second:
+            assert second.read().text == b"ERR max number of clients reached"
+        wait_until(is_served, "the place is free again")
+
+
+@cluster_only
+def test_without_the_password_a_client_gets_no_data_memory_or_time(
+    store: StoreUnderTest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with gateway_thread(store.async_client(), b"sesame") as port:
+        with Connection(port) as stranger:
+            assert stranger.ask(b"AUTH", b"wrong").text.startswith(b"WRONGPASS")
+            for request in (b"HELLO 3", b"MULTI", b"EXEC", b"GET a"):
+                assert stranger.ask(*request.split()).text.startswith(b"NOAUTH")
+            stranger.socket.sendall(b"*1\r\n$100000\r\n")
+            assert b"too large" in stranger.read().text
+        for protocol in (2, 3):
+            with redis_at(port, password="sesame", protocol=protocol) as client:
+                assert client.set("a", bytes(100_000))
+        monkeypatch.setattr(server, "AUTHENTICATION_S", 0.01)
+        with Connection(port) as stranger:
+            assert_closed(stranger)
+
+
+# --- the command ----------------------------------------------------------------------------------
+
+
+def test_the_command_serves_a_new_local_cache(tmp_path: Path, place: Path) -> None:
+    with gateway_process(tmp_path, f"--local={place}") as port, redis_at(port) as client:
+        client.set("greeting", "hello")
+    with local(place) as cache:
+        assert cache.get("greeting") == b"hello"
+
+
+@pytest.mark.parametrize(
+    ("flag", "code", "advice"),
+    [
+        ("--listen=0.0.0.0:6379", 6, "pass --password-file"),
+        ("--listen=a:b", 2, "expected HOST:PORT"),
+        (f"--password-file={os.devnull}", 2, "must contain one line"),
+    ],
+)
+def test_the_command_refuses_to_start(flag: str, code: int, advice: str) -> None:
+    result = CliRunner().invoke(cli, ["gateway", flag])
+    assert (result.exit_code, advice in result.stderr) == (code, True)
+
+
+@pytest.mark.slow
+def test_the_gateway_has_the_rights_of_its_token(tmp_path: Path) -> None:
+    keygen = ["keygen", f"--out={tmp_path}/keys", "--client=ci", "--read=team", "--token"]
+    token = CliRunner().invoke(cli, keygen).stdout.strip()
+    env = {"TIERCLUSTER_CREDENTIALS": f"{tmp_path}/keys"}
+    with ClusterUnderTest(tmp_path, nodes=1, env=env) as cluster:
+        assert cluster.cli("set", "a", "hello", "--namespace=team").code == 0
+        flags = f"--cluster={cluster.addresses}", f"--credentials={token}", "--namespace=team"
+        with gateway_process(tmp_path, *flags) as port, redis_at(port) as client:
+            with pytest.raises(redis.exceptions.NoPermissionError, match="team"):
+                client.set("a", "other")
+            assert client.get("a") == b"hello"

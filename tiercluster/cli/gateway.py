@@ -1,0 +1,107 @@
+"""`tiercluster gateway`: serve the cache to Redis clients."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import socket
+from contextlib import suppress
+from pathlib import Path
+
+import click
+
+from tiercluster import AsyncClient, async_local
+from tiercluster.common.addresses import is_loopback, join, resolve, split
+from tiercluster.gateway.server import MAX_CONNECTIONS, serving
+from tiercluster.platforms.processes import open_file_limit, raise_open_file_limit
+
+from .clients import connect
+from .exit_codes import Code, Stop
+from .invocation import invocation_of
+from .options import Location, deadline_flag, namespace_flag, reach_cache
+
+REDIS_PORT = 6379
+FILES_PER_CONNECTION = 4  # its own socket, and those that transfer its large values
+
+
+@click.command()
+@click.option(
+    "--listen",
+    type=lambda text: join(*split(text, REDIS_PORT)),
+    default=f"127.0.0.1:{REDIS_PORT}",
+    show_default=True,
+    metavar="HOST:PORT",
+    help="Address for Redis clients.",
+)
+@click.option(
+    "--password-file",
+    type=Location(exists=True, dir_okay=False),
+    metavar="FILE",
+    help="File with the password that clients must give. Required beyond loopback.",
+)
+@namespace_flag
+@deadline_flag
+@reach_cache
+@click.pass_context
+def gateway(
+    ctx: click.Context, listen: str, password_file: Path | None, namespace: str, timeout: float
+) -> None:
+    """Serve the cache to Redis clients, for programs in other languages.
+
+    The gateway has strings of up to 512 MiB, counters, expiry and SCAN. Its clients share one
+    namespace, and have the rights of its --credentials. It prints `ready` when it serves, and
+    runs until ctrl-c or SIGTERM.
+
+    \b
+    Example:
+      tiercluster gateway --listen 127.0.0.1:6379
+    """
+    password = _read_password(password_file) if password_file else b""
+    with _listener(listen, has_password=bool(password)) as listener:
+        invocation = invocation_of(ctx, creates=True)
+        cache = connect(AsyncClient, async_local, invocation, namespace, timeout)
+        asyncio.run(_serve(cache, listener, password))
+
+
+def _read_password(file: Path) -> bytes:
+    lines = file.read_bytes().strip().splitlines()
+    if len(lines) != 1:
+        raise Stop(Code.USAGE, f"{file} must contain one line, the password")
+    return lines[0]
+
+
+def _listener(address: str, *, has_password: bool) -> socket.socket:
+    try:
+        family, where = resolve(address)
+        if not has_password and not is_loopback(where[0]):
+            raise Stop(
+                Code.REFUSED,
+                f"other machines can reach {address}, so the gateway needs a password: "
+                "pass --password-file FILE, or listen on 127.0.0.1",
+            )
+        listener = socket.create_server(where, family=family)
+    except OSError as error:
+        why = f"cannot listen on {address}: {error.strerror}; choose another --listen"
+        raise Stop(Code.FAILED, why) from error
+    # Connections inherit both options. Keepalive ends those whose machine has vanished.
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    return listener
+
+
+async def _serve(cache: AsyncClient, listener: socket.socket, password: bytes) -> None:
+    stopped = asyncio.Event()
+    with suppress(NotImplementedError):  # on Windows, ctrl-c cancels this task instead
+        for number in (signal.SIGINT, signal.SIGTERM):
+            asyncio.get_running_loop().add_signal_handler(number, stopped.set)
+    async with cache:
+        await cache.ping()
+        async with serving(cache, listener, password, _max_connections()):
+            click.echo(f"ready redis://{join(*listener.getsockname()[:2])}")
+            await stopped.wait()
+
+
+def _max_connections() -> int:
+    wanted = MAX_CONNECTIONS * FILES_PER_CONNECTION
+    raise_open_file_limit(wanted)
+    return min(open_file_limit() or wanted, wanted) // FILES_PER_CONNECTION

@@ -1,0 +1,119 @@
+"""The commands that clients send when they connect, which touch no key."""
+
+from __future__ import annotations
+
+import hmac
+import re
+
+from tiercluster import __version__
+
+from .arguments import SYNTAX, integer, quoted
+from .resp import CommandError, Reply
+from .session import Phase, Session
+
+REDIS_VERSION = "7.0.0"  # clients choose their commands by it
+USER = b"default"
+NOT_AUTHENTICATED = "NOAUTH Authentication required."
+INFO = (
+    f"# Server\r\nredis_version:{REDIS_VERSION}\r\nredis_mode:standalone\r\n"
+    f"tiercluster_version:{__version__}\r\n\r\n"
+    "# Persistence\r\nloading:0\r\n\r\n"
+    "# Replication\r\nrole:master\r\n"
+)
+
+_NAME = re.compile(rb"[!-~]{0,1024}")
+
+
+async def ping(session: Session, message: bytes | None = None) -> Reply:
+    return "PONG" if message is None else message
+
+
+async def echo(session: Session, message: bytes) -> Reply:
+    return message
+
+
+async def info(session: Session, *sections: bytes) -> Reply:
+    return INFO.encode()
+
+
+async def command(session: Session, *words: bytes) -> Reply:
+    """Describe no command. Clients ask only to offer hints, or to route within a Redis Cluster."""
+    return []
+
+
+async def quit_(session: Session, *words: bytes) -> Reply:
+    session.phase = Phase.CLOSING
+    return "OK"
+
+
+async def select(session: Session, database: bytes) -> Reply:
+    if integer(database) != 0:
+        raise CommandError(
+            "ERR DB index is out of range: use database 0, and a gateway for each --namespace"
+        )
+    return "OK"
+
+
+async def auth(session: Session, first: bytes, *more: bytes) -> Reply:
+    if len(more) > 1:
+        raise CommandError(SYNTAX)
+    wanted = session.gateway.password
+    if not wanted and not more:
+        raise CommandError(
+            "ERR AUTH <password> called without any password configured for the default user. "
+            "Are you sure your configuration is correct?"
+        )
+    user, password = (USER, first, *more)[-2:]
+    if user != USER or (wanted and not hmac.compare_digest(password, wanted)):
+        raise CommandError("WRONGPASS invalid username-password pair or user is disabled.")
+    session.phase = Phase.READY
+    return "OK"
+
+
+async def hello(session: Session, version: bytes | None = None, *words: bytes) -> Reply:
+    protocol = session.protocol if version is None else integer(version, "Protocol version")
+    if protocol not in (2, 3):
+        raise CommandError("NOPROTO unsupported protocol version")
+    rest = iter(words)
+    for option in rest:
+        match option.upper(), next(rest, None):
+            case b"AUTH", bytes(user) if (password := next(rest, None)) is not None:
+                await auth(session, user, password)
+            case b"SETNAME", bytes(name):
+                await client(session, option, name)
+            case _:
+                raise CommandError(f"ERR Syntax error in HELLO option '{quoted(option)}'")
+    if session.phase is Phase.UNAUTHENTICATED:
+        raise CommandError(NOT_AUTHENTICATED)
+    session.protocol = protocol
+    return {
+        b"server": b"redis",
+        b"version": REDIS_VERSION.encode(),
+        b"proto": session.protocol,
+        b"id": session.id,
+        b"mode": b"standalone",
+        b"role": b"master",
+        b"modules": [],
+    }
+
+
+async def client(session: Session, subcommand: bytes, *words: bytes) -> Reply:
+    match subcommand.upper(), words:
+        case b"ID", ():
+            return session.id
+        case b"GETNAME", ():
+            return session.name or None
+        case b"SETNAME", (name,):
+            if not _NAME.fullmatch(name):
+                raise CommandError(
+                    "ERR Client names cannot contain spaces, newlines or special characters."
+                )
+            session.name = name
+            return "OK"
+        case b"SETINFO", (_, _):  # the name or version of the client's library
+            return "OK"
+        case _:
+            raise CommandError(
+                f"ERR unknown subcommand '{quoted(subcommand)}': the tiercluster gateway supports "
+                "only CLIENT ID, GETNAME, SETNAME name, and SETINFO attribute value"
+            )

@@ -1,0 +1,193 @@
+"""The gateway's sockets: a task for each connection, which answers its requests in order."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import socket
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import cast
+
+from tiercluster import AsyncClient
+
+from .commands import execute
+from .memory import ALLOWANCE_BYTES, Budget
+from .resp import (
+    MAX_REQUEST_BYTES,
+    MAX_VALUE_BYTES,
+    BadRequest,
+    CommandError,
+    Parser,
+    Reply,
+    encode,
+)
+from .session import Gateway, Phase, Session
+
+MAX_CONNECTIONS = 4096
+MAX_UNAUTHENTICATED_BYTES = 16 * 2**10  # of one request
+AUTHENTICATION_S = 60.0  # a person may be typing the password
+STALL_S = 30.0  # a client may pause this long in the middle of a request or a reply
+WRITE_BYTES = 256 * 2**10
+
+_log = logging.getLogger("tiercluster")
+
+
+@asynccontextmanager
+async def serving(
+    cache: AsyncClient, listener: socket.socket, password: bytes, max_connections: int
+) -> AsyncIterator[None]:
+    """Serve Redis clients for the length of an ``async with`` block, and then disconnect them.
+
+    Args:
+        cache: The client that carries out all commands. It must raise the cache's failures.
+        listener: A bound socket.
+        password: What clients must give with AUTH; empty to admit all.
+        max_connections: Further clients get an error.
+    """
+    server = _Server(Gateway(cache, password), max_connections)
+    port = await asyncio.get_running_loop().create_server(
+        lambda: _Connection(server), sock=listener, backlog=max_connections // 4 + 1
+    )
+    try:
+        yield
+    finally:
+        port.close()
+        for task in server.tasks:
+            task.cancel()
+        await asyncio.gather(*server.tasks, return_exceptions=True)
+
+
+class _Server:
+    def __init__(self, gateway: Gateway, max_connections: int) -> None:
+        self.gateway = gateway
+        self.max_connections = max_connections
+        self.budget = Budget()
+        self.ids = itertools.count(1)
+        self.tasks: set[asyncio.Task[None]] = set()
+
+
+class _Connection(asyncio.Protocol):
+    """One client. The callbacks of asyncio only note what has happened, and wake its task."""
+
+    _transport: asyncio.Transport
+
+    def __init__(self, server: _Server) -> None:
+        self._server = server
+        phase = Phase.UNAUTHENTICATED if server.gateway.password else Phase.READY
+        self._session = Session(server.gateway, next(server.ids), phase, self._reserve)
+        self._parser = Parser()
+        self._reply_bytes = 0
+        self._has_input_ended = False
+        self._progress = asyncio.Event()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        tasks = self._server.tasks
+        if len(tasks) >= self._server.max_connections:
+            self._refuse("ERR max number of clients reached")
+            return
+        self._transport.set_write_buffer_limits(0)
+        task = asyncio.create_task(self._run())
+        tasks.add(task)
+        task.add_done_callback(tasks.remove)
+
+    def data_received(self, data: bytes) -> None:
+        self._parser.feed(data)
+        if self._parser.size_bytes > ALLOWANCE_BYTES:
+            self._transport.pause_reading()
+        self._progress.set()
+
+    def eof_received(self) -> bool:
+        self._has_input_ended = True
+        self._progress.set()
+        return True  # the client may still wait for replies
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self.eof_received()
+
+    def resume_writing(self) -> None:
+        self._progress.set()
+
+    async def _run(self) -> None:
+        try:
+            async with asyncio.timeout(AUTHENTICATION_S):
+                while self._session.phase is Phase.UNAUTHENTICATED:
+                    await self._step()
+            while self._session.phase is not Phase.CLOSING:
+                await self._step()
+        except BadRequest as error:
+            self._refuse(f"ERR Protocol error: {error}")
+        except TimeoutError:
+            pass  # an error could land in the middle of a reply
+        except Exception as error:  # noqa: BLE001 - a bug must end only this connection
+            _log.error("closed a connection after an unexpected %r; please report it", error)
+        finally:
+            self._transport.abort()
+            self._parser = Parser()  # frees its buffer before the garbage collector would
+            self._server.budget.shrink(self, 0)
+
+    async def _step(self) -> None:
+        """Answer the next request, or wait for more of it."""
+        request = self._parser.next_request(self._max_input_bytes)
+        self._reply_bytes = 0
+        self._server.budget.shrink(self, self._held_bytes)
+        if request is not None:
+            await self._send(await execute(self._session, request))
+        elif self._has_input_ended:
+            self._session.phase = Phase.CLOSING
+        else:
+            await self._wait()
+
+    @property
+    def _max_input_bytes(self) -> int:
+        is_stranger = self._session.phase is Phase.UNAUTHENTICATED
+        return MAX_UNAUTHENTICATED_BYTES if is_stranger else MAX_REQUEST_BYTES
+
+    @property
+    def _held_bytes(self) -> int:
+        return self._parser.size_bytes + self._reply_bytes
+
+    async def _reserve(self, size_bytes: int) -> None:
+        if self._reply_bytes + size_bytes > MAX_VALUE_BYTES:
+            raise CommandError(
+                f"ERR the reply would exceed {MAX_VALUE_BYTES >> 20} MiB: "
+                "read fewer keys, or use GETRANGE"
+            )
+        self._reply_bytes += size_bytes
+        await self._server.budget.grow(self, self._held_bytes)
+
+    async def _wait(self) -> None:
+        """Wait until the client sends or reads something; TimeoutError if it has stalled.
+
+        Input is accepted even while a reply is stuck. Many clients send a whole pipeline before
+        they read, so both sides would otherwise wait for each other.
+        """
+        self._progress.clear()
+        if self._parser.size_bytes <= self._max_input_bytes:
+            await self._server.budget.grow(self, self._held_bytes)
+            self._transport.resume_reading()
+        async with asyncio.timeout(STALL_S if self._held_bytes else None):
+            await self._progress.wait()
+
+    async def _send(self, reply: Reply) -> None:
+        """Write a reply in portions of about WRITE_BYTES, so that a large value is not copied."""
+        portion = bytearray()
+        for data in encode(reply, self._session.protocol):
+            for start in range(0, len(data), WRITE_BYTES):
+                portion += data[start : start + WRITE_BYTES]
+                if len(portion) >= WRITE_BYTES:
+                    await self._write(portion)
+                    portion = bytearray()
+        await self._write(portion)
+
+    async def _write(self, data: bytearray) -> None:
+        if not self._transport.is_closing():
+            self._transport.write(data)
+        while self._transport.get_write_buffer_size():
+            await self._wait()
+
+    def _refuse(self, text: str) -> None:
+        self._transport.write(b"".join(encode(CommandError(text), self._session.protocol)))
+        self._transport.abort()

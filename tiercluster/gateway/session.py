@@ -1,0 +1,67 @@
+"""What commands work with: the state of their connection, and that of the whole gateway."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass
+from enum import Enum, auto
+from weakref import WeakValueDictionary
+
+from tiercluster import AsyncClient
+
+
+class Gateway:
+    """The state that outlasts a connection. Only the event loop's thread uses it.
+
+    Attributes:
+        cache: The client through which all commands go.
+        password: What clients must give with AUTH; empty if they need not.
+        scans: The remaining keys of each unfinished SCAN, by its cursor and pattern, oldest first.
+    """
+
+    def __init__(self, cache: AsyncClient, password: bytes) -> None:
+        self.cache = cache
+        self.password = password
+        self.scans: dict[tuple[bytes, bytes], AsyncIterator[str]] = {}
+        self._locks = WeakValueDictionary[bytes, asyncio.Lock]()
+
+    def turn(self, key: bytes) -> asyncio.Lock:
+        """Return the lock by which commands that read a key and then change it take turns."""
+        return self._locks.setdefault(key, asyncio.Lock())
+
+
+class Phase(Enum):
+    """Which commands a connection may send.
+
+    UNAUTHENTICATED --AUTH--> READY --MULTI--> IN_TRANSACTION --EXEC, DISCARD--> READY
+
+    QUIT leads from each of these to CLOSING.
+    """
+
+    UNAUTHENTICATED = auto()
+    READY = auto()
+    IN_TRANSACTION = auto()
+    CLOSING = auto()
+
+
+@dataclass(slots=True)
+class Session:
+    """The state of one connection.
+
+    Attributes:
+        reserve: Waits until the current command may hold so many more bytes of values. Raises
+            CommandError if they would be too many for one reply.
+        protocol: The version of the Redis protocol, 2 or 3.
+    """
+
+    gateway: Gateway
+    id: int
+    phase: Phase
+    reserve: Callable[[int], Awaitable[None]]
+    protocol: int = 2
+    name: bytes = b""
+
+    @property
+    def cache(self) -> AsyncClient:
+        return self.gateway.cache
