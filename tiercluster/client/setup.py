@@ -141,8 +141,7 @@ class Handle(StandsFor, Generic[C]):
         if self._share is not None:
             return
         options = self._options
-        route = type(self), self._store
-        settings = route, options.timeout, options.on_error, options.disk_cache
+        settings = type(self), self._store, options.timeout, options.on_error, options.disk_cache
         share = Share(settings, self.namespaced(""))
         options = replace(options, store=share.lender._store)
         self._borrow(share.lender, options, options.namespace)

@@ -24,12 +24,12 @@ def number(name: str, value: float, least: float = -math.inf, most: float = math
     return float(max(-_LARGEST, min(value, _LARGEST)))  # an int may exceed the largest float
 
 
-def integer(name: str, value: int, least: int = MIN_INT, most: int = MAX_INT) -> int:
+def integer(name: str, value: int, least: int = MIN_INT) -> int:
     """Like `number`, for integers of at most 64 bits."""
     if isinstance(value, bool) or not isinstance(value, int):
         raise TypeError(f"{name} must be an integer, not {value!r}")
     if not MIN_INT <= value <= MAX_INT:
         raise ValueError(f"{name} must be a 64-bit integer, not {value}")
-    if not least <= value <= most:
-        raise ValueError(f"{name} must be an integer from {least} to {most}, not {value}")
+    if value < least:
+        raise ValueError(f"{name} must be an integer from {least} to {MAX_INT}, not {value}")
     return int(value)

@@ -19,7 +19,7 @@ from operator import attrgetter
 import zmq
 
 from tiercluster.cluster.net.curve_keys import CurveKeys, renewed
-from tiercluster.cluster.net.direct import ConnectDirect, connect_direct, offer_in
+from tiercluster.cluster.net.direct import ConnectDirect, offer_in
 from tiercluster.cluster.net.link import Link
 from tiercluster.cluster.net.pulse import Phase
 from tiercluster.cluster.net.sockets import Context
@@ -103,10 +103,10 @@ class Members:
         seeds: Iterable[str],
         keys: CurveKeys | None,
         client: bytes,
-        router: Router | None = None,
-        opened: Callable[[Link], None] | None = None,
-        closing: Callable[[Link], None] | None = None,
-        connect: ConnectDirect = connect_direct,
+        router: Router | None,
+        opened: Callable[[Link], None] | None,
+        closing: Callable[[Link], None] | None,
+        connect: ConnectDirect,
     ) -> None:
         """Set up the state, without connecting yet. `Session` describes the arguments."""
         self._context = context

@@ -331,7 +331,6 @@ class ScanOp(NodeOp):
 
     def __init__(self, node: str, prefix: bytes, cursor: int, limit: int, to_delete: bool) -> None:
         super().__init__(Kind.SCAN, node, Scan(prefix, cursor, limit, to_delete))
-        self.to_delete = to_delete
 
     @property
     def page(self) -> Page:

@@ -72,15 +72,13 @@ _TEMPLATE = re.compile(r".*(\{\}|[*?]).*\.\w+")  # without a suffix, it may be a
 
 
 class _Comparison(NamedTuple):
-    """The cached outcome of comparing a result's libraries and secrets with the current ones.
+    """Records that a result's libraries and secrets were compared with the current ones.
 
     Attributes:
         call: If secrets were compared, the call during which the outcome is valid.
-        is_unchanged: Whether all were the same.
     """
 
     call: ref[Call] | None
-    is_unchanged: bool
 
 
 class Trust:
@@ -146,20 +144,20 @@ class Trust:
         call = self._call_at(encoded_key) if has_secrets else None
         changed = advisories.changed(recorded, call)
         self._keys.caveats.add(*map(advisories.caveat, changed))
-        self._compared.put(recorded, _Comparison(ref(call) if call else None, not changed))
+        self._compared.put(recorded, _Comparison(ref(call) if call else None))
 
     def is_lasting(self, data: bytes) -> bool:
         """Return whether a trace that was just accepted needs no check at further hits.
 
         A trace is stored with a cached result, and lists the files and environment variables that
         were read to compute it. It needs no further check if it lists only library versions, and
-        those were found unchanged.
+        those have been compared.
         """
         if (trace := _without_inputs(data[:-SIGNATURE_BYTES])) is None:
             return False
         last = self._compared.get(trace.advisories)
         # A program may switch to another secret between two calls.
-        return last is not None and last.is_unchanged and last.call is None
+        return last is not None and last.call is None
 
     def objections(self, call: Call, data: bytes, trace: Trace) -> list[str]:
         """Return the names of the changed or uncheckable inputs that make a cached result a miss.
