@@ -34,7 +34,7 @@ def test_the_other_locks_are_still_renewed() -> None:
     for key in KEYS:
         run(holds.Hold(held, key, 600, is_renewed=True).acquire(), Node())
     run(held.tend(), node := Node(LOST))
-    assert node.applied == [KEPT]
+    assert node.applied == [KEPT, KEPT], "touched, and read"
 
 
 def test_a_denied_lock_needs_no_release() -> None:

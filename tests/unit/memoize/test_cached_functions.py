@@ -405,8 +405,8 @@ def test_what_a_long_call_relies_on_is_read_so_that_it_is_not_evicted(memory: Me
     memory.steps.clear()
     memory.run(memory.api.holds.tend())
     read = {key for step in memory.steps if isinstance(step, GetOp) for key in step.keys}
-    assert read == memory.entries.keys() - memory.locks.keys()
-    assert len(read) == 2, "the claim, and the token of the tag"
+    assert read == memory.entries.keys()
+    assert len(read) == 3, "the lock, the claim, and the token of the tag"
 
 
 @pytest.mark.parametrize("left", ["an invalidated result", "an old claim"])
