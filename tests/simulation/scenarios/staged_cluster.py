@@ -11,6 +11,7 @@ from unittest.mock import patch
 
 from tests.harness.options import cluster_options
 from tests.simulation.checkers import internals
+from tests.simulation.models.client_model import SimClient
 from tests.simulation.models.node_model import SimNode
 from tests.simulation.models.scripts import Scripts, Traced
 from tests.simulation.worlds.plan import CHANNELS, crashes_plan, plan_of
@@ -52,7 +53,7 @@ class Cluster(World):
         self._scripts = Scripts(self.network)
         self._random = Random(0)
 
-    def call(self, procedure: Procedure[Any]) -> Any:
+    def call(self, procedure: Procedure[Any], client: SimClient | None = None) -> Any:
         """Run a client procedure, and return its result or its error."""
         results = []
 
@@ -62,7 +63,7 @@ class Cluster(World):
             except TierclusterError as error:
                 results.append(error)
 
-        self._scripts.start(self.clients[0], script())
+        self._scripts.start(client or self.clients[0], script())
         while not results:
             self.wait(0.005)
         return results[0]
