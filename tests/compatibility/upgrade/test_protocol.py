@@ -16,7 +16,12 @@ from tiercluster.tiermap.delta import MapDelta
 from tiercluster.tiermap.raft import messages as raft_messages
 
 # By version; never change that of one which others may have.
-DIGESTS = {2: "25ad4c4f588d2513", 3: "37452dbb8e4aa31f", 4: "cb72cfc07539f4c7", 5: "d1c11a2622a0901f"}
+DIGESTS = {
+    2: "25ad4c4f588d2513",
+    3: "37452dbb8e4aa31f",
+    4: "cb72cfc07539f4c7",
+    5: "d1c11a2622a0901f",
+}
 EXCHANGED_FORMATS = "map", "parts", "raft", "values"
 
 
