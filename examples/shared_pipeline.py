@@ -87,7 +87,7 @@ def main() -> None:
         while cache.get("steps", 0) < len(MONTHS) and not reports.ready():
             time.sleep(0.05)
         os.kill(nodes[1], signal.SIGKILL)
-        print("node n2 is killed; new locks of its keys wait for 10 s", flush=True)
+        print("node n2 is killed", flush=True)
         print(f"all report {set(map(float, reports.get()))}: {cache.get('steps')} steps computed")
         again = pool.map(report, range(WORKERS))
         print(f"and again {set(map(float, again))}: still {cache.get('steps')} steps computed")
