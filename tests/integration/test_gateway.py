@@ -5,11 +5,14 @@ tests/compatibility/gateway compares its commands with those of Redis.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import socket
+import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +25,7 @@ from tests.harness.gateways import Connection, encoded, gateway_process, gateway
 from tests.harness.pages import DOCS
 from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.stores import StoreUnderTest, cluster_only
-from tiercluster import AsyncClient, Client, local
+from tiercluster import AsyncClient, AsyncFile, Client, async_local, local
 from tiercluster.cli.main import cli
 from tiercluster.gateway import keys, memory, server, strings
 from tiercluster.gateway.commands import COMMANDS
@@ -51,6 +54,12 @@ def gateway(port: int) -> Iterator[redis.Redis]:
 def cache(store: StoreUnderTest) -> Iterator[Client]:
     with store.client() as cache:
         yield cache
+
+
+def is_served(port: int) -> bool:
+    with suppress(ConnectionError), Connection(port) as connection:
+        return connection.ask(b"PING").text == b"PONG"
+    return False
 
 
 def assert_closed(connection: Connection) -> None:
@@ -82,6 +91,25 @@ def test_a_value_in_parts_is_served_whole_and_by_range(gateway: redis.Redis, cac
     gateway.set("large", value)
     assert gateway.get("large") == value == cache.get("large")
     assert (gateway.strlen("large"), gateway.getrange("large", -3, -1)) == (len(value), value[-3:])
+
+
+def test_a_read_that_an_overwrite_overtakes_gets_the_new_value(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read = AsyncFile.read
+
+    async def overtaken(file: AsyncFile, size: int) -> bytes:
+        cache.set("a", b"new")
+        return await read(file, size)
+
+    with (
+        local(place) as cache,
+        gateway_thread(async_local(place)) as port,
+        redis_at(port) as client,
+    ):
+        cache.set("a", bytes(2 * MiB))
+        monkeypatch.setattr(AsyncFile, "read", overtaken)
+        assert client.get("a") == b"new"
 
 
 def test_appends_through_two_gateways_are_all_kept(store: StoreUnderTest, port: int) -> None:
@@ -213,15 +241,42 @@ def test_replies_and_strings_have_a_limit(
 
 
 @cluster_only
-def test_connections_have_a_limit(store: StoreUnderTest) -> None:
-    def is_served() -> bool:
-        with Connection(port) as connection:
-            return connection.ask(b"PING").text == b"PONG"
+def test_no_value_is_loaded_before_there_is_room_for_it(
+    gateway: redis.Redis, cache: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "MAX_VALUE_BYTES", 10)
+    monkeypatch.delattr(AsyncClient, "gets")
+    cache.set_many({"text": "x" * 11, "bytes": bytes(11)})
+    for command, key in (("STRLEN", "text"), ("GETDEL", "text"), ("GETDEL", "bytes")):
+        with pytest.raises(redis.ResponseError, match="would exceed"):
+            gateway.execute_command(command, key)
 
+
+@cluster_only
+def test_a_pipeline_is_accepted_while_it_waits_and_dropped_when_its_client_leaves(
+    store: StoreUnderTest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    has_left = threading.Event()
+
+    async def wait(session: object) -> bool:
+        return await asyncio.to_thread(has_left.wait, WAIT_TIMEOUT_S + 1)
+
+    monkeypatch.setitem(COMMANDS, "wait", wait)
+    pipeline = encoded(b"WAIT") + 100 * encoded(b"PING") + encoded(b"SET", b"a", b"old")
+    with gateway_thread(store.async_client(), max_connections=1) as port, store.client() as cache:
+        with Connection(port) as connection:
+            connection.socket.sendall(pipeline + encoded(b"ECHO", bytes(24 * MiB)))
+        has_left.set()
+        wait_until(lambda: is_served(port), "the gateway has ended the connection")
+        assert "a" not in cache
+
+
+@cluster_only
+def test_connections_have_a_limit(store: StoreUnderTest) -> None:
     with gateway_thread(store.async_client(), max_connections=1) as port:
         with Connection(port), Connection(port) as second:
             assert second.read().text == b"ERR max number of clients reached"
-        wait_until(is_served, "the place is free again")
+        wait_until(lambda: is_served(port), "the place is free again")
 
 
 @cluster_only

@@ -85,6 +85,7 @@ def _open_to_read(api: Api, key: Key) -> Procedure[Reading]:
     manifest = read_manifest(entry.data) if entry.flags == MANIFEST else None
     if (manifest or entry).flags != RAW:
         error = NotBytes(f"the value of {key!r} is not bytes: read it with get")
+        error.size_bytes = manifest.size_bytes if manifest else len(entry.data)
         error.encoded = None if manifest else (entry.data, entry.flags)
         raise error
     if manifest is None:

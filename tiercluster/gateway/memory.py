@@ -20,13 +20,21 @@ class Budget:
         self._overdrawn_by: object = None
         self._released = asyncio.Event()
 
+    def try_grow(self, holder: object, size_bytes: int) -> bool:
+        """Let ``holder`` have this many bytes in all, or return False if there is no room."""
+        share = size_bytes - ALLOWANCE_BYTES
+        if (more_bytes := share - self._shares.get(holder, 0)) <= 0:
+            return True
+        fits = sum(self._shares.values()) + more_bytes <= BUDGET_BYTES
+        if not fits and self._overdrawn_by is not holder:
+            return False
+        self._shares[holder] = share
+        return True
+
     async def grow(self, holder: object, size_bytes: int) -> None:
         """Wait until ``holder`` may have this many bytes in all."""
-        while (more_bytes := size_bytes - ALLOWANCE_BYTES - self._shares.get(holder, 0)) > 0:
-            fits = sum(self._shares.values()) + more_bytes <= BUDGET_BYTES
-            if fits or self._overdrawn_by is holder:
-                self._shares[holder] = size_bytes - ALLOWANCE_BYTES
-            elif self._overdrawn_by is None:
+        while not self.try_grow(holder, size_bytes):
+            if self._overdrawn_by is None:
                 self._overdrawn_by = holder
             else:
                 await self._released.wait()

@@ -13,7 +13,7 @@ from typing import cast
 from tiercluster import AsyncClient
 
 from .commands import execute
-from .memory import ALLOWANCE_BYTES, Budget
+from .memory import Budget
 from .resp import (
     MAX_REQUEST_BYTES,
     MAX_VALUE_BYTES,
@@ -30,6 +30,8 @@ MAX_UNAUTHENTICATED_BYTES = 16 * 2**10  # of one request
 AUTHENTICATION_S = 60.0  # a person may be typing the password
 STALL_S = 30.0  # a client may pause this long in the middle of a request or a reply
 WRITE_BYTES = 256 * 2**10
+# Of a pipeline. A client whose sending is blocked for seconds times out, and sends it all again.
+READ_AHEAD_BYTES = 64 * 2**20
 
 _log = logging.getLogger("tiercluster")
 
@@ -95,8 +97,7 @@ class _Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._parser.feed(data)
-        if self._parser.size_bytes > ALLOWANCE_BYTES:
-            self._transport.pause_reading()
+        self._read_ahead()
         self._progress.set()
 
     def eof_received(self) -> bool:
@@ -119,8 +120,8 @@ class _Connection(asyncio.Protocol):
                 await self._step()
         except BadRequest as error:
             self._refuse(f"ERR Protocol error: {error}")
-        except TimeoutError:
-            pass  # an error could land in the middle of a reply
+        except (TimeoutError, ConnectionResetError):
+            pass  # the client has stalled or left
         except Exception as error:  # noqa: BLE001 - a bug must end only this connection
             _log.error("closed a connection after an unexpected %r; please report it", error)
         finally:
@@ -134,11 +135,21 @@ class _Connection(asyncio.Protocol):
         self._reply_bytes = 0
         self._server.budget.shrink(self, self._held_bytes)
         if request is not None:
+            self._read_ahead()
             await self._send(await execute(self._session, request))
+            await asyncio.sleep(0)  # a flood of commands that never wait must not starve others
         elif self._has_input_ended:
             self._session.phase = Phase.CLOSING
         else:
             await self._wait()
+
+    def _read_ahead(self) -> None:
+        """Accept input that is not needed yet only while there is room for it."""
+        is_short = self._parser.size_bytes <= min(READ_AHEAD_BYTES, self._max_input_bytes)
+        if is_short and self._server.budget.try_grow(self, self._held_bytes):
+            self._transport.resume_reading()
+        else:
+            self._transport.pause_reading()
 
     @property
     def _max_input_bytes(self) -> int:
@@ -183,8 +194,10 @@ class _Connection(asyncio.Protocol):
         await self._write(portion)
 
     async def _write(self, data: bytearray) -> None:
-        if not self._transport.is_closing():
-            self._transport.write(data)
+        # A client that has left may have reconnected. Its old pipeline must not undo newer writes.
+        if self._transport.is_closing():
+            raise ConnectionResetError
+        self._transport.write(data)
         while self._transport.get_write_buffer_size():
             await self._wait()
 

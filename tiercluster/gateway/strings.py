@@ -8,10 +8,12 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from decimal import Decimal
 from typing import NamedTuple
 
-from tiercluster.errors import SerializationError
+from tiercluster import AsyncFile
+from tiercluster.errors import SerializationError, Unavailable
 
 from .arguments import INT64, SYNTAX, decimal, integer, options, seconds_left, wrong_count
 from .resp import MAX_VALUE_BYTES, CommandError, Reply
@@ -35,25 +37,34 @@ def _string(value: object) -> bytes:
 # --- reads ----------------------------------------------------------------------------------------
 
 
-async def _read(session: Session, key: bytes, first: int, last: int) -> tuple[bytes | None, int]:
-    """Return a range of a string, or None if the key does not exist, and the size of the whole.
+async def _open(session: Session, key: bytes) -> tuple[AsyncFile | None, int]:
+    """Return a value as a file, unless it is not ``bytes``, and its size; KeyError if it is absent.
 
-    Opening the value as a file tells its size before a large value is downloaded.
+    This downloads no large value, so the caller can first wait for enough memory.
     """
     try:
-        async with await session.cache.open(key) as file:
-            size_bytes = file.seek(0, os.SEEK_END)
-            span = _span(first, last, size_bytes)
-            await session.reserve(len(span))
-            file.seek(span.start)
-            return await file.read(len(span)), size_bytes
+        file = await session.cache.open(key)
+    except SerializationError as error:
+        return None, error.size_bytes
+    return file, file.seek(0, os.SEEK_END)
+
+
+async def _read(session: Session, key: bytes, first: int, last: int) -> tuple[bytes | None, int]:
+    """Return a range of a string, or None if the key does not exist, and the size of the whole."""
+    try:
+        file, size_bytes = await _open(session, key)
     except KeyError:
         return None, 0
-    except SerializationError:  # only bytes can be opened
-        if (item := await session.cache.gets(key)) is None:
-            return None, 0
+    span = _span(first, last, size_bytes)
+    await session.reserve(len(span))
+    if file is not None:
+        with suppress(Unavailable):  # if the value has just been overwritten, `gets` finds out
+            file.seek(span.start)
+            return await file.read(len(span)), size_bytes
+    await session.reserve(size_bytes - len(span))
+    if (item := await session.cache.gets(key)) is None:
+        return None, 0
     string = _string(item.value)
-    await session.reserve(len(string))
     span = _span(first, last, len(string))
     return string[span.start : span.stop], len(string)
 
@@ -171,6 +182,8 @@ async def _update(
 
     ``change`` gets the old string and its seconds to live, or None for either.
     """
+    with suppress(KeyError):
+        await session.reserve((await _open(session, key))[1])
     cache = session.cache
     clock = asyncio.get_running_loop().time
     async with session.gateway.turn(key):
