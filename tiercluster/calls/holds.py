@@ -131,6 +131,7 @@ class Hold:
 
 # For each hold: the process that has it, and the monotonic time at which it is forgotten.
 _Tended = dict[Hold, tuple[tuple[int, int], float]]
+_Duty = Callable[[Sequence[Hold]], Procedure[None]]
 
 
 class Holds:
@@ -172,12 +173,12 @@ class Holds:
                 starve the thread, its requests and the locks get correspondingly more time.
         """
         slack_s = min(STALLS_PER_ROUND * stall_s, MAX_SLACK_S)
-        duties = (partial(_renew, slack_s), self._renewed), (self._release, self._abandoned)
-        for duty, tended in duties:
-            if holds := _pruned(tended):
-                until = monotonic() + ROUND_S + slack_s
-                with suppress(TierclusterError):
-                    yield from with_deadline(until, _where_allowed(duty, holds))
+        yield from _attend(partial(_renew, slack_s), self._renewed, ROUND_S + slack_s)
+        yield from self.release_abandoned(ROUND_S + slack_s)
+
+    def release_abandoned(self, timeout_s: float) -> Procedure[None]:
+        """Try once to release the abandoned locks, ignoring errors."""
+        return _attend(self._release, self._abandoned, timeout_s)
 
     def _release(self, holds: Sequence[Hold]) -> Procedure[None]:
         """Delete the locks that have our placeholders, whose versions we may never have learned."""
@@ -186,6 +187,12 @@ class Holds:
             if head == hold.placeholder:
                 yield DeleteOp((hold.encoded_key,), version)
             self._abandoned.pop(hold, None)
+
+
+def _attend(duty: _Duty, tended: _Tended, timeout_s: float) -> Procedure[None]:
+    if holds := _pruned(tended):
+        with suppress(TierclusterError):
+            yield from with_deadline(monotonic() + timeout_s, _where_allowed(duty, holds))
 
 
 def _pruned(tended: _Tended) -> list[Hold]:
@@ -214,9 +221,7 @@ def _renew(slack_s: float, holds: Sequence[Hold]) -> Procedure[None]:
         yield GetOp(tuple(dict.fromkeys(encoded_keys)))
 
 
-def _where_allowed(
-    duty: Callable[[Sequence[Hold]], Procedure[None]], holds: Sequence[Hold]
-) -> Procedure[None]:
+def _where_allowed(duty: _Duty, holds: Sequence[Hold]) -> Procedure[None]:
     """Renew or release these locks, by ``duty``, in all namespaces where the client still may.
 
     One forbidden namespace makes a node deny the whole request, so a denied request is repeated for

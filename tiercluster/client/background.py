@@ -41,6 +41,7 @@ EVENTS_POLL_S = 0.25  # between checks whether to stop following events
 EVENTS_AGAIN_S = 1.0  # pause after a failure to fetch them
 
 _log = logging.getLogger("tiercluster")
+_with_locks: weakref.WeakSet[LockKeeper] = weakref.WeakSet()
 _with_pending: weakref.WeakSet[DeleteRetrier] = weakref.WeakSet()
 _with_outage: weakref.WeakSet[Prober] = weakref.WeakSet()
 _with_hits: weakref.WeakSet[HitReporter] = weakref.WeakSet()
@@ -71,7 +72,14 @@ class LockKeeper:
         if not self._gate.is_shut:
             self._thread.join(LAST_ROUND_S)
 
+    def release_at_exit(self) -> None:
+        """Release what an interrupted call has left, or the next run would wait for it."""
+        if self.holds and not self._gate.is_shut:
+            with self._store.connect_in_background() as connection:
+                self._last_round(connection)
+
     def _wake(self) -> None:
+        _with_locks.add(self)
         if not self._thread.is_running:  # a running thread follows the tier map by itself
             self._store.remember_members()
         try:
@@ -86,6 +94,10 @@ class LockKeeper:
         with self._store.connect_in_background() as connection:
             while self._has_work():
                 run(self.holds.tend(self._rest()), partial(_carry_out, connection))
+            self._last_round(connection)
+
+    def _last_round(self, connection: Connection) -> None:
+        run(self.holds.release_abandoned(LAST_ROUND_S), partial(_carry_out, connection))
 
     def _rest(self) -> float:
         """Sleep until locks are due for renewal, then measure the wait for the GIL in seconds."""
@@ -344,6 +356,8 @@ def _before_exit() -> None:
         run(prober.settle(), lambda _: time.sleep(POLL_S))
     for reporter in list(_with_hits):
         reporter.report_at_exit()
+    for keeper in list(_with_locks):
+        keeper.release_at_exit()
 
 
 system.register_at_fork(after_in_child=_after_fork)

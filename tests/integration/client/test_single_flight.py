@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import threading
 import time
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.harness.locks import take_lock
+from tests.harness.process import python_output
 from tests.harness.stores import StoreUnderTest
 from tests.integration.both_clients import Blocking, Make
-from tiercluster import errors
+from tiercluster import errors, local
 from tiercluster.memoize.calls.single_flight import SINGLE_FLIGHT_LOCK_S
 
 
@@ -175,3 +177,26 @@ def test_only_one_of_many_callers_computes_the_value(make: Make) -> None:
 def test_a_lock_shorter_than_a_round_trip_is_refused(client: Any, lock: Any) -> None:
     with pytest.raises(ValueError, match=r"lock must be True or 0\.05 to 86400 s"):
         client.get_or_set("k", 1, 60, lock=lock)
+
+
+INTERRUPTED_AS_THE_LOCK_IS_GRANTED = """
+import contextlib, sys, tiercluster
+from tiercluster.calls.holds import Hold
+
+def interrupted(hold, ttl_s, add=Hold._add):
+    yield from add(hold, ttl_s)
+    raise KeyboardInterrupt
+
+Hold._add = interrupted
+cache = tiercluster.local(sys.argv[1])
+with contextlib.suppress(KeyboardInterrupt):
+    cache.get_or_set("key", list, lock=3600)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ending", ["", "cache.close()"])
+def test_an_interrupted_script_leaves_no_lock_behind(place: Path, ending: str) -> None:
+    python_output("-c", INTERRUPTED_AS_THE_LOCK_IS_GRANTED + ending, place)
+    with local(place) as cache:
+        assert take_lock(cache, "key")

@@ -65,8 +65,8 @@ PAUSE_S = 0.02  # between a waiting caller's polls, at first; it grows to MAX_PA
 MAX_PAUSE_S = 0.2
 STORE_RETRY_S = 0.5  # between a holder's tries to store its value
 LAPSED = (
-    "a single-flight lock was lost. If the function blocks other threads for "
-    f"{SINGLE_FLIGHT_LOCK_S:g} s, use a fixed duration: lock=SECONDS"
+    "a single-flight lock was lost. Either a node or tier failed, or the function blocks other "
+    f"threads for {SINGLE_FLIGHT_LOCK_S:g} s and needs a fixed duration: lock=SECONDS"
 )
 
 # The locks of the functions that are running in this thread or task, outermost first.
