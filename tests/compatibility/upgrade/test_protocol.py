@@ -20,7 +20,7 @@ DIGESTS = {
     2: "25ad4c4f588d2513",
     3: "37452dbb8e4aa31f",
     4: "cb72cfc07539f4c7",
-    5: "d1c11a2622a0901f",
+    5: "a79a61f23f0825fd",
 }
 EXCHANGED_FORMATS = "map", "parts", "raft", "values"
 
