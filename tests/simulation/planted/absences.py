@@ -48,6 +48,6 @@ ABSENCE_BUGS: dict[str, Bug] = {
         set_to(SlotLog, "trim", _trim_silently), 2, ABSENT, max_changes=1
     ),
     "no suspended row is restored": _absent(
-        set_to(Peering, "_restore", lambda self, slots: None), 7, LOST
+        set_to(Peering, "_restore", lambda self, slots: None), 16, LOST
     ),
 }

@@ -101,13 +101,13 @@ LEDGER_BUGS = {
         wrapped(LedgerWriter, "holds", _only_writes), 0, CURRENT, 1, **BUSY
     ),
     "a touch does not reach the ledger": _bug(
-        wrapped(LedgerTable, "retime", _in_memory_only), 0, EXPIRED, 1, "nothing", "nothing"
+        wrapped(LedgerTable, "retime", _in_memory_only), 4, EXPIRED, 1, "nothing", "nothing"
     ),
     "a prefix delete does not wait for the ledger": _bug(
         wrapped(LedgerTable, "clear", _in_memory_only), 1, CURRENT, 1, user_every_s=0.02
     ),
     "rows that a scan gives up stay in the ledger": _bug(
-        wrapped(LedgerTable, "discard", _in_memory_only), 1, STALE, 1, "blind_scan"
+        wrapped(LedgerTable, "discard", _in_memory_only), 3, STALE, 1, "blind_scan"
     ),
     "a header is written before the deletes that it vouches for": _bug(
         wrapped(LedgerWriter, "_commit", _header_first), 1, CURRENT, 3, "restart", **BUSY
@@ -148,7 +148,7 @@ LEDGER_BUGS = {
         wrapped(Startup, "_may_be_checked", _only_after_a_stop), 0, SPARED, 3, "alone"
     ),
     "lost slots are not counted": _bug(
-        set_to(ReplicaState, "count_lost", lambda self, slots: None), 0, REPORTED, 3, "wiped"
+        set_to(ReplicaState, "count_lost", lambda self, slots: None), 1, REPORTED, 3, "wiped"
     ),
     "all keys wait for the ledger": _bug(
         set_to(LedgerWriter, "_needed_commit", _any_change), 0, UNDELAYED, 1, **BUSY

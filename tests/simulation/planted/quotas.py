@@ -26,7 +26,7 @@ QUOTA_BUGS: dict[str, Bug] = {
             "unexpired",
             lambda index, part, _, now: _unexpired(index, part, [ALL_WORDS], now),
         ),
-        0,
+        2,
         only(LOST),
         has_users=True,
         changes=_LIMITED,

@@ -74,11 +74,11 @@ RETURN_BUGS: dict[str, Bug] = {
     "a check misses a delete": _returning(
         wrapped(ReplicationReceiver, "_apply", _keeps_the_rest), 0, OLDER
     ),
-    "a check misses a touch": _returning(_keeps_old_expiries, 14, EXPIRED, COMPLETE)._replace(
+    "a check misses a touch": _returning(_keeps_old_expiries, 16, EXPIRED, COMPLETE)._replace(
         changes={"keys": numbered_keys(MANY), "call_every_s": 0.02}
     ),
     "a touch makes an unchecked entry visible": _returning(
-        wrapped(EntryStore, "retime", _also_if_unchecked), 1, OLDER
+        wrapped(EntryStore, "retime", _also_if_unchecked), 3, OLDER
     ),
     "unchecked entries stay for ever": _returning(
         wrapped(PackedIndex, "prune", _spares_all), 0, LEFT_OVER

@@ -34,11 +34,11 @@ STOP_BUGS = {
         wrapped(Startup, "adopt", _only_owned), 4, only(COMPLETE), has_stops=True
     ),
     "a stop during the start forgets the disk": Bug(
-        wrapped(restart.Shutdown, "_to_save", _forgets_its_disk), 14, only(LOST), has_stops=True
+        wrapped(restart.Shutdown, "_to_save", _forgets_its_disk), 25, only(LOST), has_stops=True
     ),
     "a change that one holder lacks is not sent again after a stop": Bug(
         set_to(ReplicationSender, "unreplicated", lambda self: []),
-        2,
+        4,
         only(OLDER),
         has_stops=True,
         changes={"nodes": 3, "voters": 0, "replicas": 2, "spikes": 0.1, "call_every_s": 0.03},
