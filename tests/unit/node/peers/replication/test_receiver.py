@@ -265,7 +265,7 @@ def test_the_names_of_writes_are_remembered_with_their_answers() -> None:
     world.take(4, [name], idempotency_keys=bytes(IDEMPOTENCY_KEY_BYTES))
     found = drain(world.shard, world.now)
     assert [(r.client, r.rid, r.left_s) for r in found] == [(CLIENT, i, 0.5) for i in (7, 8, 9)]
-    assert [r.answered[1] for r in found] == [
+    assert [r.fields for r in found] == [
         Stored((1,)),
         Counter(True, True, 5, 2),
         Flags((True,)),
