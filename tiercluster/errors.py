@@ -96,13 +96,10 @@ class ValueTooLarge(TierclusterError, ValueError):
 
 
 class SerializationError(TierclusterError, TypeError):
-    """A value cannot be encoded or decoded, or no cache key can be derived for a function call.
+    """A value cannot be encoded or decoded, or no cache key can be derived for a function call."""
 
-    Attributes:
-        size_bytes: If `Client.open` found a value that is not ``bytes``, its stored size; else 0.
-    """
-
-    size_bytes = 0
+    size_bytes: int = 0
+    """If `Client.open` found a value that is not ``bytes``, its stored size; otherwise 0."""
 
 
 class CannotWrite(SerializationError, PicklingError):
