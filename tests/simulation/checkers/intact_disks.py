@@ -37,6 +37,7 @@ class Reason(Enum):
     DISPLACED = "the slot has moved on while the node was in service"
     LEDGER_BEHIND = "the node has crashed, and writes had not waited for its ledger"
     RECORD_LOST = "a process that served the slot meanwhile has ended or was voted out"
+    NOBODY_SERVES = "the last serving member was drained by force, so nobody keeps a record"
     RECORD_FULL = "more keys have changed than a record holds"
     VOTERS_RECOVERED = "the voters were recovered"
 
@@ -149,6 +150,8 @@ class IntactDisks:
                 staying[was.id] = member
             else:
                 self._lose_record(was.id)
+        if _is_last_drained(old, new):
+            self._give_up_all(Reason.NOBODY_SERVES, lambda _, copy: copy.is_away)
         table = holders(new)
         working = {member.id for member in new.members if has_working_disk(member)}
         for slot in self._slots.values():
@@ -259,6 +262,14 @@ class IntactDisks:
 
     def _explain(self, slot: _Slot, name: str, text: str) -> None:
         self._loop.note("-", f"slot {slot.number}: the copy of {name} {text}")
+
+
+def _is_last_drained(old: TierMap, new: TierMap) -> bool:
+    """Return whether this map ends the drain of the last member that served."""
+    served = {member.id for member in old.serving}
+    has_heir = any(member.id in served for member in new.serving)
+    drained = (m for m in new.up if all(tier.admin is not AdminState.IN for tier in m.tiers))
+    return not has_heir and any(member.id in served for member in drained)
 
 
 def _is_disk_retired(member: Member) -> bool:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from unittest.mock import ANY, patch
+
 import pytest
 
+from tests.simulation.checkers.intact_disks import IntactDisks, Reason
 from tiercluster.calls.scans import delete_pattern
 from tiercluster.tiermap import Loss
 
@@ -79,6 +82,21 @@ def test_a_join_and_a_drain_are_no_loss(make: Make, replicas: int) -> None:
     cluster.wait(RESUMED_S)
     remove(cluster, "2")
     expect(cluster, is_lost=False)
+
+
+def test_a_forced_drain_of_the_last_serving_member_is_reported(make: Make) -> None:
+    """Nobody keeps the log for the absent member. That alone excuses the copies on its disk."""
+    cluster = make(2, voters=1, replicas=1)
+    cluster.fill()
+    leave(cluster, "2", "crash")
+    operators = operators_of(cluster)
+    with patch.object(IntactDisks, "_explain") as explain:
+        for _ in range(DRAIN_TRIES):
+            operators.drain("n1", force=True)
+        cluster.wait(RESUMED_S)
+    explain.assert_any_call(ANY, "n2", f"is excused: {Reason.NOBODY_SERVES.value}")
+    come_back(cluster, "2")
+    expect(cluster, is_lost=True)
 
 
 @pytest.mark.parametrize(("glob", "causes"), [("k*7", {Loss.UNVERIFIED}), ("k*", set())])
