@@ -5,13 +5,14 @@ from __future__ import annotations
 from contextlib import ExitStack
 from typing import Any
 
-from tests.simulation.checkers.misses import ABSENT, LOST
+from tests.simulation.checkers.ledger_checkers import CURRENT
+from tests.simulation.checkers.misses import ABSENT, COMPLETE, LOST
 from tiercluster.node.peers.replication.peering import Peering
 from tiercluster.node.store.entries import change_log
 from tiercluster.node.store.entries.change_log import SlotLog
 from tiercluster.node.store.entries.verbs import Verbs
 
-from .planting import STALE, Bug, Plant, only, set_to
+from .planting import COPIES, STALE, Bug, Plant, only, set_to
 
 
 def _forgets_one_delete(stack: ExitStack) -> None:
@@ -38,16 +39,18 @@ def _trim_silently(self: SlotLog) -> None:
         del changes.keys[change_log.MAX_CHANGES :]
 
 
-def _absent(plant: Plant, seed: int, found: str, **changes: Any) -> Bug:
-    return Bug(plant, seed, only(found), has_absences=True, changes=changes)
+def _absent(plant: Plant, seed: int, found: str, *mute: str, **changes: Any) -> Bug:
+    return Bug(plant, seed, only(found), mute=mute, has_absences=True, changes=changes)
 
 
 ABSENCE_BUGS: dict[str, Bug] = {
-    "the log of changes forgets one delete": _absent(_forgets_one_delete, 2, STALE),
+    "the log of changes forgets one delete": _absent(
+        _forgets_one_delete, 7, STALE, *COPIES, CURRENT
+    ),
     "a full log of changes claims to be complete": _absent(
         set_to(SlotLog, "trim", _trim_silently), 2, ABSENT, max_changes=1
     ),
     "no suspended row is restored": _absent(
-        set_to(Peering, "_restore", lambda self, slots: None), 16, LOST
+        set_to(Peering, "_restore", lambda self, slots: None), 7, LOST, COMPLETE
     ),
 }

@@ -50,6 +50,7 @@ from .planting import (
     CAS,
     COUNTED,
     EXPIRED,
+    LASTING,
     OWNER,
     STALE,
     WELL,
@@ -196,11 +197,12 @@ BUGS: dict[str, Bug] = (
         ),
         "late requests served": Bug(
             wrapped(Gate, "check", _no_deadline),
-            2,
+            0,
             only(STALE),
             ("cut_client",),
             counts=0.0,
             mute=(COMPLETE, LOST),
+            changes=LASTING,
         ),
         "one report is a majority": Bug(
             set_to(
