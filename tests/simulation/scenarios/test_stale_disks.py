@@ -88,6 +88,21 @@ def test_a_ledger_that_stands_in_has_each_acknowledged_delete_or_is_void(
     judge(cluster, may_miss=ANY if disk == "dead" else ())
 
 
+def test_a_member_that_was_down_restores_nothing_even_if_no_other_disk_survives(make: Make) -> None:
+    cluster, key = stocked(make, "n2", "n3")
+    leave(cluster, "2", "crash")
+    cluster.delete(key)
+    for node in cluster.named("13"):
+        node.crash()
+        node.disk.wipe()
+        cluster.checkers.excuses.wiped(node)
+    cluster.nodes[0].start()
+    while not cluster.consensus.state.map.is_stopped:
+        cluster.wait(0.1)
+    come_back(cluster, "23")
+    judge(cluster, may_miss=ANY)
+
+
 def test_a_write_that_only_the_owners_ledger_has_is_not_restored(make: Make) -> None:
     """Its header names the key. Otherwise a replica could restore the older value after it."""
     cluster, key = stocked(make, "n2", "n3")
