@@ -103,12 +103,12 @@ from tiercluster.values.serialization import Encoding, ValueCodec
 from .fields import fields_of
 
 SAMPLES: dict[Any, Any] = {
-    LedgerLag: LedgerLag(1, 3, is_awaited=True),
+    LedgerLag: LedgerLag(1, 3, has_row=b"\x01"),
     SlotHistory: SlotHistory(
         slot=1,
         since=2,
         intervals=((3, (4,), ((b"\0p", 5),)),),
-        departures=(Departure("n1", 3, 6, 2),),
+        departures=(Departure("n1", 3, 6),),
         lacks=True,
         is_partial=False,
     ),

@@ -35,7 +35,7 @@ class Reason(Enum):
 
     DISK_LOST = "the disk is wiped, corrupt, drained or removed"
     DISPLACED = "the slot has moved on while the node was in service"
-    LEDGER_BEHIND = "the node has crashed, and writes had not waited for its ledger"
+    LEDGER_BEHIND = "the node has crashed before its ledger could name the slot"
     RECORD_LOST = "a process that served the slot meanwhile has ended or was voted out"
     NOBODY_SERVES = "the last serving member was drained by force, so nobody keeps a record"
     RECORD_FULL = "more keys have changed than a record holds"
@@ -48,7 +48,7 @@ class _Copy:
 
     until: float  # it has the persistent values that were acknowledged by then
     is_away: bool = False  # the map has gone on without it since then
-    outlasts_crash: bool = False  # writes waited for its ledger
+    outlasts_crash: bool = False  # its ledger has a header that names the slot
     moves: int = 0  # how often the slot's holders have changed since then
     owners: set[str] = field(default_factory=set)  # that maps have named while it was away
     servers: set[str] = field(default_factory=set)  # whose processes may have changed keys past it
@@ -60,8 +60,8 @@ class _Slot:
 
     number: int
     holders: tuple[str, ...] = ()
-    keeper: str = ""  # the first holder with a working disk: writes must wait for its ledger
-    keeper_in: int = 0  # the version of the map that made it so
+    # The holders with working disks, and the version of the map that made each so.
+    keepers: dict[str, int] = field(default_factory=dict)
     copies: dict[str, _Copy] = field(default_factory=dict)
     # When values may last have been lost: by the time until which they were safe anyway, and the
     # nodes whose copies have later ones.
@@ -160,10 +160,8 @@ class IntactDisks:
             if slot.holders != before:
                 for copy in slot.copies.values():
                     copy.moves += 1
-            keeper = next((name for name in slot.holders if name in working), "")
-            if keeper != slot.keeper:
-                slot.keeper = keeper
-                slot.keeper_in = new.version
+            keepers = working.intersection(slot.holders)
+            slot.keepers = {name: slot.keepers.get(name, new.version) for name in keepers}
             self._note_departures(slot, staying)
 
     def _note_departures(self, slot: _Slot, staying: dict[str, Member]) -> None:
@@ -190,8 +188,7 @@ class IntactDisks:
                 if copy.is_away or name in diskless:
                     copy.servers.update(names.intersection(slot.holders[:1]))
                 elif name in names:
-                    has_caught_up = committed_under[name] >= slot.keeper_in
-                    copy.outlasts_crash = name == slot.keeper and has_caught_up
+                    copy.outlasts_crash = committed_under[name] >= slot.keepers.get(name, INF)
 
     def renew(self, well: set[str], until: float) -> None:
         """Collect the debts of the nodes that have been complete since ``until``."""

@@ -23,23 +23,34 @@ SETTLED = "a ledger catches up"
 def judge_rows(
     nodes: list[SimNode], tier_map: TierMap, keys: Iterable[bytes], least: Mapping[bytes, int]
 ) -> None:
-    """Check invariant I8: after a crash of all nodes, no key would be older than ``least``."""
+    """Check invariant I8: no holder's ledger could bring back a key older than ``least``."""
     for node in nodes:
         ledger = node.disk.ledger
         member = tier_map.member(node.name)
         if ledger is None or member is None or ledger.holding is None:
             continue
         awaited = member.disk_of if tier_map.is_stopped else member.incarnation
-        is_void = tier_map.voids_ledger(node.name, ledger.holding.map)
+        then = ledger.holding.map
+        is_void = tier_map.releases_ledger(node.name, then)
         if is_void or process_of(awaited) not in ledger.processes:
             continue
         now = node.clock()
         wall = WallClock(node.wall() - now, f"boot {node.reboots}")
         for key in keys:
             version = ledger.older_version(key, least[key], wall, now)
-            if version and holders(tier_map)[slot_of(key)][:1] == (node.name,):
+            if version and _is_trusted(node.name, slot_of(key), then, tier_map):
                 text = f"{node.name} has {key!r} v{version:#x}, and v{least[key]:#x} was told"
                 raise Violation(CURRENT, text)
+
+
+def _is_trusted(name: str, slot: int, then: TierMap, now: TierMap) -> bool:
+    """Return whether a ledger that was written under ``then`` would count after a crash of all."""
+    were = holders(then)[slot]
+    are = holders(now)[slot]
+    if were[:1] == are[:1] == (name,) and not now.voids_ledger(name, then):
+        return True
+    has_held_on = now.holders_version <= then.version or now.leaves_slots_with(name, then)
+    return name in were and has_held_on
 
 
 def judge_wait(node: SimNode, keys: Iterable[bytes], volatile: set[bytes]) -> None:

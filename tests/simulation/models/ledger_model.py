@@ -89,9 +89,8 @@ class Ledger(LedgerTables):
                 key.startswith(prefix) and slots[slot] and put.version <= version
                 for prefix, slots, version in head.marks
             )
-            is_owned = self.holding is not None and slot in self.holding.owned
             is_hidden = is_unchecked or slot in head.suspended
-            if is_owned and not (is_hidden or has_expired or is_cleared):
+            if not (is_hidden or has_expired or is_cleared):
                 return put.version
         return 0
 

@@ -14,6 +14,7 @@ from tests.simulation.worlds.plan import numbered_keys
 from tiercluster.node.control.lifecycle import Lifecycle
 from tiercluster.node.control.resumption import Resumption
 from tiercluster.node.maintenance.restart import Startup
+from tiercluster.node.peers.replication.barriers import Barriers
 from tiercluster.node.peers.replication.replica_state import ReplicaState
 from tiercluster.node.store.entries.store import OUT, EntryStore
 from tiercluster.node.store.entries.walk import Walk
@@ -70,6 +71,10 @@ def _only_after_a_stop(original: Any) -> Any:
     return lambda self, opened: not self.has_crashed and original(self, opened)
 
 
+def _only_owned(original: Any) -> Any:
+    return lambda self, holding, slots: original(self, holding, holding.owned.intersection(slots))
+
+
 def _any_ping(self: Any, tier_map: Any, incarnation: str) -> bool:
     return any(map(self._last_ping, tier_map.serving))
 
@@ -97,6 +102,12 @@ LEDGER_BUGS = {
     "a crash undoes what has not waited for the ledger": _bug(
         _NO_WAIT, 0, STALE, 1, "nothing", "nothing", **BUSY
     )._replace(mute=(CURRENT, *COPIES)),
+    "answers that do not wait for a replica's ledger": _bug(
+        set_to(Barriers, "await_commit", lambda self, stream, message, lag: None), 0, CURRENT, 3
+    ),
+    "a crashed replica gives up its rows": _bug(
+        wrapped(Startup, "_baselines", _only_owned), 0, LOST, 3, "wiped", user_every_s=1.0
+    ),
     "reads that do not wait for the ledger": _bug(
         wrapped(LedgerWriter, "holds", _only_writes), 0, CURRENT, 1, **BUSY
     ),

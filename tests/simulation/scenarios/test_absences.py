@@ -68,7 +68,9 @@ def test_all_holders_may_be_away_and_return_in_any_order(make: Make, order: str,
 
 
 @pytest.mark.parametrize("disk", ["dead", "drained"])
-def test_another_ledger_stands_in_for_an_owner_without_a_disk(make: Make, disk: str) -> None:
+def test_the_replicas_ledgers_keep_the_values_of_an_owner_without_a_disk(
+    make: Make, disk: str
+) -> None:
     cluster = make()
     stock(cluster)
     if disk == "dead":

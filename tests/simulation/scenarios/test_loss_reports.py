@@ -41,25 +41,27 @@ def test_slots_are_reported_once_all_their_holders_are_removed(
     expect(cluster, is_lost=len(gone) == replicas)
 
 
-def test_the_refused_rows_of_a_replica_that_crashed_with_its_owner_are_reported(make: Make) -> None:
+def test_a_replica_that_crashed_with_its_owner_brings_all_back(make: Make) -> None:
     cluster = make(voters=1)
     cluster.fill()
     leave(cluster, "23", "crash")
     come_back(cluster, "2")
     remove(cluster, "3")
-    expect(cluster, is_lost=True)
+    expect(cluster, is_lost=False)
 
 
-@pytest.mark.parametrize(("nodes", "late"), [(1, "1"), (3, "2")])
-def test_a_disk_that_opens_too_late_is_reported(make: Make, nodes: int, late: str) -> None:
-    cluster = make(nodes)
+@pytest.mark.parametrize(("nodes", "replicas", "late"), [(1, 1, "1"), (3, 1, "2"), (3, 2, "2")])
+def test_a_disk_that_opens_too_late_is_reported_unless_it_has_replicas(
+    make: Make, nodes: int, replicas: int, late: str
+) -> None:
+    cluster = make(nodes, replicas=replicas)
     cluster.fill()
     restart_without_disks(cluster, "crash", late)
     cluster.wait(3 * RESUMED_S)
     for node in cluster.named(late):
         node.disk.is_mounted = True
     cluster.get_well()
-    expect(cluster, is_lost=True)
+    expect(cluster, is_lost=replicas == 1)
 
 
 @pytest.mark.parametrize("replicas", [1, 2])

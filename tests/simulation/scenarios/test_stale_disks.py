@@ -57,11 +57,11 @@ def test_a_write_that_the_owners_ledger_lacks_is_logged_by_its_heir(make: Make) 
 def test_a_crashed_replica_restores_nothing_that_it_had_not_committed(
     make: Make, crashing: str
 ) -> None:
-    """The owner logs those keys. If it has crashed too, nobody knows them."""
+    """The owner logs those keys. If it has crashed too, its heir logs the retry."""
     cluster, key = stocked(make, "n2", "n3")
     cluster.nodes[2].disk.commit_s = SYNC_S
+    cluster.loop.after(0.05, crash_and_heal, cluster, crashing)
     cluster.delete(key)
-    crash_and_heal(cluster, crashing)
     cluster.wait(VOTED_OUT_S)
     if cluster.nodes[1].is_running:
         kill_disk(cluster, "2")
@@ -70,9 +70,7 @@ def test_a_crashed_replica_restores_nothing_that_it_had_not_committed(
 
 
 @pytest.mark.parametrize("disk", ["slow", "dead"])
-def test_a_ledger_that_stands_in_has_each_acknowledged_delete_or_is_void(
-    make: Make, disk: str
-) -> None:
+def test_the_only_ledger_has_each_acknowledged_delete_or_is_void(make: Make, disk: str) -> None:
     cluster, key = stocked(make, "n1", "n2")
     kill_disk(cluster, "1")
     assert cluster.holders_of(key)[:2] == ("n1", "n2")

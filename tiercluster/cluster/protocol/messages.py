@@ -74,6 +74,7 @@ class OpKind(IntEnum):
 
 
 _LAST_OP_KIND = max(OpKind)
+EVICTION = 2  # the flags of a DROP that only frees room; a delete's say whether its key was there
 
 
 class Pressure:
@@ -257,13 +258,13 @@ class LedgerLag:
     Attributes:
         seq: The number of the last replication message with such a change.
         due: The number of the ledger commit that makes this message durable, and all before it.
-        is_awaited: Writes are acknowledged only after ``due``, because this node's disk substitutes
-            for that of the keys' owner.
+        has_row: From a replica, a byte for each op of message ``seq``: whether it has changed a key
+            that the ledger may have. Answers about the other keys need not wait.
     """
 
     seq: Unsigned
     due: Unsigned
-    is_awaited: bool
+    has_row: bytes
 
 
 @message
@@ -275,14 +276,11 @@ class Departure:
     Attributes:
         left_in: The version of the first map in which the node is not a holder.
         commit: The last commit that it has reported of its ledger; 0 if none was heard.
-        lag_since: If its ledger was last written under this version or a later one, the log also
-            has the changes that the node had applied, but not committed.
     """
 
     node: str
     left_in: Unsigned
     commit: Unsigned
-    lag_since: Unsigned
 
 
 @message

@@ -21,7 +21,8 @@ writes may have reached only that ledger, or only a replica, so one of them must
 ledger if a replica is *whole* (`Member.whole_in`), and otherwise the replicas.
 
 Where a disk is not valid, its rows are *suspended*. Those whose keys have not changed are restored
-later, if the slot's owner lacks entries (`replication/peering.py`).
+later, if the slot's owner lacks entries (`replication/peering.py`). That is how the ledgers of
+replicas make up for an owner's disk that has not survived the crash.
 
 A running process that was declared stopped (`AwaitDisks`) also seals its store, and later resumes
 in the same way, from memory.
@@ -55,7 +56,7 @@ from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.messages import ColdAwaited, ColdReady, StoreClosed
 from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.node.peers.membership.slots import SlotOwnership
-from tiercluster.node.peers.replication.peering import Peering, stood_in_for
+from tiercluster.node.peers.replication.peering import Peering
 from tiercluster.node.peers.replication.receiver import ReplicationReceiver
 from tiercluster.node.peers.replication.replica_state import ReplicaState
 from tiercluster.node.peers.replication.sender import ReplicationSender
@@ -387,12 +388,10 @@ class LedgerHeaders:
     tier map.
     """
 
-    def __init__(self, node: str, store: EntryStore, peering: Peering, wall: WallClock) -> None:
-        self._node = node
+    def __init__(self, store: EntryStore, peering: Peering, wall: WallClock) -> None:
         self._store = store
         self._peering = peering
         self._wall = wall
-        self._stands_in: frozenset[int] = frozenset()
         self._last: tuple[TierMap, str, bytes] | None = None
         self._holding = b""  # encoded for the first commit under that map
 
@@ -417,11 +416,10 @@ class LedgerHeaders:
         if not self._holding:
             owned = frozenset(compress(range(SLOTS), is_owned))
             self._holding = Holding(tier_map, incarnation, owned, owned, owned).encode()
-            self._stands_in = stood_in_for(self._node, tier_map)
         unsettled = self._peering.unsettled(only_rows=True)
         header = Header.of(self._store, self._holding, self._wall.stamp(now), unsettled)
         is_provisional = bool(unsettled) and not self._store.is_sealed
-        return NewHeader(header.encode(), tier_map, self._stands_in, is_provisional)
+        return NewHeader(header.encode(), tier_map, is_provisional)
 
 
 class DiskState(Enum):
@@ -812,12 +810,7 @@ class Startup:
         if not self.has_crashed:
             return {slot: baseline for slot in slots if slot in holding.slots}
         table = holders_and_guests(holding.map)
-        awaited = holding.owned | stood_in_for(node, holding.map)
-        return {
-            slot: baseline._replace(is_lagging=slot not in awaited)
-            for slot in slots
-            if node in table[slot]
-        }
+        return {slot: baseline for slot in slots if node in table[slot]}
 
     def _was_in_sync_at_stop(self) -> bool:
         """Return whether the owners were waiting for this node when the cluster stopped."""

@@ -213,7 +213,7 @@ class ShardEngine:
         self.denials = Denials()
         self._census = Census(store, self._reads)
         replication = self.replica_state, sender, self.receiver, peering
-        self._headers = LedgerHeaders(settings.id, store, peering, self.wall)
+        self._headers = LedgerHeaders(store, peering, self.wall)
         self.ledger = LedgerWriter(
             view=view,
             store=store,
@@ -228,6 +228,7 @@ class ShardEngine:
             is_starting=lambda: self.startup.is_undecided,
             background=background,
         )
+        self.ledger.on_settled = self.receiver.report_commit
         self.ledger.on_evicted = self.reconciler.note_evicted
         self.startup: Startup = Startup(
             view=view,
@@ -404,7 +405,7 @@ class ShardEngine:
         """
         match args := request.fields:
             case Replicate():
-                return self.receiver.replicate(request, now, self.store.is_sealed)
+                return self.receiver.replicate(request, origin, now, self.store.is_sealed)
             case ReplicaGet():
                 return self._as_replica.get(request, origin, now)
             case ReplicaKeys():

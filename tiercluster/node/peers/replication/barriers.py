@@ -1,22 +1,23 @@
 """Extra conditions that delay an owner's responses, beyond the replication of the write itself.
 
 A response about a key waits in two cases. A replica may not have received the log of changed keys
-that lists this key (`peering`). Or a replica that persists values in place of the owner's disk may
-not have committed the key's change (`lag`). This module does no I/O.
+that lists this key (`peering`). Or a replica's ledger may still have the key's value from before a
+change (`lag`), which a crash would bring back (invariant I8). This module does no I/O.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from functools import partial
+from itertools import compress
 
+from tiercluster.cluster.protocol.messages import LedgerLag
 from tiercluster.cluster.protocol.routing import slots_of
 from tiercluster.node.common.effects import Origin
 from tiercluster.node.store.entries.change_log import ChangeLog
 
-from .lag import Lagging
-from .stream import HeldAnswer, HeldAnswers, Message, Stream
+from .lag import is_change
+from .stream import Clear, HeldAnswer, HeldAnswers, Message, Stream
 
 
 @dataclass(slots=True, eq=False)
@@ -25,33 +26,30 @@ class Barrier:
 
     Attributes:
         stream: The stream to that replica.
-        names: Returns whether an answer about the given keys must wait. Answers to requests
-            without keys always wait.
         seq: The message that the replica must confirm.
         position: The other replicas must remember the changes after this position meanwhile.
         due: The number of the disk commit that the replica must complete; 0 for none.
         slots: The slots whose logs are in the messages up to ``seq``.
+        keys: The keys whose changes await the commit.
+        clear: The prefix delete that awaits the commit, if any.
         held: The answers that wait.
     """
 
     stream: Stream
-    names: Callable[[Sequence[bytes]], bool]
     seq: int
     position: int
     due: int = 0
     slots: frozenset[int] = frozenset()
+    keys: frozenset[bytes] = frozenset()
+    clear: Clear | None = None
     held: list[HeldAnswer] = field(default_factory=list)
-
-    def holds(self, origin: Origin) -> bool:
-        return not origin.keys or self.names(origin.keys)
 
 
 class Barriers:
     """Delays an owner's answers while a replica lacks a change log or a commit to its disk.
 
     Attributes:
-        raised: The active barriers. The list is empty in a healthy cluster, so requests test that
-            first.
+        raised: The active barriers. The list is mostly empty, so requests test that first.
     """
 
     def __init__(self, answers: HeldAnswers, change_log: ChangeLog) -> None:
@@ -65,20 +63,37 @@ class Barriers:
         A slot's change log lists the keys that changed while one of its nodes was away. The logs of
         ``slots`` must have just been queued in the stream.
         """
-        names = partial(self._is_logged, slots)
-        self._raise(Barrier(stream, names, stream.seq, position, slots=slots))
+        self._raise(Barrier(stream, stream.seq, position, slots=slots))
 
-    def await_commit(self, stream: Stream, message: Message, lagging: Lagging) -> None:
-        """Delay answers about a message's keys until the replica has committed it to disk."""
-        self._raise(Barrier(stream, lagging.names, message.seq, message.position, due=lagging.due))
+    def await_commit(self, stream: Stream, message: Message, lag: LedgerLag) -> None:
+        """Delay answers about the rows that a message changes until the replica has committed it.
 
-    def _is_logged(self, slots: Container[int], keys: Sequence[bytes]) -> bool:
-        placed = zip(keys, slots_of(keys), strict=True)
-        return any(slot in slots and self._change_log.may_name(key, slot) for key, slot in placed)
+        If the message's own confirmation was lost, any of its keys may have a row.
+        """
+        is_exact = message.seq == lag.seq and len(message.ops) == len(lag.has_row)
+        ops = compress(message.ops, lag.has_row) if is_exact else message.ops
+        keys = frozenset(op.key for op in ops if is_change(op.kind, op.flags))
+        self._raise(
+            Barrier(stream, message.seq, message.position, lag.due, keys=keys, clear=message.clear)
+        )
 
     def _raise(self, barrier: Barrier) -> None:
-        barrier.held = self._answers.hold_also(barrier.holds)
+        barrier.held = self._answers.hold_also(lambda origin: self._holds(barrier, origin.keys))
         self.raised.append(barrier)
+
+    def _holds(self, barrier: Barrier, keys: Sequence[bytes]) -> bool:
+        """Return whether an answer about these keys must wait. One without keys concerns all."""
+        if not (keys and barrier.keys.isdisjoint(keys)):
+            return True
+        if barrier.clear:
+            return any(key.startswith(barrier.clear[0]) for key in keys)
+        return bool(barrier.slots) and any(
+            slot in barrier.slots and self._change_log.may_name(key, slot)
+            for key, slot in zip(keys, slots_of(keys), strict=True)
+        )
+
+    def count(self, stream: Stream) -> int:
+        return len([barrier for barrier in self.raised if barrier.stream is stream])
 
     def lift(self, stream: Stream, applied: float, durable: float) -> None:
         """Remove the barriers that a replica has passed, and stop delaying their answers.
@@ -98,4 +113,4 @@ class Barriers:
 
     def holding(self, origin: Origin) -> list[list[HeldAnswer]]:
         """Return the wait lists of all barriers that must delay the response to this request."""
-        return [barrier.held for barrier in self.raised if barrier.holds(origin)]
+        return [barrier.held for barrier in self.raised if self._holds(barrier, origin.keys)]

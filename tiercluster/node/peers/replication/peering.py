@@ -6,7 +6,7 @@
 
 Rows are restored only if an owner has lacked entries. Otherwise the backfill keeps or brings all.
 
-A change is *unsettled* while some holder, or a ledger that counts, may lack it. Nobody knows on
+A change is *unsettled* while some holder, or its ledger, may lack it. Nobody knows on
 which side of a departure such a change lies. So those that stay add it to the log, and the member
 that leaves does not restore its key. No answer shows a key in the log before all replicas have that
 log (`barriers`). So a new holder can rely on its own log, even if its owner never sends one.
@@ -17,15 +17,13 @@ The name and the idea are Ceph's. See docs/decisions/0102-the-change-log.md. A p
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Container, Iterable, Mapping, Sequence
-from functools import cache
+from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 
 from tiercluster.cluster.protocol.messages import Departure, SlotHistory
 from tiercluster.cluster.protocol.routing import (
     SLOTS,
     Choices,
-    holders,
     holders_and_guests,
     slots_of,
 )
@@ -34,7 +32,6 @@ from tiercluster.node.store.entries.change_log import SlotLog
 from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.tables.suspended import Baseline, Changes
 from tiercluster.tiermap import TierMap
-from tiercluster.tiermap.types import has_working_disk
 
 from .replica_state import ReplicaState
 from .sender import ReplicationSender
@@ -75,26 +72,21 @@ class Peering:
         # When the logs may be discarded; infinite while a member is away.
         self._close_at = inf
 
-    def unsettled(
-        self, lagging: Container[str] = (), *, only_rows: bool = False
-    ) -> defaultdict[int, Changes]:
+    def unsettled(self, *, only_rows: bool = False) -> defaultdict[int, Changes]:
         """Return, by slot, the changes that may not have reached every copy or its disk.
 
         Args:
-            lagging: Replicas whose uncommitted changes are included although no answer waits for
-                them.
             only_rows: Include only the keys that have a value in this node's ledger.
         """
         store = self._store
         found = defaultdict[int, Changes](Changes)
-        keys, clears = self._sender.unsettled(lagging)
+        keys, clears = self._sender.unsettled()
         for key, slot in zip(keys, slots_of(keys), strict=True):
             if not only_rows or store.ledger.find(key, slot):
                 found[slot].add_key(store.hashes.fingerprint_of(key))
-        if not only_rows:
-            for prefix, slots, version in clears:
-                for slot in slots:
-                    found[slot].add_prefix(prefix, version)
+        for prefix, slots, version in clears:
+            for slot in slots:
+                found[slot].add_prefix(prefix, version)
         for slot, changes in self._inherited.items():
             found[slot].update(changes)
         # The end of a stream settles nothing:
@@ -196,7 +188,7 @@ class Peering:
         before = _holders_in(old)
         after = _holders_in(new)
         stayed = _stayed(old, new)
-        unsettled = cache(self.unsettled)
+        unsettled = self.unsettled()
         moved = []
         for slot, (was, nodes) in enumerate(zip(before, after, strict=True)):
             if is_known and was == nodes and stayed.issuperset(was):
@@ -213,13 +205,13 @@ class Peering:
                 self._logs.pop(slot, None)
             if is_held and begins and old.version:
                 log = self._begin_interval(slot, last, is_anew=is_anew)
-                self._note_departures(log, slot, left, last, unsettled(left))
+                self._note_departures(log, left, unsettled.get(slot))
                 if (is_anew and not is_known) or self._gives_way(slot, old):
                     log.forget_until(log.began)
             if slot in self._logs:
                 moved.append(slot)
         if moved:
-            self._unshared = unsettled(())
+            self._unshared = unsettled
         return moved
 
     def _is_one_change(self, old: TierMap, new: TierMap) -> bool:
@@ -249,19 +241,13 @@ class Peering:
         return log
 
     def _note_departures(
-        self,
-        log: SlotLog,
-        slot: int,
-        nodes: Iterable[str],
-        last: int,
-        unsettled: Mapping[int, Changes],
+        self, log: SlotLog, nodes: Iterable[str], unsettled: Changes | None
     ) -> None:
         for node in nodes:
             commit = self._sender.contact.commits.get(node, 0)
-            lag_since = last if self._sender.knows_lag(node, slot) else log.began
-            log.departures += (Departure(node, log.began, commit, lag_since),)
-        if changes := unsettled.get(slot):
-            log.current.update(changes)
+            log.departures += (Departure(node, log.began, commit),)
+        if unsettled:
+            log.current.update(unsettled)
         log.trim()
 
     def _gives_way(self, slot: int, old: TierMap) -> bool:
@@ -345,23 +331,10 @@ class Peering:
             suspension = ledger.suspended.get(slot)
             if suspension and log.lacks:
                 missed = log.missed_by(self._view.node, suspension.baseline)
-                # Even without a loss, a lagging ledger has rows whose keys were deleted.
-                suspension.is_refused = missed is None and not suspension.baseline.is_lagging
+                suspension.is_refused = missed is None
                 if missed is not None:
                     suspension.note(missed)
                     ledger.restoring[slot] = None
-
-
-def stood_in_for(node: str, tier_map: TierMap) -> frozenset[int]:
-    """Return the slots that ``node`` replicates for an owner without a usable disk.
-
-    In these slots it is the replica's disk that makes persistent writes durable.
-    """
-    diskless = {m.id for m in tier_map.serving if not (has_working_disk(m) and m.is_placed)}
-    table = holders(tier_map) if diskless else ()
-    return frozenset(
-        slot for slot, nodes in enumerate(table) if node in nodes[1:] and nodes[0] in diskless
-    )
 
 
 def _holders_in(tier_map: TierMap) -> Choices:

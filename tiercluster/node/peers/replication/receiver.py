@@ -42,7 +42,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import SLOTS, holders, ring_of, serving_nodes, slots_of
 from tiercluster.node.common.blocks import Record
-from tiercluster.node.common.effects import Answer, Outbox, Remembered, ToPeer
+from tiercluster.node.common.effects import Answer, Origin, Outbox, Remembered, ToPeer
 from tiercluster.node.common.invariants import InvariantError, require
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.store.background import BackgroundBudget, work_of
@@ -64,7 +64,7 @@ from .backfill import Backfill
 from .check import Checks
 from .contact import Contact
 from .intake import Intake
-from .lag import OwnLag
+from .lag import OwnLag, is_change
 from .peering import Peering
 from .replica_state import ReplicaState
 from .stream import Clear, Op, keeps_in
@@ -96,6 +96,7 @@ class _Source:
     epoch: int
     applied: int = 0
     lag: OwnLag = field(default_factory=OwnLag)
+    waiting: Origin | None = None  # of the last message that was confirmed with a lag
 
 
 class ReplicationReceiver:
@@ -146,6 +147,8 @@ class ReplicationReceiver:
         self._view = view
         # By owner, how far its stream has been applied. Only current incarnations are listed.
         self._sources: dict[str, _Source] = {}
+        # The last commit for which an owner waited when the holders last changed.
+        self._awaited_before = 0
         # When backfills may next be requested.
         self._request_at = 0.0
         self.is_asking = self.is_put_off = False
@@ -194,6 +197,8 @@ class ReplicationReceiver:
         them.
         """
         state = self._replica_state
+        if state.since_version == self._view.version:
+            self._awaited_before = self._store.ledger.awaited
         slots = self._uncommitted.mark_divergent(self._source_of_slot())
         if slots:
             state.doubt(slots, now)
@@ -224,13 +229,16 @@ class ReplicationReceiver:
 
     # --- messages from owners -------------------------------------------------------------------
 
-    def replicate(self, request: Request, now: float, is_closing: bool = False) -> Answer:
+    def replicate(
+        self, request: Request, origin: Origin, now: float, is_closing: bool = False
+    ) -> Answer:
         """Apply an owner's message if it is the next one of its stream.
 
         Duplicates and queries are only answered.
 
         Args:
             request: The `Replicate` message, with its values in the body.
+            origin: Its sender, whom `report_commit` may answer again.
             now: Monotonic seconds.
             is_closing: Whether this node's store is being closed, so that it must refuse.
 
@@ -261,8 +269,9 @@ class ReplicationReceiver:
         is_query = message.seq == QUERY_SEQ
         rest_ms = self._count_copies(message, now) if _COPY in message.kinds and not why else 0
         lag = None
-        if applied and (own_lag := self._sources[message.node].lag).due:
-            lag = own_lag.report(self._store.ledger)
+        if applied and (source := self._sources[message.node]).lag.due:
+            lag = source.lag.report(self._store.ledger)
+            source.waiting = origin
         confirmed = Confirmed(
             mine,
             message.epoch,
@@ -275,6 +284,22 @@ class ReplicationReceiver:
             self._store.ledger.durable,
         )
         return OK, confirmed, b""
+
+    def report_commit(self) -> None:
+        """Confirm again to the owners that wait for this ledger, as it has committed or is void."""
+        ledger = self._store.ledger
+        for source in self._sources.values():
+            if source.lag.due and source.waiting:
+                confirmed = Confirmed(
+                    self._replica_state.incarnation,
+                    source.epoch,
+                    source.applied,
+                    why="",
+                    pressure=self._tiering.pressure,
+                    lag=source.lag.report(ledger),
+                    durable=ledger.durable,
+                )
+                self._outbox.answer(source.waiting, (OK, confirmed, b""))
 
     def _count_copies(self, message: Replicate, now: float) -> int:
         """Charge the entries copied in this message to the time budget for background work.
@@ -292,6 +317,13 @@ class ReplicationReceiver:
         It must replicate all of them, and its map must name the same holders as the owner's map,
         which has ``version``.
         """
+        # A new owner does not know what the previous one was waiting for:
+        # 1. We apply x = 2, and our ledger still has x = 1. The owner dies.
+        # 2. The next owner was out of sync. It fetches x = 2 from us, and a client reads that.
+        # 3. We crash, and restore x = 1.
+        ledger = self._store.ledger
+        if min(self._awaited_before, ledger.awaited) > ledger.durable:
+            return False
         state = self._replica_state
         is_kept = all(self._node in state.table[slot][1:] for slot in slots)
         return is_kept and state.has_table_of(version)
@@ -360,7 +392,7 @@ class ReplicationReceiver:
             self._purge.clear(message.prefix, slots, message.cleared_version, now)
             clear = message.prefix, tuple(slots), message.cleared_version
         if self._store.ledger.dirty or self._store.ledger.cleared:
-            self._note_lag(source.lag, message, columns.slots)
+            self._note_lag(source.lag, message)
         if message.position > message.replicated or message.lag or self._uncommitted:
             ops = [*map(Op._make, zip(message.kinds, *columns, repeat(NO_IDEMPOTENCY_KEY)))]
             self._add_to_uncommitted(message, ops, clear)
@@ -378,16 +410,15 @@ class ReplicationReceiver:
             if 0 <= keep.slot < SLOTS and self._replica_state.owner_of(keep.slot) == message.node:
                 self._checks.keep(keep)
 
-    def _note_lag(self, lag: OwnLag, message: Replicate, slots: Sequence[int]) -> None:
-        """Record whether an applied message still has to be committed to this node's disk.
-
-        If this disk persists the keys in place of the owner's, also ask the owner to delay its
-        responses to clients until that commit.
-        """
+    def _note_lag(self, lag: OwnLag, message: Replicate) -> None:
+        """Record the commit of this ledger for which the answers about a message must wait."""
         ledger = self._store.ledger
-        is_lagging = lag.note(ledger, message.seq, message.keys, message.prefix)
-        if is_lagging and not ledger.stands_in.isdisjoint((*slots, *message.cleared)):
-            lag.hold_answers(ledger)
+        ops = zip(message.keys, message.kinds, message.flags, strict=True)
+        dues = [ledger.due_for((key,)) if is_change(kind, flags) else 0 for key, kind, flags in ops]
+        # A prefix also covers the evicted rows, which have left the index but not yet the disk.
+        due = ledger.last_due if message.cleared else max(dues, default=0)
+        lag.note(message.seq, due, bytes(map(bool, dues)))
+        ledger.awaited = max(ledger.awaited, due)
 
     def _add_to_uncommitted(self, message: Replicate, ops: list[Op], clear: Clear | None) -> None:
         """Remember the message's changes, which another replica may lack if the owner dies.

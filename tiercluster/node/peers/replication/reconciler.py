@@ -339,7 +339,7 @@ class Reconciler:
                 self._store.completeness.thin((slot,))
                 alone.append((key, slot))
             elif owned[slot] and not budget.is_short:
-                self._sender.drop(slot, key)
+                self._sender.evict(slot, key)
             else:
                 alone.append((key, slot))
         for node, held in self._by_other_holder(alone).items():
@@ -398,7 +398,7 @@ class Reconciler:
         self._store.forget(key, slot)
         self._store.left["evicted"] += 1
         if self._store.directory.owned[slot]:
-            self._sender.drop(slot, key)
+            self._sender.evict(slot, key)
 
     # --- copies -----------------------------------------------------------------------------------
 

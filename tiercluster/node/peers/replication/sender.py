@@ -24,6 +24,7 @@ from itertools import repeat
 from math import inf
 
 from tiercluster.cluster.protocol.messages import (
+    EVICTION,
     Confirmed,
     Kind,
     LedgerLag,
@@ -44,9 +45,9 @@ from tiercluster.tiermap import NodeState, Tier, TierMap
 
 from .barriers import Barriers
 from .contact import Contact
-from .lag import Clear, Lagging
 from .stream import (
     OP_BYTES,
+    Clear,
     HeldAnswers,
     Keep,
     Message,
@@ -62,10 +63,12 @@ POLL_S = 0.005  # between two empty messages to a peer under pressure
 SETTLE_S = 0.1
 # How much one replica may have and another lack. Above it, writes are shed.
 MAX_UNREPLICATED_BYTES = 64 * 2**20
+# The same for the messages that await one replica's ledger. Without a quorum, nobody can void it.
+MAX_BARRIERS = 4096
 
 _PUT, _DROP, _TOUCH, _COPY, _RESENT = map(int, OpKind)
-# An owner's questions to this node as its replica. Our own streams do not concern their answers.
-_OF_OWNERS = frozenset((Kind.REPLICA_GET, Kind.REPLICA_KEYS, Kind.REPLICA_VERSIONS))
+# An owner's requests to this node as its replica. Our own streams do not concern their answers.
+_OF_OWNERS = frozenset((Kind.REPLICATE, Kind.REPLICA_GET, Kind.REPLICA_KEYS, Kind.REPLICA_VERSIONS))
 _op = partial(tuple.__new__, Op)  # half the time of a named tuple's own constructor
 
 
@@ -370,12 +373,8 @@ class ReplicationSender:
         """Whether this node has hidden persistent values until it learns which keys changed."""
         return bool(self._ledger.suspended)
 
-    def unsettled(self, lagging: Container[str]) -> tuple[list[bytes], list[Clear]]:
-        """Return the changed keys and prefix deletes that may not have reached every copy.
-
-        Changes that a replica has applied but not committed to its ledger are included if answers
-        wait for that commit, or if the replica is in ``lagging``.
-        """
+    def unsettled(self) -> tuple[list[bytes], list[Clear]]:
+        """Return the changed keys and prefix deletes that some holder, or its ledger, may lack."""
         changes = [(ops, clear) for _, ops, clear in self.uncommitted.changes()]
         versions = self.unconfirmed_versions()
         for message in self._unconfirmed():
@@ -384,22 +383,9 @@ class ReplicationSender:
             )
         keys = [op.key for ops, _ in changes for op in ops]
         clears = [clear for _, clear in changes if clear]
-        awaited = {barrier.stream.node for barrier in self._barriers.raised if barrier.due}
-        for node, stream in self._streams.items():
-            if node in lagging or node in awaited:
-                messages = stream.replica_lag.messages
-                keys += [key for message in messages for key in message.keys]
-                clears += [message.clear for message in messages if message.clear]
+        keys += [key for barrier in self._barriers.raised for key in barrier.keys]
+        clears += [barrier.clear for barrier in self._barriers.raised if barrier.clear]
         return keys, clears
-
-    def knows_lag(self, node: str, slot: int) -> bool:
-        """Return whether this owner knows all of a slot's changes that a replica has not persisted.
-
-        The result is False if the record of those changes has overflowed, or ``node`` does not
-        replicate the slot for this node.
-        """
-        is_ours = self.owned.is_kept_by(node, slot)
-        return is_ours and not self._streams[node].replica_lag.unknown_until
 
     def send_logs(self, logs: Sequence[SlotHistory]) -> None:
         """Send each replica the logs of the keys that changed while some member was away.
@@ -421,27 +407,18 @@ class ReplicationSender:
         return set[int]().union(*[barrier.slots for barrier in self._barriers.raised])
 
     def _note_lag(self, stream: Stream, reply: Confirmed, messages: list[Message]) -> None:
-        """Record which newly confirmed messages a replica has yet to commit to its disk."""
+        """Make answers wait for the confirmed messages that a replica has yet to commit."""
         if reply.applied + len(stream.unconfirmed) < stream.seq:  # a later reply has overtaken it
             return
         lag = reply.lag
         for message in messages:
             if lag and message.seq <= lag.seq:
-                self._add_lagging(stream, message, lag)
-        durable = reply.durable if lag else inf
-        stream.replica_lag.forget(durable)
-        self._barriers.lift(stream, reply.applied, durable)
-
-    def _add_lagging(self, stream: Stream, message: Message, lag: LedgerLag) -> None:
-        keys = (op.key for op in message.ops if op.kind != _COPY)
-        lagging = Lagging(lag.due, frozenset(keys), message.clear)
-        stream.replica_lag.add(lagging, is_awaited=lag.is_awaited)
-        if lag.is_awaited:
-            self._barriers.await_commit(stream, message, lagging)
+                self._barriers.await_commit(stream, message, lag)
+        self._barriers.lift(stream, reply.applied, reply.durable if lag else inf)
 
     def _own_lag(self, stream: Stream, message: Message) -> LedgerLag | None:
         prefix = message.clear[0] if message.clear else b""
-        stream.own_lag.note(self._ledger, message.seq, [*map(key_of, message.ops)], prefix)
+        stream.own_lag.note(message.seq, self._ledger.due_for((*map(key_of, message.ops), prefix)))
         return stream.own_lag.report(self._ledger)
 
     # --- back-pressure --------------------------------------------------------------------------
@@ -469,8 +446,10 @@ class ReplicationSender:
 
     def is_full(self, slots: Sequence[int]) -> bool:
         """Whether a replica of one of these slots is too far behind to take more."""
+        barriers = self._barriers
         for stream in self._streams.values():
-            if stream.is_full and any(self.owned.is_kept_by(stream.node, slot) for slot in slots):
+            is_full = stream.is_full or (barriers.raised and barriers.count(stream) >= MAX_BARRIERS)
+            if is_full and any(self.owned.is_kept_by(stream.node, slot) for slot in slots):
                 return True
         is_behind = self._position - self._replicated > MAX_UNREPLICATED_BYTES
         return is_behind and self._has_several(slots)
@@ -550,6 +529,10 @@ class ReplicationSender:
             idempotency_key: Identifies the client's request, if there is one.
         """
         self._queue(_op((_DROP, slot, key, 0, was_there, NEVER, b"", idempotency_key)))
+
+    def evict(self, slot: int, key: bytes) -> None:
+        """Have the replicas follow an eviction. No answer waits for their ledgers to do so."""
+        self._queue(_op((_DROP, slot, key, 0, EVICTION, NEVER, b"", NO_IDEMPOTENCY_KEY)))
 
     def touch(self, slot: int, key: bytes, version: int, expires: float) -> None:
         """Replicate a new expiry for this version of the key's value."""
@@ -733,12 +716,7 @@ class ReplicationSender:
             stream.rests_until = end_of_rest(reply.rest_ms, now)
         if reply.pressure or node in self._pressure:
             self._set_pressure(node, reply.pressure)
-        if (
-            reply.lag
-            or self._barriers.raised
-            or stream.replica_lag.messages
-            or stream.replica_lag.unknown_until
-        ):
+        if reply.lag or self._barriers.raised:
             self._note_lag(stream, reply, messages)
         self._mark_replicated(messages)
 
@@ -771,15 +749,13 @@ class ReplicationSender:
 
     def _poll_s(self, stream: Stream) -> float:
         """Return after how many seconds to poll an idle replica with an empty message."""
-        is_awaited = any(barrier.stream is stream for barrier in self._barriers.raised)
-        if is_awaited or self.pressure_of(stream.node) > Pressure.NO_ROOM:
+        if self.pressure_of(stream.node) > Pressure.NO_ROOM:
             return POLL_S
         # Until the replica hears of our commit, it would log those keys as changed if we left.
         if 0 < stream.own_lag.due <= self._ledger.durable:
             return POLL_S
-        lag = stream.replica_lag
-        may_catch_up = (lag.messages or lag.unknown_until) and stream.node in self._with_disk
-        return SETTLE_S if stream.is_unsettled or may_catch_up else inf
+        # The report of a replica's commit may be lost.
+        return SETTLE_S if stream.is_unsettled or self._barriers.count(stream) else inf
 
     # --- peers that do not answer ---------------------------------------------------------------
 

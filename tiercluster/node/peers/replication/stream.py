@@ -38,8 +38,7 @@ from tiercluster.node.store.changes import NO_IDEMPOTENCY_KEY
 from tiercluster.node.store.entries.store import ReplicaEntries
 from tiercluster.node.store.tiers.entry import NEVER
 
-from .lag import Clear as Clear
-from .lag import OwnLag, ReplicaLag
+from .lag import OwnLag
 
 MESSAGE_OPS = 1000
 MESSAGE_BYTES = 2**20  # of values; a larger value goes alone
@@ -53,6 +52,8 @@ WINDOW = 100  # messages sent but not confirmed: fewer than the link's queue tak
 OP_BYTES = 64  # counted for each op in addition to its key and value
 MESSAGE_LOGS = 32  # slots' logs in one message; full ones must fit its header
 KEPT_BYTES = 17  # counted for each entry that a replica is to keep
+
+Clear = tuple[bytes, tuple[int, ...], int]  # prefix, slots, version
 
 
 class Op(NamedTuple):
@@ -180,7 +181,7 @@ class Stream:
     - ``position``: the sender's count of queued bytes, as of its last flush.
     - ``copied_in``: the number of the newest message with copies of a backfill.
     - ``rests_until``: until when the replica has asked its backfill to pause, for its clients.
-    - ``own_lag``, ``replica_lag``: what the ledgers at the two ends lack of the messages (`lag`).
+    - ``own_lag``: what this node's ledger lacks of the messages (`lag`).
     - ``is_unsettled``: since the last poll, the replica was sent changes that were not yet on all
       replicas or on the owner's disk. It keeps them until a later message says that they are.
     """
@@ -194,7 +195,6 @@ class Stream:
         "rests_until",
         "is_unsettled",
         "own_lag",
-        "replica_lag",
         "waiting_since",
         "node",
         "open",
@@ -216,7 +216,6 @@ class Stream:
         self.rests_until = -NEVER
         self.is_unsettled = False
         self.own_lag = OwnLag()
-        self.replica_lag = ReplicaLag()
         self.unconfirmed: deque[Message] = deque()
         self.size = self.ops = 0
         self._phase = _SENDING

@@ -94,8 +94,6 @@ class SlotLog:
         departure = next((left for left in later if left.node == node), None)
         if departure and baseline.commit < departure.commit:
             return None
-        if baseline.is_lagging and not (departure and departure.lag_since <= baseline.version):
-            return None
         missed = Changes()
         for began, changes in self.intervals.items():
             if began > baseline.version:

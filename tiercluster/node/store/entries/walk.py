@@ -234,7 +234,7 @@ class Walk:
         """
         if is_final and listing.prefix:
             self._store.note_cleared(listing.prefix, listing.slots, ANY_VERSION)
-            self._store.ledger.unlisted_in = self._store.ledger.hidden_in
+            self._store.ledger.unlisted_in = self._store.ledger.last_due
 
     def _own_keys(self, listing: Listing, is_final: bool, now: float) -> list[bytes] | None:
         """Return this node's keys for a page of a scan, or None if they cannot be known now.

@@ -132,15 +132,12 @@ class NewHeader(NamedTuple):
 
     Attributes:
         map: The tier map under which the ledger is up to date.
-        stands_in: The slots for which this disk keeps the durable copy, as their owners have no
-            disk.
         is_provisional: The header excludes some keys whose changes are not settled, so another
             commit should follow soon.
     """
 
     encoded: bytes
     map: TierMap
-    stands_in: frozenset[int]
     is_provisional: bool
 
 
@@ -171,6 +168,7 @@ class LedgerWriter:
     Attributes:
         commits: Counts the successful commits.
         on_evicted: Called with the keys of the live entries that a commit has evicted.
+        on_settled: Called when changes are committed, or need not be as the ledger is void.
         before_commit: Called before each commit. It may free room, so that none has to be evicted.
     """
 
@@ -222,7 +220,6 @@ class LedgerWriter:
         self._failures = 0  # the commands that have failed since the last successful commit
         self._behind_after = -1  # the value of ``commits`` when the disk last took no rows
         self._map_version = 0  # under which the last header was made
-        self._stands_in: frozenset[int] = frozenset()  # as in that header
         self._is_provisional = False  # as in that header
         self._offset_s = 0.0  # of the wall clock, at the last commit
         self._is_busy = False  # a commit or a load is under way
@@ -233,6 +230,7 @@ class LedgerWriter:
         self._timed_out_at = -inf  # of the last timeout that counted as a failure
         self._fetch_at = -inf
         self.on_evicted: Callable[[Keys], None] = lambda keys: None
+        self.on_settled: Callable[[], None] = lambda: None
         self.before_commit: Callable[[], None] = lambda: None
 
     def note_found(self, found: FoundLedger) -> None:
@@ -320,7 +318,7 @@ class LedgerWriter:
 
     @property
     def _is_awaited_elsewhere(self) -> bool:
-        """Whether a node that uses this disk in place of its own is waiting for a commit here."""
+        """Whether the answers of a key's owner are waiting for a commit of this replica."""
         return self._table.awaited > self._table.durable
 
     @property
@@ -386,8 +384,7 @@ class LedgerWriter:
         if origin.kind not in _ABOUT_ALL_KEYS:
             return table.due_for(origin.keys)
         # A scan lists no hidden row, so no delete follows that would wait for its removal.
-        last = max((*table.dirty.values(), *table.cleared.values(), table.hidden_in))
-        return last if last > table.durable else 0
+        return table.last_due
 
     def _must_slow_down(self, origin: Origin, now: float) -> bool:
         """Return whether to delay a persistent write's answer, because disk commits are lagging."""
@@ -454,10 +451,20 @@ class LedgerWriter:
         must_evict = self._budget.excess_bytes > 0 and self._is_too_large(now)
         may_commit = (COLD in health.writable or must_evict) and not table.deferred
         may_load = bool(table.unloaded) and health.tiers[COLD].is_readable
-        if may_commit and not (may_load and table.wanted) and self._is_commit_due(now):
+        if may_commit and not (may_load and self._loads_first) and self._is_commit_due(now):
             self._commit(now)
         elif may_load and (table.deferred or table.wanted or not self._store.is_sealed):
             self._load(now)
+
+    @property
+    def _loads_first(self) -> bool:
+        """Whether reading the index back goes before the next commit.
+
+        Any key of an unloaded slot may have a row. So if a returning replica made its ledger valid
+        at once, all writes of its owners would wait for the index.
+        """
+        is_needed = self._rules.is_trusted or self._held or self._store.is_sealed
+        return bool(self._table.wanted) or not is_needed
 
     def _enforce_limits(self) -> None:
         table = self._table
@@ -472,6 +479,7 @@ class LedgerWriter:
             table.dirty = {}
             table.cleared = {}
             table.awaited = 0
+            self.on_settled()
 
     def _is_commit_due(self, now: float) -> bool:
         table = self._table
@@ -624,8 +632,6 @@ class LedgerWriter:
         if header is None:
             return b""
         self._claim = header.map
-        self._stands_in = header.stands_in
-        self._table.stands_in |= header.stands_in
         self._is_provisional = header.is_provisional
         return header.encoded
 
@@ -688,7 +694,6 @@ class LedgerWriter:
     def _committed(self, number: int, result: Committed, now: float) -> None:
         store = self._store
         table = self._table
-        table.stands_in = self._stands_in
         self._lifetime = table.lifetime
         self.commits += 1
         self._failures = 0
@@ -697,6 +702,7 @@ class LedgerWriter:
         self._recovery.succeeded(COLD, is_write=True, now=now)
         yielded = table.yielding
         table.committed(number)
+        self.on_settled()
         store.parts.recorded(number)
         self._budget.ranking.age(result.clock)
         self._budget.ranking.lowest_row = Rank(*result.lowest)

@@ -122,13 +122,11 @@ class LedgerTable:
         yielding: The ids of the rows held for absent nodes that are to be evicted first.
         durable: The number of the last commit that the disk is known to have.
         awaited: The last commit for which another node is delaying its answers.
-        stands_in: The slots for which this disk may be recorded as the durable copy, in place of
-            their owners' disks.
         suspended: By slot, the rows that are hidden, but may be restored.
         restoring: Those slots whose rows only wait for `restorer.py`, the most urgent first.
         hidden_in: The last commit that invalidates rows which were discarded without knowing their
             keys.
-        unlisted_in: The value of ``hidden_in`` when keys were last listed for deletion.
+        unlisted_in: The value of `last_due` when keys were last listed for deletion.
         resumed_in: The first commit that records the most recent end of a slot's suspension.
         pending: By id, the rows that the disk may lack.
         read: By id, the new usage statistics and eviction priority of the rows that were read.
@@ -156,7 +154,6 @@ class LedgerTable:
         self.last_row = self.last_sent = self.hidden_in = 0
         self.durable = self.awaited = 0
         self.unlisted_in = self.resumed_in = 0
-        self.stands_in: frozenset[int] = frozenset()
         self.dirty: dict[bytes, int] = {}
         self.cleared: dict[bytes, int] = {}
         self.displaced: dict[bytes, int] = {}  # with the hits of each
@@ -417,6 +414,12 @@ class LedgerTable:
             if any(key.startswith(prefix) for key in keys):
                 dues.append(due)
         return max(dues, default=0)
+
+    @property
+    def last_due(self) -> int:
+        """The commit that takes the last changed or hidden row off the disk; 0 if none is left."""
+        last = max((*self.dirty.values(), *self.cleared.values(), self.hidden_in))
+        return last if last > self.durable else 0
 
     def forget(self, key: bytes, slot: int) -> None:
         """Delete the key's row, because the key was overwritten or deleted."""

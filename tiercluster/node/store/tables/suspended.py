@@ -133,13 +133,10 @@ class Baseline(NamedTuple):
             was acknowledged from then until the node left the slot's holders.
         commit: The number of the ledger's last commit, which reveals an older copy of the
             directory, such as a backup.
-        is_lagging: The node has crashed, and writes had been acknowledged without waiting for its
-            disk. So the entries may lack the last of those changes.
     """
 
     version: int
     commit: int = NEWEST_COMMIT
-    is_lagging: bool = False
 
 
 @dataclass(slots=True)

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from tests.unit.node.engines_world import Cluster
 from tests.unit.node.maps import down, map_of
 from tests.unit.node.shard_world import CLIENT
 from tiercluster.cluster.protocol.codec import decode_request, encode_request
 from tiercluster.cluster.protocol.messages import (
     Confirmed,
+    Delete,
     Departure,
     Kind,
     LedgerLag,
@@ -18,24 +20,26 @@ from tiercluster.cluster.protocol.messages import (
     SlotHistory,
 )
 from tiercluster.cluster.protocol.routing import holders, slot_of
-from tiercluster.node.peers.replication.lag import MAX_LAGGING_KEYS
-from tiercluster.node.peers.replication.sender import POLL_S, SETTLE_S
+from tiercluster.node.peers.replication import sender
+from tiercluster.node.peers.replication.sender import SETTLE_S
 from tiercluster.node.peers.replication.stream import MESSAGE_LOGS, MESSAGE_OPS, Op
 from tiercluster.node.peers.replication.uncommitted_suffix import UncommittedSuffix
 from tiercluster.node.store.entries.change_log import MAX_CHANGES, MAX_EVENTS
 from tiercluster.node.store.tables.suspended import ANY_VERSION, MAX_PREFIXES
 from tiercluster.node.store.tiers.entry import NEVER
+from tiercluster.tiermap import NodeState
 from tiercluster.values.keys import namespaced_key
 from tiercluster.values.limits import MAX_KEY_BYTES, MAX_NAMESPACE_BYTES
 
+from . import persistent_values
 from .sender_world import N1, N2, N3, World
 
 DUE = 8  # the commit that ends a lag
 
 
-def confirm_lagging(world: World, message: tuple[str, Replicate], *, is_awaited: bool) -> None:
+def confirm_lagging(world: World, message: tuple[str, Replicate], has_row: bytes = b"\1") -> None:
     node, sent = message
-    lag = LedgerLag(sent.seq, DUE, is_awaited)
+    lag = LedgerLag(sent.seq, DUE, has_row)
     reply = Confirmed(sent.to, sent.epoch, sent.seq, "", lag=lag, durable=DUE - 1)
     world.streams.confirmed(node, reply, world.now)
 
@@ -61,27 +65,39 @@ def test_the_answers_that_a_departure_releases_wait_until_the_new_replica_has_th
     assert world.released() == [(1, True)]
 
 
-def test_answers_wait_for_the_commit_of_a_ledger_that_stands_in() -> None:
+def test_answers_wait_for_the_commit_of_a_replicas_ledger() -> None:
     world = World()
     name = write(world)
-    confirm_lagging(world, world.flush()[0], is_awaited=True)
+    confirm_lagging(world, world.flush()[0])
     assert not world.released()
     assert world.must_wait(name)
     assert not world.must_wait(world.key_to("n2", number=1))
-    assert world.streams.unsettled(()) == ([name], [])
-    world.confirm(world.tick(POLL_S)[0])
-    assert world.released() == [(1, True)]
-
-
-def test_the_lag_of_another_ledger_delays_nothing_and_is_remembered_until_its_commit() -> None:
-    world = World()
-    name = write(world)
-    confirm_lagging(world, world.flush()[0], is_awaited=False)
-    assert world.released() == [(1, True)]
-    assert world.streams.unsettled(()) == ([], [])
-    assert world.streams.unsettled(("n2",)) == ([name], [])
+    assert world.streams.unsettled() == ([name], [])
     world.confirm(world.tick(SETTLE_S)[0])
-    assert world.streams.unsettled(("n2",)) == ([], [])
+    assert world.released() == [(1, True)]
+
+
+def test_a_new_key_does_not_wait_with_a_changed_one_in_its_message() -> None:
+    world = World()
+    changed = write(world)
+    new = world.key_to("n2", number=1)
+    world.put(new)
+    confirm_lagging(world, world.flush()[0], has_row=b"\1\0")
+    assert world.must_wait(changed)
+    assert not world.must_wait(new)
+
+
+def test_after_a_lost_confirmation_all_changes_of_its_message_wait_but_no_eviction() -> None:
+    world = World()
+    changed = write(world)
+    evicted = world.key_to("n2", number=1)
+    world.streams.evict(slot_of(evicted), evicted)
+    world.flush()
+    for number in 2, 3:
+        world.put(world.key_to("n2", number=number))
+    confirm_lagging(world, world.flush()[0], has_row=b"\0\1")
+    assert world.must_wait(changed)
+    assert not world.must_wait(evicted)
 
 
 def test_a_reply_that_was_overtaken_ends_no_lag() -> None:
@@ -89,23 +105,59 @@ def test_a_reply_that_was_overtaken_ends_no_lag() -> None:
     write(world)
     (first,) = world.flush()
     name = write(world)
-    confirm_lagging(world, world.flush()[0], is_awaited=True)
+    confirm_lagging(world, world.flush()[0])
     world.confirm(first)
     assert world.must_wait(name)
 
 
-def test_a_lag_of_too_many_keys_is_unknown_until_its_commit() -> None:
+def test_writes_are_shed_while_too_many_messages_await_a_replicas_ledger(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(sender, "MAX_BARRIERS", 3)
     world = World()
-    slot = slot_of(world.key_to("n2"))
-    for keys in MAX_LAGGING_KEYS, 1:
-        assert world.streams.knows_lag("n2", slot)
-        for number in range(keys):
-            world.streams.drop(slot, b"%d" % number)
-        confirm_lagging(world, world.flush()[-1], is_awaited=False)
-    assert not world.streams.knows_lag("n2", slot)
-    assert len(world.streams.unsettled(("n2",))[0]) == MAX_LAGGING_KEYS
+    slots = [slot_of(world.key_to("n2"))]
+    for _ in range(3):
+        assert not world.streams.is_full(slots)
+        write(world)
+        confirm_lagging(world, world.flush()[0])
+    assert world.streams.is_full(slots)
+    assert not world.streams.is_full([slot_of(world.key_to("n3"))])
     world.confirm(world.tick(SETTLE_S)[0])
-    assert world.streams.knows_lag("n2", slot)
+    assert not world.streams.is_full(slots)
+
+
+def with_hung_replica() -> tuple[Cluster, bytes]:
+    """Return a cluster, and a key of n1 that has a row on the hung disk of n2."""
+    cluster = Cluster()
+    (name,) = persistent_values.write(cluster, cluster.keys_of("n1", "n2"))
+    cluster.tick(0.3)
+    cluster["n2"].holds_cold = True
+    return cluster, name
+
+
+@pytest.mark.slow
+def test_an_eviction_awaits_no_replicas_ledger_but_a_later_delete_does() -> None:
+    cluster, name = with_hung_replica()
+    owner = cluster["n1"].shard.sender
+    owner.evict(slot_of(name), name)
+    cluster.run()
+    assert owner.unsettled() == ([], [])
+    cluster.send("n1", Delete((name,)))
+    assert owner.unsettled() == ([name], [])
+
+
+@pytest.mark.slow
+def test_a_replica_answers_no_new_owner_before_the_commit_that_the_old_one_awaited() -> None:
+    cluster, name = with_hung_replica()
+    replica = cluster["n2"].shard.receiver
+    slots = [slot_of(cluster.keys_of("n3", "n2")[0])]
+    cluster.send("n1", Delete((name,)))
+    assert replica.may_answer(slots, cluster.map.version)
+    cluster.change("n1", state=NodeState.DOWN)
+    assert not replica.may_answer(slots, cluster.map.version)
+    cluster["n2"].holds_cold = False
+    cluster.tick()
+    assert replica.may_answer(slots, cluster.map.version)
 
 
 def test_a_replica_remembers_a_change_until_the_owners_ledger_has_it() -> None:
@@ -124,7 +176,7 @@ def test_full_logs_and_the_writes_after_them_fit_the_wire(intervals: int) -> Non
     longest = namespaced_key(b"n" * MAX_NAMESPACE_BYTES, b"k" * MAX_KEY_BYTES)
     keys = (ANY_VERSION,) * (MAX_CHANGES // intervals)
     prefixes = ((longest, ANY_VERSION),) * (MAX_PREFIXES // intervals)
-    departures = (Departure("n" * 64, 2**40, 2**62, 2**40),) * (MAX_EVENTS - intervals)
+    departures = (Departure("n" * 64, 2**40, 2**62),) * (MAX_EVENTS - intervals)
     log = SlotHistory(slot, 1, ((2**40, keys, prefixes),) * intervals, departures, True, True)
     world.streams.send_logs([log] * 2 * MESSAGE_LOGS)
     for _ in range(MESSAGE_OPS):

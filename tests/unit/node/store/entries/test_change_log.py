@@ -54,7 +54,7 @@ def test_too_many_departures_cost_only_the_oldest() -> None:
     _, log = opened()
     for version in range(2, MAX_EVENTS + 3):
         assert covers(log, 1)
-        log.departures += (Departure("n3", version, 0, 0),)
+        log.departures += (Departure("n3", version, 0),)
         log.trim()
     assert not covers(log, 1)
     assert covers(log, 2)
@@ -65,15 +65,13 @@ def test_too_many_departures_cost_only_the_oldest() -> None:
     [
         pytest.param("n2", Baseline(3, commit=7), True, id="the reported commit"),
         pytest.param("n2", Baseline(3, commit=6), False, id="an older copy"),
-        pytest.param("n2", Baseline(3, is_lagging=True), True, id="a known lag"),
-        pytest.param("n2", Baseline(2, is_lagging=True), False, id="a longer lag"),
-        pytest.param("n3", Baseline(3, is_lagging=True), False, id="an unseen departure"),
+        pytest.param("n3", Baseline(3, commit=6), True, id="an unseen departure"),
     ],
 )
 def test_the_first_departure_decides_whether_a_ledger_is_recent_enough(
     node: str, baseline: Baseline, is_covered: bool
 ) -> None:
-    log = SlotLog(1, 9, departures=(Departure("n2", 5, 7, 3), Departure("n2", 9, 20, 8)))
+    log = SlotLog(1, 9, departures=(Departure("n2", 5, 7), Departure("n2", 9, 20)))
     assert (log.missed_by(node, baseline) is not None) == is_covered
 
 
