@@ -102,7 +102,6 @@ REQUESTS: dict[Kind, Callable[[], Forms]] = {
     Kind.NOTE_READS: lambda: plain(wire.NoteReads("n2", OFFERED, WORTHS)),
     Kind.ROWS_EVICTED: lambda: plain(wire.RowsEvicted(OFFERED, 2**40, False)),
     Kind.OFFER_ROWS: lambda: plain(wire.OfferRows(OFFERED, WORTHS, True)),
-    Kind.HAD_CUSTODY: lambda: plain(wire.HadCustody(SLOTS, 1)),
     Kind.HAS_FETCHED: lambda: plain(wire.HasFetched(SLOTS)),
     Kind.WANT_ROWS: lambda: plain(wire.WantRows("n2", OFFERED)),
     Kind.TOUCH: lambda: plain(wire.Touch(KEYS, 9999.0), wire.Touch(BIG_KEYS * 125, 9999.0)),

@@ -30,13 +30,13 @@ def expect(cluster: Cluster, *, is_lost: bool) -> None:
 
 
 @pytest.mark.parametrize(("replicas", "gone"), [(1, "2"), (2, "2"), (2, "23")])
-def test_slots_are_reported_once_all_their_holders_are_removed(
+def test_slots_are_reported_as_soon_as_all_their_holders_are_gone(
     make: Make, replicas: int, gone: str
 ) -> None:
     cluster = make(4, voters=1, replicas=replicas)
     cluster.fill()
     leave(cluster, gone, "crash")
-    assert not reported(cluster)
+    assert bool(reported(cluster)) == (len(gone) == replicas)
     remove(cluster, gone)
     expect(cluster, is_lost=len(gone) == replicas)
 
@@ -47,7 +47,17 @@ def test_a_replica_that_crashed_with_its_owner_brings_all_back(make: Make) -> No
     leave(cluster, "23", "crash")
     come_back(cluster, "2")
     remove(cluster, "3")
-    expect(cluster, is_lost=False)
+    assert not cluster.wrong()
+
+
+def test_a_loss_is_reported_although_the_node_that_noticed_it_restarts(make: Make) -> None:
+    cluster = make(2, voters=1, replicas=1)
+    cluster.fill()
+    leave(cluster, "2", "crash")
+    cluster.crash("1")
+    cluster.wait(RESUMED_S)
+    remove(cluster, "2")
+    expect(cluster, is_lost=True)
 
 
 @pytest.mark.parametrize(("nodes", "replicas", "late"), [(1, 1, "1"), (3, 1, "2"), (3, 2, "2")])
@@ -112,4 +122,4 @@ def test_rows_that_a_pattern_may_have_spared_are_reported(
     leave(cluster, "2", "crash")
     cluster.call(delete_pattern(cluster.api, glob))
     come_back(cluster, "2")
-    assert reported(cluster) == causes
+    assert reported(cluster) == {Loss.UNACCOUNTED, *causes}

@@ -33,7 +33,6 @@ NODES = {
     Kind.ROWS_EVICTED,
     Kind.OFFER_ROWS,
     Kind.WANT_ROWS,
-    Kind.HAD_CUSTODY,
     Kind.HAS_FETCHED,
     Kind.PEER_PING,
     Kind.PEER_PACE,

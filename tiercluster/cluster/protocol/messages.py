@@ -453,7 +453,7 @@ class PartStates(Result):
 class RowStates(Result):
     """A node's answer to whether it has certain persistent entries, as `RowState` bytes.
 
-    There is one byte for each key of an `OfferRows`, or for each slot of a `HadCustody`.
+    There is one byte for each key of an `OfferRows`.
     """
 
     states: bytes
@@ -1130,19 +1130,6 @@ class HasFetched(Fields):
     slots: Int32s
 
 
-@message
-class HadCustody(Fields):
-    """Asks whether a node can account for these slots' persistent values up to ``version``.
-
-    ``version`` is that of a tier map. A node can account for a slot (has custody of it) while it
-    has all the slot's persistent values, or knows which it has lost. For each slot the answer is
-    HELD (yes), LACKING (no), or WANTED while the values may yet be restored.
-    """
-
-    slots: Int32s
-    version: Unsigned
-
-
 def _check_worths(keys: tuple[bytes, ...], worths: tuple[int, ...]) -> None:
     if len(worths) != len(keys) or not all(0 <= worth <= 0xFFFF for worth in worths):
         raise WireError("each key needs a worth of 16 bits")
@@ -1333,7 +1320,6 @@ class Kind(IntEnum):
     OFFER_ROWS = 53, OfferRows, RowStates, Role.NODE, Route.ENGINE
     WANT_ROWS = 54, WantRows, Ack, Role.NODE, Route.ENGINE
     HAS_FETCHED = 55, HasFetched, Ack, Role.NODE, Route.ENGINE
-    HAD_CUSTODY = 56, HadCustody, RowStates, Role.NODE, Route.ENGINE
 
     reply: type[Result]
     spec: Spec | None

@@ -870,7 +870,7 @@ class Startup:
             holding, unreplicated_in(disk.opened.index, self._wall, now), [0] * SLOTS
         )
         if lacks_ledger:
-            store.missing.custody.forget(slots)
+            store.missing.known.difference_update(slots)
 
     def _is_seal_valid(self, holding: Holding) -> bool:
         """Return whether the cluster has not reset this node to empty since it saved these slots.
@@ -953,7 +953,7 @@ class Startup:
         )
         version = self._held_until(holding)
         saved = {slot: min_epochs[slot] for slot in self._valid_slots(holding)}
-        store.missing.custody.resume(saved, holding.map.version)
+        store.missing.known.update(saved)
         state.resume(
             replace(holding.map, members=members, version=version), saved, holding.incomplete
         )

@@ -20,7 +20,6 @@ from tiercluster.cluster.protocol.messages import (
     DropValues,
     Fault,
     FindParts,
-    HadCustody,
     HasFetched,
     MovePart,
     NoteReads,
@@ -256,7 +255,7 @@ class ShardEngine:
         self.ledger.before_commit = parts.extras.give_way
         self._orphans = Orphans(settings.id, token, store, self._reads, parts.collector, peers)
         self._restorer = Restorer(store, self._reads)
-        self._losses = Losses(view, store, files, parts, peers, self.background.lane())
+        self._losses = Losses(view, store, files, parts, self.background.lane())
         self._reclaimer = Reclaimer(store, parts, writer, self._second_chance, self.ledger)
         self.quotas = Quotas(view, store, walk, parts)
         self.probes = Probes(
@@ -416,8 +415,6 @@ class ShardEngine:
                 return self._returns.heard(args, request.map_version)
             case StartBackfill():
                 return self.receiver.start_backfill(request)
-            case HadCustody():
-                return self._losses.answer(args)
             case HasFetched():
                 return self.visits.answer(args, request.map_version)
             case NoteReads() | RowsEvicted() | OfferRows() | WantRows():

@@ -3,9 +3,10 @@
     a row that could not be read    --its slot is backfilled, and it has not come--> lost
     a row that made room for a copy --the move is over, and its owner lacks it-----> lost
     a part                          --no member has it, and its value is current---> lost
-    a slot whose rows are unknown   --no member has kept its `custody`-------------> may be lost
+    a slot whose rows are unknown   --no holder has it, nor is it being restored---> may be lost
 
-While a member or a disk is away that may have such a value, the value is only *unreachable*.
+While a member or a disk is away that may have a row or part, its value is only *unreachable*.
+A slot is reported at once, because this process may not live to see that member return.
 `control/loss_reports.py` turns the losses into events. See docs/decisions/0104-the-scrub.md.
 """
 
@@ -14,23 +15,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeVar
 
-from tiercluster.cluster.protocol.messages import (
-    OK,
-    HadCustody,
-    Kind,
-    PartState,
-    RowState,
-    RowStates,
-)
-from tiercluster.cluster.protocol.routing import SLOTS
-from tiercluster.node.common.effects import Answer
+from tiercluster.cluster.protocol.messages import PartState
 from tiercluster.node.common.map_view import MapView
-from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.store.background import Lane, work_of
 from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.parts.files import PartFiles
 from tiercluster.node.store.parts.service import PartService
-from tiercluster.node.store.parts.tasks import Steps, Task, ask
+from tiercluster.node.store.parts.tasks import Steps, Task
 from tiercluster.store.parts import Part, manifest_in
 from tiercluster.tiermap import AdminState, Loss, Member, Tier, has_working_disk
 
@@ -53,14 +44,12 @@ class Losses:
         store: EntryStore,
         files: PartFiles,
         parts: PartService,
-        peers: PeerRequests,
         lane: Lane,
     ) -> None:
         self._view = view
         self._store = store
         self._missing = store.missing
-        self._custody = store.missing.custody
-        self._peers = peers
+        self._unaccounted = store.completeness.unaccounted
         self._files = files
         self._collector = parts.collector
         self._replicator = parts.replicator
@@ -83,13 +72,13 @@ class Losses:
 
     def tick(self, now: float) -> None:
         missing = self._missing
-        if self._custody.unaccounted and not self._may_have_rows:
-            self._custody.unaccounted.clear()
+        if self._unaccounted:
+            self._count_slots()
         if missing.slots and self._is_drained:  # a drain reports what it leaves behind
             missing.slots.clear()
         if not self._task.is_idle:
             self._task.tick(now)
-        elif not (missing.slots or missing.evicted or missing.parts or self._custody.unaccounted):
+        elif not (missing.slots or missing.evicted or missing.parts):
             self._unreachable = 0
             missing.excused = 0
             self._due = now + PAUSE_S
@@ -119,8 +108,6 @@ class Losses:
     def _pass(self, began: float) -> Steps[None]:
         missing = self._missing
         self._lost_ids.clear()
-        for version in sorted(set(self._custody.unaccounted.values())):
-            yield from self._judge_slots(version)
         rows = yield from self._judge_rows()
         keys = yield from self._in_pages([*missing.evicted], self._judge_evicted)
         ids = yield from self._in_pages([*missing.parts], self._judge_parts)
@@ -150,49 +137,12 @@ class Losses:
 
     # --- slots ------------------------------------------------------------------------------------
 
-    def answer(self, question: HadCustody) -> Answer:
-        """Tell a member in which slots this node can rule out unnoticed data loss.
-
-        It can for a slot if it had all persistent values at the given map version, or knew which it
-        lacked.
-        """
-        return OK, RowStates(self._states(question)), b""
-
-    def _states(self, question: HadCustody) -> bytes:
-        return bytes(self._state_of(slot, question.version) for slot in question.slots[:SLOTS])
-
-    def _state_of(self, slot: int, version: int) -> RowState:
-        ledger = self._store.ledger
-        if slot in ledger.unloaded or self._view.version < version:
-            return RowState.WANTED
-        if self._custody.has_lasted(slot, version):
-            return RowState.HELD
-        may_return = slot in ledger.suspended or not self._is_running
-        return RowState.WANTED if may_return else RowState.LACKING
-
-    def _judge_slots(self, version: int) -> Steps[None]:
-        """Find out whether data was lost in the slots that had no source at this map version.
-
-        A slot counts as a possible loss if no member can account for its persistent values
-        (`tables/custody.py`). The members are asked even while some are absent, because a member
-        forgets that knowledge when it restarts.
-        """
-        unaccounted = self._custody.unaccounted
-        slots = tuple(slot for slot, since in unaccounted.items() if since == version)
-        question = HadCustody(slots, version)
-        is_final = not self._is_anybody_away
-        nodes = sorted(self._view.others_up)
-        replies = yield [ask(self._peers, node, Kind.HAD_CUSTODY, question) for node in nodes]
-        answers = [self._states(question)]
-        for reply in replies:
-            said = reply.fields.states if reply and isinstance(reply.fields, RowStates) else b""
-            answers.append(said.ljust(len(slots), bytes([RowState.WANTED])))
-        for slot, *states in zip(slots, *answers, strict=False):
-            if RowState.HELD in states:
-                unaccounted.pop(slot, None)
-            elif is_final and RowState.WANTED not in states and slot in unaccounted:
-                del unaccounted[slot]
-                self._missing.lose(Loss.UNACCOUNTED)
+    def _count_slots(self) -> None:
+        """Count the slots without a source, except those that this disk is about to restore."""
+        slots = self._unaccounted.difference(self._store.ledger.restoring)
+        self._unaccounted -= slots
+        if slots and self._may_have_rows:
+            self._missing.lost[Loss.UNACCOUNTED] += len(slots)
 
     # --- rows -------------------------------------------------------------------------------------
 

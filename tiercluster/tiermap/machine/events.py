@@ -37,7 +37,7 @@ _LOSSES = {
     Loss.EVICTED: "their last copies were evicted for those that a repair or a move brought",
     Loss.HOLDERS_GONE: "no member has one of their parts any more",
     Loss.UNVERIFIED: "a member returned with them, but nobody knew whether their keys had changed",
-    Loss.UNACCOUNTED: "slots lost their last complete copy, and no member brought one back",
+    Loss.UNACCOUNTED: "slots had no complete copy left, unless on a member or disk that was away",
 }
 
 

@@ -148,7 +148,6 @@ class ReplicaState:
         self.states = [CopyState.NEVER_KEPT] * SLOTS
         self.epoch = 1
         self._completeness = completeness or Completeness()
-        self._custody = self._completeness.custody
         self.since = [0] * SLOTS
         self._began = OrderedDict[int, float]()  # when the newest epochs began
         self._noted = 0
@@ -193,11 +192,10 @@ class ReplicaState:
             Whether the table of holders may have changed.
         """
         old, self._map = self._map, new
-        self._custody.version = new.version
         self.begun = set()
         me = new.member(self._node)
         if me is None or not (me.serves or me.is_backfilling) or me.process != self._token:
-            return self._drop_all(old)
+            return self._drop_all()
         signature = new.holders_signature
         has_gap = not (new.follows(old) or new.leaves_slots_with(self._node, old))
         # The incarnation does not show every time that this node held nothing:
@@ -205,7 +203,7 @@ class ReplicaState:
         # 2. Another tier returns with its entries, and we hold the same slots again.
         # 3. A snapshot brings us that map only.
         if is_new := me.incarnation != self.incarnation or 0 < old.version < me.emptied_in:
-            self._drop_all(old)
+            self._drop_all()
             self.incarnation = me.incarnation
         elif signature == self._signature and not has_gap:
             return False
@@ -230,17 +228,14 @@ class ReplicaState:
     def _write_off_thinned(self, before: Choices) -> None:
         """Record data loss where a departed node had values that did not fit on this node's disk.
 
-        A drained member causes no such loss, because a drain hands those values over or reports
-        them. ``before`` lists the nodes that stored each slot under the previous tier map.
+        ``before`` lists the nodes that stored each slot under the previous tier map.
         """
-        gone = {m.id for m in self._map.members if not m.serves and _keeps_disk(m)}
-        slots = [
+        gone = {m.id for m in self._map.members if not m.serves and _may_keep_last_copies(m)}
+        self._completeness.unaccounted.update(
             slot
             for slot in self._completeness.thinned
             if gone.intersection(before[slot]).difference(self.table[slot])
-        ]
-        self._custody.forget(slots)
-        self._custody.write_off(slots)
+        )
 
     def _use_holders(self, tier_map: TierMap, visits: Iterable[int]) -> None:
         self.table = holders_and_guests(tier_map)
@@ -320,7 +315,7 @@ class ReplicaState:
                 lost.append(slot)
         return lost
 
-    def _drop_all(self, old: TierMap) -> bool:
+    def _drop_all(self) -> bool:
         """Stop storing all slots, and return whether this process stored any until now."""
         if not self.incarnation:
             return False
@@ -329,7 +324,7 @@ class ReplicaState:
         self._use_holders(TierMap(), ())
         self.states = [next_state(state, CopyEvent.RELEASED) for state in self.states]
         self.min_epochs = [NOBODYS] * SLOTS
-        self._completeness.release(range(SLOTS), old.version)
+        self._completeness.release(range(SLOTS))
         return True
 
     def _compare(self, before: Choices, has_gap: bool, old: TierMap) -> None:
@@ -352,13 +347,12 @@ class ReplicaState:
             if kept_by == before[slot] and not has_gap:
                 continue
             if self._node not in kept_by:
-                self._release(slot, old)
+                self._release(slot)
             elif event := self._event_for(slot, before[slot], has_gap, has_skipped, old):
                 self.epoch = epoch
                 if event is CopyEvent.OWNER_REPLACED:
                     self._forget_writes(slot, event)
                 else:
-                    self._custody.end((slot,), old.version)
                     self._begin(slot, event)
 
     def _event_for(
@@ -396,12 +390,12 @@ class ReplicaState:
 
     # --- transitions ----------------------------------------------------------------------------
 
-    def _release(self, slot: int, old: TierMap) -> None:
+    def _release(self, slot: int) -> None:
         """Stop storing a slot: hide its local entries, and stop requesting missing ones."""
         if self.states[slot] in _KEPT_STATES:
             self.states[slot] = next_state(self.states[slot], CopyEvent.RELEASED)
             self.min_epochs[slot] = NOBODYS
-            self._completeness.release((slot,), old.version)
+            self._completeness.release((slot,))
 
     def _enter_epoch(self, slot: int, event: CopyEvent) -> None:
         """Apply an event to the state of a slot's local copy, and record when it happened.
@@ -437,6 +431,7 @@ class ReplicaState:
         self.min_epochs[slot] = 0 if self.states[slot] is CopyState.NEVER_KEPT else self.epoch
         self._forget_writes(slot, event)
         self.begun.add(slot)
+        self._completeness.known.discard(slot)
         if event in (CopyEvent.GAINED_EMPTY, CopyEvent.GAINED_UNREPLICATED):
             self._completeness.complete_alone((slot,))
         else:
@@ -510,8 +505,10 @@ class ReplicaState:
         self.note_time(now)
 
 
-def _keeps_disk(member: Member) -> bool:
-    return member.tier(Tier.COLD).admin is AdminState.IN
+def _may_keep_last_copies(member: Member) -> bool:
+    """Whether a member may have left with values that no drain or handover has dealt with."""
+    has_passed_on = member.handed_over and not member.keeps_last_copies
+    return member.tier(Tier.COLD).admin is AdminState.IN and not has_passed_on
 
 
 def _source(replicas: list[str], slot: int, owner: str, old: TierMap) -> str:

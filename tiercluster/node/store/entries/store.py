@@ -20,7 +20,6 @@ from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.failover.tier_health import NOT_LIVE, TierHealth
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.changes import Batch
-from tiercluster.node.store.tables.custody import Custody
 from tiercluster.node.store.tables.key_hashes import ALL_WORDS, KeyHashes
 from tiercluster.node.store.tables.ledger_table import LedgerTable, address_of
 from tiercluster.node.store.tables.log_table import LogTable
@@ -135,7 +134,7 @@ class EntryStore:
         self.clears = Clears()
         self.change_log = ChangeLog(self.hashes)
         self.accounts = Accounts(self.forget)
-        self.completeness = Completeness(self.missing.custody)
+        self.completeness = Completeness(self.missing.known)
         self.left = Counter(dict.fromkeys(REASONS, 0))
         self.unpacked_bytes = 0
         self.is_sealed = False
@@ -691,7 +690,7 @@ class EntryStore:
 
     def give_up_unloaded(self, slots: Sequence[int]) -> None:
         """Discard the persistent entries of slots whose index cannot be loaded from disk."""
-        self.missing.custody.forget(slots)
+        self.missing.known.difference_update(slots)
         self.ledger.doubt(slots)
         self.lose(set(slots).intersection(self.directory.kept), "unreadable", len(slots))
 
@@ -839,10 +838,13 @@ class Completeness:
         filled_first: The slots in which a node with a larger disk keeps what this node evicts.
         visited: The slots that this node holds only until others have fetched its persistent
             values, and for which it wants no backfill.
+        known: The same set as `Missing.known`.
+        unaccounted: The other slots for which no source was found, until `Losses` reports them.
     """
 
-    def __init__(self, custody: Custody | None = None) -> None:
-        self.custody = custody or Custody()
+    def __init__(self, known: set[int] | None = None) -> None:
+        self.known = set[int]() if known is None else known
+        self.unaccounted: set[int] = set()
         self._losses: dict[int, dict[int, int]] = {GONE: {}}  # by place: the newest of each slot
         self._newest: dict[int, int] = {}  # the last loss of each slot, made up for or not
         self.incomplete: set[int] = set()
@@ -939,18 +941,18 @@ class Completeness:
         slots = set(slots)
         lacking = self.incomplete & slots
         self._clear(slots, ticket)
-        self.custody.begin(lacking - self.incomplete)
+        self.known.update(lacking - self.incomplete)
 
     def complete_alone(self, slots: Collection[int]) -> None:
         """Mark slots as fully synced, because no other node has entries to copy into them."""
-        self.custody.write_off(slots)
+        self.unaccounted |= set(slots) - self.known
         self._clear(set(slots), None)
-        self.custody.begin(slots)
+        self.known.update(slots)
 
-    def release(self, slots: Collection[int], version: int) -> None:
-        """Stop tracking losses in slots that this node no longer holds after this map version."""
+    def release(self, slots: Collection[int]) -> None:
+        """Stop tracking losses in slots that this node no longer holds."""
         self._clear(set(slots), None)
-        self.custody.end(slots, version)
+        self.known.difference_update(slots)
 
     def _clear(self, slots: set[int], ticket: int | None) -> None:
         for slot in self.thinned.keys() & slots:
@@ -982,7 +984,7 @@ class Completeness:
             The number of newly lost slots. A slot counts only once until it is complete again.
         """
         slots = set(slots)
-        self.custody.write_off(slots)
+        self.unaccounted |= slots - self.known
         new = slots - self._written_off
         self._written_off |= new & self.incomplete
         return len(new)

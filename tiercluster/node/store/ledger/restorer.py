@@ -95,5 +95,6 @@ class Restorer:
             elif not isinstance(head, Record) or changed.clears(head.key, head.version):
                 doubtful.append(address)
         self._ledger.show(self._slot, ended, doubtful)
+        self._store.completeness.unaccounted.discard(self._slot)
         if suspension.hidden:
             self._store.completeness.passed_over.add(self._slot)

@@ -217,7 +217,7 @@ class LedgerTable:
                     self.worths.remove(id)
             self.missing.note_given_up(self.index, self.worths)
             if self.unloaded and self._budget.ranking.lowest_row != LAST:
-                self.missing.custody.forget(self.unloaded)
+                self.missing.known.difference_update(self.unloaded)
             self._rows.left_bytes = self._budget.ledger_bytes
             self.former = self.former or self._rows
             self.is_open = False
@@ -639,7 +639,7 @@ class LedgerTable:
                 self._note_missing(slot, leaf, at, expires, Loss.UNVERIFIED)
             else:
                 leaf.expiries[at] = expires
-        self.missing.custody.resume((slot,), suspension.baseline.version)
+        self.missing.known.add(slot)
         del self.restoring[slot]
         self._delete_unchecked(slot)
 

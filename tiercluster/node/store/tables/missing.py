@@ -3,6 +3,9 @@
 The key of a row that cannot be read is unknown, so such a row is remembered by its place in the
 index. Any change of its key ends the doubt, and so does a copy that arrives. `store/losses.py`
 judges what remains.
+
+That needs a *known* slot: one that was backfilled, or adopted or restored from the disk. If any
+other slot has nobody to fetch it from, it is *unaccounted*, and reported as a whole.
 """
 
 from __future__ import annotations
@@ -17,7 +20,6 @@ from tiercluster.store.ranking import is_valuable
 from tiercluster.tiermap import Loss
 
 from .batches import ROW_BITS
-from .custody import Custody
 from .key_hashes import ALL_WORDS, TAG_BITS, KeyHashes
 from .packed_index import PackedIndex
 from .worths import RowWorths, band_in, bytes_in
@@ -51,7 +53,7 @@ class Missing:
         evicted: By key, the expiries of the entries that were evicted to make room for incoming
             replicas.
         parts: The missing parts of large values, each with the cause.
-        custody: Tracks the slots in which this node cannot even tell which entries are missing.
+        known: The slots of which this node has all persistent entries, or knows which it lacks.
         excused: The number of costly values that ordinary writes have evicted meanwhile. As many
             evictions for replicas are not counted as losses.
         lost: The losses that are certain, since the process started.
@@ -62,7 +64,7 @@ class Missing:
         self.slots = defaultdict[int, _MissingRows](_MissingRows)
         self.evicted: dict[bytes, float] = {}
         self.parts: dict[Part, Loss] = {}
-        self.custody = Custody()
+        self.known: set[int] = set()
         self.excused = 0
         self.lost = Counter[Loss]()
         self._copied_bytes = 0  # the bytes of incoming copies not yet matched with evictions
