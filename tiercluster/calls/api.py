@@ -636,6 +636,7 @@ class Api:
             ttl_s = self.ttl_of(ttl)
             return (yield from self.put_large(encoded_key, data, flags, ttl_s, is_fill=is_fill))
         operation = StoreOp(Mode.SET, (encoded_key,), (data,), bytes((flags,)), self.ttl_of(ttl))
+        operation.is_fill = is_fill
         try:  # `Unconfirmed.invalidating`, inlined to save a generator
             yield operation
         except TierclusterError as error:
@@ -665,7 +666,7 @@ class Api:
             ttl_s: The time to live, or None for no expiry.
             is_fill: The write follows a miss, so a failure need not invalidate an old value.
         """
-        commit = functools.partial(self.put_entry, encoded_key, ttl_s, flags)
+        commit = functools.partial(self.put_entry, encoded_key, ttl_s, flags, is_fill=is_fill)
         try:
             try:
                 return bool((yield from self.store.store_large(encoded_key, value, commit)))
@@ -681,10 +682,17 @@ class Api:
             raise
 
     def put_entry(
-        self, encoded_key: bytes, ttl_s: float | None, flags: int, data: bytes
+        self,
+        encoded_key: bytes,
+        ttl_s: float | None,
+        flags: int,
+        data: bytes,
+        *,
+        is_fill: bool = False,
     ) -> Procedure[int]:
         """Store an entry unconditionally, and return its version; 0 if no tier had room."""
         operation = StoreOp(Mode.SET, (encoded_key,), (data,), bytes((flags,)), ttl_s)
+        operation.is_fill = is_fill
         yield operation
         return operation.versions[0]
 
@@ -1083,6 +1091,7 @@ def _store_if(
 ) -> Procedure[int]:
     operation = OnceStoreOp(mode, (encoded_key,), (data,), bytes((flags,)), ttl_s, expected)
     operation.attachments = (attachment,) if attachment else ()
+    operation.is_fill = attachment is not None  # only the result of a function has one
     yield operation
     if operation.versions[0] == UNSTORED:
         raise Unavailable(NO_ROOM)
@@ -1152,14 +1161,18 @@ class Tags:
                     tokens=tuple((tag, known[tag].data) for tag in ids),
                     has_persistent_tokens=all(token.is_persistent for token in known.values()),
                 )
-            yield from self._make(missing, (RAW | PERSISTENT) if persist else RAW)
+            yield from self._make(
+                missing, (RAW | PERSISTENT) if persist else RAW, is_fill=given.is_optional
+            )
             known.update((yield from self._tokens(missing, meta=persist)))
             ids = [tag if tag in known else spare_id(tag) for tag in ids]
         return None
 
-    def _make(self, ids: Collection[bytes], flags: int) -> Procedure[None]:
+    def _make(self, ids: Collection[bytes], flags: int, *, is_fill: bool) -> Procedure[None]:
         tokens = [os.urandom(TOKEN_BYTES) for _ in ids]
-        yield OnceStoreOp(Mode.ADD, self.encode_keys(ids), tokens, bytes((flags,)) * len(ids), None)
+        add = OnceStoreOp(Mode.ADD, self.encode_keys(ids), tokens, bytes((flags,)) * len(ids), None)
+        add.is_fill = is_fill
+        yield add
 
     def persist(self, tokens: Tokens) -> Procedure[None]:
         """Make these validity tokens of tags survive a crash, unless they were invalidated."""

@@ -234,11 +234,13 @@ class StoreOp(Operation):
         attachments: A second entry to store with each key. May be empty.
         cost_s: The computing time of each value, if it is known more exactly than the flags can
             say. Only the embedded store uses it.
+        is_fill: The write follows a miss, so the store may decline it and keep the old entry.
     """
 
     name = "STORE"
     is_write = True
     is_set = True
+    is_fill = False
     cost_s = 0.0
     ttls: Sequence[float | None] = ()
     each_expected: Sequence[int] = ()

@@ -824,6 +824,11 @@ class TierMap:
         is_enough = len(self.present) >= MIN_MEMBERS_FOR_COPIES
         return self.replicas if self.replicas and is_enough else 1
 
+    def relies_on_disk(self, node: str) -> bool:
+        """Return whether this member's disk may have values that no other working disk has."""
+        out = [m for m in self.present if m.id == node or not has_working_disk(m)]
+        return len(out) >= self.copies
+
     @property
     def may_have_copies(self) -> bool:
         """Whether another member may have, or have had, a copy of an entry."""

@@ -94,6 +94,14 @@ def is_token(encoded_key: bytes) -> bool:
     return encoded_key.startswith(TAGS_MARK, 1)
 
 
+def is_bookkeeping(encoded_key: bytes) -> bool:
+    """Return whether a key is a lock, an upload's lease or in the catalog.
+
+    An outdated entry of these kinds cannot make a read return an outdated value.
+    """
+    return is_internal(encoded_key) and encoded_key.startswith((CATALOG, UPLOADS, LOCKS_MARK), 1)
+
+
 def spare_id(tag_id: bytes) -> bytes:
     """Return the id of a tag's fallback token, used while its usual token is unreachable.
 

@@ -147,7 +147,7 @@ def test_a_read_does_not_claim_a_key_whose_tier_is_out(memory: Memory) -> None:
 
 def with_record(version: int, record: bytes = RECORD) -> Store:
     return Store(
-        Mode.CAS, (KEY,), (0,), RAW_FLAGS, (None,), (version,), (record,), (b"r",), (None,)
+        Mode.CAS, (KEY,), (0,), RAW_FLAGS, (None,), (version,), True, (record,), (b"r",), (None,)
     )
 
 

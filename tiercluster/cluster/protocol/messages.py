@@ -651,6 +651,8 @@ class Store(Fields):
     Attributes:
         ttls: One TTL for all keys, or one per key; None for no expiry.
         versions: The expected version of each key; only for CAS.
+        is_fill: The write only caches what a caller has computed, and invalidates nothing. So the
+            owner may decline it, and keep the old entry.
     """
 
     mode: Annotated[int, Range(0, len(Mode) - 1)]
@@ -659,6 +661,7 @@ class Store(Fields):
     flags: bytes
     ttls: Ttls
     versions: Int64s = ()
+    is_fill: bool = False
     attached_keys: Keys = ()
     attached_values: Annotated[tuple[bytes, ...], Size(MAX_REQUEST_KEYS)] = ()
     attached_ttls: Ttls = ()

@@ -193,7 +193,7 @@ def _build_store(operation: StoreOp, subset: KeyIndices) -> tuple[Fields, bytes]
     attached = (
         zip(*picked(operation.attachments, subset), strict=True) if operation.attachments else ()
     )
-    fields = Store(operation.mode, keys, sizes, flags, ttls, expected, *attached)
+    fields = Store(operation.mode, keys, sizes, flags, ttls, expected, operation.is_fill, *attached)
     return fields, datas[0] if len(datas) == 1 else b"".join(datas)
 
 

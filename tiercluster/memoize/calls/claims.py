@@ -238,6 +238,7 @@ def _write_of_placeholders(mode: Mode, claims: Sequence[Claim], ttl_s: float) ->
     placeholders = [claim_placeholder(claim.token) for claim in claims]
     write = OnceStoreOp(mode, _keys_of(claims), placeholders, _FLAGS * len(claims), ttl_s)
     write.each_expected = [claim.version for claim in claims]
+    write.is_fill = True
     return write
 
 
@@ -380,6 +381,7 @@ def store(
     write.each_expected = [claim.version for claim in claims]
     write.attachments = records
     write.cost_s = cost_s
+    write.is_fill = True
     is_answered = False
     try:
         yield write

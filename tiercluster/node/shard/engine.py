@@ -228,6 +228,7 @@ class ShardEngine:
             background=background,
         )
         self.ledger.on_settled = self.receiver.report_commit
+        self.verbs.declines_fill = self.ledger.declines_fill
         self.ledger.on_evicted = self.reconciler.note_evicted
         self.startup: Startup = Startup(
             view=view,

@@ -111,6 +111,7 @@ class Verbs:
         hits: The number of hits, by place (HOT, WARM, COLD, REMOTE).
         misses: The number of keys answered without a value.
         reads: Hits and misses by namespace.
+        declines_fill: Tells whether a recomputed value must leave the old entry of a key and slot.
     """
 
     def __init__(
@@ -134,6 +135,7 @@ class Verbs:
         self._counting: dict[int, Mark] = {}  # the newest marks, by version
         self.hits = [0, 0, 0, 0]
         self.reads = ReadCounts()
+        self.declines_fill: Callable[[bytes, int], bool] = lambda key, slot: False
         self.misses = self._cold_bytes = self._stored = self._not_stored = self._deleted = 0
 
     def handle(
@@ -266,7 +268,7 @@ class Verbs:
         for variant in variant_keys(key):
             if self._store.place_of(variant, slot, now) != GONE:
                 return NOT_STORED
-        if self.is_disk_behind((slot,)):
+        if self.is_disk_behind((slot,)) or self.declines_fill(key, slot):
             return NOT_STORED
         record = Record(
             key, self._store.directory.next_version(), ENVELOPE, claim_placeholder(token)
@@ -358,7 +360,9 @@ class Verbs:
         """Execute a SET, ADD, REPLACE or CAS, whose values are concatenated in ``body``."""
         if self.is_disk_behind(slots):
             return DISK_BEHIND
-        if args.mode == _SET:
+        # A fill first reads the row that it would replace. Its caller may have missed because of a
+        # fault that has not taken the disk out yet, and the fill must then wait for that verdict.
+        if args.mode == _SET and not (args.is_fill and self._may_replace_row(args.keys, slots)):
             batch = self._batch_of(args, slots, body, now)
             return self._write(batch, _stored, origin, now)
         if args.attached_keys and slots_of(args.attached_keys) != list(slots):
@@ -375,6 +379,9 @@ class Verbs:
 
         keys = list(zip(args.keys, slots, strict=True))
         return self._change(keys, change, origin, now, heads=not moves_up)
+
+    def _may_replace_row(self, keys: Sequence[bytes], slots: Sequence[int]) -> bool:
+        return any(map(self._store.ledger.may_have, keys, slots))
 
     def is_disk_behind(self, slots: Sequence[int]) -> bool:
         """Return whether writes to these slots must be refused until a disk catches up.
@@ -405,22 +412,25 @@ class Verbs:
     def _store_if(
         self, args: Store, batch: Batch, found: list[Found | None], origin: Origin, now: float
     ) -> Answer | None:
-        """Write the entries of an ADD, REPLACE or CAS whose condition holds for ``found``."""
+        """Write the entries whose condition holds for ``found``."""
         allowed = []
+        of_all = [NOT_STORED] * len(found)
+        unstored = NOT_STORED if args.mode == _SET else UNSTORED
         for at, old in enumerate(found):
             key = batch.keys[at]
             if old is None and has_spare(key) and self._is_token_away(key, batch.slots[at], now):
                 continue
-            if _is_allowed(args, at, old):
+            if args.is_fill and self.declines_fill(key, batch.slots[at]):
+                of_all[at] = unstored
+            elif _is_allowed(args, at, old):
                 allowed.append(at)
             elif old is None:
                 self._remove(key, batch.slots[at])
         self._not_stored += len(found) - len(allowed)
 
         def answer(versions: Sequence[int]) -> Answer:
-            of_all = [NOT_STORED] * len(found)
             for at, version in zip(allowed, versions, strict=True):
-                of_all[at] = version or UNSTORED
+                of_all[at] = version or unstored
             return _stored(of_all)
 
         if not allowed:
@@ -828,6 +838,8 @@ def _stored(versions: Sequence[int]) -> Answer:
 
 def _is_allowed(args: Store, index: int, found: Found | None) -> bool:
     match args.mode:
+        case Mode.SET:
+            return True
         case Mode.ADD:
             return found is None
         case Mode.REPLACE:

@@ -30,7 +30,6 @@ from tiercluster.node.store.parts.collector import BUSY_PAUSE_S, BUSY_S, QUIET_P
 from tiercluster.node.store.parts.tasks import Steps, Task, ask
 from tiercluster.node.store.tables.key_hashes import ALL_WORDS
 from tiercluster.node.store.tables.ledger_table import is_manifest_at
-from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.store.parts import Part, manifest_in
 from tiercluster.values.keys import CATALOG, namespaced_key, scope_of
 from tiercluster.values.limits import CLAIM_S
@@ -95,9 +94,9 @@ class Orphans:
         if self._commit != store.ledger.commit:
             self._commit = store.ledger.commit
             self._changed_at = now
-        is_readable = store.tier_health.tiers[COLD].is_readable and not store.is_sealed
+        may_retire = store.ledger.is_open and not store.is_sealed  # else it would void the ledger
         has_all_rows = bool(store.directory.kept) and not store.ledger.unloaded
-        if is_readable and has_all_rows and now >= self._task.now + self._pause_s(now):
+        if may_retire and has_all_rows and now >= self._task.now + self._pause_s(now):
             self._read(self._next_page(now), now)
 
     def _pause_s(self, now: float) -> float:

@@ -321,6 +321,12 @@ class LedgerWriter:
         """Whether the answers of a key's owner are waiting for a commit of this replica."""
         return self._table.awaited > self._table.durable
 
+    def declines_fill(self, key: bytes, slot: int) -> bool:
+        """Return whether caching a recomputed value would void a ledger that has last copies."""
+        if not self._table.may_have(key, slot) or self.state is not LedgerState.FAILING:
+            return False
+        return self._view.map.relies_on_disk(self._view.node)
+
     @property
     def has_stale_rows(self) -> bool:
         """Whether the disk may still have entries that were changed or discarded in memory."""

@@ -27,7 +27,7 @@ from tiercluster.node.store.tiers.entry import COLD, UNCHECKED
 from tiercluster.node.store.tiers.warm import Numbers
 from tiercluster.store.ranking import LAST, TOKEN_PRIORITY, Rank
 from tiercluster.tiermap import Loss
-from tiercluster.values.keys import is_token
+from tiercluster.values.keys import is_bookkeeping, is_token
 from tiercluster.values.serialization import is_manifest
 
 from .batches import CHECKED_BYTES, MANIFEST_BIT, ROW_BITS, ROW_MASK, FoundLedger, Put, SlotRows
@@ -263,6 +263,10 @@ class LedgerTable:
         found = self.index.find(key, slot)
         return (slot << ROW_BITS | found[0], found[1]) if found else None
 
+    def may_have(self, key: bytes, slot: int) -> bool:
+        """Return whether a write of the key may replace a row, even an expired one."""
+        return self._rows.may_have(key, slot)
+
     def rows(self, slot: int, words: range, with_copied: bool) -> Iterator[tuple[int, int, float]]:
         """Yield the key hash, address and expiry of the slot's rows in a range of key hashes.
 
@@ -428,6 +432,10 @@ class LedgerTable:
         if self.unloaded or self.former:
             self._change_unseen(key, slot, None)
         if (number := self.index.remove(key, slot)) and self._release(slot << ROW_BITS | number):
+            self._make_dirty(key)
+
+    def _make_dirty(self, key: bytes) -> None:
+        if not is_bookkeeping(key):  # or the report of a hit could void the ledger
             self.dirty[key] = self.commit
 
     def _release(self, id: int) -> bool:
@@ -452,12 +460,12 @@ class LedgerTable:
         if before != UNCHECKED:
             self.index.put(key, slot, id & ROW_MASK, expires)
             if self._write_expiry(id, expires):
-                self.dirty[key] = self.commit
+                self._make_dirty(key)
         elif id and slot in self.suspended:
             self.suspended[slot].changed.add_key(self._hashes.fingerprint_of(key))
-            self.dirty[key] = self.commit
+            self._make_dirty(key)
         elif id in self.expiries or (id and slot in self.gaps):  # hidden, but not yet on the disk
-            self.dirty[key] = self.commit
+            self._make_dirty(key)
 
     def _write_expiry(self, id: int, expires: float) -> bool:
         """Queue a row's new expiry for a commit. Return whether the disk may have the row."""
@@ -480,7 +488,7 @@ class LedgerTable:
                 self._deferred_count += 1
             changes[key] = None if changes.get(key, 0.0) is None else expires
         if slot in self.unloaded or (self.former and self.former.may_have(key, slot)):
-            self.dirty[key] = self.commit
+            self._make_dirty(key)
 
     @property
     def defers_many(self) -> bool:

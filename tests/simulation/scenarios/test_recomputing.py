@@ -1,0 +1,149 @@
+"""Recomputing is not changing: no cached call voids the ledger of a disk that is out."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from tiercluster.calls import api, gate, holds
+from tiercluster.errors import TierclusterError
+from tiercluster.memoize.calls import cached_calls, results, single_flight
+from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
+from tiercluster.memoize.catalog import catalog
+from tiercluster.node.store.tiers.injected_faults import FaultPlan
+from tiercluster.store.steps import Compute, Procedure
+
+from .staged_absences import judge
+from .staged_cluster import LARGE, SMALL, Cluster, Make, restart_without_disks
+
+pytestmark = pytest.mark.slow
+
+
+class Caller:
+    """Asks for one result in different ways, and counts how often it is computed."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.runs = 0
+
+    def function(self, ttl: float | None = None, **options: Any) -> CachedCalls:
+        usual = {"cache_none": True, "unless": None, "stale_s": 0.0, "tags": (), "lock": None}
+        caching = Caching(ttl, "result:{size}", persist=True, **usual | options)
+        return CachedCalls(self.cluster.api, lambda size: bytes(size), caching)
+
+    def cached(self, size: int = SMALL, **options: Any) -> None:
+        assert self.run(self.function(**options).call((size,), {})) == bytes(size)
+
+    def get_or_set(self, size: int = SMALL, lock: bool = False, tags: Any = ()) -> None:
+        own = self.cluster.api
+        call = single_flight.get_or_set(own, "result", lambda: bytes(size), None, lock, tags, True)
+        assert self.run(call) == bytes(size)
+
+    def report_hit(self) -> None:
+        self.cached()
+        assert self.run(catalog.note_uses([(":f:", "1")], persist=True)) is None
+
+    def run(self, call: Procedure[Any]) -> Any:
+        return self.cluster.call(self._computing(call))
+
+    def _computing(self, call: Procedure[Any]) -> Procedure[Any]:
+        answer: Any = None
+        while True:
+            resume = call.throw if isinstance(answer, TierclusterError) else call.send
+            try:
+                step = resume(answer)
+            except StopIteration as stop:
+                return stop.value
+            self.runs += isinstance(step, Compute)
+            try:
+                answer = step.function() if isinstance(step, Compute) else (yield step)
+            except TierclusterError as error:
+                answer = error
+
+
+MakeCaller = Callable[[int], Caller]
+CALLS: dict[str, Callable[[Caller], None]] = {
+    "cached": Caller.cached,
+    "with a lock and a tag": lambda caller: caller.cached(lock=True, tags=["tag"]),
+    "large": lambda caller: caller.cached(LARGE),
+    "get_or_set": Caller.get_or_set,
+    "get_or_set with a lock and a tag": lambda caller: caller.get_or_set(lock=True, tags=["tag"]),
+    "large get_or_set": lambda caller: caller.get_or_set(LARGE),
+    "a reported hit": Caller.report_hit,
+}
+
+
+@pytest.fixture
+def make_caller(make: Make, monkeypatch: pytest.MonkeyPatch) -> MakeCaller:
+    def make_caller(nodes: int) -> Caller:
+        cluster = make(nodes)
+        for module in api, gate, results, cached_calls, single_flight, holds, catalog:
+            monkeypatch.setattr(module, "monotonic", lambda: cluster.loop.now)
+        cluster.store("small", 10, SMALL)
+        return Caller(cluster)
+
+    return make_caller
+
+
+def empty_memory(cluster: Cluster) -> None:
+    restart_without_disks(cluster, "stop", "")
+    cluster.get_well()
+
+
+@pytest.mark.parametrize("after_s", [0.0, 4.0], ids=["unnoticed", "out"])
+@pytest.mark.parametrize("call", CALLS)
+def test_a_call_and_a_crash_during_an_outage_lose_nothing(
+    make_caller: MakeCaller, call: str, after_s: float
+) -> None:
+    caller = make_caller(1)
+    cluster = caller.cluster
+    CALLS[call](caller)
+    empty_memory(cluster)
+    cluster.nodes[0].disk.plan = FaultPlan("eio")
+    cluster.wait(after_s)
+    CALLS[call](caller)
+    cluster.nodes[0].crash()
+    cluster.heal_disks("1")
+    cluster.nodes[0].start()
+    cluster.get_well()
+    judge(cluster)
+    CALLS[call](caller)
+    assert caller.runs == 2
+
+
+@pytest.mark.parametrize(("nodes", "out", "runs"), [(1, "1", 3), (3, "123", 3), (3, "owner", 2)])
+def test_an_expired_result_is_replaced_only_if_other_disks_have_the_values(
+    make_caller: MakeCaller, nodes: int, out: str, runs: int
+) -> None:
+    caller = make_caller(nodes)
+    cluster = caller.cluster
+    caller.cached(ttl=4.0)
+    cluster.wait(1.0)
+    cluster.fail_disks(out.replace("owner", cluster.holders_of(f"result:{SMALL}")[0][1:]))
+    caller.cached()
+    caller.cached()
+    assert caller.runs == runs
+
+
+def test_a_new_result_is_cached_during_an_outage(make_caller: MakeCaller) -> None:
+    caller = make_caller(1)
+    caller.cluster.wait(1.0)
+    caller.cluster.fail_disks("1")
+    caller.cached()
+    caller.cached()
+    assert (caller.runs, caller.cluster.count("ledger_void", "1")) == (1, 0)
+
+
+def test_a_refresh_during_an_outage_ends_the_old_result(make_caller: MakeCaller) -> None:
+    caller = make_caller(1)
+    cluster = caller.cluster
+    key = f"result:{SMALL}"
+    cluster.call(cluster.api.set(key, b"old", None, persist=True))
+    empty_memory(cluster)
+    cluster.fail_disks("1")
+    caller.run(caller.function().refresh((SMALL,), {}))
+    cluster.heal_disks("1")
+    cluster.get_well()
+    caller.cached()
