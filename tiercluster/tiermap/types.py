@@ -824,6 +824,14 @@ class TierMap:
         is_enough = len(self.present) >= MIN_MEMBERS_FOR_COPIES
         return self.replicas if self.replicas and is_enough else 1
 
+    @property
+    def keeps_arrears(self) -> bool:
+        """Whether a stop saves the changes that a failed disk has missed.
+
+        If a working disk has replicas, a ledger that may never be read again must not outrank them.
+        """
+        return self.copies == 1 or not any(map(has_working_disk, self.present))
+
     def relies_on_disk(self, node: str) -> bool:
         """Return whether this member's disk may have values that no other working disk has."""
         out = [m for m in self.present if m.id == node or not has_working_disk(m)]

@@ -18,7 +18,7 @@ from typing import Any
 
 from tests.simulation.checkers.internals import watch_declines, watch_ledger, watch_reads
 from tests.simulation.checkers.invariants import Checkers
-from tiercluster.node.common.messages import ShardReport, may_wait
+from tiercluster.node.common.messages import ShardReport, StoreClosed, may_wait
 from tiercluster.node.control.actions import StopRequested
 from tiercluster.node.control.identity import Start, plan_start
 from tiercluster.node.control.loop import ControlMessage
@@ -69,6 +69,7 @@ class SimNode:
         self.disk = Disk(evicted=checkers.excuses.evicted)
         self.disk.moves_piece = lambda: checkers.moves_piece(self)
         self.saved = NO_STATE  # beside the Raft files
+        self.arrears = b""  # likewise
         self.damage = ""  # a file that cannot be read
         self._saved_at = 0.0
         self.refusal = ""  # with which the last process has ended
@@ -146,7 +147,7 @@ class SimNode:
             lambda: self._checkers.excuses.wiped(self),
         )
         self.control = ControlSeat(start, self, self._consensus, self._loop)
-        self.shard.loop.start(f"boot {self.reboots}")
+        self.shard.loop.start(f"boot {self.reboots}", arrears=self.arrears)
         self._consensus.restarted(self.name, start.saved)
         self._loop.after(self._loop.uniform(0.0, TICK_S), self._tick, self.boot)
         self._loop.after(self._loop.uniform(0.0, TICK_S), self._control_tick, self.boot)
@@ -335,6 +336,8 @@ class SimNode:
         self.shard.arrived(identity, message)
 
     def shard_says(self, report: ShardReport) -> None:
+        if isinstance(report, StoreClosed):
+            self.arrears = report.arrears
         self._to_control.append(report)
         if not may_wait(report):
             self._wake_control()

@@ -245,6 +245,14 @@ class ColdReady:
 
 
 @dataclass(frozen=True, slots=True)
+class ArrearsFound:
+    """The node can resume its ledger even if the disk does not open. See `ColdReady`."""
+
+    ledger_map: TierMap
+    processes: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class ServingChanged:
     """Reports that the shard has started or stopped serving requests, and why it has stopped.
 
@@ -286,13 +294,14 @@ class ShardStats:
 class StoreClosed:
     """A stop has saved ``entries`` entries for the next process, and failed to save ``lost``.
 
-    The fields are those of `NodeSaved`.
+    The shell must save the encoded ``arrears``, if any. The other fields are those of `NodeSaved`.
     """
 
     entries: int
     lost: int
     complete_in: int = 0
     is_replicated: bool = False
+    arrears: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -317,6 +326,7 @@ ShardReport = (
     | DrainDone
     | ColdAwaited
     | ColdReady
+    | ArrearsFound
     | ServingChanged
     | ShardStats
     | StoreClosed

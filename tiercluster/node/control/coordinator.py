@@ -29,6 +29,7 @@ from dataclasses import replace
 from tiercluster.node.common.messages import (
     AdminAnswer,
     AdminRequested,
+    ArrearsFound,
     ClusterHeard,
     ColdAwaited,
     ColdReady,
@@ -278,6 +279,8 @@ class Coordinator:
                 self._lifecycle.awaits_cold_until = until
             case ColdReady():
                 self._lifecycle.cold = event
+            case ArrearsFound():
+                self._lifecycle.arrears = event
             case ShardStats():
                 self._log_oversized(event)
                 self._stats = event

@@ -24,6 +24,7 @@ from collections.abc import Container, Iterable, Sequence
 from enum import StrEnum
 
 from tiercluster.node.common.messages import (
+    ArrearsFound,
     ColdReady,
     Dismiss,
     HandOver,
@@ -100,6 +101,7 @@ class Lifecycle:
     Attributes:
         weight: The weight to join with. `RoomCheck` may reset it to the member's old weight.
         cold: The cold store's report from startup; None until it arrives.
+        arrears: Takes the place of that report, for a ledger whose disk has not opened.
         awaits_cold_until: How long the join waits for a cold process that is starting or opening.
         stop_orders: The stop orders sent to the shard so far, kept in case one is lost.
         is_signalled: Whether this process itself was asked to stop, rather than through the map.
@@ -126,6 +128,7 @@ class Lifecycle:
         self._last_loss: Event | None = None
         self._counters = counters
         self.cold: ColdReady | None = None
+        self.arrears: ArrearsFound | None = None
         self.awaits_cold_until = now
         self._has_given_up_cold = False
         # `_behind_at` is when this node was last not caught up. Waits for the disk count from it.
@@ -442,7 +445,7 @@ class Lifecycle:
 
         It is empty unless the cluster is stopped and still regards those values as valid.
         """
-        cold = self.cold
+        cold = self.cold if self.cold and not self.cold.failure else self.arrears
         me = self._map.member(self._settings.id)
         if me is None or cold is None or cold.ledger_map is None or not self._map.is_stopped:
             return ""

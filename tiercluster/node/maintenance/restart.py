@@ -24,6 +24,9 @@ Where a disk is not valid, its rows are *suspended*. Those whose keys have not c
 later, if the slot's owner lacks entries (`replication/peering.py`). That is how the ledgers of
 replicas make up for an owner's disk that has not survived the crash.
 
+A stop whose disk takes no marker saves the ledger's *arrears* elsewhere (`arrears.py`). The next
+process starts from them as after a crash, with or without the disk.
+
 A running process that was declared stopped (`AwaitDisks`) also seals its store, and later resumes
 in the same way, from memory.
 """
@@ -53,7 +56,7 @@ from tiercluster.node.common.cold_messages import (
 from tiercluster.node.common.effects import Outbox
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.map_view import MapView
-from tiercluster.node.common.messages import ColdAwaited, ColdReady, StoreClosed
+from tiercluster.node.common.messages import ArrearsFound, ColdAwaited, ColdReady, StoreClosed
 from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.node.peers.membership.slots import SlotOwnership
 from tiercluster.node.peers.replication.peering import Peering
@@ -77,6 +80,7 @@ from tiercluster.node.store.tables.suspended import Baseline, Changes
 from tiercluster.node.store.tiers.entry import COLD, HOT
 from tiercluster.tiermap import Member, Tier, TierMap, process_of
 
+from .arrears import Arrears
 from .drain import Evacuation, HotEvacuation, WarmEvacuation
 from .saved_index import (
     Header,
@@ -103,6 +107,7 @@ OPEN_TOKEN = 0  # of the first ColdOpen; those of `ColdQueue` begin at 1
 # These are retried for all of OPEN_S: space may come back, and the cold process of a killed node
 # releases its lock when its last sync returns.
 _TRANSIENT = FailureKind.NO_SPACE, FailureKind.TIMEOUT
+_NOT_OPEN = Failure(FailureKind.TIMEOUT, "the store has not opened")
 
 
 class _Phase(Enum):
@@ -139,6 +144,7 @@ class Shutdown:
         token: str,
         wall: WallClock,
         startup: Startup,
+        headers: LedgerHeaders,
         ledger: LedgerWriter,
         outbox: Outbox,
     ) -> None:
@@ -150,6 +156,7 @@ class Shutdown:
         self._token = token
         self._wall = wall
         self._startup = startup
+        self._headers = headers
         self._ledger = ledger
         self._outbox = outbox
         self._phase = _Phase.SERVING
@@ -324,15 +331,30 @@ class Shutdown:
             saved = 0 if isinstance(outcome, Failure) else entries
             if isinstance(outcome, ColdWritten):
                 saved -= store.log.evict(min(outcome.oldest, store.log.end))
+            has_marker = marker is not None and not isinstance(outcome, Failure)
+            arrears = self._startup.arrears
+            if not has_marker and (new := self._arrears(now)):
+                arrears = new
+                saved = self._in_ledger
             lost = max(0, held - saved)
-            is_whole = marker is not None and not (lost or isinstance(outcome, Failure))
+            is_whole = has_marker and not lost
             complete_in = holding_in(index).complete_in if is_whole else 0
-            self.closed = StoreClosed(saved, lost, complete_in, is_whole and self._is_replicated)
+            is_replicated = is_whole and self._is_replicated
+            encoded = arrears.encode() if arrears else b""
+            self.closed = StoreClosed(saved, lost, complete_in, is_replicated, encoded)
             self._phase = _Phase.OVER
             self._outbox.control(self.closed)
 
         deadline_s = SERVICE_DEADLINE_S + len(index) / SLOWEST_BYTES_PER_S
         self._queue.submit(lambda token: ColdClose(token, marker, index), closed, now, deadline_s)
+
+    def _arrears(self, now: float) -> Arrears | None:
+        """Return what the next process needs to resume the ledger, if it is to do so."""
+        header = self._headers.make(now)
+        has_ledger = any(self._ledger.commits_on_disk) and not self._startup.is_undecided
+        if not (header and has_ledger and header.map.keeps_arrears):
+            return None
+        return Arrears.of(self._store, header.encoded, self._token, self.holding.owned, now)
 
     @property
     def _is_replicated(self) -> bool:
@@ -490,6 +512,7 @@ class Startup:
     Attributes:
         undecided: What the store found on disk, until `adopt_or_wipe` has decided.
         entries: The number of entries in ``undecided``.
+        arrears: What the last stop has saved in place of a commit, until that decision.
         in_memory: The slots and unreplicated changes of this process, if it kept running while the
             cluster was stopped.
     """
@@ -523,6 +546,8 @@ class Startup:
         # The ledger that was found on the disk, until it is adopted or rejected.
         self._found: FoundLedger | None = None
         self.undecided: ColdOpened | None = None
+        self.arrears: Arrears | None = None
+        self._is_resumed_unopened = False
         self.entries = 0
         # The saved index, if it was decoded ahead of the join.
         self._unpacked: Unpacked | None = None
@@ -555,6 +580,11 @@ class Startup:
     @property
     def has_crashed(self) -> bool:
         return self.state is DiskState.CRASHED
+
+    def use_arrears(self, encoded: bytes) -> None:
+        self.arrears = Arrears.decode(encoded)
+        ledger = self.arrears.ledger
+        self._outbox.control(ArrearsFound(holding_in(ledger.header).map, tuple(ledger.processes)))
 
     def begin(self) -> None:
         """Ask the cold process to open the store, keeping its contents."""
@@ -656,12 +686,28 @@ class Startup:
 
     def store_opened(self, answer: ColdOpened | ColdFailed, now: float) -> None:
         """Process the result of opening the disk store, and tell the control worker what it has."""
-        if isinstance(answer, ColdFailed):
+        if self._is_resumed_unopened:
+            if isinstance(answer, ColdOpened) and not self._is_as_resumed(answer):
+                self.wipe(now)
+        elif isinstance(answer, ColdFailed):
             self._open_failed(answer.failure, now)
-            return
+        else:
+            self._use_opened(answer, _ledger_in(answer))
+
+    def _is_as_resumed(self, opened: ColdOpened) -> bool:
+        """Return whether a store that opens late has an empty log, and the expected ledger."""
+        found = _ledger_in(opened)
+        commits = range(*self._ledger.commits_on_disk)
+        return found is not None and found.commit in commits and not opened.size_bytes
+
+    def _use_opened(self, answer: ColdOpened, ledger: FoundLedger | None) -> None:
+        if ledger and self.arrears and self.arrears.belong_to(ledger):
+            ledger = self.arrears.amended(ledger)
+        else:
+            self.arrears = None
         self.state = DiskState.BARE if answer.marker is None else DiskState.SAVED
         self._reopen_at = inf
-        self._found = ledger = FoundLedger(*cbor2.loads(answer.ledger)) if answer.ledger else None
+        self._found = ledger
         ready = ColdReady(answer.marker is not None, *answer.marker or ("", 0), None)
         if answer.marker is None and ledger and ledger.header:
             self.state = DiskState.CRASHED
@@ -717,14 +763,13 @@ class Startup:
         The decision waits until the store is open and this incarnation is in a map that is not
         stopped. Call this before the shard takes over the slots of that map.
         """
-        opened = self.undecided
         me = self._view.me
         kept, self.in_memory = self.in_memory, None
         if kept and me and me.disk_of:
             holding, unreplicated = kept
             if me.disk_of == holding.incarnation and self._is_seal_valid(holding):
                 self._resume_replication(holding, unreplicated, self._store.directory.min_epochs)
-        if opened is None or me is None:
+        if me is None:
             return
         # Two empty incarnations are no match. A process that has not joined has none, and neither
         # has a restored member in one of the old maps that a starting node applies.
@@ -732,7 +777,11 @@ class Startup:
             return
         if self._view.map.is_stopped or self._store.is_sealed:
             return
-        disk = _OpenedDisk(opened)
+        if me.disk_of and me.has_crashed and self.state in (DiskState.OPENING, DiskState.MISSING):
+            self._resume_unopened(now)
+        if self.undecided is None:
+            return
+        disk = _OpenedDisk(self.undecided)
         match FATES[self.state, self._standing(me, disk)]:
             case Fate.ADOPT:
                 self._resume(disk, now)
@@ -745,8 +794,15 @@ class Startup:
             case fate:
                 assert_never(fate)
         self.state = DiskState.DECIDED
-        self.undecided = None
+        self.undecided = self.arrears = None
         self.entries = 0
+
+    def _resume_unopened(self, now: float) -> None:
+        """Go on as if the disk had opened, and failed. Its probe checks that it has that ledger."""
+        if self.arrears:
+            self._is_resumed_unopened = True
+            self._store.tier_health.trip(COLD, self._failure or _NOT_OPEN, now)
+            self._use_opened(ColdOpened(OPEN_TOKEN, None, b"", 0, 0), self.arrears.ledger)
 
     def _standing(self, me: Member, disk: _OpenedDisk) -> Standing:
         if me.disk_of and self.state is not DiskState.BARE and self._is_disk_of(me, disk):
@@ -1011,6 +1067,8 @@ class Startup:
         assert found is not None
         claim = holding_in(found.header).map if found.header else None
         self._ledger.adopt(found, claim, count, shift_s)
+        if self.arrears:
+            self.arrears.apply(self._store.ledger)
 
     def _reject_ledger(self) -> None:
         """Discard the ledger that was found on disk, unless it has been taken into use.
@@ -1062,6 +1120,10 @@ class Startup:
         if self._store.tier_health.is_drained(COLD):
             self._store.tier_health.close(COLD)
             self._queue.close_store(now)
+
+
+def _ledger_in(opened: ColdOpened) -> FoundLedger | None:
+    return FoundLedger(*cbor2.loads(opened.ledger)) if opened.ledger else None
 
 
 def _first_in(nodes: Sequence[str], among: Container[str]) -> str:

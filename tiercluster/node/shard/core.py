@@ -360,8 +360,10 @@ class ShardCore:
                 self._not_sent(effect, now)
             case events.Intercepted(identity, rid, kind, status, fields):
                 self._replies.send(Origin(identity, rid, kind), status, fields, b"", now)
-            case events.Started(boot_id, is_cold_starting):
+            case events.Started(boot_id, is_cold_starting, arrears):
                 self.engine.wall.boot_id = boot_id
+                if arrears:
+                    self.engine.startup.use_arrears(arrears)
                 self.engine.startup.begin()
                 if is_cold_starting:
                     self.engine.startup.await_process(now)

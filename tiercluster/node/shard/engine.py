@@ -303,6 +303,7 @@ class ShardEngine:
             token=token,
             wall=self.wall,
             startup=self.startup,
+            headers=self._headers,
             ledger=self.ledger,
             outbox=outbox,
         )

@@ -57,6 +57,7 @@ from tiercluster.tiermap import (
 )
 from tiercluster.tiermap.raft import ConsensusEvent, lock_directory
 
+from .arrears_file import read_arrears
 from .control import ControlWorker
 from .etcd_gateway import EtcdPlace, Gateway, load_secrets
 from .inbox import Inbox
@@ -200,6 +201,7 @@ class Node:
         self._lock = _lock(settings.data)
         flags = settings.peers
         found = _examine(settings.data)
+        arrears = _read_arrears(settings.data)
         settings, saved = _plan_start(settings, found)
         self._settings = settings
         keys = _load_keys(settings)
@@ -226,7 +228,7 @@ class Node:
             saved=saved,
             save=self._saver.save,
         )
-        self._shard = ShardWorker(settings, token, self.control.report, keys)
+        self._shard = ShardWorker(settings, token, self.control.report, keys, arrears)
         self._http = None
         if settings.http:
             from .http import HttpServer  # noqa: PLC0415 - slow to import, and few members have one
@@ -376,6 +378,14 @@ def _examine(data: Path) -> DataFound:
     except OSError as error:
         raise _unusable_directory(data, error) from error
     return examine(data)
+
+
+def _read_arrears(data: Path) -> bytes:
+    try:
+        return read_arrears(data)
+    except OSError as error:
+        text = f"cannot read {data / 'arrears'}: {error.strerror}; repair or delete that file"
+        raise StartError(text) from error
 
 
 def _plan_start(settings: NodeSettings, found: DataFound) -> Start:

@@ -34,6 +34,7 @@ from tiercluster.node.common.messages import (
     ShardOrder,
     ShardReport,
     ShardStopped,
+    StoreClosed,
     UseCredentials,
     UseKeys,
 )
@@ -45,6 +46,7 @@ from tiercluster.platforms.clocks import boot_id
 from tiercluster.platforms.heap import resident_bytes, return_holes
 from tiercluster.tiermap import MAX_MEMBERS, TierMap
 
+from .arrears_file import save_arrears
 from .client_port import ClientPort
 from .cold import ColdProcess
 from .direct_port import ID_BYTES, DirectPort
@@ -74,10 +76,13 @@ class ShardWorker:
         token: str,
         tell_control: Callable[[ShardReport], object],
         keys: NodeKeys | None = None,
+        arrears: bytes = b"",
     ) -> None:
         self._settings = settings
         self._has_keys = keys is not None
-        self.tell_control = tell_control
+        self._tell_control = tell_control
+        self._arrears = arrears
+        self._had_arrears = bool(arrears)
         self.orders: Inbox[ShardOrder] = Inbox(ORDERS_LIMIT)
         self._context: Context = zmq.Context()
         self._context.set(zmq.MAX_SOCKETS, SOCKETS)
@@ -159,7 +164,8 @@ class ShardWorker:
         router = self._clients.socket
         monitor = self._clients.connections.monitor
         memory = MemoryWatch(core.engine.store, resident_bytes, return_holes, monotonic)
-        loop.start(boot_id(), is_cold_starting=True)
+        loop.start(boot_id(), is_cold_starting=True, arrears=self._arrears)
+        self._arrears = b""  # they are as large as the index
         while not core.is_stopped:
             due = direct.due
             if memory.due < due:
@@ -269,6 +275,11 @@ class ShardWorker:
         return self._clients.unread_answers.is_clogged(identity)
 
     # --- the core's `Outbound` --------------------------------------------------------------------
+
+    def tell_control(self, report: ShardReport) -> object:
+        if type(report) is StoreClosed and (report.arrears or self._had_arrears):
+            report = save_arrears(self._settings.data, report)  # no request waits any more
+        return self._tell_control(report)
 
     def reply(self, identity: bytes, reply: Reply) -> bool:
         if len(identity) == ID_BYTES:

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import ceil
 
 from tiercluster.cluster.protocol.routing import SLOTS
@@ -698,6 +698,28 @@ class LedgerTable:
                 self.forget(key, slot)
             else:
                 self.retime(key, slot, expires)
+
+    def unload(self) -> list[SlotRows]:
+        """Drop the pending rows, and return the index as `loaded` takes it in the next process."""
+        for put in list(self.pending.values()):
+            self.forget(put.key, put.id >> ROW_BITS)
+        versions = defaultdict[int, dict[int, int]](dict)
+        for id, version in self.versions.items():
+            versions[id >> ROW_BITS][id] = version
+        return [
+            SlotRows(slot, self._columns(slot), versions[slot], (), self.worths.column(slot))
+            for slot in range(SLOTS)
+            if slot not in self.unloaded
+        ]
+
+    def _columns(self, slot: int) -> list[bytes]:
+        leaves = [
+            replace(leaf, expiries=leaf.expiries[:]) for leaf in self.index.leaves.get(slot, ())
+        ]
+        if slot in self.suspended:  # the header hides these rows again
+            for leaf, at, expires in self.suspended[slot].unchanged(leaves):
+                leaf.expiries[at] = expires
+        return [*map(b"".join, zip(*[leaf.columns for leaf in leaves], strict=True))]
 
     def next_puts(self, max_bytes: int, max_rows: int) -> list[Put]:
         """Return the pending rows for the next commit, and mark them as sent.

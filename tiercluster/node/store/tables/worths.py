@@ -167,6 +167,10 @@ class RowWorths:
             for row, count in Counter(map((MAX_WORTH | _IS_MANIFEST).__and__, rows)).items():
                 self._tally(slot, row, count)
 
+    def column(self, slot: int) -> bytes:
+        """Return what `load` takes."""
+        return bytes(self._slots.get(slot, _NO_ROWS))
+
     def change(self, id: int, worth: int) -> None:
         rows, at = self._search(id)
         self._tally(id >> ROW_BITS, rows[at], -1)

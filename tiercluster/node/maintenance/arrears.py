@@ -1,0 +1,120 @@
+"""A ledger's arrears: the changes that a failed disk has missed, kept through a clean stop.
+
+They are saved beside Raft's log, with a new header and the ledger's index. The ledger and its
+arrears together are up to date, and are trusted by the same rules as a ledger after a crash. With
+the index, the next process can go on where this one ended, even while the disk is still out.
+
+Arrears name the commits at which their ledger may be, and each later commit has a higher number. So
+they apply neither to an older copy of the ledger, nor once it has caught up.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Mapping, Sequence
+from typing import NamedTuple
+
+import cbor2
+
+from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.tables.batches import FoundLedger, SlotRows
+from tiercluster.node.store.tables.ledger_table import LedgerTable
+from tiercluster.node.store.tiers.entry import GONE
+from tiercluster.tiermap import Loss
+from tiercluster.values.keys import is_internal
+
+
+class Arrears(NamedTuple):
+    """What a stopped process knew of its ledger. Times are on the ledger's clock.
+
+    Attributes:
+        ledger: What the disk would report if it had taken one more header.
+        next_commit: Above the number of any commit that the disk may have.
+        slots: The index of the loaded slots, with all changes applied.
+        expiries: With ``gaps`` and ``deferred``, the uncommitted changes; see `LedgerTable`.
+        unsaved: The number of persistent values that only memory had, and that are lost.
+    """
+
+    ledger: FoundLedger
+    next_commit: int
+    slots: Sequence[SlotRows]
+    expiries: Mapping[int, float | None]
+    gaps: Sequence[int]
+    deferred: Mapping[bytes, float | None]
+    unsaved: int
+
+    @classmethod
+    def of(
+        cls, store: EntryStore, header: bytes, process: str, owned: Container[int], now: float
+    ) -> Arrears:
+        """Collect the arrears of a closed store, which is of no use afterwards."""
+        table = store.ledger
+        unsaved = _count_unsaved(store, owned, now)
+        for mark in store.clears:
+            while mark.ledger_cut:
+                table.release(mark.ledger_cut.pop(), now)
+        slots = table.unload()
+        expiries = {id: expires for id, (_, expires) in table.expiries.items()}
+        deferred = {
+            key: None if expires is None else expires - table.index.shift_s
+            for changes in table.deferred.values()
+            for key, expires in changes.items()
+        }
+        ledger = _summary(store, header, process)
+        return cls(ledger, table.commit, slots, expiries, [*table.gaps], deferred, unsaved)
+
+    def encode(self) -> bytes:
+        return cbor2.dumps(self)
+
+    @classmethod
+    def decode(cls, encoded: bytes) -> Arrears:
+        ledger, next_commit, slots, *changes = cbor2.loads(encoded)
+        return cls(FoundLedger(*ledger), next_commit, [*map(SlotRows._make, slots)], *changes)
+
+    def belong_to(self, found: FoundLedger) -> bool:
+        return self.ledger.commit <= found.commit < self.next_commit
+
+    def amended(self, found: FoundLedger) -> FoundLedger:
+        """Return the summary of the ledger on disk, as it is together with its arrears."""
+        ours = self.ledger
+        processes = [*ours.processes, *found.processes]
+        return found._replace(header=ours.header, last_row=ours.last_row, processes=processes)
+
+    def apply(self, table: LedgerTable) -> None:
+        """Load the index of a ledger that was just adopted, and queue the missed changes."""
+        table.durable = self.ledger.commit
+        table.commit = self.next_commit
+        for rows in self.slots:
+            table.loaded(rows)
+        table.gaps = dict.fromkeys(self.gaps, table.commit)
+        table.expiries = {id: (table.commit, expires) for id, expires in self.expiries.items()}
+        for key, expires in self.deferred.items():
+            if expires is None:
+                table.forget(key, slot_of(key))
+            else:
+                table.retime(key, slot_of(key), expires + table.index.shift_s)
+        table.dirty = {}  # the arrears have made these changes durable
+        if self.unsaved:
+            table.missing.lost[Loss.GIVEN_UP] += self.unsaved
+
+
+def _count_unsaved(store: EntryStore, owned: Container[int], now: float) -> int:
+    table = store.ledger
+    keys = {key for key in table.displaced if not table.find(key, slot_of(key))}
+    keys.update(put.key for put in table.pending.values())
+    ours = [key for key in keys if slot_of(key) in owned and not is_internal(key)]
+    return sum(store.place_of(key, slot_of(key), now) != GONE for key in ours)
+
+
+def _summary(store: EntryStore, header: bytes, process: str) -> FoundLedger:
+    ranking = store.budget.ranking
+    return FoundLedger(
+        commit=store.ledger.durable,
+        last_row=store.ledger.last_row,
+        size_bytes=store.budget.ledger_bytes,
+        header=header,
+        processes=(process,),
+        parts=store.parts.saved() or (),
+        ranking=(ranking.clock, ranking.written),
+        lowest=ranking.lowest_row,
+    )

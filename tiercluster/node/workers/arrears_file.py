@@ -1,0 +1,55 @@
+"""The file ``arrears`` in a node's data directory; see `node/maintenance/arrears.py`."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+import structlog
+
+from tiercluster.common.files import replace_file
+from tiercluster.node.common.messages import StoreClosed
+from tiercluster.tiermap.raft import JournalError
+from tiercluster.tiermap.raft.files import seal, unseal
+
+NAME = "arrears"
+MAGIC = b"tcA1"
+
+log = structlog.get_logger("tiercluster.node")
+
+
+def read_arrears(data: Path) -> bytes:
+    """Return the saved arrears, or empty bytes if there are none. A damaged file is removed.
+
+    Raises:
+        OSError: The node must not start. A later process might read the file, and could not tell
+            that this one had used the ledger without it.
+    """
+    path = data / NAME
+    try:
+        return unseal(path, MAGIC, path.read_bytes())
+    except FileNotFoundError:
+        return b""
+    except JournalError:
+        log.warning("damage_found", what=f"{path} is damaged")
+        path.unlink()
+        return b""
+
+
+def save_arrears(data: Path, closed: StoreClosed) -> StoreClosed:
+    """Replace the file at a stop, and return the report of what is really saved."""
+    path = data / NAME
+    if not closed.arrears:
+        with suppress(OSError):  # old arrears only take space
+            path.unlink()
+        return closed
+    try:
+        replace_file(path, seal(MAGIC, closed.arrears), mode=0o600)
+    except OSError as error:
+        effect = "the values on the failed disk may be given up at the next start"
+        log.error("arrears_not_saved", error=str(error), effect=effect)
+        with suppress(OSError):  # Raft needs the space
+            path.with_suffix(".new").unlink()
+        return replace(closed, entries=0, lost=closed.lost + closed.entries)
+    return closed
