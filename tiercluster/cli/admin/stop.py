@@ -10,13 +10,15 @@ from typing import NamedTuple
 
 import click
 
-from tiercluster.cli.connections import open_admin
+from tiercluster.cli.connections import open_admin, read_view
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import AdminLike, invocation_of
 from tiercluster.cli.options import Seconds, json_flag, reach_cluster
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, Unavailable
+from tiercluster.node.monitoring.health.findings import FindingKind, findings
+from tiercluster.node.monitoring.health.view import View
 from tiercluster.tiermap import NodeState, StopCluster, TierMap
 
 from . import proposals
@@ -64,6 +66,9 @@ def stop(ctx: click.Context, yes: bool, wait: bool, timeout: float, as_json: boo
     entries each node saved, including replicas. It exits with 1 if a node could not save all its
     entries or did not report back.
 
+    If the stop may give up the values on a failed disk, the command says so first. Without a
+    terminal or --yes, it then stops nothing, and exits with 6.
+
     To bring the cluster back, start the nodes as before, in any order.
 
     \b
@@ -72,10 +77,14 @@ def stop(ctx: click.Context, yes: bool, wait: bool, timeout: float, as_json: boo
       tiercluster stop --yes --json
     """
     with open_admin(invocation_of(ctx)) as admin:
-        before = admin.hello()
+        view = read_view(admin)
+        before = view.map
+        is_unsafe = _warn_of_failed_disks(view)
         if not yes and sys.stdin.isatty():
             names = f"all {len(before.up)} running nodes of cluster {before.cluster}"
             click.confirm(f"Stop {names}?", abort=True, err=True)
+        elif is_unsafe and not yes:
+            raise Stop(Code.REFUSED, "nothing was stopped; to stop all the same, pass --yes")
         decided = proposals.propose(admin, StopCluster(**proposals.envelope()), "stop")
         print_note(f"the cluster is stopping (map version {decided.version})")
         if not wait:
@@ -93,6 +102,14 @@ def stop(ctx: click.Context, yes: bool, wait: bool, timeout: float, as_json: boo
     was_up = {member.id for member in before.up}
     if problems := list(_problems([outcome for outcome in found if outcome.id in was_up])):
         raise Stop(Code.FAILED, ". ".join(problems))
+
+
+def _warn_of_failed_disks(view: View) -> bool:
+    """Name the disks that a stop may give up, and return whether there are any."""
+    unsafe = [f for f in findings(view) if f.kind is FindingKind.UNSAFE_STOP]
+    for finding in unsafe:
+        print_note(f"{finding.text}; {finding.advice}")
+    return bool(unsafe)
 
 
 def _problems(found: list[Outcome]) -> Iterator[str]:

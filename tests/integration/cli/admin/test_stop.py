@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.integration.cli.conftest import Run
 from tests.integration.cli.staged import StagedCluster
 from tiercluster.cli.admin import stop
-from tiercluster.tiermap import NodeSaved, NodeStopped
+from tiercluster.tiermap import NodeSaved, NodeStopped, Tier, TierFailed, TierRef, apply
 
 
 @pytest.fixture(autouse=True)
@@ -58,3 +60,17 @@ def test_a_stop_that_takes_too_long_names_the_nodes_that_still_save(run: Run) ->
     ran = run("stop", "--timeout", "0")
     assert ran.code == 5
     assert "still saving: n1, n2, n3" in ran.err
+
+
+def test_a_stop_that_may_give_up_a_disk_needs_consent(run: Run, cluster: StagedCluster) -> None:
+    for node in "n1", "n2":
+        ref = TierRef(node, Tier.COLD)
+        failed = TierFailed(id=str(ref), by=node, ref=ref, generation=1, reason="io_error")
+        cluster.state = apply(cluster.state, failed)
+        cluster.said[node] = {"counters": {"persistent_entries": 5}}
+    cluster.state = replace(cluster.state, map=replace(cluster.map, replicas=2))
+    ran = run("stop")
+    assert (ran.code, cluster.map.is_stopped) == (6, False)
+    assert "bring the disk back first" in ran.err
+    will_save(cluster, n1=0, n2=0, n3=0)
+    assert run("stop", "--yes").code == 0

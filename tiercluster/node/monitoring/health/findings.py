@@ -76,6 +76,8 @@ class FindingKind(StrEnum):
     OTHER_VERSION = auto()
     TIER_RECOVERING = auto()
     TIER_LIMITED = auto()
+    UNSAFE_STOP = auto()
+    UNSAFE_RESTART = auto()
     LACKS_COPIES = auto()
     AT_RISK = auto()
     UNREACHABLE = auto()
@@ -162,6 +164,10 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.OTHER_VERSION: Rule(Level.WARNING, "map version", None),
     FindingKind.TIER_RECOVERING: Rule(Level.WARNING, "tier {}", Runbook.TIER_DOWN),
     FindingKind.TIER_LIMITED: Rule(Level.WARNING, "tier {}", Runbook.TIER_DOWN, is_awaited=False),
+    FindingKind.UNSAFE_STOP: Rule(Level.WARNING, "stop of {}", Runbook.TIER_DOWN, is_awaited=False),
+    FindingKind.UNSAFE_RESTART: Rule(
+        Level.WARNING, "stop of {}", Runbook.TIER_DOWN, is_awaited=False
+    ),
     FindingKind.LACKS_COPIES: Rule(Level.WARNING, "replicas on {}", Runbook.COPIES),
     FindingKind.AT_RISK: Rule(Level.WARNING, "values on {}", Runbook.COPIES),
     FindingKind.UNREACHABLE: Rule(Level.WARNING, "values on {}", Runbook.COPIES, is_awaited=False),
@@ -575,6 +581,28 @@ def _of_member(view: View, member: Member) -> Iterator[Finding]:
         yield from _of_tier(str(TierRef(node, record.tier)), record, view.tier(node, record.tier))
     if member.has_tier:
         yield from _of_copies(view, member)
+        yield from _of_stopping(view, member)
+
+
+def _of_stopping(view: View, member: Member) -> Iterator[Finding]:
+    """Yield a finding if a stop may give up the last copies on a member's failed disk."""
+    node = member.id
+    status = view.statuses.get(node, NodeStatus())
+    cold = member.tier(Tier.COLD)
+    has_failed = cold.admin is AdminState.IN and not _has_disk(view, member)
+    if not (has_failed and status.count("persistent_entries") and view.map.relies_on_disk(node)):
+        return
+    text = f"stopping {node} may give up the values on its failed disk, even if that is intact"
+    advice = "keep it running, and bring the disk back first: that needs no restart"
+    if not view.map.keeps_arrears:
+        why = "the disks with their replicas may be out, too"
+        yield Finding(FindingKind.UNSAFE_STOP, node, f"{text}: {why}", advice)
+    elif (member.votes and not status.voting) or _cause(cold).see is Runbook.DISK_FULL:
+        why = "its --data may not take the changes that the disk has missed"
+        yield Finding(FindingKind.UNSAFE_STOP, node, f"{text}: {why}", advice)
+    elif len(machines(view.map)) > 1:
+        advice += "; or stop all nodes together, with `tiercluster stop`"
+        yield Finding(FindingKind.UNSAFE_RESTART, node, text, advice)
 
 
 def _advice_on_silence(view: View, member: Member) -> str:

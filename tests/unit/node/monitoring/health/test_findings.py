@@ -33,6 +33,7 @@ IDLE = {"serving": False}
 TOLD = {"quorum": False, "voting": False}  # of a quorum, by another member
 NO_ROOM = {"slots_to_backfill": 3, "backfill_waits_for_room": 1}
 TRIPPED = (TierReport("cold", breaker="half_open"),)
+ROWS = {"counters": {"persistent_entries": 5}}
 UNPLACED = {"unplaced_in": 8}
 
 
@@ -50,7 +51,7 @@ def view(
     members[1] = replace(members[1], **member or {})
     statuses = {node: replace(WELL, **all_say or {}) for node in NODES}
     statuses["n2"] = replace(statuses["n2"], **says or {})
-    tier_map = TierMap(version=9, members=tuple(members), replicas=2, **of_map)
+    tier_map = TierMap(version=9, members=tuple(members), **{"replicas": 2} | of_map)
     return View(tier_map, {node: one for node, one in statuses.items() if node not in silent})
 
 
@@ -98,6 +99,17 @@ CASES: list[tuple[View, str, bool]] = [
     (view(says={"version": 8}), "other_version n2", True),
     (view(cold(health=Health.DOWN), {"tiers": TRIPPED}), "tier_down n2/cold", True),
     (view(cold(health=Health.RECOVERING)), "tier_recovering n2/cold", True),
+    (view(cold(health=Health.DOWN), ROWS), "tier_down n2/cold", True),
+    (
+        view(cold(health=Health.DOWN), ROWS, replicas=1),
+        "tier_down n2/cold, unsafe_restart n2",
+        True,
+    ),
+    (
+        view(cold(health=Health.DOWN), ROWS | TOLD, replicas=1),
+        "no_vote n2, tier_down n2/cold, unsafe_stop n2",
+        True,
+    ),
     (view(cold(suspect=True)), "tier_failing n2/cold", True),
     (view(says={"tiers": TRIPPED}), "tier_failing n2/cold", True),
     (view(says={"tiers": (TierReport("cold", note="shrunk"),)}), "tier_limited n2/cold", False),
