@@ -132,6 +132,17 @@ def test_disks_that_return_intact_have_lost_nothing(
     assert (cluster.wrong(), cluster.lacking()) == ([], [])
 
 
+def test_a_single_server_has_no_value_at_risk_once_its_disk_is_back(make: Make) -> None:
+    cluster = make(1)
+    assert cluster.call(cluster.api.set("large", bytes(LARGE), None, cost=3600)) is True
+    cluster.wait(2.0)
+    cluster.fail_disks("1")
+    cluster.heal_disks("1")
+    cluster.get_well()
+    cluster.wait(1.0)
+    assert cluster.count("values_at_risk", "1") == 0
+
+
 def test_what_backfills_have_passed_over_is_copied_when_its_disk_returns(make: Make) -> None:
     """n1 has lost its disk and is backfilled, while that of n2 is out."""
     cluster = make(memory_bytes=8000)

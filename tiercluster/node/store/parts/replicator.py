@@ -328,7 +328,7 @@ class Replicator:
             return
         table = self._table
         self._round_at = now + RETRY_S
-        if not self._view.others_up and not self._is_leaving:
+        if not (self._view.others_up or self._is_leaving or table.at_risk.amount.values):
             table.unverified.clear()
         due = (held for held in table.unverified if not held.is_active(now, WRITER_S))
         # Deferred parts do not wait for their next turn. Otherwise:
