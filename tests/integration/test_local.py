@@ -133,10 +133,14 @@ def test_doctor_finds_damage_and_an_unusable_directory(place: Path) -> None:
 
     value = os.urandom(100)
     with local(place, size="64MiB") as cache:
-        cache.set("k", value)
+        cache.set_many({"k": value, "other key": 1})
     assert problems() == (0, [])
     for file in store_in(place).glob("cache.db*"):
         file.write_bytes(file.read_bytes().replace(value, bytes(100)))
+    assert problems() == (0, ["damaged and removed: 1"])
+    assert problems() == (0, [])
+    for file in store_in(place).glob("cache.db*"):
+        file.write_bytes(file.read_bytes().replace(b"other key", b"wrong key"))
     assert problems() == (0, ["a damaged database was set aside"])
     assert "was set aside" in command("status", "--local", place)[1]
     LocalDirectory(place).path.chmod(0o755)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache
 from itertools import starmap
 from math import inf
 from typing import Any, Final, TypeVar
@@ -50,6 +52,8 @@ _EXPIRES: Final = "nullif(?, 9e999)"  # NULL for infinity
 _INSERT: Final = f"INSERT INTO entries VALUES (?, ?, ?, {_EXPIRES}, nullif(?, 0), ?, ?)"
 _AFTER_ALL: Final = b"\xff" * (MAX_NAMESPACE_BYTES + MAX_KEY_BYTES + 2)
 
+_log = logging.getLogger("tiercluster")
+
 
 def end_of(prefix: bytes) -> bytes:
     """Return a bound that is above all keys with this prefix, and below all later ones."""
@@ -82,8 +86,8 @@ def heads_where(database: Database, condition: str, *parameters: object) -> list
     return list(starmap(read_head, rows))
 
 
-def values(database: Database, keys: Sequence[bytes]) -> dict[bytes, tuple[Head, bytes]]:
-    """Return the live entries of these keys, and count a hit of each."""
+def values(database: Database, keys: Sequence[bytes]) -> dict[bytes, tuple[Head, bytes | None]]:
+    """Return the live entries of these keys, and count a hit of each. A damaged value is None."""
     found = {}
     now = database.now()
     hits = database.hits
@@ -100,27 +104,36 @@ def values(database: Database, keys: Sequence[bytes]) -> dict[bytes, tuple[Head,
     return found
 
 
-def _value(database: Database, head: Head, body: object) -> bytes:
-    if type(body) is not bytes or xxh3_64_intdigest(body) != head.body_checksum:
-        raise Damaged("a value does not match its checksum")
-    if len(body) == head.size_bytes:
-        return body
-    return value_files.expanded(database.decompressor, body, min(head.size_bytes, MAX_VALUE_BYTES))
+def _value(database: Database, head: Head, body: object) -> bytes | None:
+    """Return the value in a stored body, or None if it is damaged.
 
-
-def verify(after: bytes, database: Database) -> bytes | None:
-    """Verify the checksums of one batch of entries whose keys sort after ``after``.
-
-    Return the last key checked, or None if there are no more. A corrupt entry raises `Damaged`.
+    The entry's key and head are intact, so changes still find it, and the database stays in use.
     """
+    if type(body) is bytes and xxh3_64_intdigest(body) == head.body_checksum:
+        if len(body) == head.size_bytes:
+            return body
+        size_bytes = min(head.size_bytes, MAX_VALUE_BYTES)
+        return value_files.expanded(database.decompressor, body, size_bytes)
+    warn_of_miss("it does not match its checksum")
+    return None
+
+
+@lru_cache(maxsize=16)
+def warn_of_miss(why: str) -> None:
+    """Log that a value cannot be read, once for each reason."""
+    _log.warning("a value in the local cache counts as a miss, because %s", why)
+
+
+def verify(after: bytes, database: Database) -> dict[bytes, bool]:
+    """Return whether each value is intact, for one batch of the keys that sort after ``after``."""
     condition = "is_claim = 0 AND key > ? ORDER BY key LIMIT ?"
     statement = f"SELECT key, head, body FROM entries WHERE {condition}"
-    last = None
-    for last, packed, body in database.query(statement, (after, QUERY_KEYS)):
-        _value(database, read_head(last, packed), body)
-        if last <= after:
+    is_intact = {}
+    for key, packed, body in database.query(statement, (after, QUERY_KEYS)):
+        is_intact[key] = _value(database, read_head(key, packed), body) is not None
+        if key <= after:
             raise Damaged("its keys are out of order")
-    return last
+    return is_intact
 
 
 def keys_between(database: Database, first: bytes, before: bytes, most: int) -> list[bytes]:
@@ -196,10 +209,13 @@ class Transaction:
             self.remove(found.pop(head.key))
         return found
 
-    def value_of(self, head: Head) -> bytes:
+    def intact_value(self, head: Head) -> bytes | None:
+        """Return an entry's value. If that is damaged, remove the entry and return None."""
         statement = "SELECT max(body) FROM entries WHERE position = ?"
         [(body,)] = self.database.query(statement, (head.position,))
-        return _value(self.database, head, body)
+        if (value := _value(self.database, head, body)) is None:
+            self.remove(head)
+        return value
 
     def expiry(self, ttl_s: float | None) -> float:
         return inf if ttl_s is None else self.now + ttl_s
@@ -370,6 +386,12 @@ class Transaction:
                 " WHERE ranks.position = ?1 AND entries.position = ?3",
                 [(head.position, self.state.clock, head.position - ATTACHED) for head in owners],
             )
+
+
+def remove_damaged(keys: Sequence[bytes], change: Transaction) -> None:
+    """Remove those of these entries whose values are still damaged, and not rewritten meanwhile."""
+    for head in change.live(keys).values():
+        change.intact_value(head)
 
 
 def _row(head: Head, body: bytes, file_id: bytes | int) -> tuple[object, ...]:

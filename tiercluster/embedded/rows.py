@@ -39,7 +39,7 @@ _new = tuple.__new__  # half the time of a named tuple's own constructor
 
 
 class Damaged(Exception):
-    """The database is not what was written."""
+    """The database's structure is not what was written, so none of its entries can be trusted."""
 
 
 def with_checksum(data: bytes, key: bytes = b"") -> bytes:

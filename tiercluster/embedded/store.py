@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, Self
 from tiercluster.common.units import exact_size, size_argument
 from tiercluster.store.interface import AsyncConnection, Commit, Namespaces, Store
 from tiercluster.store.local_directory import SPARE_PARENT, LocalDirectory, default_parent
-from tiercluster.store.operations import Operation, Use
+from tiercluster.store.operations import GetOp, Operation, Use
 from tiercluster.store.parts import Manifest
 from tiercluster.store.steps import Procedure
 from tiercluster.values.keys import Space, scope_of
@@ -177,11 +177,19 @@ class EmbeddedStore(Store):
     def usage(self) -> Procedure[Usage]:
         return on_database(_usage)
 
-    def verify(self) -> Procedure[None]:
-        """Verify every entry's checksum. A damaged database is moved away, and starts empty."""
-        last: bytes | None = b""
-        while last is not None:
-            last = yield from on_database(partial(entries.verify, last))
+    def verify(self) -> Procedure[int]:
+        """Verify every entry's checksums, remove the damaged values, and return their number.
+
+        A database with a damaged structure is moved away, and the cache starts empty.
+        """
+        count = 0
+        last = b""
+        while batch := (yield from on_database(partial(entries.verify, last))):
+            last = max(batch)
+            if damaged := [key for key, is_intact in batch.items() if not is_intact]:
+                yield GetOp(damaged)  # which removes them
+                count += len(damaged)
+        return count
 
     def damaged_copy(self) -> Path | None:
         """Return the folder of a damaged database that was set aside, if there is one."""

@@ -8,11 +8,10 @@ A value that is written at once is one part, so that it can be mapped.
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import partial
 from typing import Final
 
 from tiercluster.common.units import short_size
@@ -38,8 +37,6 @@ MAX_OPEN_PARTS: Final = 16  # how many files a reader opens ahead of its positio
 NO_SPACE = "the disk has too little space for the value"
 NOT_WORTH = "the cache is full of values that would take much longer to compute again"
 GONE = "the value was overwritten, deleted or lost while it was being read"
-
-_log = logging.getLogger("tiercluster")
 
 
 class FileUpload:
@@ -198,19 +195,14 @@ class FileDownload(Download):
         try:
             content: Buffer = yield work
         except DamagedFile:
-            _warn_once("its file is damaged, as after a power cut")
+            entries.warn_of_miss("its file is damaged, as after a power cut")
             yield from on_database(lambda db: value_files.remove(db.folders, self.manifest))
             raise PartGone(GONE) from None
         except OSError as error:
             raise_if_interruption(error)
-            _warn_once(f"its file cannot be read: {error.strerror}")
+            entries.warn_of_miss(f"its file cannot be read: {error.strerror}")
             raise PartGone(GONE) from None
         return content
-
-
-@lru_cache(maxsize=16)
-def _warn_once(why: str) -> None:
-    _log.warning("a value in the local cache counts as a miss, because %s", why)
 
 
 def _read_piece(reader: PartReader, start: int, into: memoryview, at: int) -> None:

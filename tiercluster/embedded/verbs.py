@@ -13,7 +13,7 @@ from functools import partial
 from math import inf
 from typing import Final, Generic, TypeVar
 
-from tiercluster.errors import DeadlineExceeded, SerializationError
+from tiercluster.errors import DeadlineExceeded, SerializationError, Unavailable
 from tiercluster.store.interface import Overloaded
 from tiercluster.store.operations import (
     Counter,
@@ -124,22 +124,32 @@ def _get(engine: Engine, read: GetOp, wait_s: float) -> None:
         if read.is_short and size_bytes > MAX_SHORT_READ_BYTES:
             read.left_out = set(read.keys[start:])
             break
-        size_bytes += engine.read(partial(_get_some, read, start), wait_s)
+        read_bytes, damaged = engine.read(partial(_get_some, read, start), wait_s)
+        size_bytes += read_bytes
+        if damaged:  # they would keep a new result from taking their place
+            with suppress(Unavailable):
+                engine.write_unsynced(partial(entries.remove_damaged, damaged), wait_s)
         engine.report_hits()
     if read.claim and read.datas[0] is None:
         with suppress(Overloaded):  # the read succeeds even without its claim
             read.claimed = engine.write_unsynced(partial(_claim, read.keys[0], read.claim), wait_s)
 
 
-def _get_some(read: GetOp, start: int, database: Database) -> int:
+def _get_some(read: GetOp, start: int, database: Database) -> tuple[int, list[bytes]]:
+    """Read one batch of keys. Return the bytes read, and the keys whose values are damaged."""
     keys = read.keys[start : start + QUERY_KEYS]
     found = entries.values(database, keys)
+    damaged = []
     size_bytes = 0
     for index, key in enumerate(keys, start):
         if key not in found:
             read.datas[index] = None  # an operation may be carried out again
             continue
         head, value = found[key]
+        if value is None:
+            read.datas[index] = None
+            damaged.append(key)
+            continue
         size_bytes += len(value)
         if read.meta:
             ttl_s = _left(head.expires, database.now())
@@ -147,7 +157,7 @@ def _get_some(read: GetOp, start: int, database: Database) -> int:
         else:
             read.datas[index] = value
             read.flags[index] = head.flags & ENCODING
-    return size_bytes
+    return size_bytes, damaged
 
 
 def _claim(key: bytes, token: int, change: Transaction) -> int:
@@ -248,8 +258,8 @@ def _touch(touch: TouchOp, some: slice, change: Transaction) -> list[bool]:
 
 def _incr(fields: Incr, change: Transaction) -> Counter:
     flags = INT | PERSISTENT if fields.persist else INT
-    if old := change.live((fields.key,)).get(fields.key):
-        value = change.value_of(old)
+    old = change.live((fields.key,)).get(fields.key)
+    if old and (value := change.intact_value(old)) is not None:
         if old.flags & ENCODING != INT or not _INTEGER.fullmatch(value):
             return Counter(found=True, integer=False, value=0, version=old.version)
         total = int(value) + fields.delta

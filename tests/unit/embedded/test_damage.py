@@ -1,4 +1,4 @@
-"""A damaged database gives no wrong value and no error: it is set aside, with one warning."""
+"""Damage gives no wrong value and no error. It costs one value, or else the whole database."""
 
 from __future__ import annotations
 
@@ -13,10 +13,12 @@ import pytest
 import tiercluster
 from tiercluster import Client
 from tiercluster.embedded.database import PAGE_BYTES
+from tiercluster.embedded.entries import warn_of_miss
 
 from .places import store_of
 
 KEYS = [f"key {number:03}" for number in range(300)]
+MISS = "a value in the local cache counts as a miss, because it does not match its checksum"
 Truth = dict[str, bytes]
 
 
@@ -106,8 +108,55 @@ def test_no_damage_gives_a_wrong_value_or_an_error(
             assert cache.set("new", 1)
             assert cache.get("new") == 1, seed
         was_set_aside = store_of(place).with_name("damaged").exists()
-        assert len(caplog.messages) == (1 if was_set_aside else 0), seed
+        of_database = [message for message in caplog.messages if message != MISS]
+        assert len(of_database) == (1 if was_set_aside else 0), seed
         shutil.rmtree(place)
+
+
+def flip_a_bit(place: Path, within: bytes) -> None:
+    file = store_of(place) / "cache.db"
+    file.write_bytes(file.read_bytes().replace(within, bytes([within[0] ^ 1]) + within[1:]))
+
+
+@pytest.mark.parametrize("padding", [b"", bytes(5000), Random(0).randbytes(50_000)], ids=len)
+def test_a_damaged_value_is_one_miss(
+    place: Path, padding: bytes, caplog: pytest.LogCaptureFixture
+) -> None:
+    warn_of_miss.cache_clear()
+    value = Random(1).randbytes(20)
+    with tiercluster.local(place) as cache:
+        cache.set_many({"key": "old", "other": 1})
+        cache.set("key", padding + value)
+    flip_a_bit(place, value)
+    with tiercluster.local(place, on_error="raise") as cache:
+        assert cache.get_many(["key", "other"]) == {"other": 1}
+        assert cache.add("key", "new")
+        assert cache.get("key") == "new"
+    assert caplog.messages == [MISS]
+
+
+def test_a_damaged_counter_begins_anew(place: Path) -> None:
+    with tiercluster.local(place) as cache:
+        cache.set_many({"counter": 987654321, "other": 1})
+    flip_a_bit(place, b"987654321")
+    with tiercluster.local(place, on_error="raise") as cache:
+        assert cache.incr("counter", initial=0) == 1
+        assert cache.get_many(["counter", "other"]) == {"counter": 1, "other": 1}
+
+
+def test_a_damaged_result_is_computed_once_more(place: Path) -> None:
+    calls = []
+
+    def shout(word: str) -> str:
+        calls.append(word)
+        return word.upper()
+
+    for _ in range(2):
+        with tiercluster.local(place, on_error="raise") as cache:
+            cached = cache.cached(key="shout:{word}")(shout)
+            assert list(map(cached, ["damaged", "intact"] * 2)) == ["DAMAGED", "INTACT"] * 2
+        flip_a_bit(place, b"DAMAGED")
+    assert calls == ["damaged", "intact", "damaged"]
 
 
 def test_a_damaged_log_brings_no_old_value_back(

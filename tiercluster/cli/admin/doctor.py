@@ -64,7 +64,7 @@ def doctor(ctx: click.Context, file: Path | None, as_json: bool) -> None:
     the default settings are checked.
 
     With --local, it checks the local cache instead: its directory, its whole database and the free
-    space. A damaged database is set aside, and the cache begins anew.
+    space. Damaged values are removed, and a database with a damaged structure is set aside.
 
     \b
     Example:

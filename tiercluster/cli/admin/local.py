@@ -59,8 +59,8 @@ def status(ctx: click.Context, timeout: float, as_json: bool) -> None:
 def doctor(ctx: click.Context, timeout: float, as_json: bool) -> None:
     """Check a local cache: its directory, its whole database and the free space.
 
-    A damaged database is set aside, and the cache begins anew. Exits with 1 if the cache cannot be
-    used.
+    Damaged values are removed. If the database's structure is damaged, it is set aside, and the
+    cache begins anew. Exits with 1 if the cache cannot be used.
 
     \b
     Example:
@@ -72,13 +72,16 @@ def doctor(ctx: click.Context, timeout: float, as_json: bool) -> None:
 def _diagnose(ctx: click.Context, timeout_s: float) -> Iterator[Diagnosis]:
     try:
         with _open_store(ctx, timeout_s) as (store, run):
-            run(store.verify())
+            damaged: int = run(store.verify())
             usage: Usage = run(store.usage())
     except TierclusterError as error:
         yield Diagnosis(FAIL, "cache", str(error), "fix this, or nothing is cached")
         return
     yield Diagnosis(OK, "directory", f"{store.location} is usable")
     yield Diagnosis(OK, "database", f"intact; entries: {usage.entries:,}")
+    if damaged:
+        advice = "their keys miss until they are written again; if this recurs, check the disk"
+        yield Diagnosis(WARN, "values", f"damaged and removed: {damaged:,}", advice)
     if usage.used_bytes + usage.free_disk_bytes < usage.limit_bytes:
         advice = "free some space, or the cache will evict before it reaches its size"
         yield Diagnosis(WARN, "space", _space(usage), advice)
