@@ -96,6 +96,7 @@ def test_voters_change_beside_a_disk_that_hangs_but_never_rely_on_it(tmp_path: P
     with OneSickDisk(tmp_path) as cluster:
         cluster.join("n4")
         order(cluster, "status --wait")
+        order(cluster, "voter remove n4")  # or it would take the vote of n2
         cluster.disk.set(Call.SYNC, delay_s=600.0)
         assert "n3" in order(cluster, "voter remove n2 --timeout 5", code=5).err
         order(cluster, "voter add n4")

@@ -11,6 +11,13 @@ ENOUGH_VOTERS = 3  # the fewest that survive the loss of one
 _STAYING = (MemberState.SERVING, MemberState.BACKFILLING)
 
 
+def willing(tier_map: TierMap) -> list[Member]:
+    """Return the non-voters that are in service and would take a vote, one for each node."""
+    node_of = tier_map.started_as()
+    staying = (m for m in tier_map.members if m.lifecycle in _STAYING and node_of[m.id] == m.id)
+    return [m for m in staying if not (m.raft or m.declines_vote)]
+
+
 def candidates(tier_map: TierMap) -> list[Member]:
     """Return the members that could become voters, each on a machine that has no voter yet.
 
@@ -23,9 +30,7 @@ def candidates(tier_map: TierMap) -> list[Member]:
     if missing <= 0 or tier_map.autopilot.is_off or not _are_all_voters_up(tier_map):
         return []
     taken = {m.machine for m in tier_map.voters}
-    node_of = tier_map.started_as()
-    staying = (m for m in tier_map.members if m.lifecycle in _STAYING and not m.declines_vote)
-    found = [m for m in staying if m.machine not in taken and node_of[m.id] == m.id]
+    found = [m for m in willing(tier_map) if m.machine not in taken]
     return found if len({m.machine for m in found}) >= missing else []
 
 

@@ -390,7 +390,7 @@ class Member:
     ledger_void_until: Count = 0  # the last version under which its ledger may have missed changes
     unplaced_in: Count = 0  # the version since which its disk is no replica; 0 if it is one
     whole_in: Count = 0  # the resumption at which it had all entries while others had crashed
-    declines_vote: bool = False  # the autopilot must not make it a voter (`start --no-vote`)
+    declines_vote: bool = False  # it gets no vote unasked (`start --no-vote`, `voter remove`)
     visits: Slots = ()  # the slots of which it is temporarily an extra replica (`Visit`)
     keeps_last_copies: bool = False  # its stop left costly values that others had no room for
 
@@ -610,8 +610,8 @@ class AutopilotState:
     """The progress of automatically promoting members until there are three Raft voters.
 
     Attributes:
-        is_off: Automatic promotion is disabled, because an operator has removed a voter, denied a
-            member a vote, or replaced lost voters by force.
+        is_off: Automatic promotion is paused, from a forced recovery of the voters until an
+            operator next changes them.
         standby: The incarnation (join id) of the member that has tested its disk and its
             connections to the voters, and waits to become the third voter.
         second: The member that keeps its vote only if a third voter follows.

@@ -14,6 +14,7 @@ from tiercluster.node.monitoring.health.findings import new_voter_for
 from tiercluster.node.monitoring.health.view import View
 from tiercluster.tiermap import (
     MIN_MEMBERS_FOR_COPIES,
+    Member,
     NodeState,
     OutcomeCode,
     RemoveNode,
@@ -127,33 +128,34 @@ def restore(ctx: click.Context, id_: str, wait: bool, timeout: float, as_json: b
     is_flag=True,
     help="Remove the node even if it is UP or a voter, or values may be lost.",
 )
+@voter.timeout_flag
 @reach_cluster
 @json_flag
 @click.pass_context
-def remove(ctx: click.Context, id_: str, force: bool, as_json: bool) -> None:
+def remove(ctx: click.Context, id_: str, force: bool, timeout: float, as_json: bool) -> None:
     """Permanently remove a node from the cluster.
 
     This removes all shards of the node, or all members on a host, and is refused while the node is
-    UP or a voter. A removed node has the state LEFT: commands no longer list it, and it cannot
-    rejoin until you run `node restore`. Its credentials stay valid until you revoke them; see
-    docs/security.md.
+    UP. A removed node has the state LEFT: commands no longer list it, and it cannot rejoin until
+    you run `node restore`. Its credentials stay valid until you revoke them; see docs/security.md.
+
+    If the node is a voter, a healthy non-voter takes its vote. If there is none, the removal is
+    refused until you give up the vote with `voter remove`.
 
     A cluster of two nodes keeps no replicas, so removing one of three is refused (exit code 6)
     while the other two are missing replicas, or have costly values with too few copies.
 
     \b
     Example:
-      tiercluster node remove n3           # for a dead voter, use `node replace`
+      tiercluster node remove n3
     """
     with open_admin(invocation_of(ctx)) as admin:
         tier_map = admin.hello()
         target = proposals.whole_node(tier_map, id_)
         down = [m for m in tier_map.members if m.id in target.nodes and m.state is NodeState.DOWN]
-        if not force and (voter_id := next((m.id for m in down if m.votes), "")):
-            text = f"{voter_id} is a voter and would still count toward the quorum"
-            raise Stop(Code.REFUSED, f"{text}: {new_voter_for(tier_map, voter_id)}")
         if down and not force:
             _check_loses_nothing(read_view(admin), target.nodes)
+            _hand_over_votes(admin, down, timeout)
         command = RemoveNode(
             node=target.node, force=force, along=target.along, **proposals.envelope()
         )
@@ -167,6 +169,16 @@ def remove(ctx: click.Context, id_: str, force: bool, as_json: bool) -> None:
     word = "already " if already else ""
     members = f" ({listed(target.nodes)})" if target.nodes != (id_,) else ""
     click.echo(f"{id_}{members} was {word}removed (state {state}, map version {decided.version})")
+
+
+def _hand_over_votes(admin: AdminLike, leaving: list[Member], timeout: float) -> None:
+    """Give these members' votes to others, or else refuse their removal."""
+    for node in [member.id for member in leaving if member.votes]:
+        if loss := kept_by_stopped(leaving):  # the cluster would refuse only after the vote moved
+            raise Stop(Code.REFUSED, f"{loss}; to give them up, add --force")
+        if not voter.hand_over_vote(admin, node, timeout):
+            text = f"{node} is a voter and would still count toward the quorum"
+            raise Stop(Code.REFUSED, f"{text}: {new_voter_for(admin.hello(), node)}")
 
 
 def _check_loses_nothing(view: View, nodes: tuple[str, ...]) -> None:
@@ -242,7 +254,7 @@ def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: boo
         voter.pass_vote(admin, old, new, timeout)
     unchanged = f"{new} was already a voter and {old} was not: the voters are unchanged"
     click.echo(unchanged if new_member.votes else f"{new} has replaced {old} as a voter", err=True)
-    ctx.invoke(remove, id_=old, force=False, as_json=as_json)
+    ctx.invoke(remove, id_=old, force=False, timeout=timeout, as_json=as_json)
 
 
 def _is_half_replaced(admin: AdminLike, tier_map: TierMap, old: str) -> bool:

@@ -15,8 +15,10 @@ from tiercluster.cli.rendering import print_json
 from tiercluster.cluster.protocol.messages import Decided
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, NoQuorum, Unavailable
+from tiercluster.node.monitoring.health.domains import best_new_voter
 from tiercluster.node.monitoring.health.findings import of_voters_together
 from tiercluster.tiermap import MAX_VOTERS, Barrier, ChangeVoters, NodeState, RecoverVoters, TierMap
+from tiercluster.tiermap.growth import ENOUGH_VOTERS
 
 from . import proposals
 from .goals import Step, VoteIntent, judge_votes
@@ -90,15 +92,20 @@ def add(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
 def remove(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
     """Remove a node from the voters, whether or not it is running. It remains a cache node.
 
-    Nothing changes unless a majority of the remaining voters confirm that they can vote. From now
-    on, the cluster adds no voters by itself. To get only that effect, name a non-voter.
+    If it is one of three voters, a healthy non-voter takes its vote, if there is one. Nothing
+    changes unless a majority of the resulting voters confirm that they can vote.
+
+    The node gets no vote automatically until it rejoins. To get only that effect, name a non-voter.
 
     \b
     Example:
       tiercluster voter remove n5
     """
     with open_admin(invocation_of(ctx)) as admin:
-        _change(admin, id_, "", timeout)
+        voters = [m.id for m in admin.hello().voters]
+        is_needed = id_ in voters and len(voters) == ENOUGH_VOTERS
+        if not (is_needed and hand_over_vote(admin, id_, timeout)):
+            _change(admin, id_, "", timeout)
         _print_voters(admin.hello(), as_json, old=id_)
 
 
@@ -191,6 +198,16 @@ def _warning(tier_map: TierMap, command: RecoverVoters) -> str:
         lost=(lost or "no node") if kept else "all unresponsive nodes",
         cache=KEPT.format(kept=kept) if kept else "The whole cache will be emptied.",
     )
+
+
+def hand_over_vote(admin: AdminLike, old: str, timeout: float) -> bool:
+    """Transfer a vote to the most suitable non-voter. Return False if there is none."""
+    new = best_new_voter(admin.hello(), old)
+    if new is None:
+        return False
+    click.echo(f"moving the vote of {old} to {new.id}", err=True)
+    pass_vote(admin, old, new.id, timeout)
+    return True
 
 
 def pass_vote(admin: AdminLike, old: str, new: str, timeout: float) -> None:

@@ -55,24 +55,24 @@ from .verdicts import (
 def change_voters(tier_map: TierMap, command: ChangeVoters) -> Verdict:
     """Apply an operator's request to add or remove a voter.
 
-    The request replaces any pending step of the autopilot. The autopilot is turned off if it could
-    undo the operator's choice.
-
-    The autopilot automatically promotes members to Raft voters until there are three.
+    The request replaces any pending step of the autopilot, which promotes members until there are
+    three voters. A member that is denied a vote is not promoted until it joins again.
     """
+    member = tier_map.member(command.node)
+    if member is None:
+        return unknown(command.node)
     pending = tier_map.voter_change
-    autopilot = tier_map.autopilot
     manual = replace(tier_map, voter_change=NO_CHANGE) if pending.is_automatic else tier_map
-    verdict = _begin_or_cancel(manual, command)
-    says_no = not command.raft and manual.voter_change.learner != command.node
-    if verdict.code is OutcomeCode.NOOP:  # unless the autopilot has yet to learn of this choice
-        is_growing = not autopilot.is_off and 0 < len(tier_map.raft_voters) < growth.ENOUGH_VOTERS
-        if is_growing and (says_no or command.node == autopilot.second):
-            verdict = done(manual, verdict.reason)
+    verdict = _begin_or_cancel(manual, member, command)
+    is_denied = not command.raft and manual.voter_change.learner != member.id
+    chosen = replace(member, declines_vote=True) if is_denied else member
+    is_news_to_autopilot = chosen != member or member.id == tier_map.autopilot.second
+    if verdict.code is OutcomeCode.NOOP and is_news_to_autopilot:
+        verdict = done(manual, verdict.reason)
     if verdict.after is None:
         return verdict
-    autopilot = AUTOPILOT_OFF if says_no or autopilot.is_off else AUTOPILOT_IDLE
-    return done(replace(verdict.after, autopilot=autopilot), verdict.reason)
+    after = replace(with_member(verdict.after, chosen), autopilot=AUTOPILOT_IDLE)
+    return done(after, verdict.reason)
 
 
 def offer_vote(tier_map: TierMap, command: OfferVote) -> Verdict:
@@ -104,11 +104,8 @@ def abandon_step(tier_map: TierMap, command: AbandonStep) -> Verdict:
     return done(after, f"{second} will lose its vote, because no third voter has followed")
 
 
-def _begin_or_cancel(tier_map: TierMap, command: ChangeVoters) -> Verdict:
+def _begin_or_cancel(tier_map: TierMap, member: Member, command: ChangeVoters) -> Verdict:
     """Begin or cancel a change of the voters. `voter_ready` completes the change."""
-    member = tier_map.member(command.node)
-    if member is None:
-        return unknown(command.node)
     if tier_map.is_on_etcd:
         return refused("the map is on etcd, so there are no voters")
     if bool(member.raft) == bool(command.raft):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -17,6 +18,22 @@ from tiercluster.tiermap import ChangeVoters, Command, apply
 def test_a_vote_is_taken_and_given_again(run: Run, cluster: StagedCluster) -> None:
     assert run("voter", "remove", "n3").out.startswith("the voters are n1, n2 (map version ")
     assert run("voter", "add", "n3", "--json").json["voters"] == ["n1", "n2", "n3"]
+
+
+@pytest.mark.parametrize("host", ["", "shared"])
+@pytest.mark.parametrize(("noun", "is_up"), [("voter", True), ("voter", False), ("node", False)])
+def test_a_removed_voter_hands_its_vote_to_a_healthy_member(
+    run: Run, cluster: StagedCluster, noun: str, is_up: bool, host: str
+) -> None:
+    for node in ("n4", "n5", "n6"):
+        cluster.commit(replace(joined(node), raft="", declines_vote=node == "n5"))
+    members = tuple(replace(member, host=host) for member in cluster.map.members)
+    cluster.state = replace(cluster.state, map=replace(cluster.map, members=members))
+    cluster.commit(stopped("n4"))
+    if not is_up:
+        cluster.commit(stopped("n3"))
+    ran = run(noun, "remove", "n3")
+    assert (ran.code, [m.id for m in cluster.map.voters]) == (0, ["n1", "n2", "n6"]), ran.err
 
 
 def test_a_dead_voter_is_replaced_by_a_node_that_runs(run: Run, cluster: StagedCluster) -> None:

@@ -156,15 +156,12 @@ def test_a_vote_that_an_operator_has_confirmed_is_not_taken_back() -> None:
 
 @pytest.mark.parametrize("after_s", [0, STABLE_S + 0.5, STABLE_S + 1, 3 * STABLE_S])
 @pytest.mark.parametrize("node", ["n2", "n3"])
-def test_voter_remove_is_never_undone(node: str, after_s: float) -> None:
+def test_another_member_votes_in_place_of_a_removed_voter(node: str, after_s: float) -> None:
     cluster = Cluster("/a /b /c /d")
     cluster.run(after_s)
     cluster.commit(ChangeVoters(id="", by="op", node=node))
-    cluster.run(1)
-    chosen = cluster.voters
     cluster.run(20 * STABLE_S)
-    assert cluster.voters == chosen
-    assert node not in chosen
+    assert set(cluster.voters.split()) == {"n1", "n2", "n3", "n4"} - {node}
 
 
 def test_recovered_voters_are_left_to_the_operator() -> None:
@@ -175,6 +172,9 @@ def test_recovered_voters_are_left_to_the_operator() -> None:
     )
     cluster.run(20 * STABLE_S)
     assert cluster.voters == "n1"
+    cluster.commit(ChangeVoters(id="", by="op", node="n2", raft="n2:2"))
+    cluster.run(3 * STABLE_S)
+    assert cluster.voters == "n1 n2 n3"
 
 
 def test_an_operator_who_adds_the_node_on_trial_gets_a_real_vote_and_then_a_third() -> None:

@@ -56,7 +56,6 @@ ON_ETCD = MapState(TierMap("c", 7, 7, (Member("n1", "n1:1", "etcd", incarnation=
         (THREE, "n3", "", OutcomeCode.DONE, "the voters are n1, n2"),
         (ONE_DOWN, "n3", "", OutcomeCode.DONE, "the voters are n1, n2"),
         (THREE, "n3", "n3:2", OutcomeCode.NOOP, "n3 is already a voter"),
-        (THREE, "n4", "", OutcomeCode.NOOP, "n4 is not a voter"),
         (THREE, "n5", "n5:2", OutcomeCode.REFUSED, "n5 is DOWN: start it first"),
         (THREE, "n9", "n9:2", OutcomeCode.UNKNOWN, "no node n9"),
         (ONE_DOWN, "n1", "", OutcomeCode.REFUSED, "n3 would be out, which leaves no majority"),
@@ -75,6 +74,14 @@ def test_a_vote_is_given_or_taken(
     is_done = code is OutcomeCode.DONE
     assert after.map.voters_since == (after.map.version if is_done else 0)
     assert [event.ref for event in after.events] == ([node] if is_done else [])
+
+
+def test_a_non_voter_is_denied_a_vote_once() -> None:
+    denied = apply(THREE, ChangeVoters(id="v", by="op", node="n4"))
+    assert [m.id for m in denied.map.members if m.declines_vote] == ["n4"]
+    assert (denied.map.voters_since, denied.events) == (0, ())
+    again = apply(denied, ChangeVoters(id="w", by="op", node="n4")).outcomes[-1]
+    assert (again.code, again.reason) == (OutcomeCode.NOOP, "n4 is not a voter")
 
 
 ADD = ChangeVoters(id="v", by="op", node="n4", raft="n4:2")

@@ -8,7 +8,7 @@ from operator import attrgetter, itemgetter
 from typing import NamedTuple
 
 from tiercluster.cluster.protocol.routing import SLOTS, holders, ring_of
-from tiercluster.tiermap import Member, NodeState, TierMap
+from tiercluster.tiermap import Member, TierMap, growth
 
 OVERLOAD = 1.4  # copies of a machine, as a multiple of its share by weight
 ROUNDING_SLOTS = 8  # so many more than that come about in large rings, too
@@ -103,14 +103,15 @@ def shared_host(tier_map: TierMap) -> str:
 def best_new_voter(tier_map: TierMap, instead_of: str) -> Member | None:
     """Choose a member to replace a voter; None if no member is suitable.
 
-    The member is UP, on a machine without another voter, and in a zone with the fewest votes.
+    The member is healthy, and on a machine without another voter, or else on that of the old voter.
+    Its zone has the fewest votes.
     """
     others = [voter for voter in tier_map.voters if voter.id != instead_of]
     machines = {m.machine for m in others}
+    taken = machines - {m.machine for m in tier_map.voters if m.id == instead_of}
     votes = Counter(m.domain for m in others)
-    free = (m for m in tier_map.members if m.state is NodeState.UP and not m.raft)
-    free = (m for m in free if m.machine not in machines and not m.declines_vote)
-    return min(free, key=lambda m: votes[m.domain], default=None)
+    free = (m for m in growth.willing(tier_map) if m.machine not in taken and not m.unreachable_by)
+    return min(free, key=lambda m: (m.machine in machines, votes[m.domain]), default=None)
 
 
 def where(domain: str) -> str:

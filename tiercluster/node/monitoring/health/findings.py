@@ -495,16 +495,14 @@ def _of_few_voters(view: View) -> Iterator[Finding]:
         stuck = [f"{node} {note}" for node, note in notes if note.startswith(CANNOT_VOTE)]
         text += f"; {stuck[0]}" if stuck else "; more voters are being added"
         advice = (
-            "if this persists, open the nodes' Raft ports to each other, or keep the voters as "
-            "they are with `tiercluster voter remove NON_VOTER`"
+            "if this persists, open the nodes' Raft ports to each other, or keep a node from "
+            "voting with `tiercluster voter remove NODE`"
         )
         yield Finding(FindingKind.VOTERS_GROWING, "", text, advice)
         return
     advice = "to survive a failure, run nodes on three machines"
-    if tier_map.autopilot.is_off:
+    if tier_map.autopilot.is_off or any(member.declines_vote for member in tier_map.present):
         advice += ", and make three voters with `tiercluster voter add NODE`"
-    elif any(member.declines_vote for member in tier_map.present):
-        advice += ", without --no-vote"
     if host := domains.shared_host(tier_map):
         advice += (
             f"; several nodes report the host name {host}: if they are on different machines, "
