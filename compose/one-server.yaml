@@ -3,7 +3,8 @@
 #   docker compose up -d --wait
 #   docker compose run --rm keygen --client team --token
 # The last command prints the line for TIERCLUSTER_CREDENTIALS. After it has created another client,
-# run `docker compose kill -s HUP server`. For other commands: `docker compose run --rm shell status`.
+# run `docker compose exec server sh -c 'kill -HUP 1'`.
+# For other commands: `docker compose run --rm shell status`.
 # To grow to three nodes, get the directory for the guide with `docker compose cp server:/credentials .`
 name: tiercluster-server
 

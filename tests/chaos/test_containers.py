@@ -99,6 +99,13 @@ def test_one_server_is_reached_from_outside_and_keeps_its_values(tmp_path: Path)
         project.sh("docker compose up -d --wait --force-recreate server")
         project.sh(f"{laptop} get result | cmp -n {value.stat().st_size} - {value}")
         assert line not in project.sh("docker compose logs")
+        (reload,) = re.findall(r"`(.+HUP.+)`", (ROOT / file).read_text())
+        project.sh(reload)
+        wait_until(lambda: "keys_renewed" in project.sh("docker compose logs"), "the reload")
+        project.sh("docker compose exec -T server sh -c 'kill -KILL -1' || true")
+        restarts = "docker inspect -f '{{.RestartCount}}' $(docker compose ps -aq server)"
+        wait_until(lambda: int(project.sh(restarts)) > 0, "the restart after a crash")
+        project.cli(*WAIT)
         assert "single point of failure" in project.cli("doctor")
 
 

@@ -64,3 +64,9 @@ def test_one_server_publishes_the_ports_that_it_tells_others_to_use() -> None:
     assert settings.direct == "0.0.0.0:7601"
     assert server["ports"] == ["7701:7701", "7601:7601", "7801:7801", "127.0.0.1:7901:7901"]
     assert settings.credentials is not None
+
+
+def test_no_guide_sends_a_signal_through_docker() -> None:
+    """Docker would take it for a manual stop, and not restart the container after a crash."""
+    for file in [*COMPOSE.glob("*.*"), *(ROOT / "docs").glob("*.md")]:
+        assert not re.search(r"docker (compose )?kill +-", file.read_text()), file
