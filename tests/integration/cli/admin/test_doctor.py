@@ -296,3 +296,11 @@ def test_one_member_is_counted_in_the_singular(run: Run, cluster: StagedCluster)
     alone = replace(cluster.map, members=cluster.map.members[:1])
     cluster.state = replace(cluster.state, map=alone)
     assert "c1, 1 member\n" in run("doctor").out
+
+
+def test_a_disk_of_another_user_is_not_called_read_only(run: Run, cluster: StagedCluster) -> None:
+    probe = f"read_only: {PermissionError(13, 'Permission denied')}"
+    cluster.commit(replace(failed("n2/cold"), evidence=(("probe", probe),)))
+    said = run("doctor").out
+    assert "`chown`" in said
+    assert "read-only" not in said

@@ -13,6 +13,7 @@ import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from enum import IntEnum, StrEnum, auto
+from errno import EACCES
 from typing import NamedTuple
 
 from tiercluster.cluster.protocol.last_copies import costly_values
@@ -756,6 +757,7 @@ class _Cause(NamedTuple):
 
 
 _BUSY_DISK = "check what else is using the disk (`iostat -x 1`)"
+_DENIED = _Cause("the node may not write to DATA/cold", "`chown` it to the user who runs the node")
 # The meaning of each kind of failure that a node reports.
 _CAUSES = {
     "io_error": _Cause("I/O errors", "check `dmesg`, and replace the disk if it has failed"),
@@ -828,6 +830,8 @@ def _cause(record: TierRecord) -> _Cause:
     else from the start of the message of a failed probe or a slow tier.
     """
     evidence = dict(record.evidence)
+    if any(f"[Errno {EACCES}]" in str(fact) for fact in evidence.values()):
+        return _DENIED
     kind = str(evidence.get("kind") or evidence.get("probe") or record.reason).partition(":")[0]
     cause = _CAUSES.get(kind, _Cause(record.reason or "no reason given", "check its log"))
     detail = evidence.get("detail")
