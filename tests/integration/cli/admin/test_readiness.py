@@ -360,6 +360,14 @@ def test_a_healthy_change_of_the_voters_is_not_described_as_a_failure(
     assert "there is no quorum" in run("status", *NOW).err
 
 
+def test_a_node_is_given_a_moment_to_hear_from_new_voters(run: Run, cluster: StagedCluster) -> None:
+    place(cluster, "abc", 3, voters_since=cluster.map.version)
+    cluster.said = {"n3": {"quorum": False, "map_age_s": 0.5}}
+    assert run("status", *NOW).err.endswith(": n3 is waiting to hear from the new voters\n")
+    cluster.said = {"n3": {"quorum": False, "map_age_s": 30.0}}
+    assert "n3 sees no quorum" in run("status", *NOW).err
+
+
 def test_a_wait_prints_only_new_reasons_and_after_a_silence_the_remaining_ones(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

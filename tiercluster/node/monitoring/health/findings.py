@@ -44,6 +44,8 @@ from . import domains
 from .machines import Machine, machines
 from .view import BackfillStatus, View
 
+ELECTION_S = 5.0  # for which a node may lack a leader after a healthy change of the voters
+
 
 class Level(IntEnum):
     """The severity of a health problem."""
@@ -846,8 +848,8 @@ def _of_status(
 ) -> Iterator[Finding]:
     yield from _of_serving(member, node, status)
     if not status.hears_quorum or status.is_in_minority:
-        advice = "fix the network between it and the other members"
-        yield Finding(FindingKind.CUT_OFF, node, _cut_off(node, status), advice)
+        advice = "if this persists, fix the network between it and the other members"
+        yield Finding(FindingKind.CUT_OFF, node, _cut_off(view.map, node, status), advice)
     if status.version != view.map.version and node not in view.unasked:
         has = f"has version {status.version} of the map"
         ours = f"version {view.map.version}"
@@ -876,7 +878,10 @@ def _of_serving(member: Member | None, node: str, status: NodeStatus) -> Iterato
         )
 
 
-def _cut_off(node: str, status: NodeStatus) -> str:
+def _cut_off(tier_map: TierMap, node: str, status: NodeStatus) -> str:
+    are_voters_new = tier_map.voter_change.since or 0 < status.version <= tier_map.voters_since
+    if are_voters_new and not status.is_in_minority and status.map_age_s < ELECTION_S:
+        return f"{node} is waiting to hear from the new voters"
     clauses = [f"{node} {'can reach too few members' if status.hears_quorum else 'sees no quorum'}"]
     if status.map_age_s:
         clauses.append(f"its map is {short_time(status.map_age_s)} old")
