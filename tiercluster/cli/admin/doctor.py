@@ -26,7 +26,7 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.etcd_gateway import EtcdPlace, Gateway
 from tiercluster.node.workers.resources import raise_limit
 from tiercluster.platforms.processes import RUNS_NODES, open_file_limit
-from tiercluster.tiermap import LOST, Event
+from tiercluster.tiermap import LOST, Event, listed
 from tiercluster.tiermap.etcd import EtcdError
 
 from .diagnoses import FAIL, OK, WARN, Diagnosis, report
@@ -276,13 +276,15 @@ def _texts_if_well(view: View) -> dict[str, str]:
     well = (
         machine for machine in machines(view.map) if named.isdisjoint(m.id for m in machine.members)
     )
-    return {
+    texts = {
         "quorum": f"yes, leader {view.leader or 'unknown'}",
         **{f"node {machine.name}": "UP and serving" for machine in well},
         "map version": f"{view.map.version} on all nodes",
         "agreement": "the tier maps match, and no stale replica was found",
-        "tiers": f"all in service on {len(view.statuses.keys() - sick)} nodes",
     }
+    if sound := sorted(view.statuses.keys() - sick):
+        texts["tiers"] = f"all in service on {listed(sound)}"
+    return texts
 
 
 def _clock(events: Iterable[Event], now: float) -> Diagnosis:

@@ -304,3 +304,11 @@ def test_a_disk_of_another_user_is_not_called_read_only(run: Run, cluster: Stage
     said = run("doctor").out
     assert "`chown`" in said
     assert "read-only" not in said
+
+
+def test_the_tiers_are_ok_only_on_nodes_where_all_work(run: Run, cluster: StagedCluster) -> None:
+    cluster.commit(failed("n1/hot"))
+    assert "all in service on n2, n3" in run("doctor").out
+    cluster.commit(failed("n2/warm"))
+    cluster.commit(failed("n3/cold"))
+    assert "all in service" not in run("doctor").out
