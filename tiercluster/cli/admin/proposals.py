@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import getpass
-import re
 import socket
 import time
 import uuid
@@ -12,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 from typing import Any, TypedDict
 
 import click
@@ -25,6 +25,7 @@ from tiercluster.cluster.protocol.last_copies import loss_by
 from tiercluster.cluster.protocol.messages import Decided
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, Unavailable
+from tiercluster.node.monitoring.health.findings import FindingKind, findings
 from tiercluster.node.monitoring.health.machines import machines, members_named
 from tiercluster.node.monitoring.health.view import View
 from tiercluster.tiermap import (
@@ -49,9 +50,15 @@ from .goals import Goal, Intent, Step, judge
 MAX_WHO_BYTES = 120  # of user@host; a command takes 128
 CONFIRM_S = 5.0  # without --wait: until the members know of the decision, and probes succeed
 PROGRESS_S = 5.0
-FIGURE = re.compile(r"(?<![\w.])\d[\d,.]*")  # not the digits in a name such as n1.2
 POLL_S = 0.5  # between two checks of the cluster, unless the map changes
 MAX_REASONS = 8  # listed in one message of a waiting command
+# The usual steps after any change. A waiting command lists them only when its time has run out.
+ROUTINE = (
+    FindingKind.LACKS_COPIES,
+    FindingKind.MOVING,
+    FindingKind.OTHER_VERSION,
+    FindingKind.SYNCING,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -328,17 +335,15 @@ def wait_until_none(
         admin: The connection to poll.
         timeout_s: How long to wait.
         wanted: The adjective in the message "not ... after 60 s".
-        has_wait_flag: Whether the user passed --wait. Each reason is then printed on stderr when
-            it first appears. After PROGRESS_S without output, the remaining reasons are printed
-            if they differ from the last line.
+        has_wait_flag: Whether the user passed --wait. The progress is then printed on stderr when
+            it has changed, at most every PROGRESS_S.
 
     Raises:
         Stop: The time has run out. The exit code is 5 with --wait, and otherwise 1.
     """
     deadline = monotonic() + timeout_s
     printed = ""
-    seen: set[str] = set()  # the reasons so far, without their figures
-    progress_left = timeout_s
+    progress_left = inf
     while True:
         try:
             view = read_view(admin)
@@ -353,13 +358,26 @@ def wait_until_none(
         if left <= 0:
             code = Code.TIMED_OUT if has_wait_flag else Code.FAILED
             raise Stop(code, f"not {wanted} after {timeout_s:.3g} s: {text}")
-        news = [reason for reason in reasons if FIGURE.sub("", reason) not in seen]
-        seen.update(FIGURE.sub("", reason) for reason in news)
-        if has_wait_flag and (news or (text != printed and left < progress_left)):
-            printed = listed(news or reasons, MAX_REASONS, "; ")
+        if (
+            has_wait_flag
+            and left <= progress_left
+            and (line := _progress(reasons, view)) != printed
+        ):
+            printed = line
             print_note(f"waiting: {printed}")
             progress_left = left - PROGRESS_S
         _pause(admin, view, min(left, POLL_S))
+
+
+def _progress(reasons: Sequence[str], view: View | None) -> str:
+    """Join the reasons to wait into a line, with one figure in place of the routine ones."""
+    if view is None:
+        return listed(reasons, MAX_REASONS, "; ")
+    routine = {finding.text for finding in findings(view) if finding.kind in ROUTINE}
+    shown = [reason for reason in reasons if reason not in routine]
+    if repair := view.repair:
+        shown.append(repair.text)
+    return listed(shown, MAX_REASONS, "; ") or "the nodes are catching up"
 
 
 def _pause(admin: AdminLike, view: View | None, pause_s: float) -> None:

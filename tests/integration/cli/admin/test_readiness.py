@@ -142,14 +142,11 @@ def test_status_wait_prints_its_reasons_and_returns_when_the_last_node_is_back(
     assert (ran.code, ran.err) == (0, "waiting: n2 is DOWN: stopped\n")
 
 
-def test_a_reason_is_not_repeated_for_each_change_of_its_figures(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(proposals, "POLL_S", 0.0)
-    monkeypatch.setattr(proposals, "read_view", lambda _: None)
-    reasons = iter([["n1.1: 1,000 slots"], ["n1.1: 7 slots"], ["n1.2: 7 slots"], []])
-    proposals.wait_until_none(lambda _: next(reasons), None, 60.0)
-    assert capsys.readouterr().err == "waiting: n1.1: 1,000 slots\nwaiting: n1.2: 7 slots\n"
+def test_a_wait_shows_one_figure_for_all_copying(run: Run, cluster: StagedCluster) -> None:
+    counters = {"parts_to_copy": 1, "part_bytes_to_copy": 10 * 2**20}
+    cluster.said = {node: {"counters": counters} for node in ("n2", "n3")}
+    cluster.on_watch = cluster.said.clear
+    assert run("status", "--wait").err == "waiting: about 20.0 MiB left to copy\n"
 
 
 def test_status_wait_goes_on_while_no_member_answers(run: Run, cluster: StagedCluster) -> None:
@@ -182,7 +179,7 @@ def test_a_drain_that_does_not_end_says_what_it_waits_for(
     ran = run(*drain.split(), "--wait")
     assert ran.code == 0
     assert ran.err.startswith("waiting: n2/")
-    assert ran.err.splitlines()[0].endswith(f"n2/cold is DRAINING; n3 {COPYING}")
+    assert ran.err.splitlines()[0].endswith("n2/cold is DRAINING")
 
 
 def test_a_differing_map_version_is_named_only_as_the_last_reason(
@@ -368,13 +365,13 @@ def test_a_node_is_given_a_moment_to_hear_from_new_voters(run: Run, cluster: Sta
     assert "n3 sees no quorum" in run("status", *NOW).err
 
 
-def test_a_wait_prints_only_new_reasons_and_after_a_silence_the_remaining_ones(
+def test_a_wait_prints_its_progress_rarely_and_only_if_it_has_changed(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(proposals, "POLL_S", 0.0)
     monkeypatch.setattr(proposals, "read_view", lambda _: None)
-    times = iter([0, 0, 0, 0, 0, proposals.PROGRESS_S + 1])
+    times = iter([0, 0, 0, 0, proposals.PROGRESS_S + 1, 3 * proposals.PROGRESS_S])
     monkeypatch.setattr(proposals, "monotonic", lambda: next(times))
     reasons = iter([["a"], ["a", "b"], ["a"], ["a", "b"], ["a", "b"], []])
     proposals.wait_until_none(lambda _: next(reasons), None, 60.0)
-    assert capsys.readouterr().err == "waiting: a\nwaiting: b\nwaiting: a; b\n"
+    assert capsys.readouterr().err == "waiting: a\nwaiting: a; b\n"
