@@ -84,7 +84,7 @@ SECTIONS = {
         ("start", "run.start:start", "Run a node in the foreground."),
         ("stop", "admin.stop:stop", "Shut down the whole cluster and keep its values."),
         ("node", "admin.node:node", "List, drain, restore and remove nodes."),
-        ("tier", "admin.tier:tier", "List, drain, restore, probe and explain tiers."),
+        ("tier", "admin.tier:tier", "List, drain, restore and probe tiers; ask why one is out."),
         ("voter", "admin.voter:voter", "Add, remove and replace Raft voters."),
         ("namespace", "admin.namespace:namespace", "Set or remove the quota of a namespace."),
     ),
@@ -147,6 +147,16 @@ OTHER_NAMES = {
     "serve": "start",
     "server": "start",
 }
+# Subcommands that are often typed without their group.
+GROUPS_OF = {
+    "drain": ("node", "tier"),
+    "restore": ("node", "tier"),
+    "remove": ("node", "voter"),
+    "replace": ("node", "voter"),
+    "probe": ("tier",),
+    "why": ("tier",),
+    "recover": ("voter",),
+}
 
 
 class _ReaderLeft(Exception):
@@ -179,6 +189,8 @@ class RootGroup(click.Group):
         return super().resolve_command(ctx, args)
 
     def _suggestion(self, name: str) -> str:
+        if meant := [f"'{group} {name}'" for group in GROUPS_OF.get(name, ())]:
+            return f" Did you mean {' or '.join(meant)}?"
         close = OTHER_NAMES.get(name) or correction(name, COMMANDS)
         return f" Did you mean {close!r}?" if close else ""
 

@@ -148,6 +148,10 @@ def test_an_unknown_command_gets_a_suggestion(run: Run, typed: str, meant: str) 
     assert f"No such command '{typed}'. Did you mean '{meant}'?" in ran.err
 
 
+def test_a_subcommand_without_its_group_gets_a_suggestion(run: Run) -> None:
+    assert "Did you mean 'node drain' or 'tier drain'?" in run("drain", "n2").err
+
+
 def test_no_command_shows_the_help_and_exits_2(run: Run) -> None:
     ran = run()
     assert (ran.code, ran.out) == (2, "")
