@@ -1,6 +1,7 @@
 // Committed changes as list items, and times as this browser's clock shows them.
 
 import { h } from "./dom.js";
+import { fact } from "./history.js";
 
 export const clock = (time) => new Date(time * 1000).toLocaleTimeString("en-GB");
 export const day = (time) =>
@@ -14,9 +15,9 @@ export function stateWord(state) {
 }
 
 export function eventItem(event) {
-  const evidence = Object.entries(event.evidence).map(([name, value]) =>
-    h("span", {}, `${name} `, h("b", {}, String(value))),
-  );
+  const evidence = Object.entries(event.evidence)
+    .map(fact)
+    .map(([label, value]) => h("span", {}, `${label} `, h("b", {}, value)));
   return h(
     "li",
     {},
