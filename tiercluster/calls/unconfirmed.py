@@ -14,7 +14,6 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import compress
-from math import inf
 from typing import Any, NamedTuple, TypeVar
 
 from tiercluster.common.clock import monotonic
@@ -44,13 +43,11 @@ class Sweep(NamedTuple):
 
     Attributes:
         covers: Whether the delete applies to an encoded key.
-        procedure: Carries out the delete, or resumes it.
-        began: Keys that were stored since this time may be skipped.
+        procedure: Carries out the delete.
     """
 
     covers: Callable[[bytes], bool]
     procedure: Callable[[], Procedure[object]]
-    began: float = inf
 
 
 @dataclass(slots=True)
@@ -127,7 +124,7 @@ class Unconfirmed:
             return
         with fork_lock():
             self._check_room(error, len({name, *self._sweeps}), MAX_SWEEPS, "prefixes and patterns")
-            self._sweeps[name] = max(sweep, self._sweeps.get(name, sweep), key=lambda s: s.began)
+            self._sweeps[name] = sweep
             self._note(name, None)
         self.retry_soon()
 

@@ -556,8 +556,7 @@ class Client(Handle[Connection]):
     def delete_pattern(self, pattern: Key) -> int:
         """Delete all keys that match a glob pattern.
 
-        This scans the keys, and must finish within ``timeout``. `delete_prefix` is much faster, as
-        is a pattern whose only wildcard is a trailing ``*``.
+        It works like `delete_prefix`: the keys are deleted first, and counted afterwards.
 
         Args:
             pattern: A Redis-style glob pattern, such as ``"user:*:name"``.

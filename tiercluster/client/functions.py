@@ -368,6 +368,9 @@ class CachedFunction(_Cached, Generic[P, T]):
 
         Returns:
             The number of results deleted.
+
+        Raises:
+            Unavailable: An outage hides some results, so it is not known which code is in use.
         """
         return int(self._run(self._run.calls.prune(older_than, is_dry=dry_run)))
 
@@ -466,6 +469,9 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
 
         Returns:
             The number of results deleted.
+
+        Raises:
+            Unavailable: An outage hides some results, so it is not known which code is in use.
         """
         return int(await self._run(self._run.calls.prune(older_than, is_dry=dry_run)))
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from copy import copy
 
 from tiercluster.cluster.protocol.messages import MAX_SCAN_PAGE, Count, Kind, Reclaim, UsageQuery
 from tiercluster.cluster.protocol.routing import POSITION_BITS, SLOTS, Router
@@ -21,6 +20,7 @@ from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
 from tiercluster.store.interface import Namespaces
 from tiercluster.store.key_slots import slot_of, slots_with
 from tiercluster.store.operations import PeekOp
+from tiercluster.store.selectors import prefix_of
 from tiercluster.store.steps import Pause, Procedure
 
 POLL_S = 0.02
@@ -41,22 +41,17 @@ class SlotCursor:
         self._cursors = {slot: slot << POSITION_BITS for slot in slots_with(prefix)}
         self._router: Router | None = None
 
-    def branch(self) -> SlotCursor:
-        other = copy(self)
-        other._cursors = dict(self._cursors)
-        return other
-
     @property
     def is_done(self) -> bool:
         return not self._cursors
 
-    def page(self, most: int, *, to_delete: bool = False) -> Procedure[list[bytes]]:
-        router = self._router or (yield from self._first_map())
+    def page(self, most: int) -> Procedure[list[bytes]]:
+        router = self._router or (yield from _first_map(self._prefix))
         first, cursor = next(iter(self._cursors.items()))
         node = router.owner(first)
         if node is None:
             raise Unavailable(_NOBODY)
-        operation = ScanOp(node, self._prefix, cursor, min(most, MAX_SCAN_PAGE), to_delete)
+        operation = ScanOp(node, self._prefix, cursor, min(most, MAX_SCAN_PAGE))
         self._router = yield from _ask_owner(router, operation)
         if not _has_same_owners(self._router, router):
             return []  # it is not known which slots this page covers
@@ -71,13 +66,6 @@ class SlotCursor:
         self._advance(own, operation.page.cursor)
         return found
 
-    def _first_map(self) -> Procedure[Router]:
-        """Get a routing table. A scan of a single slot asks only that slot's owner for it."""
-        if len(self._cursors) > 1:
-            return (yield from fetch_map())
-        yield (peek := PeekOp((self._prefix,)))
-        return router_of(peek) or (yield from fetch_map())
-
     def _advance(self, slots: set[int], cursor: int) -> None:
         """Record that the keys of these slots were listed up to ``cursor``; -1 means all keys."""
         reached = cursor if cursor >= 0 else _END
@@ -86,6 +74,14 @@ class SlotCursor:
                 del self._cursors[slot]
             else:
                 self._cursors[slot] = max(self._cursors[slot], reached)
+
+
+def _first_map(prefix: bytes) -> Procedure[Router]:
+    """Get a routing table. If the prefix has a single slot, only that slot's owner is asked."""
+    if len(slots_with(prefix)) > 1:
+        return (yield from fetch_map())
+    yield (peek := PeekOp((prefix,)))
+    return router_of(peek) or (yield from fetch_map())
 
 
 def _ask_owner(router: Router, operation: NodeOp) -> Procedure[Router]:
@@ -112,13 +108,14 @@ def _has_same_owners(first: Router, second: Router) -> bool:
     return first.tier_map.ring_version == second.tier_map.ring_version
 
 
-def clear_at_owners(encoded_key: bytes) -> Procedure[list[DeletePrefixOp]]:
-    """Delete the keys with this encoded prefix at every owner; return the answered operations."""
-    router = yield from fetch_map()
+def clear_at_owners(selector: bytes) -> Procedure[list[DeletePrefixOp]]:
+    """Delete the selected keys at all their owners, and return the answered operations."""
+    prefix = prefix_of(selector)
+    router = yield from _first_map(prefix)
     done: list[DeletePrefixOp] = []
-    left = _owners(router)
+    left = _owners(router, prefix)
     while left:
-        operation = DeletePrefixOp(left.pop(0), encoded_key, 0)
+        operation = DeletePrefixOp(left.pop(0), selector, 0)
         newest = yield from _ask_owner(router, operation)
         done += [operation] if operation.result is not None else []
         if not _has_same_owners(newest, router):
@@ -127,18 +124,20 @@ def clear_at_owners(encoded_key: bytes) -> Procedure[list[DeletePrefixOp]]:
             # 2. n2 dies before it has done so. n1 takes over its slots, with their replicas.
             # 3. If we only went on with the members that are left, those keys would live on at n1.
             router = newest
-            left = _owners(newest)
+            left = _owners(newest, prefix)
     return done
 
 
-def _owners(router: Router) -> list[str]:
+def _owners(router: Router, prefix: bytes) -> list[str]:
     if not router.tier_map.serving:
         raise Unavailable(_NOBODY)
+    if len(slots := slots_with(prefix)) == 1 and (owner := router.owner(slots[0])):
+        return [owner]
     return [member.id for member in router.tier_map.serving]
 
 
 def count_deleted(
-    done: list[DeletePrefixOp], prefix: bytes, on_deleted: Callable[[int], object]
+    done: list[DeletePrefixOp], selector: bytes, on_deleted: Callable[[int], object]
 ) -> Procedure[None]:
     """Ask the nodes how many keys a prefix delete has removed, and tell ``on_deleted``.
 
@@ -149,7 +148,7 @@ def count_deleted(
         for first in done:
             operation = first
             while operation.count.cursor > 0:
-                operation = DeletePrefixOp(str(first.node), prefix, operation.count.cursor)
+                operation = DeletePrefixOp(str(first.node), selector, operation.count.cursor)
                 operation.ring_version = first.ring_version
                 yield operation
                 on_deleted(operation.count.count)

@@ -194,12 +194,19 @@ class ClusterStore(Store):
     def scan(self, prefix: bytes) -> scans.SlotCursor:
         return scans.SlotCursor(prefix)
 
-    def delete_prefix(
-        self, prefix: bytes, on_deleted: Callable[[int], object] | None
+    def delete_selected(
+        self, selector: bytes, on_deleted: Callable[[int], object] | None
     ) -> Procedure[None]:
-        done = yield from scans.clear_at_owners(prefix)
+        done = yield from scans.clear_at_owners(selector)
         if on_deleted is not None:
-            yield from scans.count_deleted(done, prefix, on_deleted)
+            yield from scans.count_deleted(done, selector, on_deleted)
+
+    def check_listable(self) -> Procedure[None]:
+        if (yield from fetch_map()).tier_map.may_hide_entries:
+            raise Unavailable(
+                "some results cannot be listed while a node or a disk is out: try again when "
+                "`tiercluster status` shows that it is back"
+            )
 
     def in_time(self, until: float, delete: Procedure[T]) -> Procedure[T]:
         return with_deadline(until, delete)

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import re
-from fnmatch import translate
 from hashlib import sha256
 
 from tiercluster.calls.api import Api
-from tiercluster.calls.scans import delete_matching, delete_prefix
+from tiercluster.calls.scans import delete_selected
+from tiercluster.store.globs import compiled, escaped
+from tiercluster.store.selectors import Selection
 from tiercluster.store.steps import Procedure
 from tiercluster.values.keys import encode_text
 from tiercluster.values.limits import MAX_KEY_BYTES
 
 _WILD = re.compile(r"[*?\[]")
+_TOKEN = re.compile(r"\[(?P<not>!)?(?P<set>(?(not).|[^!])[^\]]*)\]|[\[\\]", re.DOTALL)
 _KEPT = MAX_KEY_BYTES - 2 * sha256().digest_size - 1
 
 
@@ -34,15 +36,13 @@ class KeyGlob:
 
     Attributes:
         prefix: The literal text with which every matching key starts.
-        is_prefix: Whether every key with that prefix matches.
     """
 
     def __init__(self, pattern: str) -> None:
         wild = _WILD.search(pattern)
         self.prefix = pattern[: wild.start()] if wild else pattern
-        self.is_prefix = pattern == f"{self.prefix}*"
-        self._expression = translate(pattern)
-        self._matches = re.compile(self._expression).match
+        self._rest = _TOKEN.sub(_for_redis, pattern.removeprefix(self.prefix))
+        self._matches = compiled(escaped(self.prefix) + self._rest).fullmatch
 
     def matches(self, key: str) -> bool:
         return self._matches(key) is not None
@@ -53,7 +53,12 @@ class KeyGlob:
         Return the number of deleted keys. The copies that clients keep in their own memory are
         invalidated too.
         """
-        if self.is_prefix:
-            return api.or_miss(delete_prefix(api, start + self.prefix), 0)
-        whole = re.compile(re.escape(start) + self._expression)
-        return api.or_miss(delete_matching(api, start + self.prefix, whole), 0)
+        selection = Selection(api.space.starting_with(start + self.prefix), self._rest)
+        return api.or_miss(delete_selected(api, selection.encode()), 0)
+
+
+def _for_redis(token: re.Match[str]) -> str:
+    """Translate a set, or a character that only Redis takes for special, to the rules of Redis."""
+    if token["set"] is None:
+        return escaped(token[0])
+    return f"[{'^' if token['not'] else ''}{escaped(token['set'])}]"

@@ -6,7 +6,6 @@ import logging
 import os
 import platform
 from collections.abc import Callable, Hashable
-from copy import copy
 from functools import lru_cache, partial
 from itertools import filterfalse
 from pathlib import Path
@@ -14,9 +13,11 @@ from typing import Any, Final, NamedTuple, Self
 
 from tiercluster.common.units import exact_size, size_argument
 from tiercluster.store.interface import AsyncConnection, Commit, Namespaces, Store
+from tiercluster.store.key_slots import slots_with
 from tiercluster.store.local_directory import SPARE_PARENT, LocalDirectory, default_parent
 from tiercluster.store.operations import GetOp, Operation, Use
 from tiercluster.store.parts import Manifest
+from tiercluster.store.selectors import Selection, selection_of
 from tiercluster.store.steps import Procedure
 from tiercluster.values.keys import Space, scope_of
 from tiercluster.values.serialization import COSTLY_S, IN_SECTIONS, Large, Metadata
@@ -127,17 +128,18 @@ class EmbeddedStore(Store):
     def scan(self, prefix: bytes) -> _Cursor:
         return _Cursor(prefix)
 
-    def delete_prefix(
-        self, prefix: bytes, on_deleted: Callable[[int], object] | None
+    def delete_selected(
+        self, selector: bytes, on_deleted: Callable[[int], object] | None
     ) -> Procedure[None]:
-        first: bytes | None = prefix
-        total = 0
-        while first is not None:
-            count, first = yield from on_engine(partial(_delete_some, first, end_of(prefix)))
-            if on_deleted is not None:
-                on_deleted(count)
-            total += count
-        yield from on_engine(partial(_finish_delete, prefix, total))
+        selection = selection_of(selector)
+        total = yield from _delete_all(selection, on_deleted)
+        # A claim can move once within its slot, so a second pass follows any finding:
+        # 1. Our first transaction ends before the claim of a running function.
+        # 2. That function has written an input. It claims an earlier key, and finds the old intact.
+        # 3. We go on behind the new key, and the result would stay there.
+        if total and len(slots_with(selection.prefix)) == 1:
+            total += yield from _delete_all(selection, on_deleted)
+        yield from on_engine(partial(_finish_delete, selection, total if on_deleted else 0))
 
     def namespaces(self) -> Procedure[Namespaces]:
         scopes = map(scope_of, (yield from on_database(_starts)))
@@ -205,7 +207,7 @@ class _Cursor:
         self._next = prefix
         self._end = end_of(prefix)
 
-    def page(self, most: int, *, to_delete: bool = False) -> Procedure[list[bytes]]:
+    def page(self, most: int) -> Procedure[list[bytes]]:
         def read(database: Database) -> list[bytes]:
             return entries.keys_between(database, self._next, self._end, most)
 
@@ -215,38 +217,52 @@ class _Cursor:
             self._next = keys[-1] + b"\0"
         return keys
 
-    def branch(self) -> _Cursor:
-        return copy(self)
+
+def _delete_all(selection: Selection, on_deleted: Callable[[int], object] | None) -> Procedure[int]:
+    first: bytes | None = selection.prefix
+    total = 0
+    while first is not None:
+        count, first = yield from on_engine(partial(_delete_some, selection, first))
+        if on_deleted is not None:
+            on_deleted(count)
+        total += count
+    return total
 
 
 def _delete_some(
-    first: bytes, end: bytes, engine: Engine, wait_s: float
+    selection: Selection, first: bytes, engine: Engine, wait_s: float
 ) -> tuple[int, bytes | None]:
-    """Delete the first batch of keys in a range.
+    """Delete the selected keys in the batch that begins at ``first``.
 
     Returns:
         The number of live keys deleted, and the key to continue from, or None if all are gone.
     """
+    end = end_of(selection.prefix)
 
     def step(change: Transaction) -> tuple[int, bytes | None]:
         condition = f"{entries.ANY_KIND} AND key >= ? AND key < ? ORDER BY key LIMIT ?"
         found = entries.heads_where(change.database, condition, first, end, eviction.STEP_ENTRIES)
         entries.check_absence(change.database, first)
-        removed = eviction.remove_some(change, found)
-        live = [head for head in removed if head.expires > change.now]
-        return len(live), removed[-1].key + b"\0" if removed else None
+        selected = [head for head in found if selection.has(head.key)]
+        removed = eviction.remove_some(change, selected)
+        live = [
+            head for head in removed if head.expires > change.now and selection.counts(head.key)
+        ]
+        passed = found if len(removed) == len(selected) else removed
+        return len(live), passed[-1].key + b"\0" if passed else None
 
     return engine.with_room(partial(engine.in_turns, step, wait_s), 0, wait_s)
 
 
-def _finish_delete(prefix: bytes, count: int, engine: Engine, wait_s: float) -> None:
+def _finish_delete(selection: Selection, count: int, engine: Engine, wait_s: float) -> None:
     """Wait until the deletes are on disk, and give their space back."""
     engine.write(lambda _: None, wait_s)
     if count:
         engine.shrink(wait_s)
         engine.read(Database.keep_reserve, wait_s)
     # A whole namespace was cleared, so look for orphaned files too.
-    if len(prefix) == 1 + prefix[0]:
+    prefix = selection.prefix
+    if not prefix or (selection.is_prefix and len(prefix) == 1 + prefix[0]):
         engine.sweep(wait_s)
 
 

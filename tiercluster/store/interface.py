@@ -110,16 +110,12 @@ class Cursor(Protocol):
     @property
     def is_done(self) -> bool: ...
 
-    def page(self, most: int, *, to_delete: bool = False) -> Procedure[list[bytes]]:
+    def page(self, most: int) -> Procedure[list[bytes]]:
         """Return the next keys. A page may be empty although the scan is not done.
 
         Args:
             most: The approximate limit on the number of keys.
-            to_delete: Include the keys that cannot be read now, but could come back.
         """
-
-    def branch(self) -> Cursor:
-        """Return an independent copy of the cursor at its current position."""
 
 
 class Upload(Protocol):
@@ -250,13 +246,17 @@ class Store(Protocol):
 
     def scan(self, prefix: bytes) -> Cursor: ...
 
-    def delete_prefix(
-        self, prefix: bytes, on_deleted: Callable[[int], object] | None
+    def delete_selected(
+        self, selector: bytes, on_deleted: Callable[[int], object] | None
     ) -> Procedure[None]:
-        """Delete all keys with this prefix, continuing for as long as there is progress.
+        """Delete the selected keys, readable or not, continuing for as long as there is progress.
 
         ``on_deleted``, if given, is called with the number of keys in each deleted batch.
         """
+
+    def check_listable(self) -> Procedure[None]:
+        """Raise Unavailable if scans may be leaving out entries that can come back."""
+        yield from ()
 
     def in_time(self, until: float, delete: Procedure[T]) -> Procedure[T]:
         """Apply the caller's deadline ``until`` to a delete of many keys.

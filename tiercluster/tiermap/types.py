@@ -824,6 +824,14 @@ class TierMap:
         is_enough = len(self.present) >= MIN_MEMBERS_FOR_COPIES
         return self.replicas if self.replicas and is_enough else 1
 
+    @_CachedProperty
+    def may_hide_entries(self) -> bool:
+        """Whether all copies of some entry may be on nodes or disks that are out."""
+        with_disks = [m for m in self.present if m.tier(Tier.COLD).state is not TierState.DRAINED]
+        out = [m for m in with_disks if not (m.serves and has_working_disk(m))]
+        spread = min(self.copies, len({m.domain for m in with_disks}))
+        return len(out) >= self.copies and len({m.domain for m in out}) >= spread
+
     @property
     def keeps_arrears(self) -> bool:
         """Whether a stop saves the changes that a failed disk has missed.

@@ -102,6 +102,11 @@ def is_bookkeeping(encoded_key: bytes) -> bool:
     return is_internal(encoded_key) and encoded_key.startswith((CATALOG, UPLOADS, LOCKS_MARK), 1)
 
 
+def own_tag_of(function: str) -> str:
+    """Return the tag of a function's results, for keys by which they cannot be recognized."""
+    return f"\0{function}"
+
+
 def spare_id(tag_id: bytes) -> bytes:
     """Return the id of a tag's fallback token, used while its usual token is unreachable.
 

@@ -29,6 +29,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.store.entries.store import Found
+from tiercluster.store.selectors import selects
 from tiercluster.tiermap import NodeState, TierMap
 
 from . import ledger_checkers
@@ -90,7 +91,7 @@ class ReplicationReceiver:
         assert isinstance(asked, DeletePrefix)
         is_mine = _core(node)._ownership.is_mine
         keys = [
-            k for k, slot in self._slots.items() if k.startswith(asked.prefix) and is_mine(slot)
+            k for k, slot in self._slots.items() if selects(asked.selector, k) and is_mine(slot)
         ]
         return keys if asked.cursor == 0 else []
 

@@ -37,9 +37,10 @@ from typing import TYPE_CHECKING
 from tests.simulation.models.loop import Loop
 from tests.simulation.models.network import Network
 from tests.simulation.worlds.plan import Plan
-from tiercluster.cluster.protocol.messages import WRITES, Fault, Kind, Request, Scan
+from tiercluster.cluster.protocol.messages import WRITES, Fault, Kind, Request
 from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.node.shard.requests import keys_of
+from tiercluster.store.selectors import prefix_of
 from tiercluster.tiermap import (
     AdminState,
     Command,
@@ -327,10 +328,9 @@ class Excuses:
         is_well = internals.uses_disk(node) and node.disk.plan is None
         if not self._plan.has_persistence or is_well:
             return
-        is_final = isinstance(request.fields, Scan) and request.fields.to_delete
         if not internals.has_slots(node):
             return
-        if is_final or request.kind is Kind.DELETE_PREFIX:
+        if request.kind is Kind.DELETE_PREFIX and self.map.copies > 1:  # marks may be scarce
             self._durability.lose_disk(node.name)
         elif request.kind in WRITES:
             hidden = filter(self._lacks_replica, keys_of(request))
@@ -342,11 +342,8 @@ class Excuses:
         A deleted prefix counts as one.
         """
         fields = request.fields
-        if isinstance(fields, Scan) and fields.to_delete:
-            namespace = namespace_of(fields.prefix)
-            return [key for key in self._slot_of if namespace_of(key) == namespace]
         if request.kind is Kind.DELETE_PREFIX:
-            return [fields.prefix]
+            return [prefix_of(fields.selector)]
         return keys_of(request) if request.kind in WRITES else ()
 
     def _lacks_replica(self, key: bytes) -> bool:

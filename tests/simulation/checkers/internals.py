@@ -86,7 +86,7 @@ def not_persisted(node: SimNode) -> int:
 
 
 def clearing(node: SimNode) -> tuple[bytes, ...]:
-    """Return the prefixes whose deletion the node's ledger has yet to record."""
+    """Return the selectors of the deletes that the node's ledger has yet to record."""
     return tuple(_engine(node).store.ledger.cleared)
 
 

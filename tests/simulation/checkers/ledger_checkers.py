@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.node.common.wall_clock import WallClock
+from tiercluster.store.selectors import any_selects
 from tiercluster.tiermap import TierMap, process_of
 
 from . import internals
@@ -55,7 +56,7 @@ def _is_trusted(name: str, slot: int, then: TierMap, now: TierMap) -> bool:
 
 def judge_wait(node: SimNode, keys: Iterable[bytes], volatile: set[bytes]) -> None:
     """Check that an answer does not wait for the ledger if its keys were never persistent."""
-    if all(key in volatile and not key.startswith(internals.clearing(node)) for key in keys):
+    if all(key in volatile and not any_selects(internals.clearing(node), key) for key in keys):
         raise Violation(UNDELAYED, f"{node.name} holds an answer about {keys}")
 
 

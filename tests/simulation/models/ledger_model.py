@@ -11,6 +11,7 @@ from tiercluster.node.cold.ledger import _IS_UNCHECKED, LedgerTables
 from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.node.maintenance.saved_index import Header, Holding, header_in, holding_in
 from tiercluster.node.store.tables.batches import ROW_BITS, Commit, Committed, FoundLedger, Put
+from tiercluster.store.selectors import selects
 
 PAGE_BYTES = 512  # the least, as the worlds' disks are tiny
 SLACK_S = 0.01  # by which two clocks of a node may drift apart
@@ -86,8 +87,8 @@ class Ledger(LedgerTables):
             shift_s = head.ledger_shift_s + wall.shift_s(head.stamp, now)
             has_expired = expires + shift_s <= now + SLACK_S
             is_cleared = any(
-                key.startswith(prefix) and slots[slot] and put.version <= version
-                for prefix, slots, version in head.marks
+                selects(selector, key) and slots[slot] and put.version <= version
+                for selector, slots, version in head.marks
             )
             is_hidden = is_unchecked or slot in head.suspended
             if not (is_hidden or has_expired or is_cleared):

@@ -117,8 +117,8 @@ LEDGER_BUGS = {
     "a prefix delete does not wait for the ledger": _bug(
         wrapped(LedgerTable, "clear", _in_memory_only), 1, CURRENT, 1, user_every_s=0.02
     ),
-    "rows that a scan gives up stay in the ledger": _bug(
-        wrapped(LedgerTable, "discard", _in_memory_only), 3, STALE, 1, "blind_scan"
+    "a delete by pattern leaves a failed ledger valid": _bug(
+        wrapped(LedgerTable, "clear", _in_memory_only), 1, STALE, 1, "blind_delete"
     ),
     "a header is written before the deletes that it vouches for": _bug(
         wrapped(LedgerWriter, "_commit", _header_first), 1, CURRENT, 3, "restart", **BUSY

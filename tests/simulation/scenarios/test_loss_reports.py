@@ -7,7 +7,6 @@ from unittest.mock import ANY, patch
 import pytest
 
 from tests.simulation.checkers.intact_disks import IntactDisks, Reason
-from tiercluster.calls.scans import delete_pattern
 from tiercluster.tiermap import Loss
 
 from .staged_absences import DRAIN_TRIES, RESUMED_S, come_back, leave, operators_of, reported
@@ -109,17 +108,3 @@ def test_a_forced_drain_of_the_last_serving_member_is_reported(make: Make) -> No
     explain.assert_any_call(ANY, "n2", f"is excused: {Reason.NOBODY_SERVES.value}")
     come_back(cluster, "2")
     expect(cluster, is_lost=True)
-
-
-@pytest.mark.parametrize(("glob", "causes"), [("k*7", {Loss.UNVERIFIED}), ("k*", set())])
-def test_rows_that_a_pattern_may_have_spared_are_reported(
-    make: Make, glob: str, causes: set[Loss]
-) -> None:
-    cluster = make(replicas=1)
-    for number in range(20):
-        assert cluster.call(cluster.api.set(f"k{number}", b"v", None, cost=3600)) is True
-    cluster.wait(1.0)
-    leave(cluster, "2", "crash")
-    cluster.call(delete_pattern(cluster.api, glob))
-    come_back(cluster, "2")
-    assert reported(cluster) == {Loss.UNACCOUNTED, *causes}

@@ -228,13 +228,13 @@ class Crashes:
         yield self._a_while()
         heal()
 
-    def _blind_scan(self, node: SimNode) -> Work:
-        """Scan and delete keys while a disk that has some of them is out."""
+    def _blind_delete(self, node: SimNode) -> Work:
+        """Delete keys by a pattern while a disk that has some of them is out."""
         space = Space(self._random.choice(NAMESPACES))
         keys = [key for key in self._plan.all_keys if key.startswith(space.starting_with("g1"))]
         self._kill_cold(node)
         yield LOOK_S
-        procedures.clear(self._client, self._checkers, space, "g1", keys, by_scan=True)
+        procedures.clear(self._client, self._checkers, space, "g1", keys, by_pattern=True)
         yield self._random.uniform(0.0, 0.1)
         yield from self._nothing(node)
 

@@ -69,10 +69,7 @@ def scaled_down(loop: Loop) -> AbstractContextManager[None]:
     seeded = SimpleNamespace(urandom=loop.random.randbytes)
     return small_parts(
         PIECE_BYTES,
-        *(
-            (module, "monotonic", lambda: loop.now)
-            for module in (api, transfer, upload, download, scans)
-        ),
+        *((module, "monotonic", lambda: loop.now) for module in (api, transfer, upload, download)),
         *((module, "os", seeded) for module in (api, upload)),
         (upload, "LEASE_S", 1.0),
         (upload, "RENEW_S", 0.3),

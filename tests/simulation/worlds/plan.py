@@ -93,7 +93,7 @@ IN_A_TRANSFER = ("in_a_transfer", 40)
 BEFORE_A_CRASH = (
     *("nothing", "nothing", "stop", "start", "restart", "drain", "late", "wiped", "alone"),
     *("sick_memory", "sick_disk", "sick_disk", "full_disk", "cold_dies"),
-    *("slow_commits", "doubtful_commits", "blind_scan", "slots_return"),
+    *("slow_commits", "doubtful_commits", "blind_delete", "slots_return"),
     *("majority", "majority", "disks_away", "left_behind"),
 )
 # The methods of `absences.Absences`, each with its choices of nodes, voters and copies.

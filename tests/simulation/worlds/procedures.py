@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from typing import Any
 
@@ -10,7 +9,7 @@ from tests.harness.options import cluster_options
 from tests.simulation.checkers.invariants import Call, Checkers
 from tests.simulation.models.client_model import SimClient
 from tiercluster.calls.api import Api, Swallowed
-from tiercluster.calls.scans import KeyScan, delete_matching, delete_prefix
+from tiercluster.calls.scans import KeyScan, delete_pattern, delete_prefix
 from tiercluster.errors import TierclusterError
 from tiercluster.store.operations import Operation
 from tiercluster.store.steps import Procedure, Step
@@ -25,15 +24,14 @@ def clear(
     space: Space,
     prefix: str,
     keys: list[bytes],
-    by_scan: bool = False,
+    by_pattern: bool = False,
 ) -> None:
-    """Start a `delete_prefix` or `delete_matching`, after which ``keys`` count as deleted."""
+    """Start a `delete_prefix` or `delete_pattern`, after which ``keys`` count as deleted."""
     parts = [Call(client.name, "delete", key, number=1) for key in keys]
     call = Call(client.name, "clear", space.starting_with(prefix), parts=parts)
     checkers.call_began(call, STEP_S)
     api = _api(space)
-    anything = re.compile(".*")
-    procedure = delete_matching(api, prefix, anything) if by_scan else delete_prefix(api, prefix)
+    procedure = delete_pattern(api, f"{prefix}?*") if by_pattern else delete_prefix(api, prefix)
     _Steps(client, call, procedure, lambda outcome, _: checkers.ended(call, outcome)).go_on(None)
 
 

@@ -180,8 +180,8 @@ class Users:
 
     def _delete_prefix(self, client: SimClient) -> None:
         """Delete a random prefix. Half of the prefixes have no keys."""
-        by_scan = self._plan.has_persistence and self._random.random() < 0.5
-        clear = partial(procedures.clear, by_scan=by_scan)
+        by_pattern = self._plan.has_persistence and self._random.random() < 0.5
+        clear = partial(procedures.clear, by_pattern=by_pattern)
         self._by_prefix(clear, client, f"g{self._random.randrange(2 * GROUPS)}/")
 
     def _by_prefix(self, procedure: Callable[..., None], client: SimClient, prefix: str) -> None:

@@ -7,8 +7,8 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from tests.harness.budgets import assert_within
-from tiercluster.calls.scans import Pattern
 from tiercluster.errors import InvalidKey
+from tiercluster.store.globs import Pattern
 
 
 def matches(glob: str, key: str) -> bool:

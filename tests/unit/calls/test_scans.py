@@ -9,12 +9,10 @@ import pytest
 from tests.harness.options import cluster_options
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.calls.scans import KeyScan, delete_pattern, delete_prefix
-from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.cluster.protocol.messages import Count, DeletePrefix, Page, Scan
 from tiercluster.cluster.protocol.routing import POSITION_BITS, Router, slot_of
 from tiercluster.cluster.session.operations import DeletePrefixOp, MapOp, ScanOp
-from tiercluster.errors import DeadlineExceeded, ProtocolError, TierclusterError, Unavailable
-from tiercluster.store.operations import DeleteOp
+from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
 from tiercluster.store.steps import Procedure, run
 from tiercluster.tiermap import Member, TierMap
 from tiercluster.values.keys import Space
@@ -75,7 +73,7 @@ def test_slots_that_a_member_takes_over_after_its_clear_are_cleared_too() -> Non
     before, after = map_of("n1", "n2"), map_of("n1")
     members = Members(before, after, after, gone=("n2",))
     members.newest = Router(before)
-    assert members.run(delete_prefix(api(), "")) == 2
+    assert members.run(delete_pattern(api(), "*0")) == 2
     assert members.asked == ["n1", "n2", "n1"]
 
 
@@ -120,26 +118,21 @@ class Owners:
 
     def __init__(self, before: TierMap, after: TierMap, changes_at: int) -> None:
         self.router, self._after, self._left = Router(before), Router(after), changes_at
-        self.to_delete: set[bool] = set()
         encoded_keys = sorted(api().space.encode_keys(KEYS))
         self.keys = {slot_of(key) << POSITION_BITS | at: key for at, key in enumerate(encoded_keys)}
 
     def carry_out(self, step: object) -> None:
-        assert isinstance(step, MapOp | ScanOp | DeleteOp)
+        assert isinstance(step, MapOp | ScanOp)
         if isinstance(step, ScanOp):
             self.router, self._left = (
                 self._after if self._left <= 0 else self.router,
                 self._left - 1,
             )
             step.result = self._page(step)
-        if isinstance(step, DeleteOp):
-            step.found = [key in self.keys.values() for key in step.keys]
-            self.keys = {at: key for at, key in self.keys.items() if key not in step.keys}
         step.router = self.router
 
     def _page(self, step: ScanOp) -> Page:
         assert isinstance(step.fields, Scan)
-        self.to_delete.add(step.fields.to_delete)
         if self.router.tier_map.member(step.node or "") is None:
             raise Unavailable(f"{step.node} went down")
         own = [
@@ -168,60 +161,6 @@ CHANGES = {
 def test_a_scan_lists_each_key_once_whenever_the_owners_change(change: str) -> None:
     for page in range(len(KEYS) // PAGE + 3):
         assert sorted(Owners(THREE, CHANGES[change], page).scan()) == sorted(KEYS), page
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("change", CHANGES)
-def test_a_pattern_is_deleted_whenever_the_owners_change(change: str) -> None:
-    for page in range(len(KEYS) // PAGE + 3):
-        owners = Owners(THREE, CHANGES[change], page)
-        assert run(delete_pattern(api(), "*0"), owners.carry_out) == len(KEYS) // 10, page
-
-
-def api_with_pending() -> Api:
-    return Api(api().options, api().space, Swallowed(Unconfirmed(remembers=True)))
-
-
-def go_on(procedure: Procedure[object], owners: Owners, steps: int) -> None:
-    for _ in range(steps):
-        owners.carry_out(next(procedure))
-
-
-def fail(procedure: Procedure[object]) -> None:
-    with pytest.raises(ProtocolError):
-        procedure.throw(ProtocolError("away"))
-
-
-def test_of_two_failed_deletes_of_a_pattern_the_one_that_began_later_is_continued() -> None:
-    with_pending, owners = api_with_pending(), Owners(THREE, THREE, 0)
-    earlier, stored_again = delete_pattern(with_pending, "*[0-9]"), dict(owners.keys)
-    go_on(earlier, owners, 6)
-    owners.keys = stored_again
-    later = delete_pattern(with_pending, "*[0-9]")
-    go_on(later, owners, 1)
-    fail(later)
-    fail(earlier)
-    run(with_pending.unconfirmed.retry_all(with_pending.store, 60.0), owners.carry_out)
-    assert not owners.keys
-
-
-def test_a_retry_of_a_pattern_may_stand_still_while_another_takes_over() -> None:
-    with_pending, owners = api_with_pending(), Owners(THREE, THREE, 0)
-    failed = delete_pattern(with_pending, "*[0-9]")
-    go_on(failed, owners, 1)
-    fail(failed)
-    late = with_pending.unconfirmed.retry_all(with_pending.store, 0.0)
-    go_on(late, owners, 3)
-    run(with_pending.unconfirmed.retry_all(with_pending.store, 60.0), owners.carry_out)
-    run(late, owners.carry_out)
-    assert not owners.keys
-
-
-def test_only_a_scan_that_deletes_asks_for_the_keys_that_were_evicted_at_their_owner() -> None:
-    scanned, deleted = Owners(THREE, THREE, 0), Owners(THREE, THREE, 0)
-    scanned.scan()
-    run(delete_pattern(api(), "*0"), deleted.carry_out)
-    assert (scanned.to_delete, deleted.to_delete) == ({False}, {True})
 
 
 def test_keys_without_an_owner_are_not_reported_as_absent() -> None:

@@ -22,8 +22,9 @@ from tiercluster.memoize.calls.single_flight import SINGLE_FLIGHT_LOCK_S, get_or
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.store.operations import GetOp, OnceStoreOp, StoreOp
 from tiercluster.store.options import OnError
+from tiercluster.store.selectors import selects
 from tiercluster.store.steps import Compute
-from tiercluster.values.keys import encode_key
+from tiercluster.values.keys import Space, encode_key
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import COST, COSTLY_S, ENCODING, ENVELOPE
 
@@ -200,7 +201,9 @@ def test_a_template_takes_text_of_any_length(template: str, version: int | None)
     found = {encode_key(made.key((text, 1), {})).decode() for text in texts}
     assert len(found) == len(texts)
     assert made.template is not None
-    assert all(map(made.pattern(made.template).fullmatch, found)), "`clear` finds them"
+    if not made.own_tag:
+        selector = made.pattern.selector(space := Space(b""))
+        assert all(selects(selector, space.encode_key(key)) for key in found), "`clear` finds them"
 
 
 @pytest.mark.parametrize("key", [None, "k:{x}", lambda x: b"k"])

@@ -336,7 +336,8 @@ def test_an_invalidation_asks_one_node(served: ServedCluster, cache: Client) -> 
     for node in ("n1", "n2"):
         served[node].seen.clear()
     assert [one.invalidate(), one.invalidate()] == [True, False]
-    assert sum(any(r.kind is Kind.SCAN for r in served[node].seen) for node in ("n1", "n2")) == 1
+    kinds = Kind.SCAN, Kind.DELETE_PREFIX
+    assert sum(any(r.kind in kinds for r in served[node].seen) for node in ("n1", "n2")) == 1
 
 
 @pytest.mark.parametrize("decorator", ["traced", "counted"])

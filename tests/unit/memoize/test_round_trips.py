@@ -183,7 +183,7 @@ def test_a_claim_that_moves_during_an_invalidation_is_deleted(memory: Memory) ->
 
     def move_before_the_delete() -> Any:
         for step in invalidation:
-            if kind_of(step) is Kind.DELETE and claim.key == "{k}old":
+            if kind_of(step) is Kind.DELETE_PREFIX and claim.key == "{k}old":
                 assert (yield from claim.move_to("{k}new", is_exclusive=False))
             yield step
 

@@ -21,6 +21,7 @@ from tiercluster.common.clock import monotonic
 from tiercluster.memoize.catalog import catalog
 from tiercluster.memoize.catalog.listings import Function
 from tiercluster.memoize.catalog.reports import visible
+from tiercluster.store.selectors import EVERYTHING
 from tiercluster.values.labels import DEFAULT
 
 from .functions import listing_of, named
@@ -65,8 +66,8 @@ def clear(
 
     The command waits until the disk space is free.
 
-    NAME is as for `tiercluster functions`. If the function has a custom key, only the results
-    listed there are deleted. On a cluster, the command asks first. Locks stay
+    NAME is as for `tiercluster functions`. If the function has a custom key, the command fails
+    while an outage hides some entries. On a cluster, the command asks first. Locks stay
     until they expire, because running programs rely on them.
 
     \b
@@ -101,7 +102,7 @@ def clear(
             delete = partial(_clear_function, client, function)
         elif everything:
             confirm("all namespaces")
-            delete = partial(_clear_all, client, timeout)
+            delete = partial(_clear_all, client)
         else:
             confirm(f"the namespace {namespace!r}")
             delete = partial(_clear_namespace, client, api_of(client).space.name)
@@ -146,33 +147,8 @@ def _clear_namespace(client: Client, namespace: bytes, on_keys: scans.OnKeys) ->
     return count
 
 
-def _clear_all(client: Client, timeout_s: float, on_keys: scans.OnKeys) -> int:
-    """Clear every namespace, and return the number of deleted entries.
-
-    Nodes list only their largest namespaces, so this repeats until no new namespace appears.
-    """
-    run = runner_of(client)
-    api = api_of(client)
-    cleared = set[bytes]()
-    count = 0
-    while True:
-        names, unnamed_entries = run(api_of(client).store.namespaces())
-        if not cleared:  # a namespace may have records of functions, but no results any more
-            names |= {name for name in run(catalog.namespaces(api)) if not name.startswith(b"\0")}
-            names.add(b"")  # even in an empty local cache, a clear removes orphaned files
-        names -= cleared
-        if unnamed_entries and not names:
-            raise Stop(
-                Code.FAILED,
-                f"about {unnamed_entries:,} entries are left, in namespaces that are too small for "
-                "the nodes to name: stop the writers and try again, or pass --namespace",
-            )
-        if not names:
-            return count
-        count += sum(_clear_namespace(client, name, on_keys) for name in names)
-        cleared |= names
-        if unnamed_entries:  # a large value counts until its files are gone
-            _free_space(client, timeout_s)
+def _clear_all(client: Client, on_keys: scans.OnKeys) -> int:
+    return int(runner_of(client)(scans.delete_selected(api_of(client), EVERYTHING, on_keys)))
 
 
 def _free_space(client: Client, timeout_s: float) -> None:

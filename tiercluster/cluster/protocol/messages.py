@@ -20,6 +20,7 @@ from tiercluster.store.operations import UNSTORED as UNSTORED
 from tiercluster.store.operations import Mode as Mode
 from tiercluster.store.operations import Place as Place
 from tiercluster.store.operations import Use as Use
+from tiercluster.store.selectors import EVERYTHING, MAX_SELECTOR_BYTES, selection_of
 from tiercluster.tiermap.types import Address
 from tiercluster.values.limits import (
     MAX_COST_S,
@@ -171,6 +172,17 @@ def _unpack_key(plain: Any, min_bytes: int = 1) -> bytes:
     return plain
 
 
+def _unpack_selector(plain: Any) -> bytes:
+    if type(plain) is not bytes or len(plain) > MAX_SELECTOR_BYTES:
+        raise WireError("a selector is not bytes, or too long")
+    selection = selection_of(plain)
+    if selection.is_too_long:
+        raise WireError("the pattern of a selector is too long")
+    if plain != EVERYTHING:
+        _unpack_key(selection.prefix, min_bytes=0)
+    return plain
+
+
 _BETWEEN_KEYS = b"\xff"  # UTF-8 never contains it
 _BETWEEN = _BETWEEN_KEYS[0]
 _BYTES = frozenset((bytes,))
@@ -225,6 +237,7 @@ def _unpack_ttl(plain: Any) -> Any:
 
 EncodedKey = Annotated[bytes, Form(_unpack_key)]  # see `namespaced_key`
 Prefix = Annotated[bytes, Form(partial(_unpack_key, min_bytes=0))]  # at least a whole namespace
+Selector = Annotated[bytes, Form(_unpack_selector)]  # see `store/selectors.py`
 Keys = Annotated[tuple[EncodedKey, ...], _joined_keys(MAX_REQUEST_KEYS)]
 OfferedKeys = Annotated[tuple[EncodedKey, ...], _joined_keys(MAX_OFFERED_ROWS)]
 ManyKeys = Annotated[tuple[EncodedKey, ...], _joined_keys(MAX_KEYS)]
@@ -293,7 +306,7 @@ class SlotHistory:
 
     slot: Unsigned
     since: Unsigned
-    intervals: tuple[tuple[Unsigned, Int64s, tuple[tuple[Prefix, Unsigned], ...]], ...]
+    intervals: tuple[tuple[Unsigned, Int64s, tuple[tuple[Selector, Unsigned], ...]], ...]
     departures: tuple[Departure, ...]
     lacks: bool
     is_partial: bool
@@ -836,24 +849,22 @@ class Scan(Fields):
     Attributes:
         prefix: An encoded prefix, which begins with a namespace.
         cursor: Where to continue. It means the same on all nodes: ``(slot << 24) + hash``.
-        to_delete: Also list keys that were evicted here but that a replica still has.
     """
 
     prefix: Prefix
     cursor: int
     limit: int
-    to_delete: bool = False
 
 
 @message
 class DeletePrefix(Fields):
-    """A request to delete all keys with a prefix from one node.
+    """A request to delete from one node all keys with a prefix, or those that a selector picks.
 
     The request with cursor 0 deletes all the keys. Further requests with the answer's cursor only
     count them, and are optional.
     """
 
-    prefix: Prefix
+    selector: Selector
     cursor: int
 
 
@@ -1047,8 +1058,8 @@ class Replicate(Fields):
             remember.
         sent_ms: The time of sending on the receiver's clock, from which ``ttls`` count; 0 if
             unknown.
-        cleared: After the operations, delete the entries in these slots that have ``prefix`` and a
-            version up to ``cleared_version``.
+        cleared: After the operations, delete the entries in these slots that the selector
+            ``prefix`` covers, with a version up to ``cleared_version``.
         backfilled: The slots that have now been sent completely, for the `StartBackfill` with
             ``ticket``.
         position: How many bytes the owner has queued for more than one replica so far.
@@ -1223,7 +1234,6 @@ class ReplicaKeys(Fields):
         slot: The slot in which the page begins.
         word: The position in that slot at which the page begins.
         most: The most keys in the page; 0 for the default.
-        to_delete: The keys are listed in order to delete them, as in `Scan`.
     """
 
     prefix: bytes
@@ -1231,7 +1241,6 @@ class ReplicaKeys(Fields):
     slot: Unsigned
     word: Unsigned
     most: Unsigned = 0
-    to_delete: bool = False
 
 
 @message

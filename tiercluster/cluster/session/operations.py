@@ -329,8 +329,8 @@ class NodeOp(ClusterOp):
 class ScanOp(NodeOp):
     """One page of one member's keys."""
 
-    def __init__(self, node: str, prefix: bytes, cursor: int, limit: int, to_delete: bool) -> None:
-        super().__init__(Kind.SCAN, node, Scan(prefix, cursor, limit, to_delete))
+    def __init__(self, node: str, prefix: bytes, cursor: int, limit: int) -> None:
+        super().__init__(Kind.SCAN, node, Scan(prefix, cursor, limit))
 
     @property
     def page(self) -> Page:
@@ -339,12 +339,12 @@ class ScanOp(NodeOp):
 
 
 class DeletePrefixOp(NodeOp):
-    """One step of deleting the keys with a prefix from one member."""
+    """One step of deleting the selected keys from one member."""
 
     kind = Kind.DELETE_PREFIX
 
-    def __init__(self, node: str, prefix: bytes, cursor: int) -> None:
-        super().__init__(self.kind, node, DeletePrefix(prefix, cursor))
+    def __init__(self, node: str, selector: bytes, cursor: int) -> None:
+        super().__init__(self.kind, node, DeletePrefix(selector, cursor))
 
     @property
     def count(self) -> Count:

@@ -567,8 +567,8 @@ class CachedCalls:
         keys = self._keys
         if keys.own_tag is not None:
             return api.tags.invalidate(keys.own_tag)
-        if keys.template is not None:
-            return scans.delete_matching(api, keys.template.head, keys.pattern(keys.template))
+        if keys.pattern is not None:
+            return scans.delete_selected(api, keys.pattern.selector(api.space))
         return scans.delete_prefix(api, keys.prefix + "{")
 
 

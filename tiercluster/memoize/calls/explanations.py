@@ -110,6 +110,7 @@ class Explainer:
             else _NO_TOKENS,
             inputs=shortened(call.inputs),
             busy_s=metadata.busy_s,
+            pattern=self._keys.pattern,
         )
 
     def note_stored(

@@ -53,6 +53,7 @@ from tiercluster.store.operations import (
     Use,
 )
 from tiercluster.store.parts import manifest_in
+from tiercluster.store.selectors import KeyPattern
 from tiercluster.store.steps import Procedure, with_deadline
 from tiercluster.values.keys import (
     CATALOG,
@@ -62,7 +63,7 @@ from tiercluster.values.keys import (
     decode_text,
     encode_key,
     namespaced_key,
-    scope_of,
+    own_tag_of,
     scope_prefix,
 )
 from tiercluster.values.limits import MAX_KEY_BYTES, MAX_TTL_S
@@ -282,10 +283,23 @@ class Catalog:
     def clear_results(self, on_keys: OnKeys = ignore_keys) -> Procedure[int]:
         """Delete the function's results and records, and return the number of results.
 
-        This works without the function itself, so results with custom keys are found only by their
-        records.
+        Raises:
+            Unavailable: The function may have custom keys, and an outage hides some entries.
         """
-        count = yield from scans.delete_prefix(self._api, self._prefix + "{", on_keys)
+        count = yield from self._clear_custom_keys(on_keys)
+        count += yield from scans.delete_prefix(self._api, self._prefix + "{", on_keys)
+        yield from self.clear(on_keys)
+        return count
+
+    def _clear_custom_keys(self, on_keys: OnKeys) -> Procedure[int]:
+        """Delete the results with custom keys, and return their number.
+
+        Without the function itself, only the records tell what kinds of keys it has had. One record
+        of each kind is enough to reach all results, by their pattern or their tag.
+        """
+        api = self._api
+        count = 0
+        patterns = set[KeyPattern | None]()
         default_versions = set[bytes]()  # whose other records need not be read
         scan = scans.KeyScan(self._own, f"{self.start}r", None, None)
         while not scan.is_done:
@@ -293,11 +307,21 @@ class Catalog:
             unknown = [key for key in page if key[VERSION_IN_KEY] not in default_versions]
             records = yield from read_records(unknown)
             default_versions.update(record.version.encode() for record in records if record.version)
-            if custom := [record.key for record in records if not record.version]:
-                yield (delete := DeleteOp(self._api.space.encode_keys(custom)))
+            patterns.update(record.pattern for record in records if not record.version)
+            # Invalidating their tag would neither count these results nor free their space.
+            if tagged := [
+                record.key for record in records if not (record.version or record.pattern)
+            ]:
+                yield (delete := DeleteOp(api.space.encode_keys(tagged)))
                 count += sum(delete.found)
-                on_keys(len(custom))
-        yield from self.clear(on_keys)
+                on_keys(len(tagged))
+        if patterns or not default_versions:
+            yield from api.store.check_listable()
+        for pattern in patterns:
+            if pattern is None:
+                yield from api.tags.invalidate(own_tag_of(re.split("[@:]", self._prefix)[0]))
+            elif pattern.is_valid:
+                count += yield from scans.delete_selected(api, pattern.selector(api.space), on_keys)
         return count
 
     def record(self, key: Key) -> Procedure[Record | None]:
@@ -368,16 +392,6 @@ class Catalog:
 
 
 # --- all functions ------------------------------------------------------------------------------
-
-
-def namespaces(api: Api) -> Procedure[set[bytes]]:
-    """Return the namespaces that have any entry in the catalog."""
-    scan = scans.KeyScan(api_for(api, CATALOG), "", None, None)
-    scopes = set[bytes]()
-    while not scan.is_done:
-        page = yield from scan.encoded_keys()
-        scopes.update(key.partition(b":")[0] for key in page)
-    return {name for scope in scopes if (name := scope_of(scope + b":")) is not None}
 
 
 def delete_namespace(api: Api, on_keys: OnKeys = ignore_keys) -> Procedure[int]:

@@ -50,8 +50,12 @@ class Pruning:
             is_dry: Only count.
             current: The caller's version, which stays, as do all of another Python. By default,
                 the last version that each Python has used stays.
+
+        Raises:
+            Unavailable: An outage hides some entries, which may show that a version is in use.
         """
         since = time.time() - unused_s
+        yield from self._api.store.check_listable()
         uses = yield from self._last_uses(since)
         ordered = sorted(uses, key=uses.__getitem__) if current is None else [current]
         kept = {python_of(version): version for version in ordered}
@@ -82,10 +86,12 @@ class Pruning:
     def _delete(
         self, api: Api, prefix: str, versions: Collection[str], *, is_dry: bool
     ) -> Procedure[int]:
+        # An outage may have begun during the last scan, on which this step relies.
+        yield from api.store.check_listable()
         count = 0
         scan = scans.KeyScan(api, prefix, None, None)
         while versions and not scan.is_done:
-            page = yield from scan.encoded_keys(to_delete=not is_dry)
+            page = yield from scan.encoded_keys()
             self._on_keys(len(page))
             keys = [key for key in page if _version_in(key) in versions]
             if is_dry:

@@ -13,6 +13,7 @@ from typing import Annotated, Any, Final, TypeVar
 
 from tiercluster.common import codec
 from tiercluster.common.codec import Range, Size, Unsigned
+from tiercluster.store.selectors import KeyPattern
 from tiercluster.values.keys import MAX_USER_NAMESPACE_BYTES
 from tiercluster.values.limits import MAX_KEY_BYTES
 from tiercluster.values.serialization import COSTLY_S, unseal
@@ -23,7 +24,7 @@ T = TypeVar("T")
 MAX_SYMBOLS: Final = 1000
 MAX_LABEL_CHARS: Final = 200
 MAX_ENTRY_BYTES: Final = 2**20
-MAX_ENTRY_ITEMS: Final = 3 * MAX_SYMBOLS + 20  # CBOR items in an entry; a symbol takes three
+MAX_ENTRY_ITEMS: Final = 3 * MAX_SYMBOLS + 24  # CBOR items in an entry; a symbol takes three
 KEPT_S: Final = 7 * 24 * 3600.0  # how long the record of a costly result outlives it
 BRIEFLY_KEPT_S: Final = 600.0  # the same for a cheap one, of which there may be millions
 
@@ -45,6 +46,7 @@ class Record:
             tag changes its value.
         inputs: The truncated hashes of the call's arguments and external inputs, by name.
         busy_s: The time that the run would take on an idle machine; None if it mostly waited.
+        pattern: Matches all keys of the function's key template, if `clear` goes by that.
     """
 
     namespace: Annotated[bytes, Size(MAX_USER_NAMESPACE_BYTES)]
@@ -59,6 +61,7 @@ class Record:
     tokens: Annotated[bytes, Size(1024), unseal]
     inputs: Digests
     busy_s: _Seconds | None = None
+    pattern: KeyPattern | None = None
 
     @property
     def age_s(self) -> float:

@@ -28,8 +28,10 @@ from tiercluster.memoize.code.projects import Home
 from tiercluster.memoize.inputs.traces import ANYWHERE, Surroundings
 from tiercluster.memoize.reach.reach import Tracking, fingerprint
 from tiercluster.platforms.paths import os_path
+from tiercluster.store.globs import escaped
+from tiercluster.store.selectors import KeyPattern
 from tiercluster.values.classes import module_of
-from tiercluster.values.keys import Key, decode_text, encode_key, encode_text
+from tiercluster.values.keys import Key, decode_text, encode_key, encode_text, own_tag_of
 from tiercluster.values.limits import MAX_KEY_BYTES
 from tiercluster.values.serialization import checked_tags
 
@@ -60,6 +62,7 @@ class FunctionKeys:
         scheme: Derives the keys.
         advisories: Reports changes of the libraries and secrets that the function uses.
         template: The key template, if ``key`` is one.
+        pattern: Matches the keys that the template can produce, if that tells them from others.
         own_tag: A tag added to every result if `clear` could not recognize the results by their
             keys; otherwise None.
     """
@@ -133,10 +136,8 @@ class FunctionKeys:
             self.scheme = CustomKeys(self.name, key, arguments, self._suffix)
             self.template = self.scheme.template
         self.advisories = Advisories(self.name, self.scheme.surroundings)
-        is_findable_by_key = key is None or (
-            self.template is not None and self.template.is_distinct
-        )
-        self.own_tag = None if is_findable_by_key else f"\0{self.name}"
+        self.pattern = self.template.pattern(self._suffix) if self.template else None
+        self.own_tag = None if key is None or self.pattern else own_tag_of(self.name)
         checked_tags(self._with_own_tag(self._tags))
 
     def _arguments_for(self, templates: Sequence[str]) -> _TemplateArguments:
@@ -164,10 +165,6 @@ class FunctionKeys:
         """Return the key for these arguments, the same for ``f(1)`` and ``f(x=1)``."""
         call = self.scheme.call(args, kwargs)
         return call.key or self.scheme.complete(call).key
-
-    def pattern(self, template: KeyTemplate) -> re.Pattern[str]:
-        """Return a pattern for every key that the template can produce for this ``version``."""
-        return re.compile(template.pattern() + re.escape(self._suffix))
 
     def tags(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Key, ...]:
         """Return the tags of a call's result.
@@ -370,13 +367,17 @@ class KeyTemplate(Formatter):
             raise ValueError(f"{template!r} needs a colon or other punctuation between its fields")
         self.head = self._texts[0]
         self.is_distinct = len(self._texts) == 1 or bool(_PUNCTUATION.search(self.head))
-        self._separators = re.escape("".join({":", *_PUNCTUATION.findall("".join(self._texts))}))
+        self._separators = "".join(sorted({":", *_PUNCTUATION.findall("".join(self._texts))}))
         # Lone surrogates would be encoded to the bytes of other characters.
-        self._unsafe = re.compile(f"[%{self._separators}\ud800-\udfff]")
+        self._unsafe = re.compile(f"[%{re.escape(self._separators)}\ud800-\udfff]")
 
-    def pattern(self) -> str:
-        """Return a regular expression for all keys that this template can produce."""
-        return f"[^{self._separators}]*".join(map(re.escape, self._texts))
+    def pattern(self, suffix: str) -> KeyPattern | None:
+        """Return a pattern for this template's keys; None if `clear` cannot go by one."""
+        glob = "*".join(map(escaped, ["", *self._texts[1:]])) + escaped(suffix)
+        pattern = KeyPattern(
+            encode_text(self.head), encode_text(glob), encode_text(self._separators)
+        )
+        return pattern if self.is_distinct and pattern.is_valid else None
 
     def filled(self, args: Sequence[Any], named: Mapping[str, Any], suffix: str) -> str:
         """Return the key for these arguments.

@@ -36,9 +36,11 @@ from tiercluster.cluster.protocol.messages import (
     kinds_for,
 )
 from tiercluster.errors import SerializationError
+from tiercluster.store.key_slots import slots_with
 from tiercluster.store.parts import read_part, value_id
+from tiercluster.store.selectors import EVERYTHING, prefix_of
 from tiercluster.tiermap.command_encoding import decode_command
-from tiercluster.values.keys import encode_text, is_internal, scope_of
+from tiercluster.values.keys import CATALOG, encode_text, is_internal, namespaced_key, scope_of
 from tiercluster.values.labels import label_of
 
 from .audit import AuditLog, Denials
@@ -69,13 +71,18 @@ def _need_to_move(move: MovePart) -> Need:
     return _WRITE if move.is_write else _READ, (part.key,)
 
 
+def _guarded_prefix(selector: bytes) -> bytes:
+    """Return the prefix whose rights a delete needs. The whole catalog needs those to all keys."""
+    return prefix_of(selector) or namespaced_key(CATALOG, b"")
+
+
 # Every kind that an application may send.
 NEEDS: dict[Kind, Callable[[Any], Need]] = {
     **dict.fromkeys(kinds_for(Route.READ), lambda read: (_READ, read.keys)),
     **dict.fromkeys(kinds_for(Route.WRITE), lambda write: (_WRITE, write.keys)),
     Kind.STORE: lambda store: (_WRITE, store.keys + store.attached_keys),
-    Kind.SCAN: lambda scan: (_WRITE if scan.to_delete else _READ, (scan.prefix,)),
-    Kind.DELETE_PREFIX: lambda delete: (_WRITE, (delete.prefix,)),
+    Kind.SCAN: lambda scan: (_READ, (scan.prefix,)),
+    Kind.DELETE_PREFIX: lambda delete: (_WRITE, (_guarded_prefix(delete.selector),)),
     Kind.FIND_PARTS: _need_to_find,
     Kind.MOVE_PART: _need_to_move,
     **dict.fromkeys(
@@ -190,13 +197,15 @@ class AccessCheck:
         match fields:
             case Propose(command):
                 self._audit.note("map_change_requested", sender.name, command=_described(command))
-            case DeletePrefix(prefix, cursor=0):
+            # Each `invalidate` deletes within one slot, and would flood the log.
+            case DeletePrefix(selector, cursor=0) if len(slots_with(prefix_of(selector))) > 1:
+                prefix = _guarded_prefix(selector)
                 self._audit.note(
                     "prefix_delete_requested",
                     sender.name,
                     namespace=_label(scope_of(prefix)),
                     prefix_bytes=len(prefix) - 1 - prefix[0],  # the prefix may contain a secret
-                    internal=is_internal(prefix),
+                    internal=selector != EVERYTHING and is_internal(prefix),
                 )
 
 

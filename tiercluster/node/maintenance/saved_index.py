@@ -89,7 +89,7 @@ class Header(NamedTuple):
         version: The highest version that an entry has had.
         rows: The number of entries in the ledger.
         ledger_shift_s: The offset from the ledger's clock to that of the writing process.
-        marks: The prefix, the slots and the version of each prefix delete that is not swept yet.
+        marks: The selector, slots and version of each prefix delete that is not swept yet.
         suspended: For each slot whose persistent values are hidden as possibly stale: until when
             they were current (`Baseline`), and the keys known to have changed since.
         unsettled: By slot, the keys whose last change other nodes may lack (see `peering`).
@@ -119,7 +119,7 @@ class Header(NamedTuple):
             version=store.directory.version,
             rows=store.ledger.row_count,
             ledger_shift_s=store.ledger.index.shift_s,
-            marks=[(mark.prefix, bytes(mark.slots), mark.version) for mark in store.clears],
+            marks=[(mark.selector, bytes(mark.slots), mark.version) for mark in store.clears],
             suspended={
                 slot: (rows.baseline, rows.changed.plain)
                 for slot, rows in store.ledger.suspended.items()
@@ -330,8 +330,8 @@ def restore(
         _restore_log(store, found.log, shift_s)
     store.parts.restore(found.parts)
     store.budget.restored()
-    for prefix, covered, version in found.header.marks:
-        store.clears.add(Mark(prefix, bytearray(covered), version))
+    for selector, covered, version in found.header.marks:
+        store.clears.add(Mark(selector, bytearray(covered), version))
     others = [slot for slot in range(SLOTS) if slot not in slots]
     store.forget_packed(others)
     store.clears.forget_slots(others)

@@ -314,6 +314,7 @@ class ShardEngine:
         """Adopt a new tier map, and put this node's tiers into or out of service to match it."""
         self.view.advance(state, now)
         self.background.use_map(state.map)
+        self.store.is_redundant = state.map.copies > 1 and not state.map.may_hide_entries
         if not self.store.hashes.secret:  # a process never changes its cluster
             self.store.hashes.use_secret(state.map.hash_secret)
         self.tier_health.update(now)

@@ -21,9 +21,7 @@ from tiercluster.cluster.session.operations import DeletePrefixOp
 from tiercluster.cluster.session.session import Pool
 from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.memoize.catalog import catalog
-from tiercluster.store.interface import Namespaces
 from tiercluster.store.operations import Operation
-from tiercluster.store.steps import Procedure
 from tiercluster.values.keys import CATALOG, scope_prefix
 
 
@@ -113,13 +111,15 @@ def test_all_removes_the_orphaned_files_of_an_empty_local_cache(tmp_path: Path) 
     assert not orphan.exists()
 
 
-def test_all_fails_if_namespaces_stay_unnamed(
-    run: Run, client: Client, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("key", ["report:{year}", "{year}"])
+def test_a_result_with_a_custom_key_is_cleared_although_its_record_is_gone(
+    run: Run, client: Client, key: str
 ) -> None:
-    def namespaces(self: object) -> Procedure[Namespaces]:
-        yield from ()
-        return Namespaces({b"refilled"}, unnamed_entries=7)
-
-    monkeypatch.setattr(type(api_of(client).store), "namespaces", namespaces)
-    ran = run("clear", "--all")
-    assert (ran.code, "about 7 " in ran.err) == (Code.FAILED, True)
+    cached = client.cached(key=key)(report)
+    cached(2025)
+    runner_of(client)(scans.delete_prefix(catalog.api_for(api_of(client), CATALOG), ""))
+    cached(2026)
+    client.set("report:2025:notes", 1)
+    assert run("clear", "report", "--namespace", client.namespace).code == 0
+    keys = [key.format(year=2025), key.format(year=2026), "report:2025:notes"]
+    assert client.get_many(keys) == {"report:2025:notes": 1}

@@ -30,6 +30,7 @@ from tiercluster.node.access.rights import MAX_PATTERNS, MAX_REMEMBERED, Right, 
 from tiercluster.node.access.security import load_node_keys
 from tiercluster.node.store.tables import key_hashes
 from tiercluster.store.parts import PREFIX, Part, lease_key, value_id
+from tiercluster.store.selectors import EVERYTHING, Selection
 from tiercluster.tiermap import Tier
 from tiercluster.values.keys import CATALOG, UPLOADS, Space, scope_prefix
 
@@ -164,3 +165,15 @@ def test_invented_namespaces_take_bounded_room() -> None:
         assert CI.rights.to_prefix(Space(name).prefix) is Right.NONE
     assert denials.usages()[MAX_NAMESPACES:] == (Usage(None, denied=count - MAX_NAMESPACES),)
     assert CI.rights.to_prefix.cache_info().currsize == MAX_REMEMBERED
+
+
+def test_only_the_right_to_all_namespaces_allows_a_delete_of_everything() -> None:
+    def is_allowed(selector: bytes, *write: str) -> bool:
+        sender = Credential("app", Role.CLIENT, Rights(read=("*",), write=write))
+        return AccessCheck().refusal(sender, Kind.DELETE_PREFIX, DeletePrefix(selector, 0)) is None
+
+    assert is_allowed(EVERYTHING, "*")
+    assert not is_allowed(EVERYTHING, "", "?*")
+    pattern = Selection(Space(b"mine").prefix, "*:name").encode()
+    assert is_allowed(pattern, "mine")
+    assert not is_allowed(pattern, "other")

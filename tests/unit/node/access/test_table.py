@@ -23,7 +23,7 @@ REQUESTS: dict[str, dict[wire.Fields, Right]] = {
     "DELETE": {wire.Delete(KEYS): WRITE},
     "INCR": {wire.Incr(KEY, 0, None, None): WRITE},
     "TOUCH": {wire.Touch(KEYS, None): WRITE},
-    "SCAN": {wire.Scan(KEY, 0, 1): READ, wire.Scan(KEY, 0, 1, True): WRITE},
+    "SCAN": {wire.Scan(KEY, 0, 1): READ},
     "DELETE_PREFIX": {wire.DeletePrefix(KEY, 0): WRITE, wire.DeletePrefix(KEY, 1): WRITE},
     "FIND_PARTS": {wire.FindParts((OWN_PART, PART)): READ, wire.FindParts((PART,), 0, (9,)): WRITE},
     "MOVE_PART": {wire.MovePart(PART, 0, 1, 0): READ, wire.MovePart(PART, 0, 1, 0, True): WRITE},

@@ -15,6 +15,7 @@ from tiercluster.cluster.protocol.messages import LedgerLag
 from tiercluster.cluster.protocol.routing import slots_of
 from tiercluster.node.common.effects import Origin
 from tiercluster.node.store.entries.change_log import ChangeLog
+from tiercluster.store.selectors import selects
 
 from .lag import is_change
 from .stream import Clear, HeldAnswer, HeldAnswers, Message, Stream
@@ -86,7 +87,7 @@ class Barriers:
         if not (keys and barrier.keys.isdisjoint(keys)):
             return True
         if barrier.clear:
-            return any(key.startswith(barrier.clear[0]) for key in keys)
+            return any(selects(barrier.clear[0], key) for key in keys)
         return bool(barrier.slots) and any(
             slot in barrier.slots and self._change_log.may_name(key, slot)
             for key, slot in zip(keys, slots_of(keys), strict=True)

@@ -35,7 +35,7 @@ from tiercluster.node.store.entries.lookup import NOT_NOW
 from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.entries.versions import Versions, spans
 from tiercluster.node.store.entries.walk import END
-from tiercluster.node.store.tables.key_hashes import TAG_BITS, WORD_BITS
+from tiercluster.node.store.tables.key_hashes import WORD_BITS
 
 from .sender import ReplicationSender
 from .stream import Keep
@@ -137,12 +137,13 @@ class Checks:
         slots = sorted(check.offered)
 
         def known(end: int, now: float) -> None:
-            # Only its key could tell whether a prefix delete has ended an entry.
-            marked = {self._store.hashes.namespace_hash(mark.prefix) for mark in self._store.clears}
             same: list[Same] = []
             for slot, words in spans(slots, check.position, end):
+                # Only its key could tell whether a prefix delete has ended an entry.
+                marks = (mark for mark in self._store.clears if mark.slots[slot])
+                marked = {self._store.hashes.words_of(mark.prefix) for mark in marks}
                 for word, address, expires, version in self._versions.rows(slot, words):
-                    is_visible = expires > now and word >> TAG_BITS not in marked
+                    is_visible = expires > now and not any(word in span for span in marked)
                     if is_visible and check.has(slot, version):
                         same.append((slot, version, expires))
                         check.kept.add(address)

@@ -45,6 +45,7 @@ from tiercluster.node.store.entries.verbs import Gathering
 from tiercluster.node.store.entries.walk import END, PAGE, Listing, Walk
 from tiercluster.node.store.tables.key_hashes import WORD_BITS, KeyHashes
 from tiercluster.node.store.tiers.entry import DIVERGENT, NEVER, REMOTE
+from tiercluster.store.selectors import any_selects
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.serialization import head_of
 
@@ -177,7 +178,6 @@ class ReplicaReads:
         then: Listed,
         now: float,
         most: int = 0,
-        to_delete: bool = False,
     ) -> None:
         """List one page of the replicas' keys, for a scan or a backfill.
 
@@ -188,7 +188,6 @@ class ReplicaReads:
             then: Called with the keys and the next position, or None if the page must be retried.
             now: Monotonic seconds.
             most: The page size for each replica; 0 for the default.
-            to_delete: Whether the keys are listed in order to delete them (see `ReplicaKeys`).
         """
         if not self._sender.unpeered().isdisjoint(slots):
             then(None, now)
@@ -218,13 +217,11 @@ class ReplicaReads:
                 self._whole.difference_update(slots)
                 self._whole.update(s for page in pages if page for s in page.whole if s in asked_of)
             page = _joined(pages, late, first, self._hashes)
-            is_in_doubt = page and cleared and any(key.startswith(cleared) for key in page[0])
+            is_in_doubt = page and cleared and any(any_selects(cleared, key) for key in page[0])
             then(None if is_in_doubt else page, now)
 
         for node, held in by_node.items():
-            asked = ReplicaKeys(
-                prefix, tuple(held), *divmod(first, 1 << WORD_BITS), most, to_delete
-            )
+            asked = ReplicaKeys(prefix, tuple(held), *divmod(first, 1 << WORD_BITS), most)
             if not self._peers.send(node, Kind.REPLICA_KEYS, asked, b"", finish, now, TIMEOUT_S):
                 finish(None, now)
         if not by_node:
@@ -380,5 +377,5 @@ class ReplicaAnswers:
         listing = Listing(asked.prefix, slots, asked.slot << WORD_BITS | asked.word)
         listing.enough = listing.most = min(asked.most or PAGE, PAGE)
         listing.gives_up = bool(asked.prefix) or self._gives_up(now)  # a backfill has no prefix
-        self._walk.keys(listing, listed, now, everywhere=asked.to_delete)
+        self._walk.keys(listing, listed, now)
         return None

@@ -41,6 +41,7 @@ from tiercluster.node.store.entries.change_log import ChangeLog
 from tiercluster.node.store.entries.store import Found, ReplicaEntries
 from tiercluster.node.store.tables.ledger_table import LedgerTable
 from tiercluster.node.store.tiers.entry import NEVER
+from tiercluster.store.selectors import any_selects, selects
 from tiercluster.tiermap import NodeState, Tier, TierMap
 
 from .barriers import Barriers
@@ -318,7 +319,7 @@ class ReplicationSender:
         if unpeered := self.unpeered():
             keys = [key for key in keys if slot_of(key) not in unpeered]
         for key in keys:
-            if not self._answers.is_dirty((key,)) and not key.startswith(cleared):
+            if not self._answers.is_dirty((key,)) and not any_selects(cleared, key):
                 entries[key] = None
         if entries:
             self._answers.watches[id(entries)] = entries
@@ -327,10 +328,10 @@ class ReplicationSender:
         """Stop tracking local writes to keys that were being read from replicas (see `watch`)."""
         self._answers.watches.pop(id(entries), None)
 
-    def _strike(self, prefix: bytes) -> None:
-        """Invalidate the pending reads from replicas (see `watch`) of keys with this prefix."""
+    def _strike(self, selector: bytes) -> None:
+        """Invalidate the pending reads from replicas (see `watch`) of the selected keys."""
         for entries in self._answers.watches.values():
-            for key in [key for key in entries if key.startswith(prefix)]:
+            for key in [key for key in entries if selects(selector, key)]:
                 del entries[key]
 
     def unconfirmed_keys(self, slots: Container[int], now: float) -> dict[bytes, bool]:
@@ -343,9 +344,9 @@ class ReplicationSender:
         return {op.key: op.kind != _DROP and op.expires > now for op in ops if op.slot in slots}
 
     def unconfirmed_clears(self) -> tuple[bytes, ...]:
-        """Return the prefixes of the prefix deletes that some replica has not confirmed.
+        """Return the selectors of the prefix deletes that some replica has not confirmed.
 
-        A replica's answer about a key with such a prefix could bring a deleted entry back.
+        A replica's answer about a selected key could bring a deleted entry back.
         """
         return tuple([message.clear[0] for message in self._unconfirmed() if message.clear])
 
@@ -550,14 +551,14 @@ class ReplicationSender:
             self._streams[node].put(op, self.now)
             self._answers.queued((op.key,))
 
-    def clear(self, prefix: bytes, slots: Sequence[int], version: int) -> None:
-        """Replicate the removal of the entries with this prefix, up to this version."""
-        self._strike(prefix)
+    def clear(self, selector: bytes, slots: Sequence[int], version: int) -> None:
+        """Replicate the removal of the selected entries, up to this version."""
+        self._strike(selector)
         if self._has_several(slots):
             self._position += OP_BYTES
         for node, stream in self._streams.items():
             held = tuple([slot for slot in slots if self.owned.is_kept_by(node, slot)])
-            stream.message(self.now).clear = prefix, held, version
+            stream.message(self.now).clear = selector, held, version
 
     def send_backfill(
         self,

@@ -53,7 +53,7 @@ OP_BYTES = 64  # counted for each op in addition to its key and value
 MESSAGE_LOGS = 32  # slots' logs in one message; full ones must fit its header
 KEPT_BYTES = 17  # counted for each entry that a replica is to keep
 
-Clear = tuple[bytes, tuple[int, ...], int]  # prefix, slots, version
+Clear = tuple[bytes, tuple[int, ...], int]  # selector, slots, version
 
 
 class Op(NamedTuple):

@@ -27,6 +27,7 @@ from itertools import chain
 from math import inf
 
 from tiercluster.cluster.protocol.messages import OpKind
+from tiercluster.store.selectors import selects
 
 from .stream import Clear, Op
 
@@ -90,11 +91,11 @@ class UncommittedSuffix:
             self._ops[op.key] = self._after(op), changeset
             changeset.keys.append(op.key)
         if clear:
-            prefix = clear[0]
+            selector = clear[0]
             slots = set(clear[1])
             version = clear[2]
             for key, (op, op_changeset) in self._ops.items():
-                if op.key.startswith(prefix) and op.slot in slots and op.version <= version:
+                if selects(selector, op.key) and op.slot in slots and op.version <= version:
                     self._ops[key] = op._replace(kind=_DROP, flags=0, value=b""), op_changeset
 
     def _after(self, op: Op) -> Op:
@@ -139,14 +140,14 @@ class UncommittedSuffix:
         clears: list[Clear] = []
         for changeset in chain.from_iterable(self._changesets.values()):
             if changeset.clear:
-                prefix, cleared, version = changeset.clear
+                selector, cleared, version = changeset.clear
                 changeset.clear = (
-                    prefix,
+                    selector,
                     tuple(slot for slot in cleared if slot not in slots),
                     version,
                 )
                 if taken := tuple(slot for slot in cleared if slot in slots):
-                    clears.append((prefix, taken, version))
+                    clears.append((selector, taken, version))
         keys = [key for key, (op, _) in self._ops.items() if op.slot in slots]
         return clears, [self._ops.pop(key)[0] for key in keys]
 
@@ -167,10 +168,10 @@ class UncommittedSuffix:
         for source, changesets in list(self._changesets.items()):
             for changeset in changesets:
                 if changeset.clear:
-                    prefix, cleared, version = changeset.clear
+                    selector, cleared, version = changeset.clear
                     moved = {slot for slot in cleared if source_of(slot) != source}
                     kept = tuple(slot for slot in cleared if slot not in moved)
-                    changeset.clear = prefix, kept, version
+                    changeset.clear = selector, kept, version
                     doubtful |= moved
             self._changesets[source] = deque(filter(self._has_any, changesets))
             if not self._changesets[source]:

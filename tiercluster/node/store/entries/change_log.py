@@ -62,19 +62,20 @@ class SlotLog:
         forgotten.
         """
         for changes in self.intervals.values():
-            if changes.prefixes and self._has_many_prefixes():
+            if changes.prefixes and self.prefix_count > MAX_PREFIXES:
                 changes.merge_prefixes()
         while self._is_too_long():
             versions = *self.intervals, *(departure.left_in for departure in self.departures)
             self.forget_until(min(versions))
 
-    def _has_many_prefixes(self) -> bool:
-        return sum([len(changes.prefixes) for changes in self.intervals.values()]) > MAX_PREFIXES
+    @property
+    def prefix_count(self) -> int:
+        return sum([len(changes.prefixes) for changes in self.intervals.values()])
 
     def _is_too_long(self) -> bool:
         keys = sum([len(changes.keys) for changes in self.intervals.values()])
         events = len(self.intervals) + len(self.departures)
-        return keys > MAX_CHANGES or events > MAX_EVENTS or self._has_many_prefixes()
+        return keys > MAX_CHANGES or events > MAX_EVENTS or self.prefix_count > MAX_PREFIXES
 
     def forget_until(self, version: int) -> None:
         """Forget the changes in the logging periods that began at or before this map version.
@@ -142,11 +143,17 @@ class ChangeLog:
             if log and log.is_recording and log.current.add_key(self._hashes.fingerprint_of(key)):
                 log.trim()
 
-    def note_prefix(self, prefix: bytes, slots: Iterable[int], version: int) -> None:
-        """Record that the keys with this prefix were deleted, up to a version."""
+    def has_room(self, selector: bytes, slots: Iterable[int]) -> bool:
+        """Return whether a delete can be logged without costing an absent member other keys."""
+        logs = map(self.slots.__getitem__, self.slots.keys() & slots) if self.is_awaited else ()
+        full = (log for log in logs if log.lacks and log.prefix_count >= MAX_PREFIXES)
+        return all(selector in log.current.prefixes for log in full)
+
+    def note_prefix(self, selector: bytes, slots: Iterable[int], version: int) -> None:
+        """Record that the selected keys were deleted, up to a version."""
         for log in map(self.slots.__getitem__, self.slots.keys() & slots):
             if log.is_recording:
-                log.current.add_prefix(prefix, version)
+                log.current.add_prefix(selector, version)
                 log.trim()
 
     def may_name(self, key: bytes, slot: int) -> bool:

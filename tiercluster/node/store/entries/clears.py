@@ -1,6 +1,6 @@
 """The marks that prefix deletes leave: range tombstones, as in RocksDB.
 
-A mark hides the entries with its prefix up to a version, in every tier and for every kind of read,
+A mark hides the entries of its selector up to a version, in every tier and for every kind of read,
 from the moment it is added. It goes when `Purge` has removed them all.
 """
 
@@ -12,11 +12,11 @@ from dataclasses import dataclass, field
 
 from tiercluster.cluster.protocol.messages import TRUSTED
 from tiercluster.node.access.shares import may_take
-from tiercluster.node.store.tables.key_hashes import namespace_of
 from tiercluster.node.store.tables.ledger_table import Cut
 from tiercluster.node.store.tables.packed_index import Leaf
+from tiercluster.store.selectors import prefix_of, selection_of, selects
 
-MAX_MARKS = 1024  # further prefix deletes wait until some have gone
+MAX_MARKS = 1024  # by weight; further prefix deletes wait until some have gone
 
 
 @dataclass(slots=True, eq=False)
@@ -33,7 +33,7 @@ class Mark:
         application: The application that has asked this node for the delete.
     """
 
-    prefix: bytes
+    selector: bytes
     slots: bytearray  # by slot, 1 if the delete applies there
     version: int
     cut: list[Leaf] = field(default_factory=list)
@@ -44,8 +44,17 @@ class Mark:
     application: int = TRUSTED
 
     @property
-    def namespace(self) -> bytes:
-        return namespace_of(self.prefix)
+    def prefix(self) -> bytes:
+        return prefix_of(self.selector)
+
+    @property
+    def weight(self) -> int:
+        """The mark's share of MAX_MARKS, which grows with the time to match a key."""
+        return len(selection_of(self.selector).glob) or 1
+
+    def note_removed(self, key: bytes) -> None:
+        if selection_of(self.selector).counts(key):
+            self.count += 1
 
 
 class Clears:
@@ -58,32 +67,43 @@ class Clears:
     def __init__(self) -> None:
         self.by_prefix: dict[bytes, list[Mark]] = {}
         self._lengths: set[int] = set()
-        self.count = 0
+        self.count = self.weight = 0
 
     def __iter__(self) -> Iterator[Mark]:
         return (mark for marks in self.by_prefix.values() for mark in marks)
 
     def has_room(self, application: int) -> bool:
-        return may_take(Counter([mark.application for mark in self]), application, MAX_MARKS)
+        held = Counter[int]()
+        for mark in self:
+            held[mark.application] += mark.weight
+        return may_take(held, application, MAX_MARKS)
 
     def add(self, mark: Mark) -> None:
         self.by_prefix.setdefault(mark.prefix, []).append(mark)
         self._lengths.add(len(mark.prefix))
         self.count += 1
+        self.weight += mark.weight
 
     def remove(self, done: Collection[Mark]) -> None:
         kept = [mark for mark in self if mark not in done]
         self.by_prefix = {}
         self._lengths = set()
-        self.count = 0
+        self.count = self.weight = 0
         for mark in kept:
             self.add(mark)
+
+    def repeated_by(self, mark: Mark) -> Iterator[Mark]:
+        """Yield the finished marks that hide nothing beyond what this later one hides."""
+        for other in self.by_prefix[mark.prefix]:
+            is_same = other.selector == mark.selector and other.slots == mark.slots
+            if is_same and other.is_counted and other.version < mark.version:
+                yield other
 
     def hiding(self, key: bytes, slot: int, version: int) -> Mark | None:
         """Return the tombstone of a prefix delete that covers this version of the key, or None."""
         for length in self._lengths:
             for mark in self.by_prefix.get(key[:length], ()):
-                if version <= mark.version and mark.slots[slot]:
+                if version <= mark.version and mark.slots[slot] and selects(mark.selector, key):
                     return mark
         return None
 

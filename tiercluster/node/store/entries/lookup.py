@@ -201,11 +201,10 @@ class Replicas(Protocol):
         then: Listed,
         now: float,
         most: int = 0,
-        to_delete: bool = False,
     ) -> None:
         """List the replicas' keys with a prefix, from the scan position ``first`` on (`walk.py`).
 
         The callback ``then`` gets the keys and the position up to which the list is complete, or
         None if a replica did not answer. ``most`` is the page size for each replica, or 0 for the
-        default. ``to_delete`` says that the keys are listed in order to delete them.
+        default.
         """

@@ -112,6 +112,7 @@ class EntryStore:
         left: Counts the entries that were evicted or lost, by REASONS.
         unpacked_bytes: Measures the work of reads from blocks in memory.
         is_sealed: The entries are frozen, to be saved for the next process.
+        is_redundant: By the map, whatever is on a node or disk that is out has another copy.
     """
 
     def __init__(self, settings: NodeSettings, tier_health: TierHealth) -> None:
@@ -138,6 +139,7 @@ class EntryStore:
         self.left = Counter(dict.fromkeys(REASONS, 0))
         self.unpacked_bytes = 0
         self.is_sealed = False
+        self.is_redundant = False
         self._is_short = False  # see `_watch_room`
         self._live = [NOT_LIVE] * 3
         self._generations = [0] * 3  # by place; see `watch_tiers`
@@ -497,18 +499,18 @@ class EntryStore:
             changed.update(unsettled.get(slot, changed))
             for mark in self.clears:  # the purge does not see hidden rows
                 if mark.slots[slot]:
-                    changed.add_prefix(mark.prefix, mark.version)
+                    changed.add_prefix(mark.selector, mark.version)
             self.ledger.suspend(slot, baseline, changed)
         self.unchecked |= self.ledger.suspended.keys() & baselines
 
-    def note_cleared(self, prefix: bytes, slots: Sequence[int], version: int) -> None:
+    def note_cleared(self, selector: bytes, slots: Sequence[int], version: int) -> None:
         """Record a prefix delete, so that hidden persistent entries under it are never restored.
 
         This covers the entries on this node, and those on members that are away.
         """
-        self.change_log.note_prefix(prefix, slots, version)
+        self.change_log.note_prefix(selector, slots, version)
         for slot in self.ledger.suspended.keys() & slots:
-            self.ledger.suspended[slot].note(Changes(prefixes={prefix: version}))
+            self.ledger.suspended[slot].note(Changes(prefixes={selector: version}))
 
     def end_checks(self, slots: Collection[int]) -> None:
         """Discard the hidden entries of these slots that no owner has confirmed as current."""
@@ -603,8 +605,8 @@ class EntryStore:
             return False
         (row,) = self.current_rows((key,), (slot,), now, self.tier_health.live[HOT])
         if row and (mark := self.clears.hiding(key, slot, self.hot.versions[row])):
-            mark.count += 1  # only the prefix delete has ended it
-            self.ledger.forget(key, slot)
+            mark.note_removed(key)  # only the prefix delete has ended it
+            self.forget(key, slot)
         self.directory.remove(key, slot)
         return True
 

@@ -6,13 +6,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.common.blocks import Record
+from tiercluster.node.store.tables.key_hashes import namespace_of
 from tiercluster.node.store.tiers.entry import HOT
 from tiercluster.node.store.tiers.hot import tidy_crowded
+from tiercluster.store.key_slots import slots_with
 
 from .clears import MAX_MARKS, Mark
 from .packed import NO_BLOCK
@@ -128,12 +130,15 @@ class ExpirySweep:
             yield from [ROWS_PER_S // REST_STEPS] * REST_STEPS
 
 
+_Lane = tuple[bytes, int]  # a namespace, and the number of slots that a prefix in it spans
+
+
 @dataclass(slots=True)
 class _Job:
     marks: list[Mark]
     slots: list[int]
     position: int = 0
-    has_read_all: bool = True
+    unread: set[int] = field(default_factory=set)  # slots
 
 
 class Purge:
@@ -143,7 +148,7 @@ class Purge:
                             ^-------- later, or when marks are scarce --'
 
     One walk serves all marks that its namespace had when it began. Namespaces take turns, a page
-    each.
+    each. Marks of a single slot have walks of their own, or they would pile up behind a long one.
 
     Attributes:
         waiting: Callbacks that are called with the time after the next page.
@@ -152,7 +157,7 @@ class Purge:
     def __init__(self, store: EntryStore, walk: Walk) -> None:
         self._store = store
         self._walk = walk
-        self._jobs: dict[bytes, _Job] = {}  # by namespace; the next one first
+        self._jobs: dict[_Lane, _Job] = {}  # the next one first
         self._is_reading = False
         self.waiting: list[Callable[[float], None]] = []
 
@@ -160,39 +165,41 @@ class Purge:
     def is_ready(self) -> bool:
         return bool(self._jobs) and not (self._is_reading or self._store.is_loading)
 
-    def clear(self, prefix: bytes, slots: Sequence[int], version: int, now: float) -> Mark:
-        """Delete the entries with this prefix in these slots, up to this version, at once."""
-        mark = Mark(prefix, bytearray(SLOTS), version)
+    def clear(self, selector: bytes, slots: Sequence[int], version: int, now: float) -> Mark:
+        """Delete the selected entries in these slots, up to this version, at once."""
+        mark = Mark(selector, bytearray(SLOTS), version)
         index = self._store.packed.index
-        words = self._store.hashes.words_of(prefix)
-        is_whole = prefix == mark.namespace and self._store.trusts_hashes
+        words = self._store.hashes.words_of(mark.prefix)
+        is_whole = selector == namespace_of(mark.prefix) and self._store.trusts_hashes
         for slot in slots:
             mark.slots[slot] = 1
             if is_whole and slot in index.leaves:
                 mark.cut += index.cut(slot, words)
         if self._store.ledger.is_used:
-            mark.ledger_cut = self._store.ledger.clear(prefix, slots, is_whole)
+            mark.ledger_cut = self._store.ledger.clear(selector, slots, is_whole)
         self._store.clears.add(mark)
-        self._store.note_cleared(prefix, slots, version)
+        if repeated := set(self._store.clears.repeated_by(mark)):
+            self._store.clears.remove(repeated)
+        self._store.note_cleared(selector, slots, version)
         self._begin(now)
         return mark
 
     @property
-    def _is_scarce(self) -> bool:
-        """Whether prefix deletes have used up half of the allowed number of tombstones.
-
-        Entries that cannot be read are then discarded, so that their tombstones can be removed.
-        """
-        return self._store.clears.count >= MAX_MARKS // 2
+    def _discards(self) -> bool:
+        """Whether marks are scarce, and the unreadable entries that keep them have other copies."""
+        return self._store.is_redundant and self._store.clears.weight >= MAX_MARKS // 2
 
     def _begin(self, now: float) -> None:
-        due: dict[bytes, list[Mark]] = {}
+        due: dict[_Lane, list[Mark]] = {}
+        discards = self._discards
         for mark in self._store.clears:
-            if mark.namespace not in self._jobs and (mark.due <= now or self._is_scarce):
-                due.setdefault(mark.namespace, []).append(mark)
-        for namespace, marks in due.items():
+            if mark.due <= now or discards:
+                lane = namespace_of(mark.prefix), len(slots_with(mark.prefix))
+                if lane not in self._jobs:
+                    due.setdefault(lane, []).append(mark)
+        for lane, marks in due.items():
             covered = zip(*{bytes(mark.slots) for mark in marks}, strict=True)
-            self._jobs[namespace] = _Job(marks, [s for s, of in enumerate(covered) if any(of)])
+            self._jobs[lane] = _Job(marks, [s for s, of in enumerate(covered) if any(of)])
 
     def tick(self, now: float) -> None:
         """Purge one page of entries in the next namespace."""
@@ -202,17 +209,17 @@ class Purge:
             self._notify(now)
         if not self.is_ready:
             return
-        namespace = next(iter(self._jobs))
-        job = self._jobs[namespace] = self._jobs.pop(namespace)
+        lane = next(iter(self._jobs))
+        job = self._jobs[lane] = self._jobs.pop(lane)
         if mark := next((mark for mark in job.marks if mark.cut or mark.ledger_cut), None):
             mark.count += self._release(mark, now)
             self._notify(now)
             return
         self._is_reading = True
-        prefix = job.marks[0].prefix if len(job.marks) == 1 else namespace
+        prefix = job.marks[0].prefix if len(job.marks) == 1 else lane[0]
         listing = Listing(prefix, job.slots, job.position, enough=PURGED_KEYS, most=PURGED_KEYS)
         listing.with_copied = True  # a copy may leave hot while the page is read
-        self._walk.read(listing, partial(self._remove, namespace, listing), now)
+        self._walk.read(listing, partial(self._remove, lane, listing), now)
 
     def _release(self, mark: Mark, now: float) -> int:
         """Free a batch of a deleted namespace's entries, and return how many were still live."""
@@ -230,9 +237,9 @@ class Purge:
                     count += 1
         return count
 
-    def _remove(self, namespace: bytes, listing: Listing, now: float) -> None:
+    def _remove(self, lane: _Lane, listing: Listing, now: float) -> None:
         store = self._store
-        job = self._jobs[namespace]
+        job = self._jobs[lane]
         for slot, entry in listing.hot:
             if store.is_cleared(entry.key, slot, entry.version):
                 store.clean(entry.key, slot, now)
@@ -241,25 +248,28 @@ class Purge:
             if isinstance(record, Record):
                 mark = store.clears.hiding(record.key, slot, record.version)
                 if mark and store.is_at(record.key, slot, address):
-                    mark.count += 1
+                    mark.note_removed(record.key)
+                    store.parts.note_deleted(record.key)
                     store.packed.forget(record.key, slot)
                     store.ledger.forget(record.key, slot)
-            elif record is OUT and self._is_scarce:  # a dead disk must not stop prefix deletes
+            elif record is OUT and self._discards:  # a dead disk must not stop prefix deletes
                 store.discard(slot, address)
             else:
-                job.has_read_all = False
-        if listing.unloaded and self._is_scarce:
+                job.unread.add(slot)
+        if listing.unloaded and self._discards:
             store.give_up_unloaded(listing.unloaded)
-        elif listing.unloaded:
-            job.has_read_all = False
+        else:
+            job.unread.update(listing.unloaded)
         job.position = listing.end
         self._is_reading = False
         if listing.end == END:
-            del self._jobs[namespace]
+            del self._jobs[lane]
             for mark in job.marks:
                 mark.is_counted = True
                 mark.due = now + AGAIN_S
-            store.clears.remove(set(job.marks) if job.has_read_all else ())
+            store.clears.remove(
+                {mark for mark in job.marks if job.unread.isdisjoint(slots_with(mark.prefix))}
+            )
             self._begin(now)
         self._notify(now)
 

@@ -393,7 +393,7 @@ class Tiering:
         writable = self._tier_health.writable
         leaving = self._packed.leaving.size_bytes
         flags = 0
-        if self._store.clears.count >= 2 * MAX_MARKS:
+        if self._store.clears.weight >= 2 * MAX_MARKS:
             flags |= Pressure.MARKS
         waiting = self._store.hot.size_bytes - self.room_bytes[HOT] if self.is_overfull else 0
         ledger = self._store.ledger

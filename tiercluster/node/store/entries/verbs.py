@@ -54,6 +54,7 @@ from tiercluster.node.store.changes import (
 from tiercluster.node.store.tables.key_hashes import TAG_BITS, WORD_BITS
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, NEVER, REMOTE
 from tiercluster.store.key_slots import slots_with
+from tiercluster.store.selectors import prefix_of
 from tiercluster.values.keys import UPLOADS, has_spare, namespaced_key, variant_keys
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import (
@@ -98,7 +99,7 @@ _NO_TIER = Status.SHED, Refusal("no tier is left to store the counter"), b""
 DISK_BEHIND = Status.RETRY, Refusal("a disk cannot keep up with the writes"), b""
 _NO_CURSOR = Status.BAD_REQUEST, Refusal("no such cursor"), b""
 _MISPLACED = Status.BAD_REQUEST, Refusal("an attachment is not in the slot of its key"), b""
-_MANY_MARKS = Status.RETRY, Refusal("too many prefix deletes are under way"), b""
+_MANY_MARKS = Status.RETRY, Refusal("too many deletes wait for a disk or an absent node"), b""
 
 Change = Callable[[list[Found | None], float], Answer | None]
 Stores = Callable[[Sequence[int]], Answer]  # makes the answer to a write from its versions
@@ -726,15 +727,13 @@ class Verbs:
         listing = Listing(
             args.prefix, self._owned(args.prefix), first, enough=min(max(args.limit, 1), PAGE)
         )
-        # A replica may still have what was evicted, here or by an earlier process or owner, and
-        # would serve it after a failover.
-        self._walk.keys(listing, listed, now, everywhere=args.to_delete)
+        self._walk.keys(listing, listed, now)
         return None
 
     def delete_prefix(
         self, args: DeletePrefix, application: int, origin: Origin, now: float
     ) -> Answer | None:
-        """Delete the keys with a prefix, or count the keys that such a delete has removed.
+        """Delete the selected keys, or count the keys that such a delete has removed.
 
         Cursor 0 deletes them here and on the replicas. Requests with the returned cursor then count
         them, a page at a time. Entries that cannot be read are not counted.
@@ -742,21 +741,23 @@ class Verbs:
         if args.cursor:
             return self._count(args, origin, now) if args.cursor > 0 else _NO_CURSOR
         store = self._store
-        slots = self._owned(args.prefix)
-        has_room = store.clears.has_room(application)
+        slots = self._owned(prefix_of(args.selector))
+        has_room = store.clears.has_room(application) and (
+            store.is_redundant or store.change_log.has_room(args.selector, slots)
+        )
         if not has_room or self._replication.pressure(slots) & Pressure.MARKS:
             return _MANY_MARKS
         version = store.directory.next_version()
-        self._counting[version] = mark = self._purge.clear(args.prefix, slots, version, now)
+        self._counting[version] = mark = self._purge.clear(args.selector, slots, version, now)
         mark.application = application
         if len(self._counting) > 2 * MAX_MARKS:
             del self._counting[next(iter(self._counting))]
-        self._replication.clear(args.prefix, slots, version)
+        self._replication.clear(args.selector, slots, version)
         return OK, Count(0, version), b""
 
     def _count(self, args: DeletePrefix, origin: Origin, now: float) -> Answer | None:
         mark = self._counting.get(version := args.cursor)
-        if mark is None or mark.prefix != args.prefix:  # the sender has a right to that prefix only
+        if mark is None or mark.selector != args.selector:  # the sender's right covers no other
             return OK, Count(0, LAST), b""
 
         def answer(now: float) -> None:

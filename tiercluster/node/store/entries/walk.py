@@ -15,7 +15,6 @@ from operator import itemgetter
 from tiercluster.node.common.blocks import Record, read_bytes
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.tables.key_hashes import WORD_BITS
-from tiercluster.node.store.tables.suspended import ANY_VERSION
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, Entry
 from tiercluster.node.store.tiers.hot import bucket_of
 
@@ -65,7 +64,7 @@ class Listing:
     below: list[NeedsFetch] = field(default_factory=list)
     fetched: Fetched = field(default_factory=dict)
     unloaded: list[int] = field(default_factory=list)  # slots whose rows in the ledger are unknown
-    hidden: set[int] = field(default_factory=set)  # slots with entries that a backfill passes over
+    hidden: set[int] = field(default_factory=set)  # slots with entries that cannot be read
 
 
 class Walk:
@@ -159,28 +158,26 @@ class Walk:
                 listing.end = base + span.stop
                 return
 
-    def keys(self, listing: Listing, then: Listed, now: float, everywhere: bool = False) -> None:
+    def keys(self, listing: Listing, then: Listed, now: float) -> None:
         """List the keys of one page.
 
         Args:
             listing: The page to list.
             then: Called with the keys and the page's end, or with None if they cannot be known now.
             now: The monotonic time.
-            everywhere: Add the replicas' keys in all slots, not only in incomplete ones, because
-                the listed keys are to be deleted.
         """
 
         def arrived(now: float) -> None:
-            mine = self._own_keys(listing, everywhere, now)
-            self._note_deletion(listing, everywhere)  # a holder may have left during the read
+            mine = self._own_keys(listing, now)
             incomplete.update(completeness.lost_since(ticket))
             lacking = incomplete | completeness.thinned.keys()
-            candidates = listing.slots if everywhere or lacking else ()
+            lacking.update(listing.hidden if listing.prefix else ())
+            candidates = listing.slots if lacking else ()
             doubtful = [
                 slot
                 for slot in candidates
                 if listing.first >> WORD_BITS <= slot and slot << WORD_BITS < listing.end
-                if (everywhere or slot in lacking) and self._replicas.exist(slot)
+                if slot in lacking and self._replicas.exist(slot)
             ]
             if mine is None or not doubtful:
                 finish(None if mine is None else (mine, listing.end), now)
@@ -194,17 +191,11 @@ class Walk:
                 finish(theirs, now)
 
             self._replicas.keys(
-                listing.prefix,
-                doubtful,
-                listing.first,
-                joined,
-                now,
-                most=listing.most,
-                to_delete=everywhere,
+                listing.prefix, doubtful, listing.first, joined, now, most=listing.most
             )
 
         def finish(page: tuple[list[bytes], int] | None, now: float) -> None:
-            if page is not None:
+            if page is not None and not listing.prefix:  # a backfill
                 hidden = (slot for slot in listing.hidden if not self._replicas.have_all(slot))
                 completeness.passed_over.update(hidden)
             # 1. The page is chosen while its slot lacks x. Then a backfill brings x.
@@ -213,11 +204,10 @@ class Walk:
             if page is None or not incomplete or completeness.incomplete:
                 then(page, now)
             elif listing.rounds:
-                self.keys(listing, then, now, everywhere)
+                self.keys(listing, then, now)
             else:
                 then(None, now)
 
-        self._note_deletion(listing, everywhere)
         # A slot counts as incomplete if it was so at any moment from now on:
         # 1. The page is chosen while its slot lacks x. Some of it must be read from disk.
         # 2. Meanwhile a backfill brings x, and completes the slot.
@@ -227,22 +217,10 @@ class Walk:
         ticket = completeness.ticket
         self.read(listing, arrived, now)
 
-    def _note_deletion(self, listing: Listing, is_final: bool) -> None:
-        """Record a scan whose keys will be deleted (``is_final``) as a delete of its prefix.
-
-        The scan cannot list hidden persistent entries, which could otherwise be restored later.
-        """
-        if is_final and listing.prefix:
-            self._store.note_cleared(listing.prefix, listing.slots, ANY_VERSION)
-            self._store.ledger.unlisted_in = self._store.ledger.last_due
-
-    def _own_keys(self, listing: Listing, is_final: bool, now: float) -> list[bytes] | None:
+    def _own_keys(self, listing: Listing, now: float) -> list[bytes] | None:
         """Return this node's keys for a page of a scan, or None if they cannot be known now.
 
-        A scan discards the entries in a tier that is out of service. Otherwise they could return
-        with the tier, after a delete of all keys that the scan found. Persistent entries are
-        discarded only if the scan is for a delete (``is_final``). A scan without a prefix, which
-        serves to resync another node, just skips such entries.
+        The entries in a tier that is out of service are left out.
         """
         store = self._store
         keys = []
@@ -252,10 +230,7 @@ class Walk:
         if listing.unloaded and (store.tier_health.live[COLD] != NOT_LIVE or not listing.gives_up):
             store.ledger.wanted |= store.ledger.unloaded.intersection(listing.unloaded)
             return None
-        if listing.unloaded and is_final:
-            store.give_up_unloaded(listing.unloaded)
-        elif not listing.prefix:
-            listing.hidden.update(listing.unloaded)
+        listing.hidden.update(listing.unloaded)
         slots = [slot for slot, _ in listing.hot]
         hot_keys = [entry.key for _, entry in listing.hot]
         rows = store.visible_rows(hot_keys, slots, now)
@@ -265,18 +240,12 @@ class Walk:
             place = HOT if row else store.place_of(entry.key, slot, now)
             if row or (place != HOT and self._exists(entry.record, slot, now)):
                 keys.append(entry.key)
-            elif place == HOT and is_hot_out and not listing.prefix:
-                listing.hidden.add(slot)
             elif place == HOT and is_hot_out:
-                store.directory.remove(entry.key, slot)
-                store.lose((slot,), "unreadable")
+                listing.hidden.add(slot)
         for slot, address in listing.below:
             record = listing.fetched[address]
             if record is OUT:
-                if not listing.prefix:
-                    listing.hidden.add(slot)
-                elif is_final or address > 0:
-                    store.discard(slot, address)
+                listing.hidden.add(slot)
             elif record is None or isinstance(record, Unknown):
                 return None
             elif record.key.startswith(listing.prefix) and self._exists(record, slot, now):

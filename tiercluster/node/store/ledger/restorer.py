@@ -15,6 +15,7 @@ from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.store import EntryStore, Fetched, NeedsFetch, Unknown
 from tiercluster.node.store.tables.suspended import Suspension
 from tiercluster.node.store.tiers.entry import COLD, UNCHECKED
+from tiercluster.store.selectors import prefix_of
 
 TURN_ROWS = 8192  # restored in one turn, and the rest of their slot
 
@@ -74,7 +75,7 @@ class Restorer:
         unread = (
             NeedsFetch(self._slot, address)
             for words in dict.fromkeys(
-                map(self._store.hashes.words_of, suspension.changed.prefixes)
+                map(self._store.hashes.words_of, map(prefix_of, suspension.changed.prefixes))
             )
             for _, address, expires in self._ledger.rows(self._slot, words, with_copied=True)
             if expires == UNCHECKED and address not in self._records

@@ -381,15 +381,9 @@ class LedgerWriter:
         # 2. Client B reads x, and misses at once.
         # 3. The power fails. After the start B reads the value that it has seen gone.
         table = self._table
-        # So does a replica's list of keys to delete:
-        # 1. Our disk is out, so we give up the rows that we cannot list. The owner lacks x, too.
-        # 2. The delete is acknowledged. No stream has named x, so no log of changes will.
-        # 3. We crash, the disk works again, and x would be restored.
-        if origin.kind is Kind.REPLICA_KEYS:
-            return table.unlisted_in if table.unlisted_in > table.durable else 0
         if origin.kind not in _ABOUT_ALL_KEYS:
             return table.due_for(origin.keys)
-        # A scan lists no hidden row, so no delete follows that would wait for its removal.
+        # These answers also show the absence of rows that were discarded without their keys.
         return table.last_due
 
     def _must_slow_down(self, origin: Origin, now: float) -> bool:

@@ -75,7 +75,7 @@ class KeyHashes:
 
 def namespace_of(prefix: bytes) -> bytes:
     """Return the encoded namespace with which a key or a prefix begins."""
-    return prefix[: 1 + prefix[0]]
+    return prefix and prefix[: 1 + prefix[0]]
 
 
 def fingerprint(word: int, check: int) -> int:

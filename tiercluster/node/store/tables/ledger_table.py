@@ -26,6 +26,7 @@ from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.node.store.tiers.entry import COLD, UNCHECKED
 from tiercluster.node.store.tiers.warm import Numbers
 from tiercluster.store.ranking import LAST, TOKEN_PRIORITY, Rank
+from tiercluster.store.selectors import prefix_of, selects
 from tiercluster.tiermap import Loss
 from tiercluster.values.keys import is_bookkeeping, is_token
 from tiercluster.values.serialization import is_manifest
@@ -116,7 +117,7 @@ class LedgerTable:
         commit: The number of the next commit. The next five attributes store, for each item, the
             number of the commit that makes it durable.
         dirty: The keys whose older values the disk may have.
-        cleared: The deleted prefixes under which the disk may still have values.
+        cleared: The selectors of the deletes under which the disk may still have values.
         expiries: By id, the new expiry of a row, or None to delete it.
         gaps: The slots whose rows are to be marked on disk as possibly outdated.
         yielding: The ids of the rows held for absent nodes that are to be evicted first.
@@ -126,7 +127,6 @@ class LedgerTable:
         restoring: Those slots whose rows only wait for `restorer.py`, the most urgent first.
         hidden_in: The last commit that invalidates rows which were discarded without knowing their
             keys.
-        unlisted_in: The value of `last_due` when keys were last listed for deletion.
         resumed_in: The first commit that records the most recent end of a slot's suspension.
         pending: By id, the rows that the disk may lack.
         read: By id, the new usage statistics and eviction priority of the rows that were read.
@@ -153,7 +153,7 @@ class LedgerTable:
         self.lifetime = 0
         self.last_row = self.last_sent = self.hidden_in = 0
         self.durable = self.awaited = 0
-        self.unlisted_in = self.resumed_in = 0
+        self.resumed_in = 0
         self.dirty: dict[bytes, int] = {}
         self.cleared: dict[bytes, int] = {}
         self.displaced: dict[bytes, int] = {}  # with the hits of each
@@ -199,7 +199,7 @@ class LedgerTable:
         self.last_row = self.last_sent = found.last_row
         self.durable = found.commit
         self.hidden_in = self.awaited = 0  # its commits have other numbers
-        self.unlisted_in = self.resumed_in = 0
+        self.resumed_in = 0
         self.unloaded.update(range(SLOTS))
         self._budget.restored()
         ranking = self._budget.ranking
@@ -410,12 +410,12 @@ class LedgerTable:
     # --- changes ----------------------------------------------------------------------------------
 
     def due_for(self, keys: Sequence[bytes]) -> int:
-        """Return the commit that makes the changes of these keys durable; 0 if they are."""
+        """Return the commit that makes the changes of these keys or selectors durable, or 0."""
         if not (self.dirty or self.cleared):
             return 0
         dues = [self.dirty.get(key, 0) for key in keys]
-        for prefix, due in self.cleared.items():
-            if any(key.startswith(prefix) for key in keys):
+        for selector, due in self.cleared.items():
+            if selector in keys or any(selects(selector, key) for key in keys):
                 dues.append(due)
         return max(dues, default=0)
 
@@ -500,22 +500,23 @@ class LedgerTable:
         """Whether so many changes await the index's loading that their slots must be discarded."""
         return self._deferred_count > MAX_DEFERRED
 
-    def clear(self, prefix: bytes, slots: Sequence[int], is_whole: bool) -> list[Cut]:
+    def clear(self, selector: bytes, slots: Sequence[int], is_whole: bool) -> list[Cut]:
         """Record a prefix delete, whose tombstone the next commit's header will contain.
 
         Args:
-            prefix: The deleted prefix.
+            selector: What is deleted.
             slots: The slots in which it is deleted.
             is_whole: The prefix is a whole namespace, so its rows leave the index at once.
 
         Returns:
             The rows that have left the index. The caller must pass them to `release`.
         """
+        prefix = prefix_of(selector)
         self.missing.note_cleared(prefix, slots)
         words = self._hashes.words_of(prefix)
         cuts = list[Cut]()
         if any(rows and rows.may_have_any(words, slots) for rows in (self._rows, self.former)):
-            self.cleared[prefix] = self.commit
+            self.cleared[selector] = self.commit
         if not is_whole:
             return cuts
         for slot in self.index.leaves.keys() & slots:

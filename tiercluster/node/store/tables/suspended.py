@@ -20,7 +20,7 @@ from statistics import median_high
 from typing import NamedTuple
 
 from tiercluster.node.store.tiers.entry import UNCHECKED
-from tiercluster.store.key_slots import slots_with
+from tiercluster.store.selectors import any_selects, prefix_of, selects
 
 from .batches import ROW_MASK
 from .key_hashes import fingerprint, namespace_of
@@ -41,7 +41,7 @@ class Changes:
     Attributes:
         keys: The sorted hashes of the keys. A collision can discard a valid entry, but can never
             restore an outdated one.
-        prefixes: For each deleted prefix, the highest entry version that the delete covers.
+        prefixes: By the selector of each prefix delete, the highest version that it covers.
     """
 
     keys: array[int] = field(default_factory=lambda: array("q"))
@@ -68,16 +68,16 @@ class Changes:
             self.keys.insert(at, hashed)
         return is_new
 
-    def add_prefix(self, prefix: bytes, version: int) -> None:
-        self.prefixes[prefix] = max(version, self.prefixes.get(prefix, 0))
+    def add_prefix(self, selector: bytes, version: int) -> None:
+        self.prefixes[selector] = max(version, self.prefixes.get(selector, 0))
 
     def update(self, other: Changes) -> None:
         if not self.keys:
             self.keys = other.keys[:]
         elif other.keys and other.keys != self.keys:
             self.keys = array("q", sorted({*self.keys, *other.keys}))
-        for prefix, version in other.prefixes.items():
-            self.add_prefix(prefix, version)
+        for selector, version in other.prefixes.items():
+            self.add_prefix(selector, version)
 
     def merge_prefixes(self) -> None:
         """Shorten the list of deleted prefixes by merging similar ones into a common prefix."""
@@ -89,31 +89,33 @@ class Changes:
         Unlike `clears`, this ignores merged prefixes, under which some keys may have survived.
         """
         return any(
-            version <= highest and key.startswith(prefix)
-            for prefix, highest in self.prefixes.items()
-            if highest != ANY_VERSION or len(slots_with(prefix)) == 1  # a group goes as a whole
+            version <= highest and selects(selector, key)
+            for selector, highest in self.prefixes.items()
+            if highest != ANY_VERSION
         )
 
     def clears(self, key: bytes, version: int) -> bool:
         """Return whether a recorded prefix delete covers this version of the key."""
         deleted = self.prefixes.items()
-        return any(version <= highest and key.startswith(prefix) for prefix, highest in deleted)
+        return any(version <= highest and selects(selector, key) for selector, highest in deleted)
 
     def has(self, key: bytes, hashed: int) -> bool:
         """Return whether the key with this fingerprint may have changed."""
         at = bisect_left(self.keys, hashed)
-        return hashed in self.keys[at : at + 1] or key.startswith(tuple(self.prefixes))
+        return hashed in self.keys[at : at + 1] or any_selects(self.prefixes, key)
 
 
 @lru_cache(maxsize=8)  # most slots have the same prefixes
 def _merged(prefixes: _Prefixes) -> _Prefixes:
-    """Merge the most similar half of these sorted prefixes, but none of different namespaces."""
-    lengths = [_common_length(first, second) for (first, _), (second, _) in pairwise(prefixes)]
+    """Merge the most similar half of these selectors, but none of different namespaces."""
+    prefixes = tuple(sorted(prefixes, key=lambda entry: prefix_of(entry[0])))
+    starts = [prefix_of(selector) for selector, _ in prefixes]
+    lengths = [_common_length(first, second) for first, second in pairwise(starts)]
     least = median_high([*filter(None, lengths)] or [1])
     merged = [*prefixes[:1]]
     for entry, length in zip(prefixes[1:], lengths, strict=True):
         if length >= least:
-            merged[-1] = merged[-1][0][:length], ANY_VERSION
+            merged[-1] = prefix_of(merged[-1][0])[:length], ANY_VERSION
         else:
             merged.append(entry)
     return tuple(merged)

@@ -8,7 +8,7 @@ import pytest
 
 from tests.unit.node.engines_world import Cluster
 from tests.unit.node.shard_world import key, noise
-from tiercluster.cluster.protocol.messages import DeletePrefix, Kind, Scan, Status
+from tiercluster.cluster.protocol.messages import DeletePrefix, Kind, Status
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.messages import DrainDone
@@ -18,6 +18,7 @@ from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries import tiering
 from tiercluster.node.store.entries.block_reads import PORTION_BYTES
 from tiercluster.node.store.tiers.entry import NEVER
+from tiercluster.store.selectors import Selection
 from tiercluster.tiermap import (
     FORCED,
     GIVEN_UP,
@@ -482,7 +483,7 @@ def test_replicas_are_backfilled_after_a_long_outage_only_if_none_was_whole(has_
     assert (cluster["n2"].shard.store.completeness.ticket > before) is has_lost
 
 
-def test_a_scan_for_a_delete_gives_up_the_rows_on_the_disk_of_a_replica() -> None:
+def test_a_delete_by_pattern_reaches_the_rows_on_the_disk_of_a_replica() -> None:
     cluster = Cluster()
     (name,) = cluster.keys_of("n1", "n2")
     record = Record(name, 1, PERSISTENT, b"old")
@@ -492,9 +493,9 @@ def test_a_scan_for_a_delete_gives_up_the_rows_on_the_disk_of_a_replica() -> Non
     assert replica.ledger.keep(record, slot_of(name), NEVER, is_in_hot=False)
     cluster.run_until_stable()
     cluster.fail("n2", Tier.COLD)
-    page = cluster.ask("n1", Scan(name[:-1], 0, 100, to_delete=True))[1]
+    cluster.ask("n1", DeletePrefix(Selection(name[:-1], "?").encode(), 0))
     cluster.recover("n2", Tier.COLD, keep=True)
-    assert (page.keys, cluster.lacking({name: b"old"})) == ((), [("n1", name), ("n2", name)])
+    assert cluster.lacking({name: b"old"}) == [("n1", name), ("n2", name)]
 
 
 def test_an_owner_gets_back_a_write_that_it_lost_before_its_replica_had_it() -> None:

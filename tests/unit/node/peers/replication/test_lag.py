@@ -27,6 +27,7 @@ from tiercluster.node.peers.replication.uncommitted_suffix import UncommittedSuf
 from tiercluster.node.store.entries.change_log import MAX_CHANGES, MAX_EVENTS
 from tiercluster.node.store.tables.suspended import ANY_VERSION, MAX_PREFIXES
 from tiercluster.node.store.tiers.entry import NEVER
+from tiercluster.store.selectors import MAX_FILTER_BYTES, Selection
 from tiercluster.tiermap import NodeState
 from tiercluster.values.keys import namespaced_key
 from tiercluster.values.limits import MAX_KEY_BYTES, MAX_NAMESPACE_BYTES
@@ -175,7 +176,8 @@ def test_full_logs_and_the_writes_after_them_fit_the_wire(intervals: int) -> Non
     slot = slot_of(world.key_to("n2"))
     longest = namespaced_key(b"n" * MAX_NAMESPACE_BYTES, b"k" * MAX_KEY_BYTES)
     keys = (ANY_VERSION,) * (MAX_CHANGES // intervals)
-    prefixes = ((longest, ANY_VERSION),) * (MAX_PREFIXES // intervals)
+    selector = Selection(longest, "?" * MAX_FILTER_BYTES).encode()
+    prefixes = ((selector, ANY_VERSION),) * (MAX_PREFIXES // intervals)
     departures = (Departure("n" * 64, 2**40, 2**62),) * (MAX_EVENTS - intervals)
     log = SlotHistory(slot, 1, ((2**40, keys, prefixes),) * intervals, departures, True, True)
     world.streams.send_logs([log] * 2 * MESSAGE_LOGS)

@@ -8,15 +8,13 @@ from itertools import count
 import pytest
 
 from tests.unit.node.maps import down, map_of
-from tests.unit.node.shard_world import CLIENT, drain, handle, key, settings
-from tiercluster.cluster.protocol.messages import Confirmed, Kind, Replicate, Request, Scan
+from tests.unit.node.shard_world import drain, key, settings
+from tiercluster.cluster.protocol.messages import Confirmed, Replicate
 from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.node.common.blocks import Record
-from tiercluster.node.common.effects import Origin, ToPeer
+from tiercluster.node.common.effects import ToPeer
 from tiercluster.node.peers.replication.peering import LINGER_S
 from tiercluster.node.shard.engine import ShardEngine
-from tiercluster.node.store.entries.walk import Walk
-from tiercluster.node.store.tables.key_hashes import TAG_BITS
 from tiercluster.node.store.tables.suspended import Baseline
 from tiercluster.node.store.tiers.entry import NEVER, UNCHECKED
 from tiercluster.tiermap import MapState, Member
@@ -125,20 +123,6 @@ def test_a_new_holder_that_has_skipped_maps_vouches_for_no_absence() -> None:
     node = Node("n2", "n3")
     node.use(5, N1, down(N2, 2), down(N3, 4))
     assert node.store.change_log.slots[node.slot].missed_by("n2", Baseline(1)) is None
-
-
-def test_a_delete_by_pattern_is_logged_for_a_replica_that_leaves_during_its_scan(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    node = Node("n1", "n2")
-    reads = []
-    monkeypatch.setattr(Walk, "read", lambda self, listing, then, now: reads.append(then))
-    scan = Scan(key(""), node.slot << TAG_BITS, 100, to_delete=True)
-    request = Request(Kind.SCAN, 1, 1, 0, CLIENT, False, scan)
-    handle(node.engine, request, Origin(CLIENT, 1, Kind.SCAN), NOW)
-    node.use(2, N1, down(N2, 2), down(N3, 2))
-    reads[0](NOW)
-    assert node.logs_key_for("n2")
 
 
 def test_the_logs_are_closed_some_time_after_the_last_member_is_back() -> None:

@@ -28,6 +28,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.common.failures import FailureKind
+from tiercluster.store.selectors import Selection
 from tiercluster.tiermap import TIERS, NodeState, Tier
 
 
@@ -46,10 +47,10 @@ def lost(value: bytes = b"old") -> tuple[Cluster, bytes]:
     return cluster, name
 
 
-def scanned(cluster: Cluster, node: str, to_delete: bool = False) -> list[bytes]:
+def scanned(cluster: Cluster, node: str) -> list[bytes]:
     keys, cursor = list[bytes](), 0
     while cursor >= 0:
-        _, page, _ = cluster.ask(node, Scan(b"\0", cursor, 30, to_delete))
+        _, page, _ = cluster.ask(node, Scan(b"\0", cursor, 30))
         assert isinstance(page, Page)
         keys, cursor = keys + list(page.keys), page.cursor
     return keys
@@ -206,21 +207,13 @@ def test_a_scan_lists_no_key_of_a_clear_that_the_replica_does_not_have_yet() -> 
     assert cluster.ask("n1", Scan(b"\0", 0, 1000))[0] is Status.RETRY
 
 
-@pytest.mark.slow
-def test_a_scan_for_a_delete_lists_keys_that_only_the_replica_still_has() -> None:
-    cluster = Cluster(cold=2**20)
-    values = cluster.fill(cluster.keys_of("n1", "n2", count=20))
-    cluster.fill(cluster.keys_of("n1", "n3", count=120))
-    assert set(scanned(cluster, "n1")).isdisjoint(values)
-    assert set(scanned(cluster, "n1", to_delete=True)) >= set(values)
-
-
-def test_a_scan_for_a_delete_lists_a_key_that_an_earlier_process_or_owner_evicted() -> None:
+def test_a_delete_by_pattern_reaches_a_key_that_an_earlier_process_or_owner_evicted() -> None:
     cluster = Cluster()
     (name,) = cluster.keys_of("n1", "n2")
     cluster.store(name, b"v")
     cluster["n1"].shard.store.forget(name, slot_of(name))  # and no eviction is counted
-    assert scanned(cluster, "n1", to_delete=True) == [name]
+    cluster.ask("n1", DeletePrefix(Selection(name[:-1], "?").encode(), 0))
+    assert cluster.lacking({name: b"v"}) == [("n1", name), ("n2", name)]
 
 
 @pytest.mark.slow_after_first

@@ -24,6 +24,7 @@ from tiercluster.node.store.entries import clears, sweep, verbs
 from tiercluster.node.store.entries.sweep import AGAIN_S
 from tiercluster.node.store.entries.walk import PAGE
 from tiercluster.node.store.tiers import hot
+from tiercluster.store.selectors import Selection
 from tiercluster.tiermap import TIERS, AdminState, Tier
 from tiercluster.values.keys import namespaced_key
 
@@ -158,14 +159,14 @@ def test_a_scan_reads_nothing_of_other_namespaces() -> None:
 
 
 @pytest.mark.parametrize("tier", TIERS)
-def test_a_key_that_a_scan_could_not_list_does_not_come_back_with_its_tier(tier: Tier) -> None:
+def test_a_key_that_a_scan_could_not_list_comes_back_with_its_tier(tier: Tier) -> None:
     world = only(tier)
     world.store("k", b"v")
     world.fail(tier)
     assert [page.keys for page in all_pages(world, b"\0", 100)] == [()]
     world.recover(tier, keep=True)
-    assert world.get("k") is None
-    assert counter(world, "unreadable") == 1
+    assert world.get("k") == b"v"
+    assert counter(world, "unreadable") == 0
 
 
 @pytest.mark.parametrize(
@@ -228,14 +229,39 @@ def test_a_mark_outlasts_a_disk_that_is_out() -> None:
     assert (counter(world, "prefix_marks"), world.get(1)) == (0, None)
 
 
-def test_a_dead_disk_does_not_stop_prefix_deletes(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def outage(monkeypatch: pytest.MonkeyPatch) -> World:
+    """A node with room for four marks, whose entries are on a disk that is out."""
     for module in (clears, sweep, verbs):
         monkeypatch.setattr(module, "MAX_MARKS", 4)
     world = only(Tier.COLD)
     fill(world, 3)
     world.fail(Tier.COLD)
+    return world
+
+
+def test_a_dead_disk_whose_entries_have_copies_does_not_stop_prefix_deletes(outage: World) -> None:
+    outage.shard.store.is_redundant = True
     for number in range(10):
-        world.ask(DeletePrefix(key(f"user {number}"), 0))
+        outage.ask(DeletePrefix(key(f"user {number}"), 0))
+
+
+@pytest.mark.parametrize(("glob", "taken"), [("*", 4), ("*x", 2)])
+def test_deletes_are_refused_before_they_cost_a_last_copy(
+    outage: World, glob: str, taken: int
+) -> None:
+    selectors = [Selection(key(f"user {number}"), glob).encode() for number in range(taken + 1)]
+    rids = [outage.send(DeletePrefix(selector, 0)) for selector in selectors]
+    assert [outage.answers[rid][0] for rid in rids] == [Status.OK] * taken + [Status.RETRY]
+    outage.recover(Tier.COLD, keep=True)
+    assert all(outage.get(number) == noise(number) for number in range(3))
+
+
+def test_repeated_deletes_and_those_of_readable_slots_use_up_no_marks(outage: World) -> None:
+    for number in range(10):
+        outage.ask(DeletePrefix(key("user"), 0))
+        outage.ask(DeletePrefix(key(f"{{group {number}}}"), 0))
+    assert counter(outage, "prefix_marks") == 1
 
 
 def test_a_prefix_delete_counts_only_entries_that_could_be_read() -> None:

@@ -11,7 +11,6 @@ from tiercluster.cluster.protocol.messages import (
     Get,
     Incr,
     Mode,
-    Scan,
     Status,
     Touch,
 )
@@ -19,6 +18,7 @@ from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.cold_messages import ColdCommit, ColdLoad
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.store.tables.ledger_table import address_of
+from tiercluster.store.selectors import Selection
 from tiercluster.tiermap import Tier
 
 from .world import Node, store
@@ -123,7 +123,7 @@ def test_a_change_does_not_overtake_the_reading_of_the_index(change: str) -> Non
 
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("unread", ["row", "index", "abandoned"])
-def test_an_entry_that_a_scan_for_a_delete_could_not_list_never_returns(unread: str) -> None:
+def test_an_entry_that_a_delete_by_pattern_could_not_read_never_returns(unread: str) -> None:
     node = Node()
     node.set("k", b"5")
     node.wait(0.5)
@@ -131,7 +131,7 @@ def test_an_entry_that_a_scan_for_a_delete_could_not_list_never_returns(unread: 
     node.fail(Tier.COLD)
     if unread == "abandoned":
         node.core.engine.store.ledger.abandon()
-    assert not node.call(Scan(K, 0, 10, to_delete=True)).fields.keys
+    node.call(DeletePrefix(Selection(K[:-1], "?").encode(), 0))
     assert after_crash(node) is None
 
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.node.shard_world import key
-from tiercluster.cluster.protocol.messages import Delete, DeletePrefix, Scan
+from tiercluster.cluster.protocol.messages import Delete, DeletePrefix
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.peers.replication.receiver import ReplicationReceiver
 from tiercluster.node.store.ledger import restorer
 from tiercluster.node.store.tables.suspended import Baseline
 from tiercluster.node.store.tiers.entry import NEVER
+from tiercluster.store.selectors import Selection
 
 from .world import Node
 
@@ -49,7 +50,7 @@ def test_a_row_that_changes_while_it_is_suspended_never_returns(node: Node, chan
         case "prefix":
             node.call(DeletePrefix(key("{a}ch"), 0))
         case "pattern":
-            node.call(Scan(key("{a}ch"), 0, 100, to_delete=True))
+            node.call(DeletePrefix(Selection(key("{a}"), "?h*").encode(), 0))
     assert restore(node) == [b"v", None, b"v"]
     node.start()
     assert [*map(node.get, NAMES)] == [b"v", None, b"v"]

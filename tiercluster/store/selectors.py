@@ -1,0 +1,144 @@
+"""Selectors, which say what a delete of many keys removes, without naming any key.
+
+Messages, marks and logs carry a selector as bytes, in one of two forms:
+
+    an encoded prefix                                            all keys that begin with it
+    0xFF, three sizes, glob, separators, spared, encoded prefix  only some; see `Selection`
+
+No encoded prefix begins with 0xFF, because no namespace is that long.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import cached_property, lru_cache
+from itertools import accumulate, pairwise
+from typing import Final
+
+from tiercluster.errors import InvalidKey
+from tiercluster.values.keys import (
+    LOCKS_MARK,
+    UPLOADS,
+    Space,
+    decode_text,
+    encode_text,
+    is_internal,
+)
+from tiercluster.values.limits import MAX_KEY_BYTES, MAX_NAMESPACE_BYTES
+
+from .globs import compiled
+
+MAX_FILTER_BYTES: Final = 255  # of a selector, apart from its prefix and its head
+MAX_DECODED: Final = 2048  # selectors that are remembered
+
+_FILTERED: Final = b"\xff"
+_HEAD_BYTES: Final = 4
+
+MAX_SELECTOR_BYTES: Final = _HEAD_BYTES + MAX_FILTER_BYTES + 1 + MAX_NAMESPACE_BYTES + MAX_KEY_BYTES
+
+
+@dataclass(frozen=True)
+class Selection:
+    """A decoded selector.
+
+    Attributes:
+        prefix: The encoded start of the keys. If it is empty, all namespaces are selected, except
+            those of locks and upload leases, on which running programs rely.
+        glob: What the rest of a key must match.
+        separators: The characters that a star in the glob does not match.
+        spared: The rest of one key that is not selected, if any.
+    """
+
+    prefix: bytes
+    glob: str = "*"
+    separators: str = ""
+    spared: str = ""
+
+    @cached_property
+    def is_prefix(self) -> bool:
+        """Whether all keys with the prefix are selected."""
+        return bool(self.prefix) and self == Selection(self.prefix)
+
+    @property
+    def is_too_long(self) -> bool:
+        return len(encode_text(self.glob + self.separators + self.spared)) > MAX_FILTER_BYTES
+
+    def encode(self) -> bytes:
+        """Return the selector; InvalidKey if it is too long."""
+        if self.is_prefix:
+            return self.prefix
+        if self.is_too_long:
+            raise InvalidKey(
+                f"a pattern to delete has at most {MAX_FILTER_BYTES} bytes from its first wildcard"
+            )
+        texts = [*map(encode_text, (self.glob, self.separators, self.spared))]
+        return b"".join((_FILTERED, bytes(map(len, texts)), *texts, self.prefix))
+
+    def has(self, key: bytes) -> bool:
+        """Return whether an encoded key is selected."""
+        if not self.prefix:
+            return key.startswith(b"\0") or not key.startswith((LOCKS_MARK, UPLOADS), 1)
+        return key.startswith(self.prefix) and (self.is_prefix or self._has_rest(key))
+
+    def _has_rest(self, key: bytes) -> bool:
+        rest = decode_text(key[len(self.prefix) :])
+        if self.spared and rest == self.spared:
+            return False
+        return self._expression.fullmatch(rest) is not None
+
+    @cached_property
+    def _expression(self) -> re.Pattern[str]:
+        return compiled(self.glob, self.separators)
+
+    def counts(self, key: bytes) -> bool:
+        """Return whether a deleted key is counted: of all namespaces, only the users' are."""
+        return bool(self.prefix) or not is_internal(key)
+
+
+EVERYTHING: Final = Selection(b"").encode()
+
+
+@dataclass(frozen=True, slots=True)
+class KeyPattern:
+    """The fields of a `Selection` without a namespace, as encoded text that can be stored."""
+
+    head: bytes
+    glob: bytes
+    separators: bytes
+
+    @property
+    def is_valid(self) -> bool:
+        is_short = len(self.glob + self.separators) <= MAX_FILTER_BYTES
+        return is_short and len(self.head) <= MAX_KEY_BYTES
+
+    def selector(self, space: Space) -> bytes:
+        prefix = space.starting_with(self.head)
+        return Selection(prefix, decode_text(self.glob), decode_text(self.separators)).encode()
+
+
+@lru_cache(MAX_DECODED)
+def selection_of(selector: bytes) -> Selection:
+    """Decode a selector. Any bytes give a result, so check the prefix of untrusted ones."""
+    if not selector.startswith(_FILTERED):
+        return Selection(selector)
+    ends = [*accumulate(selector[1:_HEAD_BYTES], initial=_HEAD_BYTES)]
+    texts = [decode_text(selector[start:end]) for start, end in pairwise(ends)]
+    return Selection(selector[ends[-1] :], *texts)
+
+
+def prefix_of(selector: bytes) -> bytes:
+    """Return the encoded start of all selected keys, which is empty for EVERYTHING."""
+    return selection_of(selector).prefix
+
+
+def selects(selector: bytes, key: bytes) -> bool:
+    """Return whether a selector covers an encoded key."""
+    if selector.startswith(_FILTERED):
+        return selection_of(selector).has(key)
+    return key.startswith(selector)
+
+
+def any_selects(selectors: Iterable[bytes], key: bytes) -> bool:
+    return any(selects(selector, key) for selector in selectors)
