@@ -37,6 +37,7 @@ from tiercluster.node.store import second_copies
 from tiercluster.node.store.entries import accounts, change_log, store
 from tiercluster.node.store.ledger import writer
 from tiercluster.node.store.ledger.writer import MAX_HELD
+from tiercluster.store import key_slots
 from tiercluster.store.operations import GetOp, StoreOp
 from tiercluster.tiermap import NodeState, TierState, growth
 
@@ -105,7 +106,7 @@ def small_ring(seed: int) -> Iterator[None]:
 
 def _forget_rings() -> None:
     """Clear the results cached for another number of slots."""
-    for computed in vars(routing).values():
+    for computed in (*vars(routing).values(), *vars(key_slots).values()):
         if hasattr(computed, "cache_clear"):
             computed.cache_clear()
 
