@@ -106,7 +106,7 @@ LEDGER_BUGS = {
         set_to(Barriers, "await_commit", lambda self, stream, message, lag: None), 0, CURRENT, 3
     ),
     "a crashed replica gives up its rows": _bug(
-        wrapped(Startup, "_baselines", _only_owned), 0, LOST, 3, "wiped", user_every_s=1.0
+        wrapped(Startup, "_baselines", _only_owned), 0, COMPLETE, 3, "wiped", user_every_s=1.0
     ),
     "reads that do not wait for the ledger": _bug(
         wrapped(LedgerWriter, "holds", _only_writes), 0, CURRENT, 1, **BUSY

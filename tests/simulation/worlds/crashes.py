@@ -313,6 +313,7 @@ class Crashes:
         is_counted = any(said["slots_lost"] for said in self._excuses.said.values())
         if member and member.serves and self._is_judged and not is_counted:
             raise Violation(REPORTED, f"no node has counted the slots of {node.name}")
+        yield 3 * DURABLE_S  # until the checker demands what the replicas have brought back
 
     @property
     def _is_judged(self) -> bool:
