@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.store.selectors import any_selects
-from tiercluster.tiermap import TierMap, process_of
+from tiercluster.tiermap import Member, TierMap, process_of
 
 from . import internals
 from .promises import Violation
@@ -39,19 +39,22 @@ def judge_rows(
         wall = WallClock(node.wall() - now, f"boot {node.reboots}")
         for key in keys:
             version = ledger.older_version(key, least[key], wall, now)
-            if version and _is_trusted(node.name, slot_of(key), then, tier_map):
+            if version and _is_trusted(member, slot_of(key), then, tier_map):
                 text = f"{node.name} has {key!r} v{version:#x}, and v{least[key]:#x} was told"
                 raise Violation(CURRENT, text)
 
 
-def _is_trusted(name: str, slot: int, then: TierMap, now: TierMap) -> bool:
+def _is_trusted(member: Member, slot: int, then: TierMap, now: TierMap) -> bool:
     """Return whether a ledger that was written under ``then`` would count after a crash of all."""
+    name = member.id
     were = holders(then)[slot]
     are = holders(now)[slot]
     if were[:1] == are[:1] == (name,) and not now.voids_ledger(name, then):
         return True
-    has_held_on = now.holders_version <= then.version or now.leaves_slots_with(name, then)
-    return name in were and has_held_on
+    has_served = name in now.stop.served if now.is_stopped else member.serves
+    is_in_sync = has_served and not (member.out_of_sync or member.catching_up)
+    has_held_on = is_in_sync and now.leaves_slots_with(name, then)
+    return name in were and (now.holders_version <= then.version or has_held_on)
 
 
 def judge_wait(node: SimNode, keys: Iterable[bytes], volatile: set[bytes]) -> None:

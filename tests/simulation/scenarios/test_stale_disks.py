@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from tests.simulation.worlds.directories import copy_of_disk
+from tests.simulation.worlds.partitions import around
 from tiercluster.calls.scans import delete_group
 from tiercluster.errors import TierclusterError
 from tiercluster.node.peers.replication.sender import ReplicationSender
@@ -98,6 +99,23 @@ def test_a_member_that_was_down_restores_nothing_even_if_no_other_disk_survives(
     while not cluster.consensus.state.map.is_stopped:
         cluster.wait(0.1)
     come_back(cluster, "23")
+    judge(cluster, may_miss=ANY)
+
+
+def test_a_replica_that_was_out_of_sync_restores_nothing_after_a_crash_of_all(make: Make) -> None:
+    cluster, key = stocked(make, "n3", "n2")
+    before = copy_of_disk(cluster.nodes[1].disk)
+    paths = list(around(cluster.nodes[1], cluster.named("23")))
+    for path in paths:
+        cluster.network.cut(*path)
+    cluster.delete(key)
+    crash_and_heal(cluster, "123")
+    cluster.nodes[1].disk = before  # as if no commit had ended, so its header names the slot
+    for path in paths:
+        cluster.network.heal(*path)
+    for node in cluster.nodes:
+        node.start()
+    cluster.wait(RESUMED_S)
     judge(cluster, may_miss=ANY)
 
 
