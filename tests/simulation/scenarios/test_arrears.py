@@ -65,8 +65,13 @@ def test_only_what_was_written_during_the_outage_is_lost(
     assert cluster.wrong() == []
 
 
-@pytest.mark.parametrize("fault", [FaultPlan("eio"), FaultPlan("slow", 10_000)], ids=repr)
-def test_a_disk_may_return_after_the_start(make: Make, fault: FaultPlan) -> None:
+@pytest.mark.parametrize(
+    "fault", [FaultPlan("eio"), FaultPlan("slow", 10_000)], ids=["eio", "hung"]
+)
+def test_a_disk_may_return_after_the_start(
+    make: Make, fault: FaultPlan, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tiercluster.node.maintenance.restart.OPEN_S", 1.0)
     cluster = after_changes(make)
     cluster.nodes[0].disk.plan = fault
     restart(cluster, heals=False)

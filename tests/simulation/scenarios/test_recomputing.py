@@ -8,9 +8,10 @@ from typing import Any
 import pytest
 
 from tiercluster.calls import api, gate, holds
+from tiercluster.cluster.large import transfer
 from tiercluster.errors import TierclusterError
-from tiercluster.memoize.calls import cached_calls, results, single_flight
-from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
+from tiercluster.memoize.calls import batches, cached_calls, results, single_flight
+from tiercluster.memoize.calls.cached_calls import Batching, CachedCalls, Caching
 from tiercluster.memoize.catalog import catalog
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.store.steps import Compute, Procedure
@@ -19,6 +20,19 @@ from .staged_absences import judge
 from .staged_cluster import LARGE, SMALL, Cluster, Make, restart_without_disks
 
 pytestmark = pytest.mark.slow
+
+USUAL = {"cache_none": True, "unless": None, "stale_s": 0.0, "tags": (), "lock": None}
+
+
+def doubled(numbers: list[int]) -> list[int]:
+    return [2 * number for number in numbers]
+
+
+def is_local(step: object) -> bool:
+    """Return whether a step is work of the client alone, as opposed to a request or a transfer."""
+    if not isinstance(step, Compute):
+        return False
+    return getattr(step.function, "func", None) is not transfer._run_together
 
 
 class Caller:
@@ -29,12 +43,17 @@ class Caller:
         self.runs = 0
 
     def function(self, ttl: float | None = None, **options: Any) -> CachedCalls:
-        usual = {"cache_none": True, "unless": None, "stale_s": 0.0, "tags": (), "lock": None}
-        caching = Caching(ttl, "result:{size}", persist=True, **usual | options)
+        caching = Caching(ttl, "result:{size}", persist=True, **USUAL | options)
         return CachedCalls(self.cluster.api, lambda size: bytes(size), caching)
 
     def cached(self, size: int = SMALL, **options: Any) -> None:
         assert self.run(self.function(**options).call((size,), {})) == bytes(size)
+
+    def batched(self) -> None:
+        batching = Batching(10, progress=False, split=(), shared=())
+        caching = Caching(None, None, persist=True, batching=batching, **USUAL)
+        calls = batches.BatchedCalls(self.cluster.api, doubled, caching)
+        assert self.run(calls.call(([1, 2],), {})) == [2, 4]
 
     def get_or_set(self, size: int = SMALL, lock: bool = False, tags: Any = ()) -> None:
         own = self.cluster.api
@@ -56,9 +75,9 @@ class Caller:
                 step = resume(answer)
             except StopIteration as stop:
                 return stop.value
-            self.runs += isinstance(step, Compute)
+            self.runs += type(step) is Compute
             try:
-                answer = step.function() if isinstance(step, Compute) else (yield step)
+                answer = step.function() if is_local(step) else (yield step)
             except TierclusterError as error:
                 answer = error
 
@@ -68,6 +87,7 @@ CALLS: dict[str, Callable[[Caller], None]] = {
     "cached": Caller.cached,
     "with a lock and a tag": lambda caller: caller.cached(lock=True, tags=["tag"]),
     "large": lambda caller: caller.cached(LARGE),
+    "batched": Caller.batched,
     "get_or_set": Caller.get_or_set,
     "get_or_set with a lock and a tag": lambda caller: caller.get_or_set(lock=True, tags=["tag"]),
     "large get_or_set": lambda caller: caller.get_or_set(LARGE),
@@ -79,7 +99,7 @@ CALLS: dict[str, Callable[[Caller], None]] = {
 def make_caller(make: Make, monkeypatch: pytest.MonkeyPatch) -> MakeCaller:
     def make_caller(nodes: int) -> Caller:
         cluster = make(nodes)
-        for module in api, gate, results, cached_calls, single_flight, holds, catalog:
+        for module in api, gate, batches, results, cached_calls, single_flight, holds, catalog:
             monkeypatch.setattr(module, "monotonic", lambda: cluster.loop.now)
         cluster.store("small", 10, SMALL)
         return Caller(cluster)
