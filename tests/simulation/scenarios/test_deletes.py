@@ -32,6 +32,7 @@ def begin(make: Make, outage: str) -> Cluster:
     for node in cluster.named(nodes):
         node.pause()  # so that it cannot make up for the disk
     cluster.fail_disks(disks)
+    cluster.wrong()  # reads, by which a node notices the failure of an idle disk
     leave(cluster, nodes, "crash")
     return cluster
 
