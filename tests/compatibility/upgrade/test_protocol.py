@@ -20,7 +20,8 @@ DIGESTS = {
     2: "25ad4c4f588d2513",
     3: "37452dbb8e4aa31f",
     4: "cb72cfc07539f4c7",
-    5: "ce5aae9ddfc061e6",
+    5: "a79a61f23f0825fd",
+    6: "ce5aae9ddfc061e6",
 }
 EXCHANGED_FORMATS = "map", "parts", "raft", "values"
 
