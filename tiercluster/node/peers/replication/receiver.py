@@ -269,7 +269,8 @@ class ReplicationReceiver:
         is_query = message.seq == QUERY_SEQ
         rest_ms = self._count_copies(message, now) if _COPY in message.kinds and not why else 0
         lag = None
-        if applied and (source := self._sources[message.node]).lag.due:
+        source = self._sources[message.node] if applied else None
+        if source is not None and source.lag.due:
             lag = source.lag.report(self._store.ledger)
             source.waiting = origin
         confirmed = Confirmed(
