@@ -151,6 +151,28 @@ def test_many_small_values_at_once_share_a_slow_link(server: str, round_trip_s: 
 
 @pytest.mark.slow
 @pytest.mark.alone
+def test_a_burst_of_writes_may_outlast_the_timeout(
+    server: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each write arrives in one piece, so the node has no long message to report."""
+    monkeypatch.setattr("tiercluster.cluster.protocol.round_trip.LAN_S", 1000.0)  # never far
+    monkeypatch.setattr("tests.harness.tunnel.CHUNK_BYTES", 2**16)
+
+    async def write(cache: AsyncClient, number: int) -> bool:
+        await asyncio.sleep(number * 0.02)
+        return await cache.set(f"burst {number}", os.urandom(10_000))
+
+    async def store(address: str) -> list[bool]:
+        async with AsyncClient(address) as cache:
+            await cache.get("burst")
+            return await asyncio.gather(*[write(cache, number) for number in range(30)])
+
+    with Tunnel(server, bytes_per_s=100_000) as tunnel:
+        assert all(asyncio.run(store(tunnel.address)))
+
+
+@pytest.mark.slow
+@pytest.mark.alone
 def test_long_messages_to_a_silent_member_do_not_hide_the_next_map(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path) as cluster, cluster.client("n1", timeout=2.5) as cache:
         keys = [key for key in map(str, range(30)) if cache.explain(key).owner == "n1"]

@@ -30,7 +30,7 @@ from tiercluster.cluster.net.direct import QUICK_WAIT_MS, ConnectDirect, Direct,
 from tiercluster.cluster.net.link import EVENTS_LOST_S, Link, wait_for
 from tiercluster.cluster.net.pulse import LOOK_S
 from tiercluster.cluster.net.sockets import Context, close_all, new_context, share
-from tiercluster.cluster.net.window import TINY_BYTES
+from tiercluster.cluster.net.window import TARGET_S, TINY_BYTES
 from tiercluster.cluster.protocol.codec import encode_request
 from tiercluster.cluster.protocol.framing import LARGE_BYTES
 from tiercluster.cluster.protocol.messages import (
@@ -618,11 +618,29 @@ class Session:
             self.members.ask_others_for_map(link, now)
         if subcall.large_bytes:
             self._note_large_write(link, subcall, now)
+        elif now > subcall.sent_at + TARGET_S and self._is_of_burst(attempt, subcall):
+            link.pulse.progressed(now)
         if link.path.slack_s or link.pulse.loaded_at > attempt.began:
             self._note_slow_answer(link, reply, attempt, subcall, now)
         self._note_answer(link, attempt.operation)
         attempt.note_reply(subcall, reply, now)
         self._fresh.append(attempt)
+
+    def _is_of_burst(self, attempt: Attempt, subcall: Subcall) -> bool:
+        """Return whether this is one of many small writes, which fill a link as a long one does.
+
+        A node reports the arrival only of long messages, so here the answers show the progress.
+        """
+        is_small = _small_bytes(attempt.operation, subcall.subset) > 0
+        return is_small and self._unanswered_small_bytes()[subcall.node] >= LARGE_BYTES
+
+    def _unanswered_small_bytes(self) -> Counter[str | None]:
+        """Return the size of the small writes on their way to each node, counted once a step."""
+        if self._small_windows is None:
+            self._small_windows = Counter()
+            for attempt, sent in self._pending.values():
+                self._small_windows[sent.node] += _small_bytes(attempt.operation, sent.subset)
+        return self._small_windows
 
     def _note_large_write(self, link: Link, subcall: Subcall, now: float) -> None:
         if subcall.tries == 1:  # a retry may have been sent without its body
@@ -792,12 +810,9 @@ class Session:
         """Reserve room for a small write in a slow link's congestion window; False if full."""
         if not (size_bytes := _small_bytes(operation, subcall.subset)):
             return True
-        if self._small_windows is None:
-            self._small_windows = Counter()
-            for attempt, sent in self._pending.values():
-                self._small_windows[sent.node] += _small_bytes(attempt.operation, sent.subset)
-        has_room = self._small_windows[link.node] < link.window.size_bytes
-        self._small_windows[link.node] += size_bytes if has_room else 0
+        unanswered = self._unanswered_small_bytes()
+        has_room = unanswered[link.node] < link.window.size_bytes
+        unanswered[link.node] += size_bytes if has_room else 0
         return has_room
 
     def _frames(
