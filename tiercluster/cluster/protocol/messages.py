@@ -8,7 +8,7 @@ of a request are in its ``check``. `codec` puts the header around them.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, IntEnum, auto
 from functools import partial
 from math import copysign
@@ -313,9 +313,40 @@ class SlotHistory:
 
 
 _LOG_ITEMS = 2**15  # the most CBOR items in all logs of one message
-SlotHistories = Annotated[
-    tuple[SlotHistory, ...], nested(SlotHistory, MAX_HEADER_BYTES, _LOG_ITEMS)
-]
+# A log without its slot and keys, and the slots that share it, each with the keys of each interval.
+_AlikeLogs = tuple[SlotHistory, tuple[tuple[Unsigned, tuple[Int64s, ...]], ...]]
+_GROUPED_LOGS = nested(_AlikeLogs, MAX_HEADER_BYTES, _LOG_ITEMS)
+
+
+def _pack_logs(logs: Sequence[SlotHistory]) -> Any:
+    """Encode the logs of several slots, and what they have in common only once.
+
+    Most slots have the same departures and prefix deletes. Decoding those for each slot would hold
+    up the pings behind them, so replicas would go out of sync, and the logs would be sent again.
+    """
+    if not logs:
+        return b""
+    groups: dict[SlotHistory, list[tuple[int, list[Int64s]]]] = {}
+    for log in logs:
+        common = _with_keys(log, 0, [()] * len(log.intervals))
+        groups.setdefault(common, []).append((log.slot, [keys for _, keys, _ in log.intervals]))
+    return _GROUPED_LOGS.plain([*groups.items()])
+
+
+def _unpack_logs(plain: Any) -> tuple[SlotHistory, ...]:
+    if plain == b"":
+        return ()
+    groups = _GROUPED_LOGS.unpack(plain)
+    return tuple(_with_keys(common, *own) for common, slots in groups for own in slots)
+
+
+def _with_keys(log: SlotHistory, slot: int, keys: Sequence[Int64s]) -> SlotHistory:
+    pairs = zip(log.intervals, keys, strict=True)
+    intervals = tuple((began, changed, prefixes) for (began, _, prefixes), changed in pairs)
+    return replace(log, slot=slot, intervals=intervals)
+
+
+SlotHistories = Annotated[tuple[SlotHistory, ...], Form(_unpack_logs, _pack_logs)]
 
 
 # --- Replies --------------------------------------------------------------------------------------

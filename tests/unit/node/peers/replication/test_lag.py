@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.unit.node.engines_world import Cluster
@@ -19,7 +21,7 @@ from tiercluster.cluster.protocol.messages import (
     Request,
     SlotHistory,
 )
-from tiercluster.cluster.protocol.routing import holders, slot_of
+from tiercluster.cluster.protocol.routing import SLOTS, holders, slot_of
 from tiercluster.node.peers.replication import sender
 from tiercluster.node.peers.replication.sender import SETTLE_S
 from tiercluster.node.peers.replication.stream import MESSAGE_LOGS, MESSAGE_OPS, Op
@@ -180,7 +182,7 @@ def test_full_logs_and_the_writes_after_them_fit_the_wire(intervals: int) -> Non
     prefixes = ((selector, ANY_VERSION),) * (MAX_PREFIXES // intervals)
     departures = (Departure("n" * 64, 2**40, 2**62),) * (MAX_EVENTS - intervals)
     log = SlotHistory(slot, 1, ((2**40, keys, prefixes),) * intervals, departures, True, True)
-    world.streams.send_logs([log] * 2 * MESSAGE_LOGS)
+    world.streams.send_logs([replace(log, since=since) for since in range(2 * MESSAGE_LOGS)])
     for _ in range(MESSAGE_OPS):
         world.streams.drop(slot, longest)
     messages = [message for _, message in world.flush()]
@@ -188,3 +190,18 @@ def test_full_logs_and_the_writes_after_them_fit_the_wire(intervals: int) -> Non
     for message in messages:
         request = Request(Kind.REPLICATE, 1, 1, 0, CLIENT, False, message)
         assert decode_request(encode_request(request)).fields == message
+
+
+def test_what_the_logs_of_a_message_have_in_common_is_sent_once() -> None:
+    world = World()
+    slots = [slot for slot in range(SLOTS) if "n2" in world.streams.replicas_of(slot)]
+    prefixes = ((b"\0cleared", 7),)
+    logs = [
+        SlotHistory(slot, 1, ((2, (slot,), prefixes), (3, (-slot,), ())), (), slot % 2 == 0, False)
+        for slot in slots[:MESSAGE_LOGS]
+    ]
+    world.streams.send_logs(logs)
+    message = dict(world.flush())["n2"]
+    frames = encode_request(Request(Kind.REPLICATE, 1, 1, 0, CLIENT, False, message))
+    assert frames[0].count(b"cleared") == len({log.lacks for log in logs})
+    assert set(decode_request(frames).fields.logs) == set(logs)
