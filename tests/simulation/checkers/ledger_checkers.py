@@ -52,8 +52,7 @@ def _is_trusted(member: Member, slot: int, then: TierMap, now: TierMap) -> bool:
     if were[:1] == are[:1] == (name,) and not now.voids_ledger(name, then):
         return True
     has_served = name in now.stop.served if now.is_stopped else member.serves
-    is_in_sync = has_served and not (member.out_of_sync or member.catching_up)
-    has_held_on = is_in_sync and now.leaves_slots_with(name, then)
+    has_held_on = has_served and now.leaves_slots_with(name, then)
     return name in were and (now.holders_version <= then.version or has_held_on)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -13,7 +14,15 @@ from tiercluster.errors import TierclusterError
 from tiercluster.node.peers.replication.sender import ReplicationSender
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 
-from .staged_absences import MEMORY_BYTES, RESUMED_S, VOTED_OUT_S, come_back, judge, leave
+from .staged_absences import (
+    MEMORY_BYTES,
+    RESUMED_S,
+    VOTED_OUT_S,
+    come_back,
+    judge,
+    leave,
+    operators_of,
+)
 from .staged_cluster import SMALL, Cluster, Make
 
 pytestmark = pytest.mark.slow
@@ -114,6 +123,27 @@ def test_a_replica_that_was_out_of_sync_restores_nothing_after_a_crash_of_all(ma
     for path in paths:
         cluster.network.heal(*path)
     for node in cluster.nodes:
+        node.start()
+    cluster.wait(RESUMED_S)
+    judge(cluster, may_miss=ANY)
+
+
+def test_a_replica_that_stops_without_knowing_that_it_is_out_of_sync_serves_nothing_old(
+    make: Make,
+) -> None:
+    cluster, key = stocked(make, "n3", "n2")
+    paths = list(around(cluster.nodes[1], cluster.named("23")))
+    with patch.object(cluster.nodes[1].core, "_use_map"):  # as if a snapshot skipped these maps
+        for path in paths:
+            cluster.network.cut(*path)
+        cluster.delete(key)
+        while not cluster.consensus.state.map.is_stopped:
+            operators_of(cluster).stop_cluster()
+            cluster.wait(0.01)
+    for path in paths:
+        cluster.network.heal(*path)
+    cluster.wait(RESUMED_S)
+    for node in cluster.named("12"):
         node.start()
     cluster.wait(RESUMED_S)
     judge(cluster, may_miss=ANY)

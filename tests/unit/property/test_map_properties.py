@@ -81,9 +81,9 @@ def check_out_of_sync(before: TierMap, after: TierMap) -> None:
     for member in after.members:
         was = earlier.get(member.id)
         is_further = not set(member.out_of_sync) <= set(was.out_of_sync if was else ())
-        # A node that missed this map can tell from a later one that a member was out of sync. A new
-        # incarnation has never been out of sync.
-        known = was.out_of_sync_version if was and was.incarnation == member.incarnation else 0
+        # A node that missed this map can tell from a later one that a member was out of sync. So
+        # can the next process, which finds that node's disk.
+        known = was.out_of_sync_version if was else 0
         assert member.out_of_sync_version == (after.version if is_further else known)
 
 

@@ -860,25 +860,17 @@ class Startup:
         Slots that the previous process did not store are left out.
         """
         node = self._view.node
-        is_current = self._has_held_on(holding) and self._was_in_sync_at_stop()
+        # `emptied_in` does not always show that this node was DOWN:
+        # 1. We are voted out before our next commit. The owner deletes x.
+        # 2. All crash, and no other disk survives. We serve at once, so `emptied_in` stays.
+        # 3. The new log begins at the stop, so we would restore x.
+        is_current = self._has_held_on(holding) and node in self._view.previous.stop.served
         last_map = self._view.previous if is_current else holding.map
         baseline = Baseline(last_map.version, self._store.ledger.durable)
         if not self.has_crashed:
             return {slot: baseline for slot in slots if slot in holding.slots}
         table = holders_and_guests(holding.map)
         return {slot: baseline for slot in slots if node in table[slot]}
-
-    def _was_in_sync_at_stop(self) -> bool:
-        """Return whether the owners were waiting for this node when the cluster stopped."""
-        # The stamps that `_has_held_on` compares do not always outlast the join:
-        # 1. We are marked out of sync or DOWN before our next commit. The owner deletes x.
-        # 2. All crash. Our join resets `out_of_sync_version`, and may leave `emptied_in` as it is.
-        # 3. The new log begins at the stop, so we would restore x.
-        stopped = self._view.previous
-        me = stopped.member(self._view.node)
-        if me is None or me.out_of_sync or me.catching_up:
-            return False
-        return me.id in stopped.stop.served
 
     def _may_be_checked(self, disk: _OpenedDisk) -> bool:
         """Return whether other nodes can tell which entries on this disk are still current.
