@@ -265,13 +265,14 @@ class Backfill:
         job.is_busy = False
         if self._repairs.get(job.node) is not job:
             return
+        unsettled = set(self._sender.unsettled()[0])
         is_stuck = all(outcome is LATER for outcome in outcomes)
         for (key, slot), outcome in zip(keys, outcomes, strict=True):
             if outcome is not LATER or is_stuck:
                 del job.wanted[key]
             is_ours = self._store.directory.owned[slot]
             if is_ours and isinstance(outcome, Found) and (job.node or outcome.place == REMOTE):
-                self._copy(job, key, slot, outcome, now)
+                self._copy(job, key, slot, outcome, unsettled, now)
         self._pay(job, now)
         self._tiering.make_room(now)
 
@@ -399,6 +400,7 @@ class Backfill:
         keys, job.keys = job.keys, []
         check = job.check
         same = list[Same]()
+        unsettled = set(self._sender.unsettled()[0])
         for (key, slot), outcome in zip(keys, outcomes, strict=True):
             if isinstance(outcome, Unknown):
                 job.keys.append((key, slot))
@@ -406,7 +408,7 @@ class Backfill:
                 same.append((slot, outcome.version, outcome.expires))
                 job.unpaid_s += work_of(len(outcome.value))
             elif outcome is not None and (job.node or outcome.place == REMOTE):
-                self._copy(job, key, slot, outcome, now)
+                self._copy(job, key, slot, outcome, unsettled, now)
         if check:
             self._checks.vouch(check, same)
         self._pay(job, now)
@@ -424,7 +426,15 @@ class Backfill:
             unlisted = max(((slot + 1) << WORD_BITS) - job.position, 0)
             self._background.progress.advance(("slot", job.node, slot), unlisted, len(job.keys))
 
-    def _copy(self, job: _BackfillJob, key: bytes, slot: int, found: Found, now: float) -> None:
+    def _copy(
+        self,
+        job: _BackfillJob,
+        key: bytes,
+        slot: int,
+        found: Found,
+        unsettled: set[bytes],
+        now: float,
+    ) -> None:
         """Send one entry to the job's replica, or store the entry here if its node is _SELF."""
         self.entries += 1
         self.bytes += len(found.value)
@@ -434,6 +444,8 @@ class Backfill:
             # The replica knows the worth of a row, but not that of an entry in its log.
             is_popular = found.place == HOT and self._store.directory.was_read(key, slot)
             is_optional = bool(found.flags & PERSISTENT) or not is_popular
+            # A write that another holder or a ledger may lack must enter the uncommitted suffix.
+            is_optional &= key not in unsettled and key not in self._store.ledger.dirty
             self._sender.send_backfill(job.node, slot, key, *found[:4], is_optional)
         else:
             self._intake.take(found.record(key), slot, found.expires, now)

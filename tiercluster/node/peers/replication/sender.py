@@ -377,12 +377,8 @@ class ReplicationSender:
     def unsettled(self) -> tuple[list[bytes], list[Clear]]:
         """Return the changed keys and prefix deletes that some holder, or its ledger, may lack."""
         changes = [(ops, clear) for _, ops, clear in self.uncommitted.changes()]
-        versions = self.unconfirmed_versions()
-        for message in self._unconfirmed():
-            changes.append(
-                (tuple(op for op in message.ops if op.version in versions), message.clear)
-            )
-        keys = [op.key for ops, _ in changes for op in ops]
+        changes += [(tuple(message.ops), message.clear) for message in self._unconfirmed()]
+        keys = [op.key for ops, _ in changes for op in ops if op.kind != _COPY]
         clears = [clear for _, clear in changes if clear]
         keys += [key for barrier in self._barriers.raised for key in barrier.keys]
         clears += [barrier.clear for barrier in self._barriers.raised if barrier.clear]
@@ -573,7 +569,8 @@ class ReplicationSender:
     ) -> None:
         """Send an existing entry to one replica, as part of its backfill.
 
-        If ``is_optional`` is true, a replica with a full disk may decline the entry.
+        If ``is_optional`` is true, a replica with a full disk may decline the entry. Otherwise it
+        treats the entry as a write.
         """
         if self.owned.is_kept_by(node, slot):
             kind = _COPY if is_optional else _PUT

@@ -80,7 +80,7 @@ class UncommittedSuffix:
         Args:
             source: The incarnation (membership id) of the owner that sent the message.
             position: All replicas have the changes once `mark_replicated` gets this position.
-            ops: The changes of single keys.
+            ops: The changes of single keys. A copy is none, but it replaces a remembered one.
             clear: A prefix delete, if any. It turns the remembered changes that it covers into
                 deletes.
             due: The number of the owner's disk commit that must also complete first; 0 for none.
@@ -88,8 +88,9 @@ class UncommittedSuffix:
         changeset = _Changeset(source, position, clear=clear, due=due)
         self._changesets[source].append(changeset)
         for op in ops:
-            self._ops[op.key] = self._after(op), changeset
-            changeset.keys.append(op.key)
+            if op.kind != _COPY or op.key in self._ops:
+                self._ops[op.key] = self._after(op), changeset
+                changeset.keys.append(op.key)
         if clear:
             selector = clear[0]
             slots = set(clear[1])
@@ -102,8 +103,7 @@ class UncommittedSuffix:
         """Return the change to remember for a key, given its remembered change and a new one.
 
         A change of expiry (a touch) is merged into the remembered value instead of replacing it.
-        Copied and resent values become plain puts, because they too may carry a write that another
-        replica lacks.
+        Copied and resent values become plain puts.
         """
         if op.kind == _TOUCH and op.key in self._ops:
             return self._ops[op.key][0]._replace(expires=op.expires)

@@ -275,7 +275,7 @@ def test_a_copy_counts_as_an_unconfirmed_change_only_if_it_is_resent() -> None:
     world = World()
     name = world.key_to("n2")
     world.streams.send_backfill("n2", slot_of(name), name, 1, 0, NEVER, b"v")
-    inherited = Op(OpKind.COPY, slot_of(name), name, 2, 0, NEVER, b"v", NO_IDEMPOTENCY_KEY)
+    inherited = Op(OpKind.PUT, slot_of(name), name, 2, 0, NEVER, b"v", NO_IDEMPOTENCY_KEY)
     world.streams.uncommitted.add("i3", 1, [inherited], None)
     for _ in range(2):  # as after each map
         world.streams.send_uncommitted()

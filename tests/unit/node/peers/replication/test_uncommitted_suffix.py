@@ -325,3 +325,19 @@ def test_a_replica_that_may_only_have_too_much_keeps_a_slot_from_counting_as_los
     assert cluster.incomplete == {"n2": 1, "n3": 1}
     cluster.run_until_stable()
     assert cluster["n2"].counter("slots_lost") == 0
+
+
+def test_a_backfills_copy_is_unsettled_only_if_another_holder_may_lack_its_write() -> None:
+    """No disk restores an unsettled key after a crash."""
+    cluster = Cluster(replicas=3)
+    old, changed = cluster.keys_of("n1", "n2", "n3", count=2)
+    cluster.change("n3", out_of_sync=("n1",))
+    cluster.fill([old, changed], 10)
+    cluster.holds = lambda message: message.node == "n2" and message.kind is Kind.REPLICATE
+    change(cluster, changed, "set")
+    cluster.change("n3", out_of_sync=())
+    for _ in range(100):
+        if not (entry(cluster, "n3", old) and entry(cluster, "n3", changed)):
+            cluster.tick()
+    assert entry(cluster, "n3", old)
+    assert cluster["n3"].shard.sender.unsettled() == ([changed], [])
