@@ -52,12 +52,12 @@ class Node:
         self.counters: Counter[str] = Counter()
         self.poller = Poller()
         self.port = DirectPort(self.poller, self._serve, limit, self.counters, keys)
-        self.number = self.port.tcp.listen("127.0.0.1:1", 0)
+        self.number = self.port.listen("127.0.0.1:1", 0)
         self.roles: list[Role] = []
         self.now = NOW
 
     def close(self) -> None:
-        self.port.tcp.close()
+        self.port.close()
         self.poller.close()
 
     def _serve(self, identity: bytes, frames: list[bytes], sender: Credential) -> None:
@@ -69,7 +69,7 @@ class Node:
 
     def turn(self, after_s: float = 0.002) -> None:
         self.now += after_s
-        self.port.tcp.turn(self.poller.wait(0), self.now)
+        self.port.turn(self.poller.wait(0), self.now)
 
     def has_written_to(self, direct: Direct) -> bool:
         self.turn()

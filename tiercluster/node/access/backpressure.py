@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Generic, Protocol, TypeVar
 
-from tiercluster.cluster.protocol.framing import LARGE_BYTES, Body
+from tiercluster.cluster.protocol.framing import LARGE_BYTES
 from tiercluster.cluster.protocol.messages import TRUSTED
 
 from .shares import may_take
@@ -97,81 +97,30 @@ class Output:
         return [*some, cut[:room]]
 
 
-class ConnectionProtocol(Protocol):
-    """The node's side of one connection, without its socket; named after `asyncio.Protocol`."""
-
-    output: Output
-
-    @property
-    def body(self) -> Body | None:
-        """The buffer into which the socket should read a large body directly, if any.
-
-        `data_received` gets only the bytes that follow that body.
-        """
-
-    @property
-    def held_bytes(self) -> int:
-        """The memory taken by requests and unfinished answers."""
-
-    @property
-    def wants_input(self) -> bool:
-        """Whether more input may be read, because no request is waiting to start."""
-
-    @property
-    def is_paused(self) -> bool:
-        """Whether a received request is held back until `resume` is called.
-
-        That happens if the port has used up its time in this iteration of the event loop, or if too
-        much output is unsent.
-        """
-
-    @property
-    def is_finished(self) -> bool:
-        """Whether the connection should be closed once all output is sent."""
-
-    @property
-    def is_identified(self) -> bool:
-        """Whether the client has authenticated, and so may stay idle."""
-
-    def data_received(self, data: bytes) -> None:
-        """Accept input, and start the requests that it completes.
-
-        This is called only while `wants_input` is true.
-        """
-
-    def eof_received(self) -> None:
-        """Note that the client will send no more. Called only while `wants_input` is true."""
-
-    def resume(self) -> None:
-        """Start as many waiting requests as possible."""
-
-    def connection_lost(self) -> None:
-        """Drop the input and the output of a connection that has closed."""
-
-
+@dataclass(slots=True, eq=False)
 class Connection:
     """The state that `ConnectionLimits` keeps for one connection.
 
     Attributes:
         application: The application whose credential the client has shown.
+        is_identified: Whether the client has authenticated, and so may stay idle.
+        held_bytes: The memory taken by its requests.
         unsent: Bytes taken from the output that the socket has not accepted yet.
         counted_bytes: The connection's memory at the last count.
         progress_at: When the client connected or, once authenticated, last accepted output.
     """
 
-    __slots__ = ("application", "counted_bytes", "progress_at", "protocol", "unsent")
-
-    protocol: ConnectionProtocol
-
-    def __init__(self, now: float) -> None:
-        self.application = TRUSTED
-        self.unsent: bytes | memoryview = b""
-        self.counted_bytes = 0
-        self.progress_at = now
+    progress_at: float
+    application: int = TRUSTED
+    is_identified: bool = False
+    output: Output = field(default_factory=Output)
+    unsent: bytes | memoryview = b""
+    held_bytes: int = 0
+    counted_bytes: int = 0
 
     @property
     def unsent_bytes(self) -> int:
-        return len(self.unsent) + self.protocol.output.size_bytes
+        return len(self.unsent) + self.output.size_bytes
 
     def sent(self, output: bytes | memoryview, count: int, now: float) -> None:
         """Record that the socket has accepted the first ``count`` bytes of ``output``.
@@ -183,7 +132,7 @@ class Connection:
             self.unsent = memoryview(output)[count:]
         else:
             self.unsent = b""
-        if count and self.protocol.is_identified:
+        if count and self.is_identified:
             self.progress_at = now
 
 
@@ -227,7 +176,7 @@ class ConnectionLimits(Generic[C]):
         While the port is above the limit, the largest connections are dropped: first
         unauthenticated ones, then those of the application that holds most.
         """
-        held = self._recount(connection, connection.protocol.held_bytes + connection.unsent_bytes)
+        held = self._recount(connection, connection.held_bytes + connection.unsent_bytes)
         if held <= FAIR_BYTES or self._held_bytes <= MAX_HELD_BYTES:
             return
         for worst in self._worst_first():
@@ -243,7 +192,7 @@ class ConnectionLimits(Generic[C]):
 
         def blame(connection: C) -> tuple[bool, int, int]:
             is_large_stranger = (
-                not connection.protocol.is_identified and connection.counted_bytes > FAIR_BYTES
+                not connection.is_identified and connection.counted_bytes > FAIR_BYTES
             )
             return is_large_stranger, held[connection.application], connection.counted_bytes
 
@@ -256,7 +205,7 @@ class ConnectionLimits(Generic[C]):
     def drop_slow(self, now: float) -> None:
         """Drop the clients that do not read their answers, or do not authenticate."""
         for connection in self:
-            is_identified = connection.protocol.is_identified
+            is_identified = connection.is_identified
             if is_identified and not connection.unsent_bytes:
                 connection.progress_at = now
             elif now > connection.progress_at + SLOW_S:

@@ -115,7 +115,7 @@ class ShardWorker:
         )
         self._direct = DirectPort(poller, loop.frames_received, tcp_places(), counters, keys)
         self._direct.on_arriving = loop.frames_arriving
-        self._direct.tcp.on_channel = lambda *args: step(ChannelArrived(*args), monotonic())
+        self._direct.on_channel = lambda *args: step(ChannelArrived(*args), monotonic())
         self._direct_port = 0  # its number
         self._offered_port = 0  # the same, or 0 while it is not offered
         if keys is not None:
@@ -127,7 +127,7 @@ class ShardWorker:
     def bind(self) -> None:
         """Bind the ports; zmq.ZMQError or OSError if that fails."""
         self._clients.listener.bind()
-        direct = self._direct.tcp
+        direct = self._direct
         settings = self._settings
         self._direct_port = (
             direct.listen(settings.direct) if settings.direct else direct.listen(settings.listen, 0)
@@ -158,7 +158,7 @@ class ShardWorker:
         core = self._core
         loop = self._loop
         cold = self._cold
-        direct = self._direct.tcp
+        direct = self._direct
         orders = self.orders.fileno()
         links = self._peers.receivers.keys()
         router = self._clients.socket
@@ -204,7 +204,7 @@ class ShardWorker:
 
     def _close(self) -> None:
         self._audit.tick(math.inf)
-        self._direct.tcp.close()
+        self._direct.close()
         self._peers.close()
         self._clients.close()
         self._context.term()
@@ -258,7 +258,7 @@ class ShardWorker:
 
     def serve_tcp(self, now: float) -> None:
         ready = self._ready
-        direct = self._direct.tcp
+        direct = self._direct
         others = len(ready) - (self._clients.socket in ready)
         if others or now >= direct.due:
             direct.turn(ready, now)

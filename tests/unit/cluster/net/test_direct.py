@@ -75,10 +75,10 @@ def test_a_peer_that_speaks_another_protocol_is_hung_up_on(node: Node) -> None:
 def test_a_silent_connection_gives_its_place_up(node: Node) -> None:
     client = node.ready()
     with socket.create_connection(("127.0.0.1", node.number), 2) as silent:
-        soon(lambda: node.turn() is None and len(node.port.tcp) == 2)
-        node.port.tcp.turn({}, node.now + SLOW_S + 1.0)
+        soon(lambda: node.turn() is None and len(node.port) == 2)
+        node.port.turn({}, node.now + SLOW_S + 1.0)
         assert silent.recv(1) == b""
-    assert len(node.port.tcp) == 1
+    assert len(node.port) == 1
     assert client.send([b"still there"])
 
 
@@ -138,7 +138,7 @@ def test_an_answer_sent_before_the_end_of_the_connection_still_counts(node: Node
     direct = node.ready()
     assert direct.send([b"one"])
     soon(lambda: node.has_written_to(direct))
-    node.port.tcp.close()
+    node.port.close()
     assert direct.frames() == [b"one"]
     soon(lambda: direct.frames(waits=False) is None and direct.is_broken)
 

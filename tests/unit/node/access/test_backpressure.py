@@ -40,11 +40,7 @@ class TcpWorld:
     def connect(
         self, *, is_identified: bool = True, held_bytes: int = 0, application: int = 0
     ) -> Connection:
-        connection = Connection(0.0)
-        connection.application = application
-        connection.protocol = Mock(
-            is_identified=is_identified, held_bytes=held_bytes, output=Output()
-        )
+        connection = Connection(0.0, application, is_identified, held_bytes=held_bytes)
         self.limits.add(connection)
         self.limits.count_memory(connection)
         return connection

@@ -29,8 +29,8 @@ class World:
         self._poller = stack.enter_context(closing(Poller()))
         self.counters = Counter[str]()
         self.port = DirectPort(self._poller, self._serve, 9, self.counters)
-        stack.callback(self.port.tcp.close)
-        self._address = "127.0.0.1", self.port.tcp.listen("127.0.0.1:1", 0)
+        stack.callback(self.port.close)
+        self._address = "127.0.0.1", self.port.listen("127.0.0.1:1", 0)
         self.served: list[int] = []
 
     def _serve(self, identity: bytes, frames: list[bytes], role: Role) -> None:
@@ -44,7 +44,7 @@ class World:
 
     def turns(self, count: int) -> None:
         for _ in range(count):
-            self.port.tcp.turn(self._poller.wait(0.001), monotonic())
+            self.port.turn(self._poller.wait(0.001), monotonic())
 
 
 @pytest.fixture
@@ -67,7 +67,7 @@ def test_requests_behind_unread_answers_are_served_after_a_hang_up(world: World)
     with world.ask(*[MIB] * 40):
         world.turns(50)
         assert len(world.served) < 40
-    soon(lambda: world.turns(1) or not len(world.port.tcp))
+    soon(lambda: world.turns(1) or not len(world.port))
     assert len(world.served) == 40
 
 

@@ -80,7 +80,7 @@ def test_an_application_leaves_a_place_for_another(stack: ExitStack) -> None:
     assert [one.is_ready for one in connections] == [True, True, False, True]
     connections[0].socket.close()
     connections[3].socket.close()
-    soon(lambda: node.turn() or len(node.port.tcp) == 1)
+    soon(lambda: node.turn() or len(node.port) == 1)
     assert connect(WEB).is_ready
 
 
@@ -113,7 +113,7 @@ def test_the_holder_of_another_certificate_never_gets_the_token(
     direct = impostor.greeted(node.offer()._replace(port=impostor.number))
     assert direct.is_broken
     direct.socket.close()
-    soon(lambda: impostor.turn() or not len(impostor.port.tcp))
+    soon(lambda: impostor.turn() or not len(impostor.port))
     assert not [name for name in impostor.counters if "tokens" in name]
 
 
@@ -184,7 +184,7 @@ def test_strangers_give_way_to_a_client_and_never_take_its_place(
     for _ in range(20):
         stranger(stack, node)
     soon(lambda: node.turn() or node.counters["direct_clients_dropped_unknown"] == 21 - connected)
-    assert len(node.port.tcp) == connected
+    assert len(node.port) == connected
     assert works(node, node.ready())
     assert works(node, early)
 
@@ -197,15 +197,15 @@ def test_strangers_wait_once_their_time_is_spent_and_clients_do_not(stack: ExitS
     node.turn(after_s=1.0)
     for _ in range(100):
         node.turn(after_s=0.0)
-    accepted = len(node.port.tcp)
+    accepted = len(node.port)
     assert accepted <= 2 + PORT_TURN_S / MIN_STEP_S
     assert node.poller.wait(0) == {}  # the shard sleeps
-    assert node.port.tcp.due > node.now
+    assert node.port.due > node.now
     assert direct.send([b"ping"])
     soon(lambda: node.turn(after_s=0.0) or direct.frames(waits=False))
     for _ in range(100):
         node.turn(after_s=0.001)
-    assert accepted < len(node.port.tcp) <= accepted + 1 + 0.1 * STRANGER_SHARE / MIN_STEP_S
+    assert accepted < len(node.port) <= accepted + 1 + 0.1 * STRANGER_SHARE / MIN_STEP_S
 
 
 def test_a_stranger_that_trickles_its_handshake_is_hung_up_on(node: Node, stack: ExitStack) -> None:
