@@ -118,15 +118,7 @@ class Direct:
         self._begun_at = 0.0  # when the incomplete reply was first seen
         self._begun_bytes = 0  # how much of that reply had arrived at the last check
         self._stepped_at = now  # when the greeting last made progress
-        request = Request(
-            Kind.HELLO,
-            rid=0,
-            map_version=0,
-            deadline_ms=0,
-            client=client,
-            retry=False,
-            fields=Hello(),
-        )
+        request = Request.plain(Kind.HELLO, 0, client, Hello())
         hello = joined(encode_request(request))
         self._hello = hello
         self._greeting = offer.ticket.token + hello if offer.ticket else hello

@@ -1454,6 +1454,13 @@ class Request:
     slow: Slow | None = None
     sender: Sender = UNBOUND
 
+    @staticmethod
+    def plain(kind: Kind, rid: int, client: bytes, fields: Fields, map_version: int = 0) -> Request:
+        """Return a first attempt that has neither a deadline nor a body."""
+        return Request(
+            kind, rid, map_version, deadline_ms=0, client=client, retry=False, fields=fields
+        )
+
 
 @message
 class Reply:

@@ -328,15 +328,7 @@ class Requests:
                 self.retries.remember_set(effect, epoch, now)
             case ToItself(kind, asked, token):
                 version = self._view.version
-                request = Request(
-                    kind=kind,
-                    rid=token,
-                    map_version=version,
-                    deadline_ms=0,
-                    client=_NOBODY,
-                    retry=False,
-                    fields=asked,
-                )
+                request = Request.plain(kind, token, _NOBODY, asked, version)
                 origin = Origin(_ITSELF, token, kind, keys=keys_of(request), under=version)
                 self.serve(origin, request, now)
                 self._engine.cold_queue.flush(now)  # this step has sent its reads already

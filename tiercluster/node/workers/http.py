@@ -489,15 +489,7 @@ class MemberReports:
     def _gather(self, kind: Kind, fields: Fields, until: float) -> None:
         """Ask all members, and collect answers until all have arrived or time is up."""
         self._rid += 1
-        request = Request(
-            kind=kind,
-            rid=self._rid,
-            map_version=0,
-            deadline_ms=0,
-            client=self._client,
-            retry=False,
-            fields=fields,
-        )
+        request = Request.plain(kind, self._rid, self._client, fields)
         frames = encode_request(request)
         unsent = set(self._links)
         waiting = dict(self._links)

@@ -163,15 +163,7 @@ class MapSubscriberWorker:
 
     def send(self, kind: Kind, rid: int, fields: Fields) -> bool:
         assert self._link is not None
-        request = Request(
-            kind=kind,
-            rid=rid,
-            map_version=0,
-            deadline_ms=0,
-            client=self._client,
-            retry=False,
-            fields=fields,
-        )
+        request = Request.plain(kind, rid, self._client, fields)
         return self._link.send(encode_request(request))
 
     def report_foreign(self, address: str) -> None:

@@ -511,15 +511,7 @@ def _ask(address: str, keys: CurveKeys | None) -> tuple[str, TierMap]:
 
 def _request(address: str, kind: Kind, fields: Fields, keys: CurveKeys | None) -> Result | None:
     """Send one request to the node at this address, and return its answer; None if none comes."""
-    request = Request(
-        kind=kind,
-        rid=1,
-        map_version=0,
-        deadline_ms=0,
-        client=os.urandom(CLIENT_ID_BYTES),
-        retry=False,
-        fields=fields,
-    )
+    request = Request.plain(kind, 1, os.urandom(CLIENT_ID_BYTES), fields)
     context = new_context()
     until = monotonic() + HELLO_S
     is_sent = False
