@@ -117,6 +117,11 @@ class Recovery:
         """
         return self._remedies[place].shrinks
 
+    def operation(self, place: int, *, is_write: bool, had_room: bool = False) -> FailedOperation:
+        """Describe an operation that begins now, for `failed`."""
+        epoch = self._tier_health.tiers[place].breaker.epoch
+        return FailedOperation(is_write, epoch, self.begun(place), had_room)
+
     def succeeded(self, place: int, is_write: bool, now: float) -> None:
         """Record a successful operation, which may prove that shrinking the tier has helped.
 

@@ -652,10 +652,7 @@ class LedgerWriter:
         The number ``commit`` is 0 for a load. The usual deadline is extended by ``more_s``.
         """
         table = self._table
-        breaker = self._store.tier_health.tiers[COLD].breaker
-        operation = FailedOperation(
-            commit > 0, breaker.epoch, self._recovery.begun(COLD), had_room=True
-        )
+        operation = self._recovery.operation(COLD, is_write=commit > 0, had_room=True)
         lifetime = table.lifetime
         self._is_busy = True
 

@@ -131,14 +131,7 @@ class PartFiles:
         The callback gets a `ColdPartDone`, or None on failure.
         """
         self.unlink(now)
-        self._submit(
-            ColdCreatePart(0, held.part.pack()),
-            held,
-            is_write=True,
-            done=done,
-            now=now,
-            sender=sender,
-        )
+        self._submit(ColdCreatePart(0, held.part.pack()), held, done, now, sender)
 
     def move(
         self, held: HeldPart, order: ColdMovePart, done: Done, now: float, sender: Sender = UNBOUND
@@ -149,7 +142,7 @@ class PartFiles:
         disk has failed or the part was removed meanwhile.
         """
         if is_possible := held in self._table and self.is_readable:
-            self._submit(order, held, order.is_write, done, now, sender)
+            self._submit(order, held, done, now, sender)
         return is_possible
 
     def keep_only(self, admitted: Admitted, now: float) -> None:
@@ -167,19 +160,13 @@ class PartFiles:
         self,
         order: ColdCreatePart | ColdMovePart,
         held: HeldPart,
-        is_write: bool,
         done: Done,
         now: float,
         sender: Sender,
     ) -> None:
-        epoch = self._tier.breaker.epoch
-        shrinks = self._recovery.begun(COLD)
-        operation = FailedOperation(
-            is_write=is_write,
-            breaker_epoch=epoch,
-            shrinks=shrinks,
-            had_room=isinstance(order, ColdCreatePart),
-        )
+        is_write = isinstance(order, ColdCreatePart) or order.is_write
+        had_room = isinstance(order, ColdCreatePart)
+        operation = self._recovery.operation(COLD, is_write=is_write, had_room=had_room)
 
         def finish(outcome: ColdResult, now: float) -> None:
             del self.moving[token]
@@ -292,11 +279,7 @@ class PartFiles:
             return
         some = [*islice(table.unsynced, SYNCED_PARTS)]
         self._is_syncing = True
-        operation = FailedOperation(
-            is_write=True,
-            breaker_epoch=self._tier.breaker.epoch,
-            shrinks=self._recovery.begun(COLD),
-        )
+        operation = self._recovery.operation(COLD, is_write=True)
 
         def finish(outcome: ColdResult, now: float) -> None:
             self._is_syncing = False
