@@ -96,7 +96,7 @@ class ClientPort:
         self._caller = b"", b""  # the identity and the key of the last request
         self._log_full_at = 0.0
         self._access = (
-            Access(keys, UnknownKeys(settings.credentials, settings.key_name))
+            Access(keys, settings.credentials, settings.key_name)
             if keys and settings.credentials
             else None
         )
@@ -335,11 +335,17 @@ class Access:
     """Maps public keys to credentials, and makes ZeroMQ's authenticator admit only those keys.
 
     A node without keys (loopback, or --insecure) has no `Access`, and everybody may do everything.
+
+    Args:
+        directory: The directory with this node's credentials.
+        node: The name of this node's key there.
     """
 
-    def __init__(self, keys: NodeKeys, unknown: UnknownKeys) -> None:
+    def __init__(self, keys: NodeKeys, directory: Path, node: str) -> None:
         self.credentials = keys.credentials
-        self._unknown = unknown
+        self._directory = directory
+        self._node = node
+        self._log_at = 0.0
 
     def use_keys(self, keys: NodeKeys) -> None:
         """Accept exactly these keys from now on.
@@ -352,7 +358,7 @@ class Access:
         """Return whether to admit a new connection's key. ZeroMQ's authenticator calls this."""
         is_known = key in self.credentials
         if not is_known:
-            self._unknown.report(key)
+            self._log_unknown(key)
         return is_known
 
     def guard(self, context: Context) -> ThreadAuthenticator:
@@ -362,21 +368,7 @@ class Access:
         authenticator.configure_curve_callback(domain="*", credentials_provider=self)
         return authenticator
 
-
-class UnknownKeys:
-    """Logs connection attempts with unknown keys, and what to do about them. Any thread may use it.
-
-    Args:
-        directory: The directory with this node's credentials.
-        node: The name of this node's key there.
-    """
-
-    def __init__(self, directory: Path, node: str) -> None:
-        self._directory = directory
-        self._node = node
-        self._log_at = 0.0
-
-    def report(self, key: bytes) -> None:
+    def _log_unknown(self, key: bytes) -> None:
         """Log an unknown key, but rarely enough not to flood the log."""
         if (now := monotonic()) < self._log_at:
             return

@@ -78,8 +78,10 @@ HEADERS = {
 log = structlog.get_logger("tiercluster.http")
 
 
-class HttpPort:
+class HttpPort(ThreadingHTTPServer):
     """An HTTP server that runs in its own threads until it is stopped.
+
+    It limits the number of connections served at once, and closes any further one.
 
     Args:
         address: Where to listen, as HOST:PORT.
@@ -90,28 +92,57 @@ class HttpPort:
         OSError: The address cannot be bound.
     """
 
+    daemon_threads = True
+    request_queue_size = MAX_CONNECTIONS
+
     def __init__(
         self,
         address: str,
         handler: Callable[[Counter[str]], type[BaseHTTPRequestHandler]],
         tidy: Callable[[float], None] = lambda now: None,
     ) -> None:
-        self._server = _Server(address, handler, tidy)
+        self._tidy = tidy
+        self._places = threading.BoundedSemaphore(MAX_CONNECTIONS)
+        self._counters = Counter({REFUSED: 0})
+        self.address_family, where = resolve(address)
+        super().__init__(where, handler(self._counters))
         self._thread = threading.Thread(
-            target=self._server.serve_forever, kwargs={"poll_interval": 0.2}, daemon=True
+            target=self.serve_forever, kwargs={"poll_interval": 0.2}, daemon=True
         )
 
     @property
     def address(self) -> str:
-        host, port = self._server.server_address[:2]
+        host, port = self.server_address[:2]
         return join(str(host), int(port))
 
     def start(self) -> None:
         self._thread.start()
 
     def stop(self) -> None:
-        self._server.shutdown()
-        self._server.server_close()
+        self.shutdown()
+        self.server_close()
+
+    def service_actions(self) -> None:
+        self._tidy(monotonic())
+
+    def process_request(self, request: Any, client_address: Any) -> None:
+        if self._places.acquire(blocking=False):
+            super().process_request(request, client_address)
+        else:
+            self._counters[REFUSED] += 1
+            self.shutdown_request(request)
+
+    def process_request_thread(self, request: Any, client_address: Any) -> None:
+        try:
+            super().process_request_thread(request, client_address)
+        finally:
+            self._places.release()
+
+    def handle_error(self, request: Any, client_address: Any) -> None:
+        """Log a handler's exception in one line, unless it only means that the client is gone."""
+        error = sys.exception()
+        if not isinstance(error, OSError):
+            log.error("http_failed", error=repr(error))
 
 
 class HttpServer(HttpPort):
@@ -146,47 +177,6 @@ class HttpServer(HttpPort):
     def stop(self) -> None:
         super().stop()
         self._page.close()
-
-
-class _Server(ThreadingHTTPServer):
-    """Limits the number of connections served at once, and closes any further one."""
-
-    daemon_threads = True
-    request_queue_size = MAX_CONNECTIONS
-
-    def __init__(
-        self,
-        address: str,
-        handler: Callable[[Counter[str]], type[BaseHTTPRequestHandler]],
-        tidy: Callable[[float], None],
-    ) -> None:
-        self._tidy = tidy
-        self._places = threading.BoundedSemaphore(MAX_CONNECTIONS)
-        self._counters = Counter({REFUSED: 0})
-        self.address_family, where = resolve(address)
-        super().__init__(where, handler(self._counters))
-
-    def service_actions(self) -> None:
-        self._tidy(monotonic())
-
-    def process_request(self, request: Any, client_address: Any) -> None:
-        if self._places.acquire(blocking=False):
-            super().process_request(request, client_address)
-        else:
-            self._counters[REFUSED] += 1
-            self.shutdown_request(request)
-
-    def process_request_thread(self, request: Any, client_address: Any) -> None:
-        try:
-            super().process_request_thread(request, client_address)
-        finally:
-            self._places.release()
-
-    def handle_error(self, request: Any, client_address: Any) -> None:
-        """Log a handler's exception in one line, unless it only means that the client is gone."""
-        error = sys.exception()
-        if not isinstance(error, OSError):
-            log.error("http_failed", error=repr(error))
 
 
 def make_handler(
