@@ -287,7 +287,7 @@ class ShardCore:
                 origin.counted_at = now
             self._requests.serve(origin, request, now, has_room)
         else:
-            self._serve_other(origin, request, now, has_room)
+            self._serve_other(origin, request, now)
         # A GET, or a SET without replicas, usually leads to nothing but its answer. Then nothing is
         # left to do at the end of the turn.
         is_simple = kind is _GET or (kind is _STORE and not self._sender.is_on)
@@ -296,7 +296,7 @@ class ShardCore:
         if not (is_simple and is_answered) or may_have_claimed or self.engine.tiering.was_full:
             self.has_work = True
 
-    def _serve_other(self, origin: Origin, request: Request, now: float, has_room: bool) -> None:
+    def _serve_other(self, origin: Origin, request: Request, now: float) -> None:
         match KINDS[request.kind].route:
             case Route.ENGINE:
                 if answer := self.engine.handle(request, origin, now):

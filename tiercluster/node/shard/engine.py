@@ -167,7 +167,6 @@ class ShardEngine:
             gives_up=self._backfill.gives_up,
         )
         self.receiver = ReplicationReceiver(
-            node=settings.id,
             view=self.view,
             store=store,
             tiering=self.tiering,
@@ -242,7 +241,6 @@ class ShardEngine:
         )
         files = PartFiles(view, store, queue, recovery, lambda: self.startup.is_undecided)
         self.parts = parts = PartService(
-            settings=settings,
             view=view,
             store=store,
             files=files,
@@ -405,21 +403,22 @@ class ShardEngine:
         Returns:
             The answer, or None if a `LateAnswer` with ``origin`` will follow.
         """
+        version = request.map_version
         match args := request.fields:
             case Replicate():
                 return self.receiver.replicate(request, origin, now, self.store.is_sealed)
             case ReplicaGet():
-                return self._as_replica.get(request, origin, now)
+                return self._as_replica.get(args, version, origin, now)
             case ReplicaKeys():
-                return self._as_replica.keys(request, origin, now)
+                return self._as_replica.keys(args, version, origin, now)
             case ReplicaVersions():
-                return self._checks.offer(request, origin, self.receiver.may_answer, now)
+                return self._checks.offer(args, version, origin, self.receiver.may_answer, now)
             case StartBackfill(has_more=True):
-                return self._returns.heard(args, request.map_version)
+                return self._returns.heard(args, version)
             case StartBackfill():
-                return self.receiver.start_backfill(request)
+                return self.receiver.start_backfill(args)
             case HasFetched():
-                return self.visits.answer(args, request.map_version)
+                return self.visits.answer(args, version)
             case NoteReads() | RowsEvicted() | OfferRows() | WantRows():
                 return self.reconciler.handle(args, now)
             case FindParts() | MovePart() | DropValues():

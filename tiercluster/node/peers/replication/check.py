@@ -25,7 +25,6 @@ from tiercluster.cluster.protocol.messages import (
     Offer,
     ReplicaVersions,
     Reply,
-    Request,
 )
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.common.effects import Answer, Origin, Outbox
@@ -164,7 +163,8 @@ class Checks:
 
     def offer(
         self,
-        request: Request,
+        asked: ReplicaVersions,
+        version: int,
         origin: Origin,
         may_answer: Callable[[Sequence[int], int], bool],
         now: float,
@@ -172,7 +172,8 @@ class Checks:
         """Tell an owner which versions are on a page of this disk, so its backfill can skip them.
 
         Args:
-            request: The owner's `ReplicaVersions` request.
+            asked: The owner's request.
+            version: The version of the map under which the owner asks.
             origin: Where to send the answer.
             may_answer: `ReplicationReceiver.may_answer`.
             now: Monotonic seconds.
@@ -180,10 +181,8 @@ class Checks:
         Returns:
             A refusal, or None if the answer will follow through the outbox once the page is read.
         """
-        asked = request.fields
-        assert isinstance(asked, ReplicaVersions)
         slots = sorted({slot for slot in asked.slots if 0 <= slot < SLOTS})
-        if not may_answer(slots, request.map_version) or self._store.is_loading:
+        if not may_answer(slots, version) or self._store.is_loading:
             return NOT_NOW
         # Offer nothing in slots with divergent writes. Only a put clears that mark, so an entry
         # that was merely kept would be removed at the end of the backfill.

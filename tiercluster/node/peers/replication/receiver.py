@@ -109,7 +109,6 @@ class ReplicationReceiver:
 
     def __init__(
         self,
-        node: str,
         view: MapView,
         store: EntryStore,
         tiering: Tiering,
@@ -125,7 +124,7 @@ class ReplicationReceiver:
         peering: Peering,
         visits: Visits,
     ) -> None:
-        self._node = node
+        self._node = view.node
         self._store = store
         self._tiering = tiering
         self._replica_state = replica_state
@@ -143,7 +142,7 @@ class ReplicationReceiver:
         # When to discard the possibly stale entries that no owner has validated.
         self._checks_due = math.inf
         self._min_epochs = list(replica_state.min_epochs)  # as of the last `use_min_epochs`
-        self.temporary_replicas = TemporaryReplicas(node)
+        self.temporary_replicas = TemporaryReplicas(view.node)
         self._view = view
         # By owner, how far its stream has been applied. Only current incarnations are listed.
         self._sources: dict[str, _Source] = {}
@@ -555,13 +554,11 @@ class ReplicationReceiver:
         is_full = bool(self._tiering.pressure & Pressure.NO_ROOM)
         return bool(state.incomplete) and (is_full or not state.backfillable)
 
-    def start_backfill(self, request: Request) -> Answer:
+    def start_backfill(self, message: StartBackfill) -> Answer:
         """As the owner, start the backfill that a replica asks for.
 
         Slots that this node does not own, or that the sender does not hold, are ignored.
         """
-        message = request.fields
-        assert isinstance(message, StartBackfill)
         me = self._view.me
         sender = self._view.map.member(message.node)
         is_ours = me is not None and me.incarnation == message.to

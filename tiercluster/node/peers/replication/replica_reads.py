@@ -28,7 +28,6 @@ from tiercluster.cluster.protocol.messages import (
     ReplicaKeys,
     ReplicaPage,
     Reply,
-    Request,
     Status,
     Values,
 )
@@ -307,7 +306,7 @@ class ReplicaAnswers:
         self._gives_up = gives_up
         self._lane = background.lane()
 
-    def get(self, request: Request, origin: Origin, now: float) -> Answer | None:
+    def get(self, asked: ReplicaGet, version: int, origin: Origin, now: float) -> Answer | None:
         """As a replica, answer the owner's request for entries that it lacks.
 
         A value is flagged if it is one of a previous owner's last writes, which the current owner
@@ -317,14 +316,12 @@ class ReplicaAnswers:
             The answer, or None if it will follow after a disk read. The slots' holders are checked
             again after that read.
         """
-        asked = request.fields
-        assert isinstance(asked, ReplicaGet)
         slots = slots_of(asked.keys)
         count = len(asked.keys)
         divergent_writes = [*map(self._uncommitted.is_divergent, asked.keys)]
 
         def answer(outcomes: list[Outcome], now: float) -> Answer:
-            if not self._may_answer(slots, request.map_version):
+            if not self._may_answer(slots, version):
                 return _NO_REPLICA
             sizes = [MISS if outcome is None else LEFT_OUT for outcome in outcomes]
             gathering = Gathering(meta=True, sizes=sizes, flags=[0] * count, values=[b""] * count)
@@ -338,7 +335,7 @@ class ReplicaAnswers:
                 self._lane.spend(work_of(sum(map(len, gathering.values)), checks=count), now)
             return gathering.answer(now, MAX_VALUE_BYTES)
 
-        if not self._may_answer(slots, request.map_version):
+        if not self._may_answer(slots, version):
             return _NO_REPLICA
         keys = list(zip(asked.keys, slots, strict=True))
         until = now + TIMEOUT_S / 2
@@ -349,7 +346,7 @@ class ReplicaAnswers:
         query.shows_out = asked.must_be_sure or (asked.is_backfill and not self._gives_up(now))
         return self._lookup.run(query, now)
 
-    def keys(self, request: Request, origin: Origin, now: float) -> Answer | None:
+    def keys(self, asked: ReplicaKeys, version: int, origin: Origin, now: float) -> Answer | None:
         """Answer an owner's request for a page of keys.
 
         The page also names the slots in which this node lacks entries for good, so that the owner
@@ -358,12 +355,10 @@ class ReplicaAnswers:
         Returns:
             A refusal, or None if the answer goes through the outbox.
         """
-        asked = request.fields
-        assert isinstance(asked, ReplicaKeys)
         slots = sorted({slot for slot in asked.slots if 0 <= slot < SLOTS})
 
         def listed(page: tuple[list[bytes], int] | None, now: float) -> None:
-            if page is None or not self._may_answer(slots, request.map_version):
+            if page is None or not self._may_answer(slots, version):
                 self._outbox.answer(origin, NOT_NOW)
                 return
             keys, end = page
@@ -372,7 +367,7 @@ class ReplicaAnswers:
             whole = tuple(slot for slot in slots if slot not in self._completeness.incomplete)
             self._outbox.answer(origin, (OK, ReplicaPage(tuple(keys), lacking, *after, whole), b""))
 
-        if not self._may_answer(slots, request.map_version):
+        if not self._may_answer(slots, version):
             return _NO_REPLICA
         listing = Listing(asked.prefix, slots, asked.slot << WORD_BITS | asked.word)
         listing.enough = listing.most = min(asked.most or PAGE, PAGE)

@@ -54,7 +54,6 @@ class Room:
     """Decides whether a part fits on the disk, and evicts for it.
 
     Args:
-        full_bytes: The configured size of the disk tier.
         are_moving: Tells whether parts may still have to be sent to other members.
     """
 
@@ -64,7 +63,6 @@ class Room:
         store: EntryStore,
         collector: Collector,
         outbox: Outbox,
-        full_bytes: int,
         are_moving: Callable[[], bool],
         extras: ExtraCopies,
     ) -> None:
@@ -74,7 +72,6 @@ class Room:
         self._outbox = outbox
         self._table = store.parts
         self._budget = store.budget
-        self._full_bytes = full_bytes
         self._store = store
         self._are_moving = are_moving
         # The times of the first and the last request for room; None stands for the log.
@@ -176,7 +173,7 @@ class Room:
         nodes. The supervisor asks too early for them, as soon as the small entries have moved.
         """
         budget = self._budget
-        is_needed = budget.ranked_bytes + budget.log_share() > self._full_bytes
+        is_needed = budget.ranked_bytes + budget.log_share() > budget.own_bytes
         self._is_loan_ending = not max_bytes and bool(self._table) and is_needed
         if not self._is_loan_ending:
             budget.lend(max_bytes)

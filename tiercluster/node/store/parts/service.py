@@ -42,7 +42,6 @@ from tiercluster.node.common.cold_messages import MAX_TRANSFERS, ColdMovePart, C
 from tiercluster.node.common.effects import Answer, Origin, Outbox, Release
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
-from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.background import BackgroundBudget, work_of
 from tiercluster.node.store.entries.accounts import Account
 from tiercluster.node.store.entries.store import EntryStore
@@ -99,7 +98,6 @@ class PartService:
 
     def __init__(
         self,
-        settings: NodeSettings,
         view: MapView,
         store: EntryStore,
         files: PartFiles,
@@ -110,7 +108,6 @@ class PartService:
         rule: SecondCopies,
         background: BackgroundBudget,
     ) -> None:
-        self._settings = settings
         self._store = store
         self._files = files
         self._outbox = outbox
@@ -134,7 +131,6 @@ class PartService:
             store=store,
             collector=self.collector,
             outbox=outbox,
-            full_bytes=settings.cold.capacity_bytes,
             are_moving=self._are_moving,
             extras=self.extras,
         )

@@ -95,7 +95,7 @@ class DiskBudget:
         self.wanted_bytes = 0
         self._wanting_bytes = 0  # of the waiting part's whole value
         self._largest_newcomer = 0, 0  # the stamp and the size of a large value
-        self._own = capacity_bytes  # as configured
+        self.own_bytes = capacity_bytes  # as configured
         self._space_bytes = sys.maxsize  # that the file system leaves the tier
         self._lent = 0  # the capacity that the present loan allows
         self._max_lent = 0  # the most that any loan has allowed
@@ -104,12 +104,12 @@ class DiskBudget:
     @property
     def is_shrunk(self) -> bool:
         """Whether the capacity was lowered for a while, because a write found no space."""
-        return self.capacity < self._own
+        return self.capacity < self.own_bytes
 
     @property
     def is_short(self) -> bool:
         """Whether a failed write or a small file system limits the tier to less than configured."""
-        return self.limit < self._own
+        return self.limit < self.own_bytes
 
     @property
     def limit(self) -> int:
@@ -159,7 +159,7 @@ class DiskBudget:
     @property
     def is_in_debt(self) -> bool:
         """Whether the capacity is still raised, though the permission for that (`lend`) ended."""
-        return self.capacity > self._own and not self._lent
+        return self.capacity > self.own_bytes and not self._lent
 
     def repay(self) -> None:
         """Lower a temporarily raised capacity by one step toward the configured size.
@@ -170,7 +170,7 @@ class DiskBudget:
         # The limit sinks only as far as the store has shrunk, so each step is that of a full
         # disk: the hand moves the live entries of one segment, and a write evicts it. Lowering
         # the limit in one step would evict the oldest blocks with all their live entries.
-        self.capacity = max(self._own, min(self.capacity, self.used_bytes))
+        self.capacity = max(self.own_bytes, min(self.capacity, self.used_bytes))
 
     # --- the shares of the log, the ledger and parts ----------------------------------------------
 
@@ -257,7 +257,7 @@ class DiskBudget:
         A failed write alone is no reason to evict, but a file system that other programs have
         filled is.
         """
-        limit = min(max(self.capacity, self._own), self._space_bytes)
+        limit = min(max(self.capacity, self.own_bytes), self._space_bytes)
         return limit - min(self.log_bytes, self.log_share())
 
     @property
