@@ -79,29 +79,6 @@ class Direct:
         is_watched: The poller has been told to wait until the socket is writable; see `is_writing`.
     """
 
-    __slots__ = (
-        "__weakref__",
-        "_arrived",
-        "_begun_at",
-        "_begun_bytes",
-        "_greeting",
-        "_hello",
-        "_is_expecting",
-        "_is_in_doubt",
-        "_reader",
-        "_silent_since",
-        "_stepped_at",
-        "_stream",
-        "_unsent",
-        "_unsent_bytes",
-        "is_broken",
-        "is_ready",
-        "is_used",
-        "is_watched",
-        "offer",
-        "socket",
-    )
-
     def __init__(self, connecting: _socket.socket, offer: Offer, client: bytes, now: float) -> None:
         self.socket = connecting
         weakref.finalize(self, connecting.close).atexit = False

@@ -186,26 +186,6 @@ class Stream:
       replicas or on the owner's disk. It keeps them until a later message says that they are.
     """
 
-    __slots__ = (
-        "_phase",
-        "_query_at",
-        "_query_s",
-        "epoch",
-        "copied_in",
-        "rests_until",
-        "is_unsettled",
-        "own_lag",
-        "waiting_since",
-        "node",
-        "open",
-        "ops",
-        "position",
-        "seq",
-        "size",
-        "to",
-        "unconfirmed",
-    )
-
     def __init__(self, node: str, to: str, epoch: int, now: float) -> None:
         self.node = node
         self.to = to

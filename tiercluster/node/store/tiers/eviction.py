@@ -102,23 +102,6 @@ class S3Fifo:
     only raises ``freq[row]``, which readers may do themselves.
     """
 
-    __slots__ = (
-        "_costs",
-        "_free",
-        "_ghosts",
-        "_newer",
-        "_older",
-        "_pinned_bytes",
-        "_queues",
-        "_share",
-        "_small_bytes",
-        "count",
-        "freq",
-        "keys",
-        "pinned",
-        "size_bytes",
-    )
-
     def __init__(self) -> None:
         self._share = SMALL_SHARE
         self._ghosts = Ghosts(), Ghosts()

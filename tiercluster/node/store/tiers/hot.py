@@ -45,19 +45,6 @@ class HotTier:
             entry was stored. Many rows share one such tuple.
     """
 
-    __slots__ = (
-        "_stamp",
-        "capacity",
-        "expires",
-        "faults",
-        "flags",
-        "largest",
-        "policy",
-        "stamps",
-        "values",
-        "versions",
-    )
-
     def __init__(self, settings: TierSettings) -> None:
         self.capacity = settings.capacity_bytes
         self.largest = settings.capacity_bytes // LARGEST_SHARE
