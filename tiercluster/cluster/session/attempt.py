@@ -29,6 +29,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from itertools import count
 from typing import NamedTuple, assert_never
 
@@ -554,72 +555,46 @@ class Sent(NamedTuple):
     large_bytes: int = 0
 
 
+@dataclass(slots=True, eq=False)
 class Subcall:
     """The keys of a call that go to one node in one request, and their retry state.
 
     Only its own methods change it.
     """
 
-    __slots__ = (
-        "_cold",
-        "_doubt",
-        "_incarnation",
-        "_was_up",
-        "began",
-        "body_at",
-        "fenced_by",
-        "hopped",
-        "horizon",
-        "kept_ms",
-        "large_bytes",
-        "link_epoch",
-        "node",
-        "not_before",
-        "subset",
-        "polls",
-        "prior",
-        "reason",
-        "repeat_at",
-        "repeats",
-        "restarts",
-        "rid",
-        "sent_at",
-        "shed",
-        "stamp",
-        "tries",
-        "unknown_at",
-    )
-
-    def __init__(self, subset: KeyIndices) -> None:
-        self.subset = subset
-        # The request under way: see `Sent`.
-        self.node: str | None = None  # None: there is none, the subcall is waiting
-        self.rid = self.link_epoch = self.stamp = self.kept_ms = self.large_bytes = 0
-        self.sent_at = 0.0
-        self.repeats = 0  # how often the request was resent with the same id
-        self.hopped = False  # the request was sent on more than one connection
-        self.repeat_at = 0.0
-        # The request's node, as the map showed it at the time of sending.
-        self._incarnation = ""
-        self._was_up = True
-        self._cold = 0  # the generation of its cold tier
-        # Earlier requests that may have been applied.
-        # The node that may have applied one, with its incarnation and its cold tier's generation.
-        self._doubt: tuple[str, str, int] | None = None
-        self.prior = 0  # the id of such a request, for the next owner to look up
-        self.began = 0.0  # when the first of them was sent
-        self.horizon = math.inf  # until when the nodes remember them
-        # All requests so far.
-        # The node and id of a refused request whose large body that node has kept.
-        self.body_at: tuple[str | None, int] = None, 0
-        self.restarts = 0  # how often a request was repeated, or its large body sent again
-        self.tries = 0
-        self.shed = 0  # the number of SHED answers
-        self.unknown_at: tuple[str | None, ...] = ()  # the node of each UNKNOWN_OUTCOME
-        self.polls = False  # a node was not ready
-        self.fenced_by: str | None = None  # the node whose last answer was FENCED
-        self.reason = ""  # why the last request was not applied
-        self.not_before = 0.0  # the earliest time for the next request
+    subset: KeyIndices
+    # The request under way: see `Sent`.
+    node: str | None = None  # None: there is none, the subcall is waiting
+    rid: int = 0
+    link_epoch: int = 0
+    stamp: int = 0
+    kept_ms: int = 0
+    large_bytes: int = 0
+    sent_at: float = 0.0
+    repeats: int = 0  # how often the request was resent with the same id
+    hopped: bool = False  # the request was sent on more than one connection
+    repeat_at: float = 0.0
+    # The request's node, as the map showed it at the time of sending.
+    _incarnation: str = ""
+    _was_up: bool = True
+    _cold: int = 0  # the generation of its cold tier
+    # Earlier requests that may have been applied.
+    # The node that may have applied one, with its incarnation and its cold tier's generation.
+    _doubt: tuple[str, str, int] | None = None
+    prior: int = 0  # the id of such a request, for the next owner to look up
+    began: float = 0.0  # when the first of them was sent
+    horizon: float = math.inf  # until when the nodes remember them
+    # All requests so far.
+    # The node and id of a refused request whose large body that node has kept.
+    body_at: tuple[str | None, int] = None, 0
+    restarts: int = 0  # how often a request was repeated, or its large body sent again
+    tries: int = 0
+    shed: int = 0  # the number of SHED answers
+    unknown_at: tuple[str | None, ...] = ()  # the node of each UNKNOWN_OUTCOME
+    polls: bool = False  # a node was not ready
+    fenced_by: str | None = None  # the node whose last answer was FENCED
+    reason: str = ""  # why the last request was not applied
+    not_before: float = 0.0  # the earliest time for the next request
 
     def narrowed(self, subset: KeyIndices) -> Subcall:
         """Split off the keys at the indices ``subset`` as a new group with the same retry state."""
