@@ -28,6 +28,7 @@ from tiercluster.cluster.protocol.messages import (
     Values,
 )
 from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.node.peers.membership.slots import SlotState
 from tiercluster.node.store.entries.store import Found
 from tiercluster.store.selectors import selects
 from tiercluster.tiermap import NodeState, TierMap
@@ -89,10 +90,9 @@ class ReplicationReceiver:
     def _cleared(self, node: SimNode, asked: object) -> list[bytes]:
         """Return the keys that this step of a clear deletes. Only the first step deletes."""
         assert isinstance(asked, DeletePrefix)
-        is_mine = _core(node)._ownership.is_mine
-        keys = [
-            k for k, slot in self._slots.items() if selects(asked.selector, k) and is_mine(slot)
-        ]
+        states = _core(node)._ownership.slots
+        owned = [key for key, slot in self._slots.items() if states[slot] != SlotState.NOT_MINE]
+        keys = [key for key in owned if selects(asked.selector, key)]
         return keys if asked.cursor == 0 else []
 
     def answered(self, node: SimNode, client: str, reply: Reply) -> None:

@@ -108,10 +108,6 @@ class SlotOwnership:
         self._move_all(SlotEvent.UNASSIGNED)
         self._required = 0
 
-    def is_mine(self, slot: int) -> bool:
-        """Whether the map names this node as the owner, even if the handoff is not complete."""
-        return self.slots[slot] != SlotState.NOT_MINE
-
     def use_map(self, new: TierMap, now: float) -> bool:
         """Apply a newer tier map: stop serving the lost slots, and prepare the gained ones.
 
