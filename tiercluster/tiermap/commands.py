@@ -39,6 +39,7 @@ from .types import (
     Voters,
     WallTime,
     Weight,
+    Whereabouts,
 )
 
 Tiers = Annotated[tuple[Tier, ...], Size(len(TIERS))]
@@ -562,6 +563,19 @@ class ValuesLost(CommandHeader):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class LastCopies(CommandHeader):
+    """Sets or clears `Member.keeps_last_copies`, as seen under the map version ``known``.
+
+    A holder that finds no source for a slot reports AWAY about the absent members that may have it.
+    Each of those reports BACK or GONE about itself when it returns.
+    """
+
+    node: NodeId
+    whereabouts: Whereabouts
+    known: Count
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class LimitNamespace(CommandHeader):
     """An operator sets the quota of a namespace; 0 bytes remove it."""
 
@@ -613,6 +627,7 @@ Command = (
     | UseLedgers
     | VoidLedger
     | ValuesLost
+    | LastCopies
     | LimitNamespace
     | Barrier
 )

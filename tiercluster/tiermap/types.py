@@ -392,7 +392,7 @@ class Member:
     whole_in: Count = 0  # the resumption at which it had all entries while others had crashed
     declines_vote: bool = False  # it gets no vote unasked (`start --no-vote`, `voter remove`)
     visits: Slots = ()  # the slots of which it is temporarily an extra replica (`Visit`)
-    keeps_last_copies: bool = False  # its stop left costly values that others had no room for
+    keeps_last_copies: bool = False  # it left with values that no other member may have
 
     def tier(self, tier: Tier) -> TierRecord:
         return self.tiers[TIERS.index(tier)]
@@ -489,6 +489,19 @@ class Member:
     def serves(self) -> bool:
         """Whether the member may own keys: it is SERVING or LEAVING."""
         return self.lifecycle in OWNING
+
+    @property
+    def has_found_no_room(self) -> bool:
+        """Whether its stop has left costly values on its disk, as no other member took them."""
+        return self.keeps_last_copies and self.handed_over
+
+    @property
+    def may_keep_last_copies(self) -> bool:
+        """Whether the member is absent, with a disk that no drain or handover has dealt with."""
+        if self.serves and not self.out_of_sync:
+            return False
+        has_passed_on = self.handed_over and not self.keeps_last_copies
+        return self.tier(Tier.COLD).admin is AdminState.IN and not has_passed_on
 
     @property
     def may_visit(self) -> bool:
@@ -1093,6 +1106,14 @@ class Loss(StrEnum):
     HOLDERS_GONE = "holders_gone"
     UNVERIFIED = "unverified"
     UNACCOUNTED = "unaccounted"  # counted in slots, whose values nobody knows
+
+
+class Whereabouts(StrEnum):
+    """What has become of the last copies with which a member has left."""
+
+    AWAY = "away"
+    BACK = "back"
+    GONE = "gone"
 
 
 class OutcomeCode(StrEnum):

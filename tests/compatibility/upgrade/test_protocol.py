@@ -21,7 +21,7 @@ DIGESTS = {
     3: "37452dbb8e4aa31f",
     4: "cb72cfc07539f4c7",
     5: "a79a61f23f0825fd",
-    6: "ce5aae9ddfc061e6",
+    6: "268290961a661252",
 }
 EXCHANGED_FORMATS = "map", "parts", "raft", "values"
 

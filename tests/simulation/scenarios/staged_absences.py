@@ -7,7 +7,7 @@ from tests.simulation.worlds.workload import Operators
 from tiercluster.calls.scans import delete_prefix
 from tiercluster.errors import TierclusterError
 from tiercluster.node.store import losses
-from tiercluster.tiermap import LOST, Loss
+from tiercluster.tiermap import LOST
 
 from .staged_cluster import SMALL, Cluster
 
@@ -61,11 +61,8 @@ def come_back(cluster: Cluster, numbers: str) -> None:
         cluster.wait(2 * BACK_S)
 
 
-def judge(cluster: Cluster, may_miss: tuple[str, ...] = (), *, had_no_copy: bool = False) -> None:
-    """Assert that no value is stale, and none is lost outside the prefixes in ``may_miss``.
-
-    With ``had_no_copy``, all holders of some slot were away for a while, which may be reported.
-    """
+def judge(cluster: Cluster, may_miss: tuple[str, ...] = ()) -> None:
+    """Assert that no value is stale, and none is lost outside the prefixes in ``may_miss``."""
     found = {key: cluster.call(cluster.api.get(key, None)) for key in cluster.values}
     wrong = [key for key, value in cluster.values.items() if found[key] != value]
     stale = {key: found[key] for key in wrong if found[key] is not None}
@@ -73,7 +70,7 @@ def judge(cluster: Cluster, may_miss: tuple[str, ...] = (), *, had_no_copy: bool
     lost = [key for key in wrong if not key.startswith(may_miss)]
     assert not lost, f"{len(lost)} are lost"
     if not may_miss:
-        assert reported(cluster) <= ({Loss.UNACCOUNTED} if had_no_copy else set())
+        assert not reported(cluster)
 
 
 def reported(cluster: Cluster) -> set[object]:

@@ -40,7 +40,7 @@ def test_a_node_without_replicas_brings_back_what_nobody_changed(make: Make, way
     leave(cluster, "2", way)
     change(cluster)
     come_back(cluster, "2")
-    judge(cluster, had_no_copy=True)
+    judge(cluster)
 
 
 @pytest.mark.parametrize("way", ["pause", "crash"])
@@ -53,7 +53,7 @@ def test_an_absence_beside_a_dead_disk_loses_nothing(make: Make, way: str) -> No
     leave(cluster, "2", way)
     change(cluster)
     come_back(cluster, "2")
-    judge(cluster, had_no_copy=True)
+    judge(cluster)
 
 
 @pytest.mark.parametrize("way", ["crash", "pause"])
@@ -64,7 +64,7 @@ def test_all_holders_may_be_away_and_return_in_any_order(make: Make, order: str,
     leave(cluster, "".join(sorted(order)), way)
     change(cluster)
     come_back(cluster, order)
-    judge(cluster, had_no_copy=True)
+    judge(cluster)
 
 
 @pytest.mark.parametrize("disk", ["dead", "drained"])
@@ -94,7 +94,7 @@ def test_an_owner_that_is_late_for_a_start_brings_its_values(make: Make, replica
     cluster.wait(RESUMED_S)
     change(cluster)
     come_back(cluster, "2")
-    judge(cluster, had_no_copy=replicas == 1)
+    judge(cluster)
 
 
 @pytest.mark.parametrize("work", ["join", "drain"])
@@ -112,7 +112,7 @@ def test_slots_may_move_during_an_absence(make: Make, work: str) -> None:
     cluster.wait(VOTED_OUT_S)
     assert bool(internals.owned_count(cluster.nodes[3])) == (work == "join")
     come_back(cluster, "2")
-    judge(cluster, had_no_copy=True)
+    judge(cluster)
 
 
 def test_the_logs_wait_for_a_late_visit(make: Make) -> None:
@@ -125,7 +125,7 @@ def test_the_logs_wait_for_a_late_visit(make: Make) -> None:
         come_back(cluster, "2")
         cluster.wait(2 * peering.LINGER_S)
     cluster.wait(2 * BACK_S)
-    judge(cluster, had_no_copy=True)
+    judge(cluster)
 
 
 @pytest.mark.parametrize("way", ["crash", "pause", "stop"])
@@ -154,4 +154,4 @@ def test_the_logs_outlast_a_clean_restart_of_all_others(make: Make, is_late: boo
         for key in names("small"):
             cluster.delete(key)
     come_back(cluster, "2")
-    judge(cluster, had_no_copy=True)
+    judge(cluster)

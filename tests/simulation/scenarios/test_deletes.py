@@ -42,7 +42,7 @@ def end(cluster: Cluster, outage: str) -> None:
     cluster.heal_disks(disks)
     come_back(cluster, nodes)
     cluster.get_well()
-    judge(cluster, had_no_copy=bool(nodes))
+    judge(cluster)
 
 
 @pytest.mark.parametrize("outage", OUTAGES)
@@ -85,4 +85,4 @@ def test_a_full_log_refuses_deletes_unless_there_are_replicas(make: Make, replic
     outcome = cluster.call(scans.delete_prefix(cluster.api, f"{group}:"))
     assert isinstance(outcome, TierclusterError) == (replicas == 1)
     come_back(cluster, "2")
-    judge(cluster, had_no_copy=replicas == 1)
+    judge(cluster)

@@ -9,7 +9,15 @@ import pytest
 from tests.simulation.checkers.intact_disks import IntactDisks, Reason
 from tiercluster.tiermap import Loss
 
-from .staged_absences import DRAIN_TRIES, RESUMED_S, come_back, leave, operators_of, reported
+from .staged_absences import (
+    DRAIN_TRIES,
+    RESUMED_S,
+    VOTED_OUT_S,
+    come_back,
+    leave,
+    operators_of,
+    reported,
+)
 from .staged_cluster import Cluster, Make, restart_without_disks
 
 pytestmark = pytest.mark.slow
@@ -29,13 +37,13 @@ def expect(cluster: Cluster, *, is_lost: bool) -> None:
 
 
 @pytest.mark.parametrize(("replicas", "gone"), [(1, "2"), (2, "2"), (2, "23")])
-def test_slots_are_reported_as_soon_as_all_their_holders_are_gone(
+def test_slots_are_reported_once_all_their_holders_are_removed(
     make: Make, replicas: int, gone: str
 ) -> None:
     cluster = make(4, voters=1, replicas=replicas)
     cluster.fill()
     leave(cluster, gone, "crash")
-    assert bool(reported(cluster)) == (len(gone) == replicas)
+    assert not reported(cluster)
     remove(cluster, gone)
     expect(cluster, is_lost=len(gone) == replicas)
 
@@ -45,8 +53,28 @@ def test_a_replica_that_crashed_with_its_owner_brings_all_back(make: Make) -> No
     cluster.fill()
     leave(cluster, "23", "crash")
     come_back(cluster, "2")
+    expect(cluster, is_lost=False)
     remove(cluster, "3")
     assert not cluster.wrong()
+
+
+@pytest.mark.parametrize("away_s", [0.1, VOTED_OUT_S])
+@pytest.mark.parametrize("is_wiped", [False, True])
+def test_a_member_without_replicas_says_whether_it_has_kept_its_values(
+    make: Make, away_s: float, is_wiped: bool
+) -> None:
+    cluster = make(2, voters=1, replicas=1)
+    cluster.fill()
+    node = cluster.nodes[1]
+    node.crash()
+    if is_wiped:
+        node.disk.wipe()
+        cluster.checkers.excuses.wiped(node)
+    cluster.wait(away_s)
+    node.start()
+    cluster.get_well()
+    expect(cluster, is_lost=is_wiped)
+    assert not any(member.keeps_last_copies for member in cluster.consensus.state.map.members)
 
 
 def test_a_loss_is_reported_although_the_node_that_noticed_it_restarts(make: Make) -> None:

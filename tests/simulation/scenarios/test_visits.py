@@ -48,7 +48,7 @@ def test_a_guest_stays_until_the_replicas_have_its_values_too(make: Make) -> Non
     come_back(cluster, "23")
     assert not guests(cluster)
     leave(cluster, "5", "crash")
-    judge(cluster, had_no_copy=True)
+    judge(cluster)
 
 
 def test_a_guest_that_brings_nothing_is_sent_nothing(make: Make) -> None:
@@ -72,10 +72,10 @@ def test_keys_are_read_and_changed_during_a_visit(make: Make) -> None:
     cluster = moved(make, "2", replicas=1)
     with visiting(cluster):
         change(cluster)
-        judge(cluster, had_no_copy=True)
+        judge(cluster)
     cluster.get_well()
     assert not guests(cluster)
-    judge(cluster, had_no_copy=True)
+    judge(cluster)
 
 
 @pytest.mark.parametrize(("number", "way"), [("2", "crash"), ("2", "cut off"), ("4", "crash")])
@@ -86,7 +86,7 @@ def test_a_guest_or_its_host_may_go_away(make: Make, number: str, way: str) -> N
     change(cluster)
     come_back(cluster, number)
     assert not guests(cluster)
-    judge(cluster, had_no_copy=True)
+    judge(cluster)
 
 
 def test_nothing_old_returns_if_all_crash_during_a_visit(make: Make) -> None:

@@ -22,6 +22,7 @@ from tiercluster.tiermap import (
     Drained,
     DrainStalled,
     Health,
+    LastCopies,
     LimitNamespace,
     MapState,
     NodeBackfilled,
@@ -49,6 +50,7 @@ from tiercluster.tiermap import (
     Visit,
     VoidLedger,
     VoterReady,
+    Whereabouts,
     apply,
 )
 
@@ -185,6 +187,13 @@ COMMANDS: tuple[st.SearchStrategy[Command], ...] = (
         **envelope,
         namespace=st.sampled_from((b"", b"a")),
         limit_bytes=st.integers(0, 2),
+    ),
+    st.builds(
+        LastCopies,
+        **envelope,
+        whereabouts=st.sampled_from(Whereabouts),
+        node=nodes,
+        known=st.integers(0, 20),
     ),
     st.builds(UseLedgers, **envelope),
     st.builds(VoidLedger, **envelope, node=nodes, known=st.integers(0, 20)),

@@ -150,7 +150,10 @@ def check_events(before: MapState, after: MapState) -> None:
     )
     about_quotas = [event for event in every if event.to_state in {"LIMITED", "UNLIMITED"}]
     assert len(about_quotas) == (before.map.quotas != after.map.quotas)
-    new = [event for event in every if event not in about_votes + about_quotas]
+    losses = [event for event in every if event.to_state == "LOST"]
+    keepers = {m.id for m in (*before.map.members, *after.map.members) if m.keeps_last_copies}
+    assert {event.ref for event in losses} <= keepers
+    new = [event for event in every if event not in about_votes + about_quotas + losses]
     shown = shown_states(after.map)
     assert all(shown[event.ref] == event.to_state for event in new)
     was = shown_states(before.map)

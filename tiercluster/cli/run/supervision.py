@@ -523,7 +523,7 @@ def _remove(member: Member) -> list[Action]:
 
     The other members have no room for those values, and waiting would not change that.
     """
-    if not member.keeps_last_copies:
+    if not member.has_found_no_room:
         return [Remove(member.id)]
     effect = "costly values that no other member had room for are lost"
     warning = log("warning", "shard_removed_with_last_copies", shard=member.id, effect=effect)

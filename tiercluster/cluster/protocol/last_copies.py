@@ -9,7 +9,7 @@ does, from these counters in the members' statuses (decision 0028):
     rows_too_large     how many of them are too large for the disks of their other holders
     spare_bytes        the room on its disk that is free, or taken by cheap values
 
-A stopped member has no status. For it, the map has `Member.keeps_last_copies`.
+A stopped member has no status. For it, the map has `Member.has_found_no_room`.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ def kept_by_stopped(members: Sequence[Member]) -> str:
 
     It names the nodes and tells the operator what to do. It is empty if there are none.
     """
-    keeping = [member for member in members if member.keeps_last_copies]
+    keeping = [member for member in members if member.has_found_no_room]
     if not keeping:
         return ""
     return (

@@ -13,7 +13,7 @@ from tiercluster.cluster.protocol.messages import ClusterInfo, Request, Result, 
 from tiercluster.cluster.protocol.usage import NodeUsage
 from tiercluster.node.access.admitted import Admitted
 from tiercluster.node.access.security import NodeKeys
-from tiercluster.tiermap import Loss, TierMap
+from tiercluster.tiermap import LastCopies, Loss, TierMap
 from tiercluster.tiermap.types import TIERS, Evidence, MapState, Tier
 
 from .failures import Failure, FailureKind
@@ -171,6 +171,7 @@ class ShardTurn:
         complete_in: The map version at which the store was frozen for shutdown without lacking any
             entry; otherwise 0.
         lost: The costly values that this process has found lost, by cause.
+        last_copies: Its reports about members that have left with the only copy of a slot.
         visits: The slots that this node wants to join as an extra replica, so that their new
             holders can fetch its persistent values.
         progress: A counter that rises while this node's copying advances (`store/progress.py`).
@@ -192,6 +193,7 @@ class ShardTurn:
     is_read_only: bool = False
     complete_in: int = 0
     lost: tuple[tuple[Loss, int], ...] = ()
+    last_copies: tuple[LastCopies, ...] = ()
     visits: tuple[int, ...] = ()
     progress: int = 0
     keeps_last_copies: bool = False

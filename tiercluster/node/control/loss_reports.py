@@ -7,7 +7,7 @@ from math import inf
 
 from tiercluster.node.common.messages import ShardTurn
 from tiercluster.node.common.proposals import Proposal
-from tiercluster.tiermap import Command, Loss, ValuesLost
+from tiercluster.tiermap import Command, LastCopies, Loss, ValuesLost, Whereabouts
 
 # The pause between two reports. Each creates a tier map version, and displaces an older event from
 # the event log.
@@ -15,15 +15,20 @@ PAUSE_S = 30.0
 
 
 class LossReports:
-    """Proposes `ValuesLost`, to record newly lost costly values in the cluster's event log."""
+    """Proposes `ValuesLost` and `LastCopies`, so that what the shard has found outlasts it."""
 
     def __init__(self, node: str) -> None:
         self._node = node
         self._reported = Counter[Loss]()
         self._due = dict.fromkeys(Loss, -inf)
+        self._known = Counter[tuple[str, Whereabouts]]()  # the version of each decided report
 
     def proposals(self, turn: ShardTurn, now: float) -> list[Proposal]:
-        proposals = []
+        proposals = [
+            Proposal(f"{report.whereabouts}:{report.node}", report.known, report)
+            for report in turn.last_copies
+            if report.known > self._known[report.node, report.whereabouts]
+        ]
         for cause, total in turn.lost:
             reported = self._reported[cause]
             if total > reported and now >= self._due[cause]:
@@ -35,3 +40,5 @@ class LossReports:
         if isinstance(command, ValuesLost):
             self._reported[command.cause] += command.count
             self._due[command.cause] = now + PAUSE_S
+        elif isinstance(command, LastCopies):
+            self._known[command.node, command.whereabouts] = command.known

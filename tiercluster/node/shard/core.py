@@ -611,6 +611,7 @@ class ShardCore:
             ledger_to_void=ledger_to_void,
             writes_to_disk=writes_to_disk,
             is_read_only=is_read_only,
+            last_copies=tuple(self.engine.losses.last_copies()),
             visits=visits,
             progress=progress,
             keeps_last_copies=self._heartbeats.keeps_last_copies,

@@ -254,7 +254,7 @@ class ShardEngine:
         self.ledger.before_commit = parts.extras.give_way
         self._orphans = Orphans(settings.id, token, store, self._reads, parts.collector, peers)
         self._restorer = Restorer(store, self._reads)
-        self._losses = Losses(view, store, files, parts, self.background.lane())
+        self.losses = Losses(view, store, files, parts, self.background.lane())
         self._reclaimer = Reclaimer(store, parts, writer, self._second_chance, self.ledger)
         self.quotas = Quotas(view, store, walk, parts)
         self.probes = Probes(
@@ -507,7 +507,7 @@ class ShardEngine:
             and self._reclaimer.is_idle
             and not self._is_scrub_hurried
             and (not self.store.ledger.restoring or self._restorer.is_idle)
-            and self._losses.is_idle
+            and self.losses.is_idle
         )
         return not is_idle or self.shutdown.is_begun or self._census.is_hurried
 
@@ -571,7 +571,7 @@ class ShardEngine:
         self._orphans.tick(now)
         self._light_scrub.tick(now)
         self._deep_scrub.tick(now)
-        self._losses.tick(now)
+        self.losses.tick(now)
         self._reclaimer.tick(now)
         self._drains.tick(now)
         self._second_chance.tick(now)
@@ -677,7 +677,7 @@ class ShardEngine:
             self.parts,
             self.ledger,
             self._orphans,
-            self._losses,
+            self.losses,
             self._recovery,
         )
         return (

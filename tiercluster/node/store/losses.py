@@ -3,19 +3,21 @@
     a row that could not be read    --its slot is backfilled, and it has not come--> lost
     a row that made room for a copy --the move is over, and its owner lacks it-----> lost
     a part                          --no member has it, and its value is current---> lost
-    a slot whose rows are unknown   --no holder has it, nor is it being restored---> may be lost
+    a slot whose rows are unknown   --no holder has it, nor may an absent member---> may be lost
 
 While a member or a disk is away that may have a row or part, its value is only *unreachable*.
-A slot is reported at once, because this process may not live to see that member return.
+A member that may have a slot is marked in the map (`LastCopies`), because this process may not live
+to see it return. The marked member then says itself whether it has kept its rows.
 `control/loss_reports.py` turns the losses into events. See docs/decisions/0104-the-scrub.md.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 from tiercluster.cluster.protocol.messages import PartState
+from tiercluster.cluster.protocol.routing import ring_of
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.store.background import Lane, work_of
 from tiercluster.node.store.entries.store import EntryStore
@@ -23,7 +25,16 @@ from tiercluster.node.store.parts.files import PartFiles
 from tiercluster.node.store.parts.service import PartService
 from tiercluster.node.store.parts.tasks import Steps, Task
 from tiercluster.store.parts import Part, manifest_in
-from tiercluster.tiermap import AdminState, Loss, Member, Tier, has_working_disk
+from tiercluster.tiermap import (
+    AdminState,
+    LastCopies,
+    Loss,
+    Member,
+    Tier,
+    TierMap,
+    Whereabouts,
+    has_working_disk,
+)
 
 T = TypeVar("T")
 
@@ -58,6 +69,7 @@ class Losses:
         self._due = 0.0
         self._unreachable = 0  # values, as of the last pass
         self._lost_ids: set[bytes] = set()  # of the large values that this pass has counted
+        self._absent: dict[str, LastCopies] = {}  # the newest report about each member
 
     def counters(self) -> tuple[tuple[str, int], ...]:
         lost = self._missing.lost
@@ -138,11 +150,33 @@ class Losses:
     # --- slots ------------------------------------------------------------------------------------
 
     def _count_slots(self) -> None:
-        """Count the slots without a source, except those that this disk is about to restore."""
+        """Count the slots without a source, unless this disk or an absent one may restore them."""
         slots = self._unaccounted.difference(self._store.ledger.restoring)
         self._unaccounted -= slots
-        if slots and self._may_have_rows:
-            self._missing.lost[Loss.UNACCOUNTED] += len(slots)
+        if not (slots and self._may_have_rows):
+            return
+        absent = list(_absent_holders(self._view.map, slots))
+        for node in sorted(set[str]().union(*absent)):
+            self._absent[node] = self._report(node, Whereabouts.AWAY)
+        if lost := absent.count(set()):
+            self._missing.lost[Loss.UNACCOUNTED] += lost
+
+    def last_copies(self) -> Iterator[LastCopies]:
+        """Yield the reports about absent members, and about this one once it has returned."""
+        yield from self._absent.values()
+        me = self._view.me
+        if not (me and me.keeps_last_copies and me.has_tier and self._is_running):
+            return
+        if self._may_have_rows and not self._missing.has_kept_rows:
+            yield self._report(me.id, Whereabouts.GONE)
+        elif not (_is_away(me) or me.visits or self._store.ledger.suspended):
+            yield self._report(me.id, Whereabouts.BACK)
+
+    def _report(self, node: str, whereabouts: Whereabouts) -> LastCopies:
+        view = self._view
+        return LastCopies(
+            id="", by=view.node, node=node, whereabouts=whereabouts, known=view.version
+        )
 
     # --- rows -------------------------------------------------------------------------------------
 
@@ -226,6 +260,16 @@ class Losses:
             self._lost_ids.add(id)
             self._missing.lose(cause)
             self._collector.end(id, "large_values_lost")
+
+
+def _absent_holders(tier_map: TierMap, slots: set[int]) -> Iterator[set[str]]:
+    """Yield for each slot the absent members that would hold it if they were back."""
+    ring = ring_of(tier_map)
+    absent = {m.id for m in tier_map.present if m.may_keep_last_copies}
+    staying = {m.id for m in tier_map.serving if has_working_disk(m)} - absent
+    tables = {node: ring.best(frozenset({node, *staying}), tier_map.copies) for node in absent}
+    for slot in slots:
+        yield {node for node in absent if node in tables[node][slot]}
 
 
 def _is_away(member: Member) -> bool:

@@ -11,12 +11,14 @@ from tiercluster.tiermap.commands import (
     DiskPlaced,
     DiskReadOnly,
     DiskUnplaced,
+    LastCopies,
     VoidLedger,
 )
 from tiercluster.tiermap.types import (
     AdminState,
     Tier,
     TierMap,
+    Whereabouts,
     has_working_disk,
 )
 
@@ -104,6 +106,20 @@ def use_ledgers(tier_map: TierMap) -> Verdict:
     if tier_map.has_ledgers:
         return noop("the members keep ledgers already")
     return done(replace(tier_map, has_ledgers=True), "the members keep ledgers")
+
+
+def last_copies(tier_map: TierMap, command: LastCopies) -> Verdict:
+    """Record that a member has left with last copies, or that it has accounted for them."""
+    member = tier_map.member(command.node)
+    if member is None:
+        return unknown(command.node)
+    keeps = command.whereabouts is Whereabouts.AWAY
+    if keeps == member.keeps_last_copies:
+        return noop(f"that is known of {member.id} already")
+    if command.whereabouts is Whereabouts.BACK and member.changed_in > command.known:
+        return stale(f"{member.id} has changed since version {command.known}")
+    after = with_member(tier_map, replace(member, keeps_last_copies=keeps))
+    return done(after, f"the last copies of {member.id} are {command.whereabouts}")
 
 
 def void_ledger(tier_map: TierMap, command: VoidLedger) -> Verdict:

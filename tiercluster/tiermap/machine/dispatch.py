@@ -20,6 +20,7 @@ from tiercluster.tiermap.commands import (
     Drained,
     DrainStalled,
     HandedOver,
+    LastCopies,
     LimitNamespace,
     NodeBackfilled,
     NodeJoined,
@@ -190,6 +191,8 @@ def _judge(tier_map: TierMap, command: Command) -> Verdict:
             return disks.void_ledger(tier_map, command)
         case ValuesLost():
             return done(tier_map)
+        case LastCopies():
+            return disks.last_copies(tier_map, command)
         case LimitNamespace():
             return quotas.limit_namespace(tier_map, command)
         case Barrier():

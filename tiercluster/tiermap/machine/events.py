@@ -9,12 +9,14 @@ from tiercluster.tiermap.commands import (
     DiskPlaced,
     DiskReadOnly,
     DiskUnplaced,
+    LastCopies,
     LimitNamespace,
     ValuesLost,
 )
 from tiercluster.tiermap.types import (
     CLUSTER,
     LOST,
+    AdminState,
     Event,
     Evidence,
     Loss,
@@ -25,6 +27,7 @@ from tiercluster.tiermap.types import (
     TierMap,
     TierRecord,
     TierRef,
+    Whereabouts,
     brief,
 )
 
@@ -37,7 +40,7 @@ _LOSSES = {
     Loss.EVICTED: "their last copies were evicted for those that a repair or a move brought",
     Loss.HOLDERS_GONE: "no member has one of their parts any more",
     Loss.UNVERIFIED: "a member returned with them, but nobody knew whether their keys had changed",
-    Loss.UNACCOUNTED: "slots had no complete copy left, unless on a member or disk that was away",
+    Loss.UNACCOUNTED: "slots lost their last complete copy, and no member brought one back",
 }
 
 
@@ -58,7 +61,8 @@ def events_of(before: TierMap, after: TierMap, command: Command) -> Iterator[Eve
     if before.is_stopped != after.is_stopped:
         yield _stop_event(before, after, command)
     if isinstance(command, ValuesLost):
-        yield _loss_event(after, command)
+        unit = "slots" if command.cause is Loss.UNACCOUNTED else "values"
+        yield _loss_event(after, command, command.by, command.cause, ((unit, command.count),))
     if isinstance(command, LimitNamespace):
         yield _quota_event(before, after, command)
     for member in after.members:
@@ -75,6 +79,22 @@ def events_of(before: TierMap, after: TierMap, command: Command) -> Iterator[Eve
         for record, new in zip(old.tiers if old else (), member.tiers, strict=False):
             if (record.state, record.suspect) != (new.state, new.suspect):
                 yield _tier_event(after, command, member.id, record, new)
+        if old and _loses_last_copies(old, member, command):
+            yield _loss_event(after, command, member.id, Loss.UNACCOUNTED, ())
+
+
+def _loses_last_copies(old: Member, new: Member, command: Command) -> bool:
+    """Return whether this change ends the hope that a member brings its last copies back."""
+    is_gone = isinstance(command, LastCopies) and command.whereabouts is Whereabouts.GONE
+    is_settled = old.keeps_last_copies and not new.keeps_last_copies
+    return not _is_written_off(old) and (_is_written_off(new) or (is_gone and is_settled))
+
+
+def _is_written_off(member: Member) -> bool:
+    """Return whether an operator has removed a member with last copies, or drained its disk."""
+    if not member.keeps_last_copies:
+        return False
+    return member.state is NodeState.LEFT or member.tier(Tier.COLD).admin is AdminState.OUT
 
 
 def _stop_event(before: TierMap, after: TierMap, command: Command) -> Event:
@@ -98,12 +118,11 @@ def _quota_event(before: TierMap, after: TierMap, command: LimitNamespace) -> Ev
     )
 
 
-def _loss_event(after: TierMap, command: ValuesLost) -> Event:
-    is_counted = command.cause is not Loss.UNACCOUNTED
-    verb = "were" if is_counted else "may have been"
-    reason = f"costly or much-read values {verb} lost: {_LOSSES[command.cause]}"
-    facts = ("cause", str(command.cause)), ("values" if is_counted else "slots", command.count)
-    return _event(after, command, command.by, "", LOST, reason, evidence=facts)
+def _loss_event(after: TierMap, command: Command, node: str, cause: Loss, count: Evidence) -> Event:
+    verb = "may have been" if cause is Loss.UNACCOUNTED else "were"
+    reason = f"costly or much-read values {verb} lost: {_LOSSES[cause]}"
+    facts = ("cause", str(cause)), *count
+    return _event(after, command, node, "", LOST, reason, evidence=facts)
 
 
 def _vote_event(after: TierMap, command: Command, old: Member, new: Member) -> Event:

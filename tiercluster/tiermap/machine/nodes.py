@@ -225,7 +225,6 @@ def _rejoined(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:
         unreachable_by=(),
         lost_by=(),
         stopping=False,
-        keeps_last_copies=False,
         disk_of=command.disk_of if keeps_cold else "",
         has_crashed=keeps_cold and command.has_crashed,
         reason="restarted" if member.state is NodeState.UP else f"came back after {member.state}",
@@ -323,6 +322,7 @@ def readmit(tier_map: TierMap, member: Member, command: Restore) -> Verdict:
         state=NodeState.DOWN,
         incarnation="",
         unplaced_in=0,
+        keeps_last_copies=False,
         reason=reason,
         tiers=tiers,
     )

@@ -119,7 +119,7 @@ def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
         if isinstance(member, Verdict):
             return member
         stopping = member.stopping or command.stops  # its NodeStopping may have been lost
-        keeps = node in command.keeping
+        keeps = member.keeps_last_copies or node in command.keeping
         released = replace(member, handed_over=True, stopping=stopping, keeps_last_copies=keeps)
         after = with_member(after, released)
         if member.serves:

@@ -125,11 +125,11 @@ def test_a_node_that_stopped_with_last_copies_is_given_up_only_by_force(
     assert "warning: n2 stopped with the last copy" in forced.err
 
 
-def test_the_map_forgets_the_last_copies_of_a_node_that_is_back(cluster: StagedCluster) -> None:
+def test_the_map_forgets_the_lack_of_room_once_the_node_is_back(cluster: StagedCluster) -> None:
     stop_with_last_copies(cluster)
-    assert cluster.map.members[1].keeps_last_copies
+    assert cluster.map.members[1].has_found_no_room
     cluster.commit(replace(joined("n2"), id="again", incarnation="n2-b", expected="n2-a"))
-    assert not cluster.map.members[1].keeps_last_copies
+    assert not cluster.map.members[1].has_found_no_room
 
 
 @pytest.mark.parametrize(

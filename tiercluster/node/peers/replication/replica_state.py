@@ -39,7 +39,7 @@ from tiercluster.cluster.protocol.routing import (
 from tiercluster.node.common.invariants import InvariantError, require
 from tiercluster.node.store.entries.store import NOBODYS, Completeness
 from tiercluster.node.store.tiers.entry import DIVERGENT
-from tiercluster.tiermap import AdminState, Member, Tier, TierMap
+from tiercluster.tiermap import TierMap
 
 NEW_S = PRIOR_S + 2.0  # older calls are no longer retried
 WATCH_S = 1.0  # a backfilling member watches writes this long: a client's default timeout
@@ -230,7 +230,7 @@ class ReplicaState:
 
         ``before`` lists the nodes that stored each slot under the previous tier map.
         """
-        gone = {m.id for m in self._map.members if not m.serves and _may_keep_last_copies(m)}
+        gone = {m.id for m in self._map.members if not m.serves and m.may_keep_last_copies}
         self._completeness.unaccounted.update(
             slot
             for slot in self._completeness.thinned
@@ -503,12 +503,6 @@ class ReplicaState:
         self._enter_epoch(slot, CopyEvent.DIVERGED)
         self.dedup_window.since[slot] = max(self.dedup_window.since[slot], now)
         self.note_time(now)
-
-
-def _may_keep_last_copies(member: Member) -> bool:
-    """Whether a member may have left with values that no drain or handover has dealt with."""
-    has_passed_on = member.handed_over and not member.keeps_last_copies
-    return member.tier(Tier.COLD).admin is AdminState.IN and not has_passed_on
 
 
 def _source(replicas: list[str], slot: int, owner: str, old: TierMap) -> str:

@@ -110,6 +110,7 @@ class Visits:
         is_restored = slots.isdisjoint((*store.ledger.restoring, *store.completeness.passed_over))
         if store.has_entries_out and self._gives_up(now):
             self.brought -= slots
+            store.missing.has_kept_rows = False
         elif not (is_restored and self._returns.has_told(slots)):
             self._questions = None
         elif self._questions is None:

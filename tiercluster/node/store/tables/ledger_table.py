@@ -622,6 +622,7 @@ class LedgerTable:
             return
         suspension = self.suspended.setdefault(slot, Suspension(baseline))
         suspension.note(changed)
+        self.missing.has_kept_rows = True
         self.restoring.pop(slot, None)
         self.forget_copies((slot,))
         self._hide(slot)
@@ -663,6 +664,7 @@ class LedgerTable:
             if (suspension := self.suspended[slot]).is_refused:
                 for row in suspension.unchanged(self.index.leaves.get(slot, ())):
                     self._note_missing(slot, *row, Loss.UNVERIFIED)
+                    self.missing.has_kept_rows = False
             self._delete_unchecked(slot)
 
     def _delete_unchecked(self, slot: int) -> None:

@@ -5,7 +5,7 @@ index. Any change of its key ends the doubt, and so does a copy that arrives. `s
 judges what remains.
 
 That needs a *known* slot: one that was backfilled, or adopted or restored from the disk. If any
-other slot has nobody to fetch it from, it is *unaccounted*, and reported as a whole.
+other slot has nobody to fetch it from, it is *unaccounted*, and judged as a whole.
 """
 
 from __future__ import annotations
@@ -54,6 +54,7 @@ class Missing:
             replicas.
         parts: The missing parts of large values, each with the cause.
         known: The slots of which this node has all persistent entries, or knows which it lacks.
+        has_kept_rows: Whether the ledger has set rows aside for an absence, and given up none.
         excused: The number of costly values that ordinary writes have evicted meanwhile. As many
             evictions for replicas are not counted as losses.
         lost: The losses that are certain, since the process started.
@@ -65,6 +66,7 @@ class Missing:
         self.evicted: dict[bytes, float] = {}
         self.parts: dict[Part, Loss] = {}
         self.known: set[int] = set()
+        self.has_kept_rows = False
         self.excused = 0
         self.lost = Counter[Loss]()
         self._copied_bytes = 0  # the bytes of incoming copies not yet matched with evictions
@@ -89,6 +91,7 @@ class Missing:
 
         This object takes ownership of ``worths``, the entries' usage statistics, and modifies it.
         """
+        self.has_kept_rows = False
         for slot in index.leaves:
             self.slots[slot].ledgers.append((index, worths))
 
