@@ -159,6 +159,8 @@ class Visits:
         self._is_asking = False
         if reply is not None and isinstance(reply.fields, Ack):
             questions.popleft()
+            if questions and questions is self._questions:  # an idle shard seldom ticks
+                self._ask(questions, now)
         else:
             self._ask_at = now + ASK_AGAIN_S
 
