@@ -18,15 +18,10 @@ class FailureKind(StrEnum):
     TIMEOUT = "timeout"  # the tier's own deadline was missed
     DEAD = "dead"  # its worker died
     SHED = "shed"  # its inbox was full: overload, never counts
-    FULL = "full"  # above its own limit: eviction, never counts
     TOO_LARGE = "too_large"  # never counts
 
 
-COUNTS: frozenset[FailureKind] = frozenset(FailureKind) - {
-    FailureKind.SHED,
-    FailureKind.FULL,
-    FailureKind.TOO_LARGE,
-}
+COUNTS: frozenset[FailureKind] = frozenset(FailureKind) - {FailureKind.SHED, FailureKind.TOO_LARGE}
 
 _BY_ERRNO: dict[int, FailureKind] = {
     errno.ENOSPC: FailureKind.NO_SPACE,

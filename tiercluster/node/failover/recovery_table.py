@@ -74,7 +74,6 @@ RECOVERY: dict[FailureKind, tuple[Strategy, ...]] = {
     FailureKind.READ_ONLY: (Strategy.DEGRADE, Strategy.TIER_FAILOVER),
     # Overload is no evidence against the tier. Only this value needs another place.
     FailureKind.SHED: _OTHER_TIER,
-    FailureKind.FULL: (Strategy.REALLOCATE, Strategy.TIER_FAILOVER),
     FailureKind.TOO_LARGE: _OTHER_TIER,
 }
 # One such failure opens the breaker: no further operation could succeed.

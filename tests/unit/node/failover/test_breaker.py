@@ -304,7 +304,7 @@ def test_a_breaker_trips_only_with_cause_and_never_gets_stuck(
                 if did_trip:
                     calls.clear()
             case "overload":
-                assert not breaker.record_failure(now, FailureKind.FULL)
+                assert not breaker.record_failure(now, FailureKind.TOO_LARGE)
             case "probe":
                 token = breaker.try_probe(now)
                 if token is not None and out is not None:

@@ -41,7 +41,6 @@ TRIPPED = Context(is_tripped=True)
         (K.READ_ONLY, CALM, S.DEGRADE),
         (K.READ_ONLY, Context(reads_work=False), S.TIER_FAILOVER),
         (K.READ_ONLY, Context(is_read_only=True), S.TIER_FAILOVER),
-        (K.FULL, CALM, S.REALLOCATE),
         (K.SHED, CALM, S.TIER_FAILOVER),
         (K.TOO_LARGE, CALM, S.TIER_FAILOVER),
         (K.IO_ERROR, Context(has_other_tier=False), S.EMERGENCY),
