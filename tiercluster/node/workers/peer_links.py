@@ -247,7 +247,6 @@ def _dealer(
     """
     socket = context.socket(zmq.DEALER)
     tune(socket, pair, way.server)
-    socket.ipv6 = way.endpoint.startswith("[")
     socket.rcvhwm = 0  # only replies to our requests arrive
     if is_quick:
         socket.heartbeat_ivl = HEARTBEAT_MS
@@ -258,7 +257,13 @@ def _dealer(
         socket.tcp_maxrt = UNACKNOWLEDGED_MS
         socket.heartbeat_timeout = SILENT_MS
         socket.heartbeat_ttl = RARE_HEARTBEAT_MS + SILENT_MS
-    socket.immediate = True
+    return dial(socket, way)
+
+
+def dial(socket: zmq.Socket[bytes], way: Way) -> zmq.Socket[bytes]:
+    """Start to connect the socket to a node, and return it. It reconnects by itself."""
+    socket.ipv6 = way.endpoint.startswith("[")
+    socket.immediate = True  # do not queue for a disconnected peer
     socket.connect_timeout = CONNECT_TIMEOUT_MS
     socket.reconnect_ivl = RECONNECT_MS
     socket.reconnect_ivl_max = RECONNECT_MAX_MS

@@ -24,17 +24,16 @@ from zmq.utils import z85
 
 from tiercluster.cluster.net.dialer import Dialer, Open, Way
 from tiercluster.cluster.net.listener import Connections, Listener, Places, source_of
-from tiercluster.cluster.net.sockets import CONNECT_TIMEOUT_MS
 from tiercluster.common.addresses import is_wildcard, split, versions
 from tiercluster.tiermap.raft.files import JournalError
 from tiercluster.tiermap.raft.settings import MAX_MESSAGE_BYTES, RaftKeys, RaftSettings
+
+from .peer_links import dial
 
 log = logging.getLogger(__name__)
 
 MAX_QUEUED = 1000  # messages to or from one peer; more are lost, which Raft tolerates
 MAX_DRAINED = 2000  # messages in one go, so that a flood does not stop the ticks
-RECONNECT_MS = 50
-RECONNECT_MAX_MS = 500
 # After a partition, TCP takes long to give up its connections; heartbeats find the dead ones.
 HEARTBEAT_MS = 1000
 HEARTBEAT_TIMEOUT_MS = 1500
@@ -197,21 +196,15 @@ class ZmqWire:
 
         def open_dialer(way: Way) -> zmq.Socket[bytes]:
             dialer = self._socket(zmq.DEALER, keys)
-            dialer.immediate = True  # do not queue for a disconnected peer
             dialer.rcvhwm = 1  # answers arrive at the listener
             dialer.maxmsgsize = MAX_UNREAD_BYTES
-            dialer.connect_timeout = CONNECT_TIMEOUT_MS
-            dialer.reconnect_ivl = RECONNECT_MS
-            dialer.reconnect_ivl_max = RECONNECT_MAX_MS
             dialer.heartbeat_ivl = HEARTBEAT_MS
             dialer.heartbeat_timeout = HEARTBEAT_TIMEOUT_MS
-            dialer.ipv6 = way.endpoint.startswith("[")
             if way.server is not None:
                 dialer.curve_serverkey = way.server
             else:
                 dialer.routing_id = self._node_id.encode()
-            dialer.connect(f"tcp://{way.endpoint}")
-            return dialer
+            return dial(dialer, way)
 
         return open_dialer
 
