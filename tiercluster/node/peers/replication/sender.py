@@ -458,14 +458,7 @@ class ReplicationSender:
     # --- changes --------------------------------------------------------------------------------
 
     def put(
-        self,
-        slot: int,
-        key: bytes,
-        version: int,
-        flags: int,
-        expires: float,
-        value: bytes,
-        idempotency_key: bytes = NO_IDEMPOTENCY_KEY,
+        self, slot: int, key: bytes, version: int, flags: int, expires: float, value: bytes
     ) -> None:
         """Replicate a key's new value.
 
@@ -476,9 +469,8 @@ class ReplicationSender:
             flags: The entry's flags.
             expires: Its expiry in monotonic seconds, or NEVER.
             value: Its value.
-            idempotency_key: Lets a replica recognize a retry of the client's request.
         """
-        self._queue(_op((_PUT, slot, key, version, flags, expires, value, idempotency_key)))
+        self._queue(_op((_PUT, slot, key, version, flags, expires, value, NO_IDEMPOTENCY_KEY)))
 
     def adopt(self, slot: int, key: bytes, found: Found) -> None:
         """Replicate a previous owner's write, found on a replica, as if this node had made it.
@@ -496,7 +488,7 @@ class ReplicationSender:
         """
         if len(batch.keys) == 1:  # there is nothing to group
             (slot,), (key,), (version,), (flags,), (expires,), (value,) = batch
-            self.put(slot, key, version, flags, expires, value, idempotency_key)
+            self._queue(_op((_PUT, slot, key, version, flags, expires, value, idempotency_key)))
             return
         replicas = self.owned.replicas
         by_replicas = defaultdict[tuple[str, ...], list[Op]](list)

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from itertools import chain, islice
 from operator import attrgetter
@@ -112,6 +113,7 @@ def cost_of(ops: Sequence[Op]) -> int:
     )
 
 
+@dataclass(slots=True, eq=False)
 class Message:
     """A batch of changes that a replica applies in one step, kept until it is confirmed.
 
@@ -122,32 +124,17 @@ class Message:
     - ``sent_at``: 0 until it is sent, and again if the connection did not take it.
     """
 
-    __slots__ = (
-        "clear",
-        "backfilled",
-        "held",
-        "keeps",
-        "logs",
-        "ops",
-        "position",
-        "sent_at",
-        "seq",
-        "size",
-        "ticket",
-    )
-
-    def __init__(self, seq: int, position: int) -> None:
-        self.seq = seq
-        self.position = position
-        self.ops: list[Op] = []
-        self.clear: Clear | None = None
-        self.keeps: Sequence[Keep] = ()
-        self.logs: tuple[SlotHistory, ...] = ()
-        self.backfilled: tuple[int, ...] = ()
-        self.ticket = 0  # the lowest ticket of the backfilled slots
-        self.held: list[HeldAnswer] = []
-        self.size = 0
-        self.sent_at = 0.0
+    seq: int
+    position: int
+    ops: list[Op] = field(default_factory=list)
+    clear: Clear | None = None
+    keeps: Sequence[Keep] = ()
+    logs: tuple[SlotHistory, ...] = ()
+    backfilled: tuple[int, ...] = ()
+    ticket: int = 0  # the lowest ticket of the backfilled slots
+    held: list[HeldAnswer] = field(default_factory=list)
+    size: int = 0
+    sent_at: float = 0.0
 
     @property
     def is_closed(self) -> bool:
