@@ -91,30 +91,18 @@ class Breaker:
         self._in_a_row = [0, 0]  # failures, indexed by is_write
         self._closed = True
         self._half_open_at = 0.0
-        self._epoch = 0
+        # Rises whenever the breaker opens or closes. An asynchronous operation notes it at its
+        # start and passes it with its result, so that results from before a change are ignored.
+        self.epoch = 0
         self._probes = 0
         # The token of the running probe, which expires at `_probe_until`; None if there is none.
         self._probe: int | None = None
         self._probe_until = 0.0
-        self._last_trip: Trip | None = None
+        self.last_trip: Trip | None = None  # kept after the breaker closes
 
     def __repr__(self) -> str:
         word = "closed" if self._closed else f"tripped, half-open at {self._half_open_at:.3f}"
-        return f"<Breaker {word}, epoch {self._epoch}, last trip {self._last_trip}>"
-
-    @property
-    def epoch(self) -> int:
-        """A number that rises whenever the breaker opens or closes.
-
-        An asynchronous operation notes it at its start and passes it with its result, so that
-        results from before such a change are ignored.
-        """
-        return self._epoch
-
-    @property
-    def last_trip(self) -> Trip | None:
-        """The evidence of the last trip; kept after the breaker closes."""
-        return self._last_trip
+        return f"<Breaker {word}, epoch {self.epoch}, last trip {self.last_trip}>"
 
     def allows(self, now: float) -> bool:
         """Whether work other than a probe may use the tier."""
@@ -131,7 +119,7 @@ class Breaker:
         """Count an operation that the tier answered: a hit, a miss or a completed write."""
         if now >= self._edge:
             self._begin_bucket(now)
-        if epoch is None or epoch == self._epoch:
+        if epoch is None or epoch == self.epoch:
             self._bucket.calls[is_write] += 1
             self._in_a_row[is_write] = 0
 
@@ -149,7 +137,7 @@ class Breaker:
         Returns:
             Whether this failure has opened the breaker.
         """
-        if kind not in COUNTS or not self._closed or (epoch is not None and epoch != self._epoch):
+        if kind not in COUNTS or not self._closed or (epoch is not None and epoch != self.epoch):
             return False
         if now >= self._edge:
             self._begin_bucket(now)
@@ -219,13 +207,13 @@ class Breaker:
     def _open(self, now: float, kind: FailureKind) -> None:
         failures, calls = self._tally()
         first_error_at = next(b.first_error_at for b in self._window() if any(b.failures))
-        self._last_trip = Trip(now, kind, sum(failures), sum(calls), first_error_at)
+        self.last_trip = Trip(now, kind, sum(failures), sum(calls), first_error_at)
         self._closed = False
         self._half_open_at = now + self._settings.cooldown_s
         self._begin_epoch()
 
     def _begin_epoch(self) -> None:
-        self._epoch += 1
+        self.epoch += 1
         self._probe = None
         self._in_a_row = [0, 0]
         self._past.clear()

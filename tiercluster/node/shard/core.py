@@ -428,7 +428,7 @@ class ShardCore:
                 self.reports.leader_status = order
                 self._lease.use_quorum(order.quorum, now)
             case LendDisk(max_bytes):
-                self.engine.parts.lend(max_bytes)
+                self.engine.parts.room.lend(max_bytes)
             case HandOver():
                 self._heartbeats.hands_over = True
                 self._heartbeats.ping_all(now, self._is_fully_synced(now))

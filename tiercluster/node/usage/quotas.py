@@ -243,7 +243,7 @@ class Quotas:
         account.written_bytes -= written_bytes
         if self._free_bytes(account) < 0:
             state = None  # so that another round follows
-            room_bytes = account.max_entry_bytes(self._parts.trim(account, self._now))
+            room_bytes = account.max_entry_bytes(self._parts.room.trim(account, self._now))
             if account.entry_bytes > room_bytes:
                 # A ledger that takes no changes frees nothing, so the log must leave it its room.
                 fixed_bytes = 0 if self._store.ledger.is_open else kinds.pop(1).size_bytes

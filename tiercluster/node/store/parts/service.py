@@ -43,7 +43,6 @@ from tiercluster.node.common.effects import Answer, Origin, Outbox, Release
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.store.background import BackgroundBudget, work_of
-from tiercluster.node.store.entries.accounts import Account
 from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.extra_copies import ExtraCopies
 from tiercluster.node.store.second_copies import SecondCopies
@@ -126,7 +125,7 @@ class PartService:
         table.on_removal = self.replicator.forget
         self.collector = Collector(table, files, self.replicator, peers, owner_of, store.missing)
         self.extras = ExtraCopies(store, rule)
-        self._room = Room(
+        self.room = Room(
             view=view,
             store=store,
             collector=self.collector,
@@ -134,8 +133,8 @@ class PartService:
             are_moving=self._are_moving,
             extras=self.extras,
         )
-        files.on_damage = self._room.tell_lacking
-        self.extras.on_parts_gone = self._room.tell_lacking
+        files.on_damage = self.room.tell_lacking
+        self.extras.on_parts_gone = self.room.tell_lacking
         self._rule = rule
         self._offer = ChannelOffer()
         self._tickets: dict[bytes, _Ticket] = {}  # the oldest first
@@ -194,20 +193,16 @@ class PartService:
     def is_idle(self) -> bool:
         if self._files.is_listing:
             return False
-        return self._room.is_idle and (not self._table.held or self.replicator.is_idle)
+        return self.room.is_idle and (not self._table.held or self.replicator.is_idle)
 
     def tick(self, now: float) -> None:
         if self._table.changes or self._store.budget.wanted_bytes:
             if not self._store.is_sealed:
                 self.collector.tick(now)
                 self.replicator.tick(now)
-                self._room.end_loan_if_due(self.replicator)
-            self._room.tick(now)
+                self.room.end_loan_if_due(self.replicator)
+            self.room.tick(now)
             self._files.tick(now)
-
-    def trim(self, account: Account, now: float) -> float:
-        """Evict a namespace's large values down to its quota. Return the bytes still charged."""
-        return self._room.trim(account, now)
 
     def are_removed(self, values: Iterable[LargeValue]) -> bool:
         """Return whether the files of these dead large values have been deleted from the disk."""
@@ -216,9 +211,6 @@ class PartService:
 
     def _are_moving(self) -> bool:
         return self.replicator.missing > 0 or not self._files.takes_parts
-
-    def lend(self, max_bytes: int) -> None:
-        self._room.lend(max_bytes)
 
     # --- requests ---------------------------------------------------------------------------------
 
@@ -329,7 +321,7 @@ class PartService:
         value = self._table.value_for(part, args.cost, args.hits)
         counts = self._table.counts
         _note_writer(value, sender)
-        if self._room.exceeds_limit(value, args.value_bytes):
+        if self.room.exceeds_limit(value, args.value_bytes):
             return _moved(PartState.OVER_QUOTA)
         is_last = args.is_copy and args.evicts > Evicts.LESSER
         is_extra = self.extras.includes(part) and not is_last
@@ -340,7 +332,7 @@ class PartService:
         before = counts["large_values_evicted"]
         if args.is_copy and self._rule.is_repair(args.evicts):
             self._store.missing.note_copy(part.size_bytes, now, is_offer=True)
-        state = self._room.make(value, part, args.evicts, now)
+        state = self.room.make(value, part, args.evicts, now)
         evicted = counts["large_values_evicted"] - before
         if state is not PartState.READY:
             return _with_costs(_moved(state), evicted)
