@@ -18,7 +18,7 @@ class MapView:
 
     def __init__(self, node: str, token: str, now: float = 0.0) -> None:
         self.node = node
-        self._token = token
+        self.token = token
         self.state = MapState()
         self.map = self.previous = self.state.map
         self.version = self.map.version
@@ -42,12 +42,12 @@ class MapView:
         self.applied_at = now
         self.members = {m.id: m for m in new.members}
         self.me = me = self.members.get(self.node)
-        is_up = me is not None and me.state is NodeState.UP and me.process == self._token
+        is_up = me is not None and me.state is NodeState.UP and me.process == self.token
         self.incarnation = me.incarnation if me is not None and is_up else ""
         before, self.grantors = self.grantors, new.grantors
         self.has_new_grantors = before != self.grantors
         self.others_up = [m.id for m in new.members if m.state is NodeState.UP and m is not me]
-        if me is not None and me.process != self._token:
+        if me is not None and me.process != self.token:
             self.predecessor = me.process
         if new.is_replicating:
             self.last_replicated = new.version

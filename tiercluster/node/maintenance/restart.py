@@ -526,10 +526,8 @@ class Startup:
         outbox: Outbox,
         replication: tuple[ReplicaState, ReplicationSender, ReplicationReceiver, Peering],
         ledger: LedgerWriter,
-        token: str,
     ) -> None:
         self._ledger = ledger
-        self._token = token
         self._view = view
         self._store = store
         self._queue = queue
@@ -590,7 +588,7 @@ class Startup:
         """Ask the cold process to open the store, keeping its contents."""
         self.state = DiskState.OPENING
         self._reopen_at = inf
-        self._outbox.cold(ColdOpen(OPEN_TOKEN, wipe=False, process=self._token))
+        self._outbox.cold(ColdOpen(OPEN_TOKEN, wipe=False, process=self._view.token))
 
     def tick(self, now: float) -> None:
         """Retry opening the cold store, or fail its tier once the node runs without it."""
@@ -1087,7 +1085,7 @@ class Startup:
         self._store.budget.restored()
         # The marker is gone by now, so this empties the log. The ledger keeps the files, also
         # through another crash, until a new ledger takes its place.
-        reopen = partial(ColdOpen, wipe=False, process=self._token)
+        reopen = partial(ColdOpen, wipe=False, process=self._view.token)
         self._queue.submit(reopen, self._wiped, now)
 
     def wipe(self, now: float) -> None:

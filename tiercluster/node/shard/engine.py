@@ -220,7 +220,6 @@ class ShardEngine:
             lookup=lookup,
             wall=self.wall,
             outbox=outbox,
-            token=token,
             deadline_s=cold_s,
             header=self._headers.make,
             is_starting=lambda: self.startup.is_undecided,
@@ -237,7 +236,6 @@ class ShardEngine:
             outbox=outbox,
             replication=replication,
             ledger=self.ledger,
-            token=token,
         )
         files = PartFiles(view, store, queue, recovery, lambda: self.startup.is_undecided)
         self.parts = parts = PartService(
@@ -252,7 +250,7 @@ class ShardEngine:
             background=background,
         )
         self.ledger.before_commit = parts.extras.give_way
-        self._orphans = Orphans(settings.id, token, store, self._reads, parts.collector, peers)
+        self._orphans = Orphans(view, store, self._reads, parts.collector, peers)
         self._restorer = Restorer(store, self._reads)
         self.losses = Losses(view, store, files, parts, self.background.lane())
         self._reclaimer = Reclaimer(store, parts, writer, self._second_chance, self.ledger)

@@ -22,6 +22,7 @@ from tiercluster.cluster.protocol.messages import Flags, Kind, Retire
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.memoize.catalog import records
 from tiercluster.node.common.blocks import Record
+from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.store.entries.block_reads import BlockReads, Reading
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
@@ -56,20 +57,18 @@ class Orphans:
     Each node searches the slots that it owns.
 
     Args:
-        node: This node's id.
-        token: Identifies this process, and picks the slot at which the search begins.
+        view: Identifies this process, whose token picks the slot at which the search begins.
     """
 
     def __init__(
         self,
-        node: str,
-        token: str,
+        view: MapView,
         store: EntryStore,
         reads: BlockReads,
         collector: Collector,
         peers: PeerRequests,
     ) -> None:
-        self._node = node
+        self._node = view.node
         self._store = store
         self._reads = reads
         self._collector = collector
@@ -78,7 +77,7 @@ class Orphans:
         self._is_reading = False
         # The slot and word at which the next page begins. If each process began at the first slot,
         # the later ones would never have their turn on a node that is restarted often.
-        self._position = xxh32_intdigest(token.encode()) % SLOTS, 0
+        self._position = xxh32_intdigest(view.token.encode()) % SLOTS, 0
         self._commit = 0
         self._changed_at = -inf
         self._retired = 0

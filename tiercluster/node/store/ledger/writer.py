@@ -181,7 +181,6 @@ class LedgerWriter:
         lookup: Lookup,
         wall: WallClock,
         outbox: Outbox,
-        token: str,
         deadline_s: float,
         header: Callable[[float], NewHeader | None],
         is_starting: Callable[[], bool],
@@ -194,7 +193,6 @@ class LedgerWriter:
         self._lookup = lookup
         self._wall = wall
         self._outbox = outbox
-        self._token = token
         self._table = store.ledger
         self._budget = store.budget
         self._deadline_s = deadline_s + SYNC_S
@@ -206,7 +204,7 @@ class LedgerWriter:
         # Persistent entries have piled up in other tiers during an outage of the disk.
         self._has_backlog = False
         # A new ledger numbers its commits unlike any other, so that the number identifies it.
-        self._table.commit = xxh32_intdigest(token.encode()) << 30 | 1
+        self._table.commit = xxh32_intdigest(view.token.encode()) << 30 | 1
         self._shrinks_in = 0  # the first commit that has to shrink the files
         self._found_commits = 0, 0
         self._lifetime = -1  # the table's ``lifetime`` at the last successful commit
@@ -571,7 +569,7 @@ class LedgerWriter:
             number=table.commit,
             is_new=not self._exists,
             header=self._next_header(now),
-            process=self._token,
+            process=self._view.token,
             gaps=[*table.gaps],
             puts=puts,
             expiries={id: expires for id, (_, expires) in table.expiries.items()},
