@@ -97,6 +97,7 @@ EACH_FAULT_ONCE = (
     "chaos/test_quorum_lost.py",
     "chaos/test_raft_disk.py",
     "chaos/test_rotation.py::test_all_keys_are_rotated",
+    "chaos/test_single_server.py::test_changes_cost_only_their_results[2-unplugged]",
     "chaos/test_stop_of_all.py::test_the_command_keeps_every_value",
     "chaos/test_voters.py::test_a_dead_voter_is_replaced",
 )
