@@ -60,7 +60,6 @@ class Blocks:
 
     Attributes:
         by_number: The blocks, the oldest first.
-        count: The number of entries in them, dead or alive.
         live: The number of entries that can still be found.
     """
 
@@ -73,7 +72,7 @@ class Blocks:
         self._number = 0  # of the open block
         self._last_read = 0
         self._last_plain = b""  # neighbours are often read together
-        self.count = self.live = 0
+        self.live = 0
         self.size_bytes = 0
 
     def add(self, record: Record) -> int:
@@ -94,7 +93,6 @@ class Blocks:
         block.count += 1
         block.raw_bytes += size
         self.size_bytes += size + OPEN_OVERHEAD
-        self.count += 1
         self.live += 1
         if records is not self._open:
             self._pack(block, records)
@@ -166,7 +164,6 @@ class Blocks:
         if number == self._last_read:
             self._last_read = 0
             self._last_plain = b""
-        self.count -= block.count
         self.live -= block.live.bit_count()
         self.size_bytes -= _size_of(block)
         return block
