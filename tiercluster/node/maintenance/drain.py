@@ -24,7 +24,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Protocol
 
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.cold_messages import ColdClose, ColdKill, ColdOpen
@@ -421,21 +420,6 @@ def _ignore(outcome: ColdResult, now: float) -> None:
     """
 
 
-class Evacuation(Protocol):
-    """Moves the entries of a memory tier down, step by step, for a drain or a clean stop."""
-
-    @property
-    def moved(self) -> int:
-        """The number of entries moved so far."""
-
-    def step(self, allowance: int, now: float) -> None:
-        """Begin to move about ``allowance`` bytes."""
-
-    @property
-    def is_done(self) -> bool:
-        """Whether nothing is left that can be moved."""
-
-
 class HotEvacuation:
     """Moves the hot tier's entries to lower tiers, for a drain or a clean stop.
 
@@ -488,3 +472,8 @@ class WarmEvacuation:
     @property
     def is_done(self) -> bool:
         return not self._blocks.size_bytes or COLD not in self._tier_health.writable
+
+
+# Moves the entries of a memory tier down for a drain or a clean stop. Each `step` begins to move
+# about ``allowance`` bytes, until nothing is left that can be moved (`is_done`).
+Evacuation = HotEvacuation | WarmEvacuation
