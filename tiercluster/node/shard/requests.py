@@ -222,16 +222,17 @@ class Requests:
             self._turn_down(origin, request, earlier.status, earlier.fields.text, now)
         else:
             # Other replicas of the lost owner may lack the write until they confirm our resend.
-            self.retries.answers.begin(
-                request.client,
-                request.rid,
-                origin.kept_until,
-                now,
-                None,
-                request.sender.application,
-            )
+            self._remember(origin, request, None, now)
             origin.client = request.client
             self._answer(origin, (earlier.status, earlier.fields, b""), now)
+
+    def _remember(
+        self, origin: Origin, write: Request, answer: SavedAnswer | None, now: float
+    ) -> None:
+        """Remember a write that is not applied here, so that its duplicates are not either."""
+        self.retries.answers.begin(
+            write.client, write.rid, origin.kept_until, now, answer, write.sender.application
+        )
 
     def _say(self, origin: Origin, known: SavedAnswer, now: float) -> None:
         self._replies.send(origin, known.status, known.fields, b"", now)
@@ -247,14 +248,7 @@ class Requests:
         if request.kind in WRITES:
             is_known = status is not Status.UNKNOWN_OUTCOME
             answer = _REFUSED_BEFORE if is_known else SavedAnswer(status, Refusal(text))
-            self.retries.answers.begin(
-                request.client,
-                request.rid,
-                origin.kept_until,
-                now,
-                answer,
-                request.sender.application,
-            )
+            self._remember(origin, request, answer, now)
             self._bodies.keep(request, now)
         self._replies.refuse(origin, status, text, now)
 
