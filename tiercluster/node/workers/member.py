@@ -22,7 +22,7 @@ from enum import IntEnum
 
 from tiercluster.node.settings import NodeSettings
 
-from .process import Dismissed, MainMessage, Node, StartError, WrongSettings, run_node
+from .process import Dismissed, Node, StartError, WrongSettings, run_node
 
 END_LOAN = b"\n"  # the order to give back the disk space that the member was lent
 IS_ALIVE = b"?"  # the order to answer a health check
@@ -73,12 +73,8 @@ def _run(settings: NodeSettings, lent_bytes: int) -> Exit:
                 terminated.set()
                 node.stop()
 
-        def renew(number: int, frame: object) -> None:
-            if not node.inbox:
-                node.inbox.tell(MainMessage.RENEW_KEYS)
-
         signal.signal(signal.SIGTERM, stop)
-        signal.signal(signal.SIGHUP, renew)
+        signal.signal(signal.SIGHUP, node.on_hangup)
         node.lend_disk(lent_bytes)
         threading.Thread(target=_read_input, args=(node,), name="stdin", daemon=True).start()
         _say(f"http {node.http_address}")

@@ -78,7 +78,7 @@ SWITCH_INTERVAL_S = 1e-4  # measured: docs/decisions/0005-threads.md
 # Free pages go back to the system this often, which takes at most 1/5000 of the time.
 RETURN_S = 60.0
 RETURN_TIMES = 5000
-INBOX_LIMIT = 10  # messages queued for the main thread; see _handle_signals
+INBOX_LIMIT = 10  # messages queued for the main thread; see `Node.on_hangup`
 KEPT_FREE_BYTES = 32 * 2**20  # between trims: a large answer's values, and the answer made of them
 HELLO_S = 1.5  # for another node's answer; a dead host does not even refuse the connection
 POLL_S = 0.05
@@ -185,13 +185,8 @@ def _handle_signals(node: Node, settings: NodeSettings, supervisor: Supervisor) 
     for number in (signal.SIGTERM, signal.SIGINT, END_OF_INPUT):
         signal.signal(number, stop)
 
-    def renew(number: int, frame: object) -> None:
-        # A queued message is either RENEW_KEYS, which will read the newest keys, or ENDED.
-        if not node.inbox:
-            node.inbox.tell(MainMessage.RENEW_KEYS)
-
     if settings.credentials is not None or supervisor.is_present:
-        signal.signal(signal.SIGHUP, renew)
+        signal.signal(signal.SIGHUP, node.on_hangup)
 
 
 class Node:
@@ -262,6 +257,12 @@ class Node:
                 answer = _request(member.address, Kind.STATUS, StatusQuery(), keys)
                 statuses[member.id] = decode_status(answer)
         self.control.inbox.tell(StatusesHeard(statuses))
+
+    def on_hangup(self, number: int, frame: object) -> None:
+        """Handle SIGHUP: have the main thread reload the keys."""
+        # A queued message is either RENEW_KEYS, which will read the newest keys, or ENDED.
+        if not self.inbox:
+            self.inbox.tell(MainMessage.RENEW_KEYS)
 
     def renew_keys(self) -> None:
         """Read the key directory again, and use its keys.
