@@ -133,6 +133,27 @@ def test_a_call_and_a_crash_during_an_outage_lose_nothing(
     assert caller.runs == 2
 
 
+@pytest.mark.parametrize("call", ["cached", "large", "get_or_set"])
+def test_a_call_leaves_its_result_alone_after_a_change_of_another_key(
+    make_caller: MakeCaller, call: str
+) -> None:
+    caller = make_caller(1)
+    cluster = caller.cluster
+    CALLS[call](caller)
+    empty_memory(cluster)
+    cluster.fail_disks("1")
+    cluster.delete("small0")
+    CALLS[call](caller)
+    cluster.nodes[0].stop()
+    cluster.wait(4.0)
+    cluster.heal_disks("1")
+    cluster.nodes[0].start()
+    cluster.get_well()
+    CALLS[call](caller)
+    assert caller.runs == 2
+    judge(cluster)
+
+
 @pytest.mark.parametrize(("nodes", "out", "runs"), [(1, "1", 3), (3, "123", 3), (3, "owner", 2)])
 def test_an_expired_result_is_replaced_only_if_other_disks_have_the_values(
     make_caller: MakeCaller, nodes: int, out: str, runs: int

@@ -320,8 +320,11 @@ class LedgerWriter:
         return self._table.awaited > self._table.durable
 
     def declines_fill(self, key: bytes, slot: int) -> bool:
-        """Return whether caching a recomputed value would void a ledger that has last copies."""
-        if not self._table.may_have(key, slot) or self.state is not LedgerState.FAILING:
+        """Return whether caching a recomputed value could cost last copies on a failing disk.
+
+        It would void a valid ledger. In a void one, it would trade the row for a copy in memory.
+        """
+        if not (self._is_failing and self._table.may_have(key, slot)):
             return False
         return self._view.map.relies_on_disk(self._view.node)
 
