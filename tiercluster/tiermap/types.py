@@ -523,9 +523,12 @@ class Member:
 
 def has_working_disk(member: Member) -> bool:
     """Whether the member's disk is in service, and the map knows of no failure of it."""
+    return _has_readable_disk(member) and not member.tier(Tier.COLD).is_read_only
+
+
+def _has_readable_disk(member: Member) -> bool:
     record = member.tier(Tier.COLD)
-    is_in_service = member.state is NodeState.UP and record.is_usable
-    return is_in_service and not (record.suspect or record.is_read_only)
+    return member.state is NodeState.UP and record.is_usable and not record.suspect
 
 
 def relied_on(members: Sequence[Member]) -> Sequence[Member]:
@@ -841,7 +844,7 @@ class TierMap:
     def may_hide_entries(self) -> bool:
         """Whether all copies of some entry may be on nodes or disks that are out."""
         with_disks = [m for m in self.present if m.tier(Tier.COLD).state is not TierState.DRAINED]
-        out = [m for m in with_disks if not (m.serves and has_working_disk(m))]
+        out = [m for m in with_disks if not (m.serves and _has_readable_disk(m))]
         spread = min(self.copies, len({m.domain for m in with_disks}))
         return len(out) >= self.copies and len({m.domain for m in out}) >= spread
 

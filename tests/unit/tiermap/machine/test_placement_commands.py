@@ -104,6 +104,12 @@ def test_a_read_only_disk_is_down_but_readable_and_its_return_is_no_recovery() -
     ]
 
 
+def test_a_read_only_disk_hides_no_entries() -> None:
+    log = Log(1)
+    log.commit(DiskReadOnly, node="n1", incarnation="i", is_read_only=True)
+    assert not log.map.may_hide_entries
+
+
 @pytest.mark.parametrize(("count", "code"), [(3, REFUSED), (4, DONE)])
 def test_the_guard_counts_a_read_only_disk_like_a_dead_one(count: int, code: OutcomeCode) -> None:
     log = Log(count)
