@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 from tiercluster.cluster.protocol.messages import TRUSTED
 from tiercluster.node.access.shares import may_take
+from tiercluster.node.store.tables.key_hashes import namespace_of
 from tiercluster.node.store.tables.ledger_table import Cut
 from tiercluster.node.store.tables.packed_index import Leaf
 from tiercluster.store.selectors import prefix_of, selection_of, selects
@@ -72,11 +73,14 @@ class Clears:
     def __iter__(self) -> Iterator[Mark]:
         return (mark for marks in self.by_prefix.values() for mark in marks)
 
-    def has_room(self, application: int) -> bool:
-        held = Counter[int]()
-        for mark in self:
-            held[mark.application] += mark.weight
-        return may_take(held, application, MAX_MARKS)
+    def has_room(self, application: int, selector: bytes) -> bool:
+        """Return whether a delete may add its mark.
+
+        The marks of other namespaces that only wait for a tier count towards twice the limit.
+        """
+        namespace = namespace_of(prefix_of(selector))
+        rivals = (m for m in self if not m.is_counted or namespace_of(m.prefix) == namespace)
+        return _fits(rivals, application, MAX_MARKS) and _fits(self, application, 2 * MAX_MARKS)
 
     def add(self, mark: Mark) -> None:
         self.by_prefix.setdefault(mark.prefix, []).append(mark)
@@ -120,3 +124,10 @@ class Clears:
         for slot in slots:
             for mark in self:
                 mark.slots[slot] = 0
+
+
+def _fits(marks: Iterable[Mark], application: int, limit: int) -> bool:
+    held = Counter[int]()
+    for mark in marks:
+        held[mark.application] += mark.weight
+    return may_take(held, application, limit)

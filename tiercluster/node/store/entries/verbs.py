@@ -742,7 +742,7 @@ class Verbs:
             return self._count(args, origin, now) if args.cursor > 0 else _NO_CURSOR
         store = self._store
         slots = self._owned(prefix_of(args.selector))
-        has_room = store.clears.has_room(application) and (
+        has_room = store.clears.has_room(application, args.selector) and (
             store.is_redundant or store.change_log.has_room(args.selector, slots)
         )
         if not has_room or self._replication.pressure(slots) & Pressure.MARKS:

@@ -24,7 +24,7 @@ from tiercluster.node.store.entries import clears, sweep, verbs
 from tiercluster.node.store.entries.sweep import AGAIN_S
 from tiercluster.node.store.entries.walk import PAGE
 from tiercluster.node.store.tiers import hot
-from tiercluster.store.selectors import Selection
+from tiercluster.store.selectors import EVERYTHING, Selection
 from tiercluster.tiermap import TIERS, AdminState, Tier
 from tiercluster.values.keys import namespaced_key
 
@@ -255,6 +255,28 @@ def test_deletes_are_refused_before_they_cost_a_last_copy(
     assert [outage.answers[rid][0] for rid in rids] == [Status.OK] * taken + [Status.RETRY]
     outage.recover(Tier.COLD, keep=True)
     assert all(outage.get(number) == noise(number) for number in range(3))
+
+
+def use_up_marks(world: World, namespace: bytes = b"") -> None:
+    for number in range(4):
+        world.ask(DeletePrefix(namespaced_key(namespace, b"user %d" % number), 0))
+
+
+@pytest.mark.parametrize("selector", [namespaced_key(b"other", b""), EVERYTHING])
+def test_marks_that_wait_for_a_disk_hold_up_only_their_namespace(
+    outage: World, selector: bytes
+) -> None:
+    use_up_marks(outage)
+    outage.ask(DeletePrefix(selector, 0))
+
+
+def test_the_waiting_marks_of_all_namespaces_have_a_limit(outage: World) -> None:
+    outage.recover(Tier.COLD, keep=True)
+    outage.ask(Store(0, (namespaced_key(b"other", b"k"),), (1,), b"\0", (None,)), b"v")
+    outage.fail(Tier.COLD)
+    use_up_marks(outage)
+    use_up_marks(outage, b"other")
+    assert outage.answers[outage.send(DeletePrefix(EVERYTHING, 0))][0] is Status.RETRY
 
 
 def test_repeated_deletes_and_those_of_readable_slots_use_up_no_marks(outage: World) -> None:
