@@ -11,7 +11,7 @@ import structlog
 from tiercluster.common.files import replace_file
 from tiercluster.node.common.messages import StoreClosed
 from tiercluster.tiermap.raft import JournalError
-from tiercluster.tiermap.raft.files import seal, unseal
+from tiercluster.tiermap.raft.files import largest_reserve, seal, unseal, with_reserve
 
 NAME = "arrears"
 MAGIC = b"tcA1"
@@ -44,8 +44,9 @@ def save_arrears(data: Path, closed: StoreClosed) -> StoreClosed:
         with suppress(OSError):  # old arrears only take space
             path.unlink()
         return closed
+    sealed = seal(MAGIC, closed.arrears)
     try:
-        replace_file(path, seal(MAGIC, closed.arrears), mode=0o600)
+        with_reserve(largest_reserve(data), lambda: replace_file(path, sealed, mode=0o600))
     except OSError as error:
         effect = "the values on the failed disk may be given up at the next start"
         log.error("arrears_not_saved", error=str(error), effect=effect)

@@ -125,6 +125,12 @@ def with_reserve(directory: Path, write: Callable[[], None]) -> None:
         size_bytes *= 2
 
 
+def largest_reserve(data: Path) -> Path:
+    """Return the Raft directory in ``data`` with the largest reserve, or else ``data``."""
+    reserves = data.glob(f"raft*/{RESERVE_FILE}")
+    return max(reserves, key=lambda file: file.stat().st_size, default=data / RESERVE_FILE).parent
+
+
 def _shrink(path: Path, size_bytes: int) -> bool:
     try:
         held = path.stat().st_size

@@ -28,6 +28,7 @@ from .data_directory import DataDirectory, Marker, read_marker
 from .files import (
     RESERVE_FILE,
     cannot_write,
+    largest_reserve,
     read_file,
     replace_durably,
     seal,
@@ -212,14 +213,10 @@ def _prepare(staging: Path) -> None:
     A reserve file only occupies disk space, to be released when the disk is full. The largest one
     is moved rather than recreated, because another program could take the freed space.
     """
-    reserves = sorted(
-        staging.parent.glob(f"raft*/{RESERVE_FILE}"), key=lambda file: file.stat().st_size
-    )
-    make = partial(staging.mkdir, parents=True, exist_ok=True)
-    with_reserve(reserves[-1].parent if reserves else staging, make)
-    if reserves:
-        with suppress(OSError):  # that log is on another disk, whose room is of no use here
-            reserves[-1].replace(staging / RESERVE_FILE)
+    earlier = largest_reserve(staging.parent)
+    with_reserve(earlier, partial(staging.mkdir, parents=True, exist_ok=True))
+    with suppress(OSError):  # there is none, or it is on another disk, whose room is of no use here
+        (earlier / RESERVE_FILE).replace(staging / RESERVE_FILE)
     for left in staging.iterdir():
         if left.name != RESERVE_FILE:
             left.unlink()

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import errno
+import os
 from pathlib import Path
 
 import pytest
 
 from tiercluster.node.common.messages import StoreClosed
 from tiercluster.node.workers.arrears_file import NAME, read_arrears, save_arrears
+from tiercluster.tiermap.raft.files import RESERVE_BYTES, RESERVE_FILE, refill_reserve
 
 CLOSED = StoreClosed(7, 1, arrears=b"changes")
 
@@ -35,3 +38,22 @@ def test_a_file_that_cannot_be_read_is_not_ignored(tmp_path: Path) -> None:
 def test_entries_count_as_lost_if_the_file_cannot_be_written(tmp_path: Path) -> None:
     closed = save_arrears(tmp_path / "missing", CLOSED)
     assert (closed.entries, closed.lost) == (0, 8)
+
+
+@pytest.mark.parametrize(("size", "is_saved"), [(2**16, True), (RESERVE_BYTES, False)])
+def test_a_full_disk_takes_the_arrears_that_fit_in_the_reserve_of_raft(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int, is_saved: bool
+) -> None:
+    raft = tmp_path / "raft"
+    raft.mkdir()
+    refill_reserve(raft)
+    real = os.pwrite
+
+    def pwrite(fd: int, data: bytes, at: int) -> int:
+        if len(data) > RESERVE_BYTES - (raft / RESERVE_FILE).stat().st_size:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return real(fd, data, at)
+
+    monkeypatch.setattr(os, "pwrite", pwrite)
+    save_arrears(tmp_path, StoreClosed(7, 0, arrears=bytes(size)))
+    assert [path.name for path in tmp_path.glob(f"{NAME}*")] == ([NAME] if is_saved else [])
