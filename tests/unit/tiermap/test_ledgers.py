@@ -16,6 +16,7 @@ from tiercluster.tiermap import (
     ResumeCluster,
     StopCluster,
     VoidLedger,
+    apply,
 )
 
 
@@ -34,6 +35,14 @@ def test_voiding_spares_later_headers_and_other_members() -> None:
     assert after.voids_ledger("n1", before)
     assert not after.voids_ledger("n1", after)
     assert not after.voids_ledger("n2", before)
+
+
+def test_voiding_that_a_stop_has_overtaken_spares_the_last_header() -> None:
+    log = Committed()
+    before = log.map
+    log.commit(StopCluster)
+    late = VoidLedger(id="late", by="n1", node="n1", known=before.version)
+    assert not apply(log.state, late).map.voids_ledger("n1", before)
 
 
 def test_a_ledger_is_void_once_a_slot_may_have_left_and_returned() -> None:
