@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from tests.simulation.checkers.ledger_checkers import judge_settled
 from tests.simulation.models.ledger_model import Ledger
+from tiercluster.node.failover.tier_failover import TierFailover
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 
 from .staged_absences import RESUMED_S, change, judge, names, reported, stock
-from .staged_cluster import Cluster, Make
+from .staged_cluster import LARGE, SMALL, Cluster, Make
 
 pytestmark = pytest.mark.slow
 
@@ -125,3 +127,61 @@ def test_an_older_copy_of_the_disk_brings_nothing_back(make: Make, heals: bool) 
     heal(cluster)
     restart(cluster, "crash", heals=True)
     judge(cluster, may_miss=ANY)
+
+
+def with_two_values(make: Make, size: int = SMALL) -> Cluster:
+    cluster = make(1)
+    cluster.store("value", 2, size)
+    cluster.wait(1.0)
+    return cluster
+
+
+def test_the_ledger_forgets_the_parts_that_were_deleted_before_the_stop(make: Make) -> None:
+    cluster = with_two_values(make, LARGE)
+    cluster.fail_disks("1")
+    cluster.delete("value0")
+    cluster.wait(4.0)
+    restart(cluster, heals=False)
+    heal(cluster)
+    judge_settled(cluster.nodes)
+    assert cluster.wrong() == []
+
+
+def test_a_ledger_is_not_trusted_without_the_arrears_that_it_has_relied_on(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = with_two_values(make)
+    (node,) = cluster.nodes
+    cluster.fail_disks("1")
+    with monkeypatch.context() as patched:  # the stop comes before the ledger is declared void
+        patched.setattr(TierFailover, "ledger_proposals", lambda *asked: [])
+        node.disk.commit_s = 60.0
+        cluster.call(cluster.api.delete("value0", None))
+        node.stop()
+        cluster.wait(1.0)
+    node.disk.plan = None
+    node.start()
+    cluster.wait(2.0)
+    cluster.delete("value0")
+    node.arrears = b""
+    cluster.checkers.excuses.wiped(node)
+    restart(cluster, "crash", heals=True)
+    assert "value0" not in cluster.wrong()
+
+
+def test_a_hung_disk_that_has_taken_the_marker_after_all_keeps_its_ledger(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tiercluster.node.maintenance.restart.OPEN_S", 1.0)
+    cluster = with_two_values(make)
+    (node,) = cluster.nodes
+    cluster.fail_disks("1")
+    node.stop()
+    cluster.wait(1.0)
+    node.disk.marker = ("n1-1#1", 1)
+    node.disk.blocks[1] = b"of the log"
+    node.disk.plan = FaultPlan("slow", 6000)
+    node.start()
+    cluster.wait(5.0)
+    heal(cluster)
+    assert cluster.wrong() == []

@@ -18,10 +18,17 @@ import cbor2
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.tables.batches import FoundLedger, SlotRows
-from tiercluster.node.store.tables.ledger_table import LedgerTable
 from tiercluster.node.store.tiers.entry import GONE
+from tiercluster.store.parts import read_part
 from tiercluster.tiermap import Loss
 from tiercluster.values.keys import is_internal
+
+# Follows the id under which a process with arrears opens the ledger. Until its first commit, the
+# ledger then counts only together with the file. Otherwise:
+# 1. A delete of x fails on a sick disk, and the node stops before the ledger is void.
+# 2. The next process acknowledges the retry at once, because the arrears have it, and crashes.
+# 3. The file is lost. The ledger seems valid, and has x.
+WITH_ARREARS = "+"
 
 
 class Arrears(NamedTuple):
@@ -32,6 +39,7 @@ class Arrears(NamedTuple):
         next_commit: Above the number of any commit that the disk may have.
         slots: The index of the loaded slots, with all changes applied.
         expiries: With ``gaps`` and ``deferred``, the uncommitted changes; see `LedgerTable`.
+        unrecorded: The packed parts whose records on the disk may differ from ``ledger.parts``.
         unsaved: The number of persistent values that only memory had, and that are lost.
     """
 
@@ -41,6 +49,7 @@ class Arrears(NamedTuple):
     expiries: Mapping[int, float | None]
     gaps: Sequence[int]
     deferred: Mapping[bytes, float | None]
+    unrecorded: Sequence[bytes]
     unsaved: int
 
     @classmethod
@@ -61,7 +70,8 @@ class Arrears(NamedTuple):
             for key, expires in changes.items()
         }
         ledger = _summary(store, header, process)
-        return cls(ledger, table.commit, slots, expiries, [*table.gaps], deferred, unsaved)
+        parts = [part.pack() for part in store.parts.unsettled()]
+        return cls(ledger, table.commit, slots, expiries, [*table.gaps], deferred, parts, unsaved)
 
     def encode(self) -> bytes:
         return cbor2.dumps(self)
@@ -75,13 +85,18 @@ class Arrears(NamedTuple):
         return self.ledger.commit <= found.commit < self.next_commit
 
     def amended(self, found: FoundLedger) -> FoundLedger:
-        """Return the summary of the ledger on disk, as it is together with its arrears."""
+        """Return the summary of the ledger on disk, as it is together with these arrears."""
+        processes = [process.removesuffix(WITH_ARREARS) for process in found.processes]
+        if not self.belong_to(found):
+            return found._replace(processes=processes)
         ours = self.ledger
-        processes = [*ours.processes, *found.processes]
+        processes += ours.processes
         return found._replace(header=ours.header, last_row=ours.last_row, processes=processes)
 
-    def apply(self, table: LedgerTable) -> None:
+    def apply(self, store: EntryStore) -> None:
         """Load the index of a ledger that was just adopted, and queue the missed changes."""
+        store.parts.record_again(map(read_part, self.unrecorded))
+        table = store.ledger
         table.durable = self.ledger.commit
         table.commit = self.next_commit
         for rows in self.slots:

@@ -80,7 +80,7 @@ from tiercluster.node.store.tables.suspended import Baseline, Changes
 from tiercluster.node.store.tiers.entry import COLD, HOT
 from tiercluster.tiermap import Member, Tier, TierMap, process_of
 
-from .arrears import Arrears
+from .arrears import WITH_ARREARS, Arrears
 from .drain import Evacuation, HotEvacuation, WarmEvacuation
 from .saved_index import (
     Header,
@@ -545,6 +545,7 @@ class Startup:
         self._found: FoundLedger | None = None
         self.undecided: ColdOpened | None = None
         self.arrears: Arrears | None = None
+        self._opens_as = view.token
         self._is_resumed_unopened = False
         self.entries = 0
         # The saved index, if it was decoded ahead of the join.
@@ -581,6 +582,7 @@ class Startup:
 
     def use_arrears(self, encoded: bytes) -> None:
         self.arrears = Arrears.decode(encoded)
+        self._opens_as += WITH_ARREARS
         ledger = self.arrears.ledger
         self._outbox.control(ArrearsFound(holding_in(ledger.header).map, tuple(ledger.processes)))
 
@@ -588,7 +590,7 @@ class Startup:
         """Ask the cold process to open the store, keeping its contents."""
         self.state = DiskState.OPENING
         self._reopen_at = inf
-        self._outbox.cold(ColdOpen(OPEN_TOKEN, wipe=False, process=self._view.token))
+        self._outbox.cold(ColdOpen(OPEN_TOKEN, wipe=False, process=self._opens_as))
 
     def tick(self, now: float) -> None:
         """Retry opening the cold store, or fail its tier once the node runs without it."""
@@ -685,23 +687,25 @@ class Startup:
     def store_opened(self, answer: ColdOpened | ColdFailed, now: float) -> None:
         """Process the result of opening the disk store, and tell the control worker what it has."""
         if self._is_resumed_unopened:
-            if isinstance(answer, ColdOpened) and not self._is_as_resumed(answer):
-                self.wipe(now)
+            if isinstance(answer, ColdOpened):
+                self._opened_late(answer, now)
         elif isinstance(answer, ColdFailed):
             self._open_failed(answer.failure, now)
         else:
             self._use_opened(answer, _ledger_in(answer))
 
-    def _is_as_resumed(self, opened: ColdOpened) -> bool:
-        """Return whether a store that opens late has an empty log, and the expected ledger."""
+    def _opened_late(self, opened: ColdOpened, now: float) -> None:
+        """Keep only the ledger of the arrears, of a store that opens after they were applied."""
         found = _ledger_in(opened)
-        commits = range(*self._ledger.commits_on_disk)
-        return found is not None and found.commit in commits and not opened.size_bytes
+        if found is None or found.commit not in range(*self._ledger.commits_on_disk):
+            self.wipe(now)
+        elif opened.size_bytes:
+            self._empty_log(now)
 
     def _use_opened(self, answer: ColdOpened, ledger: FoundLedger | None) -> None:
-        if ledger and self.arrears and self.arrears.belong_to(ledger):
+        if ledger and self.arrears:
             ledger = self.arrears.amended(ledger)
-        else:
+        if not (ledger and self.arrears and self.arrears.belong_to(ledger)):
             self.arrears = None
         self.state = DiskState.BARE if answer.marker is None else DiskState.SAVED
         self._reopen_at = inf
@@ -1058,7 +1062,7 @@ class Startup:
         claim = holding_in(found.header).map if found.header else None
         self._ledger.adopt(found, claim, count, shift_s)
         if self.arrears:
-            self.arrears.apply(self._store.ledger)
+            self.arrears.apply(self._store)
 
     def _reject_ledger(self) -> None:
         """Discard the ledger that was found on disk, unless it has been taken into use.
@@ -1083,9 +1087,12 @@ class Startup:
         self._forget_disk()
         self._store.parts.restore(parts)
         self._store.budget.restored()
+        self._empty_log(now)
+
+    def _empty_log(self, now: float) -> None:
         # The marker is gone by now, so this empties the log. The ledger keeps the files, also
         # through another crash, until a new ledger takes its place.
-        reopen = partial(ColdOpen, wipe=False, process=self._view.token)
+        reopen = partial(ColdOpen, wipe=False, process=self._opens_as)
         self._queue.submit(reopen, self._wiped, now)
 
     def wipe(self, now: float) -> None:

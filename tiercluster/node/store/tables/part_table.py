@@ -560,6 +560,17 @@ class PartTable:
         self.unsynced = dict.fromkeys(stored.values())
         self.unrecorded = dict.fromkeys([*gone, *(held.part for held in self.unsynced)], 0)
 
+    def unsettled(self) -> list[Part]:
+        """Return the parts whose records in the ledger may differ from those of `saved`."""
+        ended = [held for value in self.ended for held in value.parts.values()]
+        return [*self.unrecorded, *(held.part for held in (*self.unsynced, *ended))]
+
+    def record_again(self, parts: Iterable[Part]) -> None:
+        for part in parts:
+            self.unrecorded[part] = 0
+            if part in self.held:
+                self.unsynced[self.held[part]] = None
+
     def records(self, commit: int) -> dict[str, tuple[PartRow, bool] | None]:
         """Return the changes of parts to write in this commit, in the form of `Commit.parts`."""
         self.unrecorded = dict.fromkeys(self.unrecorded, commit)
