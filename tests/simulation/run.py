@@ -33,6 +33,7 @@ from tests.simulation.worlds.plan import (
     precious_plan,
     quotas_plan,
     returns_plan,
+    single_plan,
     sometimes_in_domains,
     sometimes_persistent,
     starved_plan,
@@ -84,6 +85,7 @@ KINDS: dict[str, tuple[Kind, str]] = {
     "stops": (_persistent(stops_plan), "the whole cluster stops and starts"),
     "crashes": (crashes_plan, "all nodes crash, with persistent values"),
     "absences": (absences_plan, "the last disks with some values go away and return"),
+    "single": (single_plan, "one server, with cached functions and a disk that fails"),
     "quotas": (quotas_plan, "some namespaces have limits"),
     "directories": (_persistent(directories_plan), "emptied, damaged, put back"),
 }

@@ -11,6 +11,9 @@ complete and a disk that works. The value stops being durable there when
 - the node crashes within COMMIT_S of a map that gave it the slot, or that voids its ledger;
 - the node reaches a limit of its ledger, and counts that.
 
+A single server's clean stop makes up for a void ledger, and for a disk that is still out at the
+next start. It may give up an intact disk only after a crash, or if the disk fails between two runs.
+
 Even then, the value is only out of reach if a disk brings it back (`intact_disks`).
 
 Only maps, faults and the nodes' counters are used here, never the contents of a ledger.
@@ -38,7 +41,7 @@ from tiercluster.tiermap import (
 )
 
 from . import internals
-from .intact_disks import IntactDisks
+from .intact_disks import IntactDisks, is_disk_retired
 from .promises import INF, Violation
 
 if TYPE_CHECKING:
@@ -78,6 +81,8 @@ class _Node:
     maps: deque[tuple[float, int]] = field(default_factory=deque)
     committed_under: int = 0
     has_ended: bool = False  # the process that last held its slots
+    has_arrears: bool = False  # it has stopped cleanly without its disk
+    lacks_ledger: bool = False  # this process has started from those, and has yet to commit
     not_persisted: int = 0
 
 
@@ -116,9 +121,16 @@ class Durability:
         if not slot.holders or (owner := self._map.member(slot.holders[0])) is None:
             return -INF
         node = self._nodes[owner.id]
-        needed = max(slot.owned_in, self._map.returned_after, owner.ledger_void_until + 1)
-        is_void = node.has_ended and node.committed_under < needed
+        is_void = node.has_ended and node.committed_under < self._first_valid(slot, owner)
         return -INF if is_void else slot.durable.get(owner.id, -INF)
+
+    def _first_valid(self, slot: _Slot, owner: Member) -> int:
+        """Return the oldest map under which a commit makes the owner's ledger valid."""
+        return max(slot.owned_in, self._map.returned_after, owner.ledger_void_until + 1)
+
+    @property
+    def _is_single_server(self) -> bool:
+        return len(self._map.members) == 1
 
     # --- what happens ---------------------------------------------------------------------------
 
@@ -150,6 +162,8 @@ class Durability:
 
     def process_ended(self, node: SimNode, nodes: list[SimNode]) -> None:
         state = self._nodes[node.name]
+        if self._is_single_server:
+            self._note_arrears(node, state)
         state.has_ended = True
         state.not_persisted = 0
         state.maps = deque()
@@ -161,6 +175,17 @@ class Durability:
             self._last_processes = set(self._ended)
         if not self._has_majority(nodes):
             self._stalled = self._ended | {other.token for other in nodes}
+
+    def _note_arrears(self, node: SimNode, state: _Node) -> None:
+        if node.has_crashed:
+            state.has_arrears = False
+            if state.lacks_ledger:
+                state.committed_under = 0
+        elif not state.has_ended:
+            (me,) = self._map.members
+            state.has_arrears = not node.disk.marker
+            state.committed_under = max(self._first_valid(s, me) for s in self._slots.values())
+        state.lacks_ledger = False
 
     def _has_majority(self, nodes: list[SimNode]) -> bool:
         """Return whether the map's grantor processes are enough to grant a lease."""
@@ -175,7 +200,8 @@ class Durability:
             if member is None or not _keeps_disk(was, member, new):
                 self._judge_loss(command, was.id)
                 self._judge_join(command, old, was.id)
-                self._go_on_without(was.id)
+                if not (self._is_single_server and member and not is_disk_retired(member)):
+                    self._go_on_without(was.id)
         if old.is_stopped and not new.is_stopped:
             self._last_processes = set()
         if old.is_stopped and new.is_stopped:
@@ -246,10 +272,10 @@ class Durability:
         disk = node.disk
         is_out = node.core is not None and not internals.uses_disk(node)
         has_slots = internals.has_slots(node)
-        is_starting = node.core is None or not has_slots  # such a disk may not open in time
-        is_sick = disk.plan is not None or not disk.is_mounted
-        if (is_sick and is_starting) or (disk.plan and disk.plan.kind == "corrupt"):
+        if disk.plan and disk.plan.kind == "corrupt":
             self.lose_disk(node.name)
+        elif (disk.plan or not disk.is_mounted) and not has_slots:
+            self._may_not_open(node, state)
         if disk.is_sick or (is_out and has_slots):
             state.disk_out_at = now
         if node.core is None or is_out or disk.is_sick or not (node.is_running and has_slots):
@@ -259,6 +285,7 @@ class Durability:
             state.maps.append((now, node.core.view.map.version))
             while state.maps[0][0] < now - COMMIT_S:
                 state.committed_under = state.maps.popleft()[1]
+                state.lacks_ledger = False
         state.has_ended &= not has_slots
         if node.core and (count := internals.not_persisted(node)) > state.not_persisted:
             state.not_persisted = count
@@ -266,6 +293,14 @@ class Durability:
                 if node.name in slot.holders:
                     self._losses[number][-INF] = now
                     self.disks.not_persisted(number)
+
+    def _may_not_open(self, node: SimNode, state: _Node) -> None:
+        """Note a sick disk of a node that holds no slots, and so may have to start without it."""
+        is_starting = node.is_up and state.has_ended
+        if not self._is_single_server or (is_starting and not state.has_arrears):
+            self.lose_disk(node.name)
+        elif is_starting:
+            state.lacks_ledger = True
 
 
 def _gives_way(names: tuple[str, ...], before: tuple[str, ...], new: TierMap) -> bool:

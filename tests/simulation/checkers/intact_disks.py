@@ -144,7 +144,7 @@ class IntactDisks:
         staying = {}
         for was in old.members:
             member = new.member(was.id)
-            if member is None or _is_disk_retired(member):
+            if member is None or is_disk_retired(member):
                 self.lose_disk(was.id)
             if member and member.state is NodeState.UP and member.incarnation == was.incarnation:
                 staying[was.id] = member
@@ -269,7 +269,7 @@ def _is_last_drained(old: TierMap, new: TierMap) -> bool:
     return not has_heir and any(member.id in served for member in drained)
 
 
-def _is_disk_retired(member: Member) -> bool:
+def is_disk_retired(member: Member) -> bool:
     return member.state is NodeState.LEFT or member.tier(Tier.COLD).admin is not AdminState.IN
 
 

@@ -41,6 +41,7 @@ def test_a_much_read_value_ranks_high_until_it_is_no_longer_read() -> None:
     assert not ranks.is_high("popular")
 
 
-def test_half_of_all_worlds_begin_full() -> None:
-    plans = map(usual_plan, range(FIRST_FULL_SEED, FIRST_FULL_SEED + 200))
+def test_a_third_of_all_worlds_begin_full_and_a_third_have_one_server() -> None:
+    plans = [*map(usual_plan, range(FIRST_FULL_SEED, FIRST_FULL_SEED + 300))]
     assert 80 < sum(plan.begins_full for plan in plans) < 120
+    assert sum(bool(plan.outage) for plan in plans) == 100

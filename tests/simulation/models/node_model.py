@@ -66,6 +66,7 @@ class SimNode:
         self.has_hash_secret = False
         self.is_up = False
         self.is_running = False
+        self.has_crashed = False  # its last process
         self.disk = Disk(evicted=checkers.excuses.evicted)
         self.disk.moves_piece = lambda: checkers.moves_piece(self)
         self.saved = NO_STATE  # beside the Raft files
@@ -179,6 +180,7 @@ class SimNode:
             return
         self._loop.note(self.name, "crashes")
         self._checkers.excuses.crashed(self)
+        self.has_crashed = True
         self._end()
 
     def _end(self) -> None:
@@ -273,6 +275,7 @@ class SimNode:
         assert self.control is not None
         self.refusal = self.control.loop.finish.refusal if self.control.loop.finish else ""
         self._save(self.clock())
+        self.has_crashed = False
         self._end()
 
     # --- threads --------------------------------------------------------------------------------

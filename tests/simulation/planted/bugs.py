@@ -64,6 +64,7 @@ from .precious import PRECIOUS_BUGS
 from .probes import PROBE_BUGS
 from .quotas import QUOTA_BUGS
 from .returns import RETURN_BUGS
+from .single_server import SINGLE_SERVER_BUGS
 from .stops import STOP_BUGS
 from .voters import VOTER_BUGS
 
@@ -175,6 +176,7 @@ BUGS: dict[str, Bug] = (
     | RETURN_BUGS
     | ABSENCE_BUGS
     | STOP_BUGS
+    | SINGLE_SERVER_BUGS
     | CLOCK_BUGS
     | VOTER_BUGS
     | GRANTOR_BUGS

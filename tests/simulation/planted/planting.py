@@ -32,6 +32,7 @@ from tests.simulation.worlds.plan import (
     returns_plan,
     roomy_plan,
     rough_plan,
+    single_plan,
     stops_plan,
     users_plan,
     voters_plan,
@@ -138,6 +139,7 @@ class Bug(NamedTuple):
     has_moves: bool = False  # likewise
     has_directories: bool = False  # likewise
     has_ordeals: bool = False  # likewise
+    is_single: bool = False  # likewise
     changes: Mapping[str, Any] = MappingProxyType({})  # to the plan, of whichever kind
 
     def plan(self, seed: int) -> Plan:
@@ -146,6 +148,8 @@ class Bug(NamedTuple):
     def _plan_of_its_kind(self, seed: int) -> Plan:
         if self.has_ordeals:
             return replace(precious_plan(plan_of(2 * seed)), seed=seed)
+        if self.is_single:
+            return single_plan(plan_of(seed))
         if self.has_directories:
             return directories_plan(plan_of(seed))
         if self.has_crashes:

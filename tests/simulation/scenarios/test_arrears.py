@@ -123,6 +123,7 @@ def test_an_older_copy_of_the_disk_brings_nothing_back(make: Make, heals: bool) 
     cluster.fail_disks("1")
     cluster.delete("small1")
     disk.ledger = older
+    cluster.checkers.excuses.wiped(cluster.nodes[0])
     restart(cluster, heals=heals)
     heal(cluster)
     restart(cluster, "crash", heals=True)

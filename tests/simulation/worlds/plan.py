@@ -37,6 +37,7 @@ IDLE_PROBE_S = 1.0  # in place of that, where the cluster is idle; other worlds 
 HASTY = SlownessSettings(factor=1.5, floor_s=0.0015, pace_window_s=0.5, sustain_s=0.6, samples=2)
 QUIET = SlownessSettings(samples=10**9)
 
+NEVER_S = 1e9
 MANY = 80  # keys
 NAMESPACES = (b"", b"a", b"users")
 FILLERS = 30  # filler keys per node: they push the others out of memory
@@ -193,10 +194,11 @@ class Plan:
     begins_full: bool = False  # of cheap values, among which some are worth much (`precious`)
     dies_for_good: str = ""  # then a "disk" or a "node", until all is healed
     ordeals: tuple[str, ...] = ()  # then these, one at a time and in place of faults; from ORDEALS
+    outage: tuple[str, ...] = ()  # the steps that a single server goes through (`single_server`)
 
     @property
     def has_parts(self) -> bool:
-        return self.has_large_values or self.begins_full
+        return self.has_large_values or self.begins_full or bool(self.outage)
 
     @property
     def precious_keys(self) -> tuple[bytes, ...]:
@@ -278,6 +280,8 @@ def plan_of(seed: int) -> Plan:
 
 def usual_plan(seed: int) -> Plan:
     """Return the plan of a seed in a run without flags. Other kinds start from `plan_of`."""
+    if seed >= FIRST_FULL_SEED and seed % 3 == 1:
+        return single_plan(plan_of(seed))
     if seed >= FIRST_FULL_SEED and Random(f"begins full {seed}").random() < 0.5:
         return precious_plan(plan_of(seed))
     kind = {4: users_plan, 10: users_plan, 8: mixed_plan, 13: returns_plan}.get(seed % 16)
@@ -535,6 +539,57 @@ def absences_plan(plan: Plan) -> Plan:
         cold_bytes=2**23,
         is_spacious=True,
     )
+
+
+def single_plan(plan: Plan) -> Plan:
+    """Plan a single server with cached functions, whose disk fails.
+
+    A quarter of these worlds have all other kinds of calls too, and a fifth have a full disk.
+    """
+    random = Random(f"single plan {plan.seed}")
+    has_users = random.random() < 0.25
+    is_spacious = random.random() < 0.8
+    return Plan(
+        seed=plan.seed,
+        nodes=1,
+        clients=1,
+        keys=plan.keys[:8],
+        outage=_outage(random),
+        rough_s=0.0,
+        faults=(),
+        fault_every_s=inf,
+        spikes=0.0,
+        uses_wire=plan.uses_wire,
+        channels=CHANNELS[:1],
+        stop_grace_s=NodeSettings().stop_grace_s,
+        has_persistence=True,
+        has_users=has_users,
+        touches=True,
+        stock=36,
+        call_every_s=0.3 if has_users else NEVER_S,
+        user_every_s=0.3,
+        is_spacious=is_spacious,
+        cold_bytes=2**23 if is_spacious else FULL_DISK_BYTES // 2,
+    )
+
+
+def _outage(random: Random) -> tuple[str, ...]:
+    """Draw a failure and some restarts, among which changes begin and the disk comes and goes."""
+    steps: list[str] = []
+    for end in random.choices(("stop", "stop", "crash"), k=random.choice((1, 1, 2, 2, 3))):
+        steps += [end, "start"]
+    at = 0
+    for step in ("heal", "fail", "heal")[: random.choice((1, 1, 1, 3))]:
+        at = random.randint(at, len(steps))
+        steps.insert(at, step)
+        at += 1
+    steps.insert(0, "fail")
+    if random.random() < 0.6:
+        steps.insert(random.choice((0, 1, 1, random.randrange(len(steps)))), "change")
+    else:
+        steps.insert(1, "wait")  # for a function to end
+    emptying = ("stop", "start") if random.random() < 0.4 else ()  # of memory
+    return (*emptying, *steps)
 
 
 def sometimes_persistent(plan: Plan) -> Plan:

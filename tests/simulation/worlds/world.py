@@ -31,6 +31,7 @@ from tiercluster.memoize.calls import claims
 from tiercluster.node.control import disk_placement, replica_health
 from tiercluster.node.control.quorum import ALONE_S
 from tiercluster.node.failover import recovery
+from tiercluster.node.maintenance import restart
 from tiercluster.node.peers.membership.timeout_multiplier import MANY
 from tiercluster.node.peers.replication import backfill, intake
 from tiercluster.node.store import second_copies
@@ -42,6 +43,7 @@ from tiercluster.store.operations import GetOp, StoreOp
 from tiercluster.tiermap import NodeState, TierState, growth
 
 from .absences import Absences
+from .callers import in_virtual_time
 from .caps import small_caps
 from .claimers import Claimers
 from .clock_steps import ClockSteps
@@ -56,6 +58,7 @@ from .plan import Plan, settings_of, usual_plan
 from .precious import PreciousUsers
 from .quotas import SLACK_BYTES, Quotas
 from .rota import Rota
+from .single_server import OPEN_S, SingleServer
 from .trials import Trials
 from .users import Users
 from .workload import TIMEOUTS_S, Operators, Workload
@@ -199,8 +202,9 @@ class World:
             if self.plan.has_clock_steps:
                 ClockSteps(self.loop, self.plan, self.nodes, self.checkers.promises)
             quotas = Quotas(self, operators) if self.plan.limited else None
+            server = SingleServer(self) if self.plan.outage else None
             nemesis.start()
-            self._be_rough(operators, ordeals)
+            self._be_rough(operators, ordeals or server)
             self._wait(
                 lambda: not (nemesis.is_restarting or rota.is_restarting),
                 BUSY_JOIN_S,
@@ -216,15 +220,13 @@ class World:
             for callers in filter(None, (users, large_users, claimers, quotas)):
                 callers.stop()
             self._get_well(operators)
-            if ordeals is not None:
-                ordeals.finish()
-            if quotas is not None:
-                quotas.finish()
+            for staged in filter(None, (ordeals, server, quotas)):
+                staged.finish()
             if users is not None:
                 users.read_all()
             if large_users is not None:
                 large_users.finish()
-            if self.plan.has_clock_steps or self.plan.crashes or self.plan.absence:
+            if self.plan.has_clock_steps or self.plan.crashes or self.plan.absence or server:
                 self._call_all((1,))  # before the keys are overwritten
             self._prove()
             if self.plan.ends_partitioned:
@@ -241,9 +243,9 @@ class World:
         users.fill()
         return Ordeals(self, operators, users)
 
-    def _be_rough(self, operators: Operators, ordeals: Ordeals | None) -> None:
-        if ordeals is not None:
-            ordeals.run()
+    def _be_rough(self, operators: Operators, staged: Ordeals | SingleServer | None) -> None:
+        if staged is not None:
+            staged.run()
         elif self.plan.crashes:
             crashes = Crashes(self, operators)
             self._wait(lambda: crashes.is_over, math.inf, "crashes")
@@ -265,6 +267,9 @@ class World:
             stack.enter_context(patch.object(accounts, "MIN_SLACK_BYTES", SLACK_BYTES))
             if "disks_away" in self.plan.crashes or self.plan.absence:
                 stack.enter_context(patch.object(backfill, "OUTAGE_S", OUTAGE_S))
+            if self.plan.outage:
+                stack.enter_context(patch.object(restart, "OPEN_S", OPEN_S))
+                stack.enter_context(in_virtual_time(self.loop))
             if self.plan.max_changes:
                 stack.enter_context(patch.object(change_log, "MAX_CHANGES", self.plan.max_changes))
             if self.plan.begins_full:
