@@ -29,6 +29,8 @@ ONCE_FAILED = [  # kinds and seeds
     ("users", 91002366),
     ("directories", 91005131),
     ("absences", 89),
+    ("single", 21),
+    ("single", 73),
     *[("crashes", seed) for seed in (1276, 1574, 1628, 1812, 2277, 2493, 2687, 2757, 2836, 2946)],
 ]
 

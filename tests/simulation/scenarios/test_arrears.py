@@ -8,6 +8,7 @@ from tests.simulation.checkers.ledger_checkers import judge_settled
 from tests.simulation.models.ledger_model import Ledger
 from tiercluster.node.failover.tier_failover import TierFailover
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
+from tiercluster.tiermap import LOST, Loss
 
 from .staged_absences import RESUMED_S, change, judge, names, reported, stock
 from .staged_cluster import LARGE, SMALL, Cluster, Make
@@ -146,6 +147,18 @@ def test_the_ledger_forgets_the_parts_that_were_deleted_before_the_stop(make: Ma
     heal(cluster)
     judge_settled(cluster.nodes)
     assert cluster.wrong() == []
+
+
+def test_a_stop_reports_the_losses_that_were_waiting_for_their_turn(make: Make) -> None:
+    cluster = with_two_values(make)
+    (node,) = cluster.nodes
+    for _ in range(2):
+        cluster.wait(0.5)
+        node.core.engine.store.missing.lost[Loss.DAMAGED] += 1
+    node.stop()
+    cluster.wait(2.0)
+    assert not node.is_up
+    assert sum(event.to_state == LOST for event in cluster.consensus.state.events) == 2
 
 
 def test_a_ledger_is_not_trusted_without_the_arrears_that_it_has_relied_on(

@@ -296,7 +296,8 @@ class ShardStats:
 class StoreClosed:
     """A stop has saved ``entries`` entries for the next process, and failed to save ``lost``.
 
-    The shell must save the encoded ``arrears``, if any. The other fields are those of `NodeSaved`.
+    The shell must save the encoded ``arrears``, if any. ``losses`` is the final `ShardTurn.lost`.
+    The other fields are those of `NodeSaved`.
     """
 
     entries: int
@@ -304,6 +305,7 @@ class StoreClosed:
     complete_in: int = 0
     is_replicated: bool = False
     arrears: bytes = b""
+    losses: tuple[tuple[Loss, int], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

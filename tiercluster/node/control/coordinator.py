@@ -25,6 +25,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
+from math import inf
 
 from tiercluster.node.common.messages import (
     AdminAnswer,
@@ -289,6 +290,7 @@ class Coordinator:
             case ServingChanged():
                 self._serving = event
             case StoreClosed():
+                self._turn = replace(self._turn, lost=event.losses)
                 self._actions += self._lifecycle.store_closed(event, self._quorum.has_quorum, now)
             case ShardStopped(reason):
                 self._actions += self._lifecycle.shard_stopped(reason, now)
@@ -502,7 +504,8 @@ class Coordinator:
         me = map_.member(self._settings.id) if takes_part else None
         self._tiers.use_member(me, now, jitter)
         probes, proposals = self._tiers.tick(now, jitter)
-        proposals += self._losses.proposals(self._turn, now)
+        losses = self._losses.proposals(self._turn, inf if self.is_stopping else now)
+        proposals += losses
         if takes_part:
             proposals += self._tiers.ledger_proposals(self._turn, map_)
             proposals += [
@@ -538,7 +541,8 @@ class Coordinator:
         own_proposals, actions = self._lifecycle.proposals(
             self._state, is_caught_up, now, wall, may_join
         )
-        proposals += own_proposals
+        if not (losses and self.is_stopping and map_.is_stopped):  # else the exit would drop them
+            proposals += own_proposals
         self._actions += actions
         is_starting = map_.is_stopped or self._resumption.is_in_doubt
         self._choose_tick_rate(bool(proposals) or self.is_stopping or is_starting, now)

@@ -341,7 +341,8 @@ class Shutdown:
             complete_in = holding_in(index).complete_in if is_whole else 0
             is_replicated = is_whole and self._is_replicated
             encoded = arrears.encode() if arrears else b""
-            self.closed = StoreClosed(saved, lost, complete_in, is_replicated, encoded)
+            losses = tuple(store.missing.lost.items())
+            self.closed = StoreClosed(saved, lost, complete_in, is_replicated, encoded, losses)
             self._phase = _Phase.OVER
             self._outbox.control(self.closed)
 
