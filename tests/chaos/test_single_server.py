@@ -142,9 +142,7 @@ Fault = Callable[[Server], AbstractContextManager[None]]
 def unplugged(server: Server) -> Iterator[None]:
     server.disk.cut_power()
     yield
-    umount = ["umount", server.disk.where]
-    wait_until(lambda: subprocess.run(umount, check=False).returncode == 0, "it is unmounted")
-    server.disk.plug_in()
+    server.disk.reattach()
 
 
 @contextmanager

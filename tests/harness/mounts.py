@@ -91,6 +91,14 @@ class Ext4Disk:
     def unplug(self) -> None:
         _run("umount", str(self.where))
 
+    def reattach(self) -> None:
+        """Bring the disk back as another device, while files may still be open on the old one."""
+        copy = self.image.with_suffix(".copy")
+        _run("umount", "--lazy", str(self.where))
+        _run("cp", "--sparse=always", str(self.image), str(copy))
+        copy.replace(self.image)
+        self.plug_in()
+
 
 def _target(link: str) -> str:
     try:
