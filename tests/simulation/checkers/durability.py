@@ -200,7 +200,7 @@ class Durability:
             if member is None or not _keeps_disk(was, member, new):
                 self._judge_loss(command, was.id)
                 self._judge_join(command, old, was.id)
-                if not (self._is_single_server and member and not is_disk_retired(member)):
+                if not (member and self._must_keep_disk(member)):
                     self._go_on_without(was.id)
         if old.is_stopped and not new.is_stopped:
             self._last_processes = set()
@@ -219,6 +219,12 @@ class Durability:
             slot.holders = names
             if old.is_stopped and _gives_way(names, before, new):
                 slot.durable.pop(names[0], None)
+
+    def _must_keep_disk(self, member: Member) -> bool:
+        """Return whether this is a single server with a valid ledger, which no map may give up."""
+        if not self._is_single_server or is_disk_retired(member):
+            return False
+        return any(self.durable_until(number) > -INF for number in self._slots)
 
     def _judge_join(self, command: Command, old: TierMap, name: str) -> None:
         """Check that no new process gives up a slot's last copies while nobody has a lease."""
