@@ -7,6 +7,7 @@ import sys
 import weakref
 from pathlib import Path
 from typing import Any
+from unittest.mock import create_autospec
 
 import numpy
 import pyarrow
@@ -18,8 +19,8 @@ from tests.harness.projects import Project
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
 from tiercluster.calls import unconfirmed
-from tiercluster.calls.scans import KeyScan
 from tiercluster.cluster.protocol.messages import Kind
+from tiercluster.cluster.store import ClusterStore
 from tiercluster.common.recent import Recent
 from tiercluster.errors import NotRemembered, Unavailable
 from tiercluster.memoize.code import origins
@@ -312,16 +313,15 @@ def test_an_invalidation_reaches_a_running_call_of_another_version(project: Proj
 def test_failed_invalidations_are_remembered_like_keys_not_like_prefixes(
     served: ServedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def away(*_: object, **options: object) -> None:
-        raise Unavailable("away")
-
+    delete = create_autospec(ClusterStore.delete_selected, side_effect=ClusterStore.delete_selected)
+    monkeypatch.setattr(ClusterStore, "delete_selected", delete)
     monkeypatch.setattr(unconfirmed, "MAX_SWEEPS", 0)
     monkeypatch.setattr(unconfirmed, "MAX_KEYS", 2)
     with Client(served.address, namespace="away", timeout=30, on_error="miss") as client:
         drawn = client.cached(lambda x: os.urandom(8))
         old = [drawn(x) for x in range(3)]
         with monkeypatch.context() as patch:
-            patch.setattr(KeyScan, "encoded_keys", away)
+            patch.setattr(delete, "side_effect", Unavailable("away"))
             assert [drawn.invalidate(x) for x in (0, 1, 1)] == [False] * 3
             with pytest.raises(NotRemembered, match="at most 2 keys"):
                 drawn.invalidate(2)
