@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.simulation.checkers.ledger_checkers import judge_settled
@@ -11,7 +13,7 @@ from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.tiermap import LOST, Loss
 
 from .staged_absences import RESUMED_S, change, judge, names, reported, stock
-from .staged_cluster import LARGE, SMALL, Cluster, Make
+from .staged_cluster import LARGE, SMALL, Cluster, Make, restart_without_disks
 
 pytestmark = pytest.mark.slow
 
@@ -198,4 +200,41 @@ def test_a_hung_disk_that_has_taken_the_marker_after_all_keeps_its_ledger(
     node.start()
     cluster.wait(5.0)
     heal(cluster)
+    assert cluster.wrong() == []
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [FaultPlan("eio"), FaultPlan("enospc"), FaultPlan("slow", 10_000)],
+    ids=["eio", "full", "hung"],
+)
+def test_a_server_with_arrears_does_not_wait_long_for_its_disk(
+    make: Make, fault: FaultPlan
+) -> None:
+    cluster = with_two_values(make)
+    (node,) = cluster.nodes
+    node.settings = replace(node.settings, start_wait_s=60.0)
+    node.disk.is_mounted = False  # only the stop notices that, so the map shows a working disk
+    node.stop()
+    cluster.wait(1.0)
+    assert node.arrears
+    node.disk.is_mounted = True
+    node.disk.plan = fault
+    node.start()
+    cluster.wait(RESUMED_S)
+    cluster.delete("value0")
+    heal(cluster)
+    assert cluster.wrong() == []
+
+
+def test_the_file_of_an_earlier_stop_does_not_shorten_the_wait(make: Make) -> None:
+    cluster = with_two_values(make)
+    cluster.fail_disks("1")
+    restart(cluster, heals=True)
+    restart_without_disks(cluster, "crash", "1")
+    cluster.wait(RESUMED_S)
+    (node,) = cluster.nodes
+    assert node.arrears
+    node.disk.is_mounted = True
+    cluster.get_well()
     assert cluster.wrong() == []

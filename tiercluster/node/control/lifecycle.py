@@ -59,6 +59,7 @@ REJOIN_PAUSE_S = 1.0  # between two joins of one process
 FREE_LOSSES = 2  # a node may be lost this often within LATELY_S, and still rejoin at once
 LATELY_S = 300.0
 READY_TIMEOUT_S = 2.0  # after joining, announce readiness by then even if the shard does not serve
+ARREARS_WAIT_S = 5.0  # the longest wait for a disk that loses nothing by opening after the join
 LOG_EACH_S = 10.0  # between two log lines about a wait
 ELECTION_S = 5.0  # without a quorum for this long, a stop no longer waits for one
 SILENT_SHARD_S = 30.0  # a stopping shard that reports no turn for this long counts as hung
@@ -320,14 +321,15 @@ class Lifecycle:
     def _waits_for_missing_disk(self, now: float) -> bool:
         """Return whether to delay joining, because the cluster needs a disk that failed to open.
 
-        The disk may not be mounted yet. It gets as much time as a member that starts late.
+        The disk may not be mounted yet. It gets as much time as a member that starts late, unless
+        its arrears keep it valid.
         """
         # 1. All machines boot, and their nodes start a second before the disks are mounted.
         # 2. They join without their disks, and the cluster resumes.
         # 3. The disks open. Any key may have changed by now, so all their entries are given up.
         has_failed = self.cold is not None and self.cold.failure is not None
         is_in_time = now < self._behind_at + self._settings.start_wait_s
-        is_missing = has_failed and not self._runs_through_stop
+        is_missing = has_failed and not (self._runs_through_stop or self._ledger_of)
         return is_missing and is_in_time and _needs_disk_of(self._settings.id, self._map)
 
     def _log_wait_for_disk(self, now: float) -> list[Action]:
@@ -339,7 +341,7 @@ class Lifecycle:
 
     def _log_missing_disk(self, now: float) -> list[Action]:
         """Log once that this node joins without its disk, which did not open in time."""
-        if self.cold is not None or self._has_given_up_cold:
+        if self.cold is not None or self._ledger_of or self._has_given_up_cold:
             return []
         self._has_given_up_cold = True
         after_s = round(now - self._started_at, 1)
@@ -377,6 +379,8 @@ class Lifecycle:
             timeout_s = max(timeout_s, self._settings.start_wait_s)
         # The timeout is measured by the shard's turns: a silent shard may be unpacking the index.
         until = max(self._behind_at + timeout_s, self.awaits_cold_until)
+        if self._ledger_of:
+            until = min(until, self._behind_at + ARREARS_WAIT_S)
         knows_cold = self.cold is not None or (self._turned_at or now) > until
         # The shard of a process that runs on must first say what it has sealed.
         is_sealing = self._runs_through_stop and self._turn.version < self._map.stop.since
