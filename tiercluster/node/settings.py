@@ -177,6 +177,11 @@ class NodeSettings:
         return self.shard_of or self.id
 
     @property
+    def node_data(self) -> Path:
+        """The ``--data`` of the whole node, in which each further shard has ``shards/N``."""
+        return self.data if self.shard_of in ("", self.id) else self.data.parent.parent
+
+    @property
     def cold_open_s(self) -> float:
         """How long to wait for the disk's first response after the cold process has started."""
         return max(COLD_TIMEOUT_S, COLD_DEADLINES * self.cold.deadline_s)

@@ -10,6 +10,7 @@ import structlog
 
 from tiercluster.common.files import replace_file
 from tiercluster.node.common.messages import StoreClosed
+from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap.raft import JournalError
 from tiercluster.tiermap.raft.files import largest_reserve, seal, unseal, with_reserve
 
@@ -37,16 +38,17 @@ def read_arrears(data: Path) -> bytes:
         return b""
 
 
-def save_arrears(data: Path, closed: StoreClosed) -> StoreClosed:
+def save_arrears(settings: NodeSettings, closed: StoreClosed) -> StoreClosed:
     """Replace the file at a stop, and return the report of what is really saved."""
-    path = data / NAME
+    path = settings.data / NAME
     if not closed.arrears:
         with suppress(OSError):  # old arrears only take space
             path.unlink()
         return closed
     sealed = seal(MAGIC, closed.arrears)
     try:
-        with_reserve(largest_reserve(data), lambda: replace_file(path, sealed, mode=0o600))
+        reserve = largest_reserve(settings.node_data)
+        with_reserve(reserve, lambda: replace_file(path, sealed, mode=0o600))
     except OSError as error:
         effect = "the values on the failed disk may be given up at the next start"
         log.error("arrears_not_saved", error=str(error), effect=effect)

@@ -278,7 +278,7 @@ class ShardWorker:
 
     def tell_control(self, report: ShardReport) -> object:
         if type(report) is StoreClosed and (report.arrears or self._had_arrears):
-            report = save_arrears(self._settings.data, report)  # no request waits any more
+            report = save_arrears(self._settings, report)  # no request waits any more
         return self._tell_control(report)
 
     def reply(self, identity: bytes, reply: Reply) -> bool:

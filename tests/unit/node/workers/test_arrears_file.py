@@ -8,7 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from tiercluster.cli.run.layout import Record, lay_out
 from tiercluster.node.common.messages import StoreClosed
+from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.arrears_file import NAME, read_arrears, save_arrears
 from tiercluster.tiermap.raft.files import RESERVE_BYTES, RESERVE_FILE, refill_reserve
 
@@ -16,14 +18,14 @@ CLOSED = StoreClosed(7, 1, arrears=b"changes")
 
 
 def test_arrears_last_until_a_stop_without_any(tmp_path: Path) -> None:
-    assert save_arrears(tmp_path, CLOSED) == CLOSED
+    assert save_arrears(NodeSettings(data=tmp_path), CLOSED) == CLOSED
     assert read_arrears(tmp_path) == read_arrears(tmp_path) == b"changes"
-    save_arrears(tmp_path, StoreClosed(7, 0))
+    save_arrears(NodeSettings(data=tmp_path), StoreClosed(7, 0))
     assert read_arrears(tmp_path) == b""
 
 
 def test_a_damaged_file_is_removed(tmp_path: Path) -> None:
-    save_arrears(tmp_path, CLOSED)
+    save_arrears(NodeSettings(data=tmp_path), CLOSED)
     path = tmp_path / NAME
     path.write_bytes(path.read_bytes()[:-1])
     assert (read_arrears(tmp_path), path.exists()) == (b"", False)
@@ -36,14 +38,17 @@ def test_a_file_that_cannot_be_read_is_not_ignored(tmp_path: Path) -> None:
 
 
 def test_entries_count_as_lost_if_the_file_cannot_be_written(tmp_path: Path) -> None:
-    closed = save_arrears(tmp_path / "missing", CLOSED)
+    closed = save_arrears(NodeSettings(data=tmp_path / "missing"), CLOSED)
     assert (closed.entries, closed.lost) == (0, 8)
 
 
+@pytest.mark.parametrize("number", [0, 1])
 @pytest.mark.parametrize(("size", "is_saved"), [(2**16, True), (RESERVE_BYTES, False)])
 def test_a_full_disk_takes_the_arrears_that_fit_in_the_reserve_of_raft(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int, is_saved: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int, is_saved: bool, number: int
 ) -> None:
+    shard = lay_out(NodeSettings(data=tmp_path, shards="2"), Record({})).nodes[number]
+    shard.data.mkdir(parents=True, exist_ok=True)
     raft = tmp_path / "raft"
     raft.mkdir()
     refill_reserve(raft)
@@ -55,5 +60,5 @@ def test_a_full_disk_takes_the_arrears_that_fit_in_the_reserve_of_raft(
         return real(fd, data, at)
 
     monkeypatch.setattr(os, "pwrite", pwrite)
-    save_arrears(tmp_path, StoreClosed(7, 0, arrears=bytes(size)))
-    assert [path.name for path in tmp_path.glob(f"{NAME}*")] == ([NAME] if is_saved else [])
+    save_arrears(shard, StoreClosed(7, 0, arrears=bytes(size)))
+    assert [path.name for path in shard.data.glob(f"{NAME}*")] == ([NAME] if is_saved else [])
