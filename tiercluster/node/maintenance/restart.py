@@ -596,14 +596,11 @@ class Startup:
     def tick(self, now: float) -> None:
         """Retry opening the cold store, or fail its tier once the node runs without it."""
         if self.state is DiskState.MISSING and not self.is_awaited:
-            self._take_out(now)
+            failure, self._failure = self._failure, None
+            if failure is not None:
+                self._store.tier_health.trip(COLD, failure, now)
         elif now >= self._reopen_at:
             self.begin()
-
-    def _take_out(self, now: float) -> None:
-        failure, self._failure = self._failure, None
-        if failure is not None:
-            self._store.tier_health.trip(COLD, failure, now)
 
     def before_probe(self) -> None:
         """Retry opening a cold store that has never opened, before its tier is probed.

@@ -19,8 +19,6 @@ def is_change(kind: int, flags: int) -> bool:
 class OwnLag:
     """Tracks which messages of a stream this node has applied but not yet committed to disk."""
 
-    __slots__ = ("_has_row", "_seq", "due")
-
     def __init__(self) -> None:
         self._seq = 0
         self._has_row = b""

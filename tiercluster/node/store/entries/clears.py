@@ -112,17 +112,12 @@ class Clears:
         return None
 
     def may_hide(self, keys: Iterable[bytes]) -> bool:
-        prefixes = self.by_prefix
-        return (
-            any(key[:n] in prefixes for n in self._lengths for key in keys) if prefixes else False
-        )
+        return any(key[:n] in self.by_prefix for n in self._lengths for key in keys)
 
-    def forget_slots(self, slots: Iterable[int]) -> None:
+    def forget_slots(self, slots: Collection[int]) -> None:
         """Stop applying tombstones to these slots, which their owners are about to refill."""
-        if not self.count:
-            return
-        for slot in slots:
-            for mark in self:
+        for mark in self:
+            for slot in slots:
                 mark.slots[slot] = 0
 
 
