@@ -190,3 +190,16 @@ def test_new_keys_do_not_wait_for_the_index_of_a_replica_that_returns(make: Make
         cluster.wait(0.2)
         for key in map(str, range(8)):
             assert seconds_of(cluster, cluster.api.set(key, b"v", None), expected=True) < 0.3
+
+
+def test_nobody_waits_for_a_void_ledger(make: Make) -> None:
+    """While a commit is awaited, the replica refuses the reads of a new owner."""
+    cluster = make()
+    cluster.fill()
+    cluster.fail_disks("2")
+    core = cluster.nodes[1].core
+    assert core is not None
+    table = core.engine.store.ledger
+    table.awaited = table.commit  # as for a prefix delete that covers only evicted rows
+    cluster.wait(VOIDED_S)
+    assert table.awaited <= table.durable

@@ -475,7 +475,8 @@ class LedgerWriter:
             self._store.lose(None, "tier_lost", table.count)
             table.abandon()
             table.last_row = table.last_sent = 0
-        if (table.former or table.dirty or table.cleared) and not self._rules.is_trusted:
+        is_behind = table.former or table.dirty or table.cleared or table.awaited > table.durable
+        if is_behind and not self._rules.is_trusted:
             table.former = None
             table.dirty = {}
             table.cleared = {}
