@@ -1007,7 +1007,7 @@ class Ping(Fields):
         sole_parts: How many of the sender's parts of large values may be on no member that stays.
         commit: The last commit of the sender's ledger.
         has_suspended: The sender has persistent entries that it may use again only after learning
-            which keys have changed in its absence.
+            which keys have changed in its absence, or entries that backfills had to pass over.
         progress: A counter that rises while the sender's copying makes progress.
         keeps_last_copies: The sender is stopping with last copies for which others have no room.
     """

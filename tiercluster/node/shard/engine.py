@@ -164,7 +164,6 @@ class ShardEngine:
             sender=sender,
             returns=self._returns,
             peers=peers,
-            gives_up=self._backfill.gives_up,
         )
         self.receiver = ReplicationReceiver(
             view=self.view,
@@ -359,7 +358,7 @@ class ShardEngine:
             self.store.set_slots(
                 tier_map.ring_version, replica_state.min_epochs, replica_state.epoch, owned
             )
-            self._returns.use_map()
+            self.visits.brought |= self._returns.use_map()
         logs = self._peering.use_map(now)
         self.sender.use_map(tier_map, incarnation, replica_state.table, now, logs)
         # The uncommitted suffix: first drop what is hidden, then send what is left in the

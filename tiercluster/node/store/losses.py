@@ -155,7 +155,10 @@ class Losses:
         self._unaccounted -= slots
         if not (slots and self._may_have_rows):
             return
-        absent = list(_absent_holders(self._view.map, slots))
+        here = slots.intersection(self._store.ledger.suspended) - set(self._store.directory.kept)
+        if here:  # they have moved away while this disk was out
+            self._absent[self._view.node] = self._report(self._view.node, Whereabouts.AWAY)
+        absent = list(_absent_holders(self._view.map, slots - here))
         for node in sorted(set[str]().union(*absent)):
             self._absent[node] = self._report(node, Whereabouts.AWAY)
         if lost := absent.count(set()):

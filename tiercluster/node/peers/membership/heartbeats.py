@@ -125,10 +125,11 @@ class Heartbeats:
         self.withheld: frozenset[str] = frozenset()
         self.may_grant = False
         self.is_leaving = self.hands_over = False
-        # The shard sets these three, and each ping reports them in the `Ping` fields of that name.
+        # The shard sets these four, and each ping reports them in the `Ping` fields of that name.
         self.sole_parts = 0
         self.progress = 0
         self.keeps_last_copies = False
+        self.has_suspended = False
 
     def update_members(self, now: float) -> None:
         """Update, from the view's new map, whom to ping and whose grants the lease needs.
@@ -382,7 +383,7 @@ class Heartbeats:
             asks=asks,
             sole_parts=self.sole_parts,
             commit=self._sender.durable,
-            has_suspended=self._sender.has_suspended,
+            has_suspended=self.has_suspended,
             progress=self.progress,
             keeps_last_copies=self.keeps_last_copies,
         )

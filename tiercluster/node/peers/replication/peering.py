@@ -31,7 +31,7 @@ from tiercluster.node.common.map_view import MapView
 from tiercluster.node.store.entries.change_log import SlotLog
 from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.tables.suspended import Baseline, Changes
-from tiercluster.tiermap import TierMap
+from tiercluster.tiermap import TierMap, has_working_disk
 
 from .replica_state import ReplicaState
 from .sender import ReplicationSender
@@ -185,12 +185,11 @@ class Peering:
         Return the slots that have a log and whose owner or replicas may have changed.
         """
         is_known = self._is_one_change(old, new)
-        before = _holders_in(old)
-        after = _holders_in(new)
         stayed = _stayed(old, new)
+        diskless = {member.id for member in new.serving if not has_working_disk(member)}
         unsettled = self.unsettled()
         moved = []
-        for slot, (was, nodes) in enumerate(zip(before, after, strict=True)):
+        for slot, (was, nodes) in enumerate(zip(_holders_in(old), _holders_in(new), strict=True)):
             if is_known and was == nodes and stayed.issuperset(was):
                 continue
             left = _departed(was, nodes, stayed)
@@ -205,6 +204,8 @@ class Peering:
                 self._logs.pop(slot, None)
             if is_held and begins and old.version:
                 log = self._begin_interval(slot, last, is_anew=is_anew)
+                # A slot counts as complete without the rows on a failed disk of its source.
+                log.lacks |= not diskless.isdisjoint((*was[:1], *left))
                 self._note_departures(log, left, unsettled.get(slot))
                 if (is_anew and not is_known) or self._gives_way(slot, old):
                     log.forget_until(log.began)

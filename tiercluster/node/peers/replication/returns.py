@@ -48,22 +48,23 @@ class Returns:
         self._untold: set[int] = set()  # slots with entries that can be read, here or on a replica
         self._unanswered: list[tuple[int, ...]] = []  # the slots of each message under way
 
-    def use_map(self) -> None:
+    def use_map(self) -> set[int]:
         """Count as lost the entries that are stuck in a failed tier when their slot moves away.
 
-        These entries were skipped when the slot was copied to other nodes, and this node can no
-        longer pass them on.
+        A node that still serves keeps the persistent ones. Return their slots, for `visits`.
         """
         store = self._store
         slots = self._completeness.passed_over
         if not slots or not store.has_entries_out:
-            return
+            return set()
         gone = slots.difference(store.directory.kept)
         slots -= gone
         self._state.count_lost(gone)
-        for index in store.packed.index, store.ledger.index:
-            leaves = (leaf for slot in gone for leaf in index.leaves.get(slot, ()))
+        kept = gone if self._view.me in self._view.map.serving else set()
+        for index, lost in (store.packed.index, gone), (store.ledger.index, gone - kept):
+            leaves = (leaf for slot in lost for leaf in index.leaves.get(slot, ()))
             store.left["unreadable"] += sum(len(leaf.words) for leaf in leaves)
+        return kept
 
     def tick(self, now: float) -> None:
         passed_over = self._completeness.passed_over

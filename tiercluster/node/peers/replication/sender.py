@@ -369,11 +369,6 @@ class ReplicationSender:
         """The number of the last completed commit of this node's ledger."""
         return self._ledger.durable
 
-    @property
-    def has_suspended(self) -> bool:
-        """Whether this node has hidden persistent values until it learns which keys changed."""
-        return bool(self._ledger.suspended)
-
     def unsettled(self) -> tuple[list[bytes], list[Clear]]:
         """Return the changed keys and prefix deletes that some holder, or its ledger, may lack."""
         changes = [(ops, clear) for _, ops, clear in self.uncommitted.changes()]

@@ -6,7 +6,7 @@
 A *guest* is one more replica, so `peering` restores its rows and `returns` tells the holders. It
 needs no backfill and counts as no copy: if nothing was lost, a visit costs two maps. It is not
 fully synced, so planned work waits for it. But the guest waits only for members that such work
-needs anyway, and for its own tiers as long as a backfill would.
+needs anyway. While its own disk is out it visits nothing, and its rows stay suspended.
 
 See docs/decisions/0102-the-change-log.md. A pure core.
 """
@@ -14,7 +14,6 @@ See docs/decisions/0102-the-change-log.md. A pure core.
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable
 from functools import partial
 
 from tiercluster.cluster.protocol.messages import OK, Ack, HasFetched, Kind, Reply
@@ -53,7 +52,6 @@ class Visits:
         sender: ReplicationSender,
         returns: Returns,
         peers: PeerRequests,
-        gives_up: Callable[[float], bool],
     ) -> None:
         self._view = view
         self._store = store
@@ -61,7 +59,6 @@ class Visits:
         self._sender = sender
         self._returns = returns
         self._peers = peers
-        self._gives_up = gives_up
         self.brought: set[int] = set()
         # The owner of each slot of which this node is a temporary replica.
         self._owners: dict[int, str] = {}
@@ -75,9 +72,10 @@ class Visits:
     def wanted(self) -> tuple[int, ...]:
         """The slots that this node wants to join as a temporary extra replica.
 
-        They moved away while this node was absent, and their new nodes may lack values on this
-        disk.
+        They moved away while this node or its disk was absent, so their new nodes may lack values.
         """
+        if not self.brought or self._store.has_entries_out:
+            return ()
         residents = self._state.residents
         return tuple(sorted(s for s in self.brought if self._view.node not in residents[s]))
 
@@ -108,10 +106,7 @@ class Visits:
         if not slots:
             return
         is_restored = slots.isdisjoint((*store.ledger.restoring, *store.completeness.passed_over))
-        if store.has_entries_out and self._gives_up(now):
-            self.brought -= slots
-            store.missing.has_kept_rows = False
-        elif not (is_restored and self._returns.has_told(slots)):
+        if not (is_restored and self._returns.has_told(slots)):
             self._questions = None
         elif self._questions is None:
             self._questions = self._questions_about(slots)

@@ -1,0 +1,70 @@
+"""A node joins while failed disks have the last copies of values: staged in whole clusters."""
+
+from __future__ import annotations
+
+import pytest
+
+from tiercluster.node.peers.replication import peering
+from tiercluster.tiermap import Tier
+
+from .staged_absences import RESUMED_S, change, judge, operators_of, reported, stock
+from .staged_cluster import LARGE, Cluster, Make
+
+pytestmark = pytest.mark.slow
+
+# The number of nodes before the join, the replicas, and the disks that are out.
+SHAPES = [(1, 2, "1"), (2, 2, "2"), (3, 1, "2"), (3, 2, "23")]
+
+
+@pytest.fixture(autouse=True)
+def short_lived_logs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peering, "LINGER_S", 2.0)
+
+
+def joined(make: Make, nodes: int, replicas: int, out: str) -> Cluster:
+    cluster = make(nodes + 1, voters=1, replicas=replicas, late=1, absence="staged")
+    cluster.store("larger", 8, LARGE)
+    stock(cluster)
+    cluster.crash("123"[:nodes])  # so that the values are only on disks
+    cluster.wait(RESUMED_S)
+    cluster.fail_disks(out)
+    cluster.delete("small0")
+    cluster.nodes[-1].start()
+    cluster.wait(RESUMED_S)
+    assert len(cluster.consensus.state.map.serving) == nodes + 1
+    return cluster
+
+
+@pytest.mark.parametrize(("nodes", "replicas", "out"), SHAPES)
+def test_a_disk_that_returns_after_a_join_has_lost_nothing(
+    make: Make, nodes: int, replicas: int, out: str
+) -> None:
+    cluster = joined(make, nodes, replicas, out)
+    change(cluster)
+    cluster.heal_disks(out)
+    cluster.get_well()
+    judge(cluster)
+    assert not any(member.keeps_last_copies for member in cluster.consensus.state.map.members)
+
+
+def test_a_disk_that_is_drained_after_a_join_is_reported(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tiercluster.node.maintenance.drain.OUTAGE_S", 1.0)
+    cluster = joined(make, *SHAPES[0])
+    assert not reported(cluster)
+    operators_of(cluster).drain("n1", (Tier.COLD,), force=True)
+    cluster.wait(RESUMED_S)
+    assert reported(cluster)
+
+
+@pytest.mark.parametrize("who", ["1", "2"])
+def test_a_further_crash_brings_nothing_old_back_and_hides_no_loss(make: Make, who: str) -> None:
+    cluster = joined(make, *SHAPES[0])
+    change(cluster)
+    cluster.wait(2.0)
+    cluster.crash(who)
+    cluster.heal_disks("1")
+    cluster.get_well()
+    judge(cluster, may_miss=("",))
+    assert reported(cluster) or all(key.startswith("volatile") for key in cluster.wrong())
