@@ -136,3 +136,16 @@ def test_a_forced_drain_of_the_last_serving_member_is_reported(make: Make) -> No
     explain.assert_any_call(ANY, "n2", f"is excused: {Reason.NOBODY_SERVES.value}")
     come_back(cluster, "2")
     expect(cluster, is_lost=True)
+
+
+@pytest.mark.parametrize("crashed", ["1", "12"])
+def test_a_loss_is_reported_although_the_new_holders_forget_that_they_lack_values(
+    make: Make, crashed: str
+) -> None:
+    cluster = make(4, voters=3)
+    cluster.fill()
+    leave(cluster, "34", "crash")
+    cluster.crash(crashed)
+    cluster.wait(RESUMED_S)
+    come_back(cluster, "43")
+    expect(cluster, is_lost=True)

@@ -327,13 +327,15 @@ class Peering:
 
     def _restore(self, slots: Iterable[int]) -> None:
         ledger = self._store.ledger
+        # A log that began anew has forgotten that entries are lacking, but the map has not.
+        is_missed = self._view.me is not None and self._view.me.keeps_last_copies
         for slot in slots:
             log = self._logs[slot]
             suspension = ledger.suspended.get(slot)
-            if suspension and log.lacks:
+            if suspension and (log.lacks or is_missed):
                 missed = log.missed_by(self._view.node, suspension.baseline)
                 suspension.is_refused = missed is None
-                if missed is not None:
+                if missed is not None and log.lacks:
                     suspension.note(missed)
                     ledger.restoring[slot] = None
 
