@@ -22,6 +22,7 @@ from tiercluster.tiermap import (
     TierMap,
     TierRecovered,
     TierRef,
+    Whereabouts,
     apply,
 )
 from tiercluster.tiermap.lifecycle import violations
@@ -53,6 +54,7 @@ def any_command(random: Random, tier_map: TierMap, number: int) -> Command:
         "survivors": (member.id, by.id),
         "entries": 0,
         "cause": Loss.DAMAGED,
+        "whereabouts": random.choice(list(Whereabouts)),
         "count": 1,
         "slots": random.choice([(), (0,)]),
         "cluster": "c",
