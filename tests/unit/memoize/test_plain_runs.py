@@ -18,6 +18,7 @@ import pytest
 from tiercluster import Client
 from tiercluster.client.runners import MIN_FREE_FRAMES
 from tiercluster.errors import Unavailable
+from tiercluster.memoize.inputs.patches import running
 from tiercluster.memoize.inputs.watching import Reader, Watch
 
 DECORATORS: dict[str, Callable[..., Any]] = {
@@ -103,8 +104,8 @@ def test_a_variable_is_noted_once_for_each_run_and_reader() -> None:
         return False
 
     outer = Watch(leaves_out)
-    with outer.running():
-        with Watch(lambda thing: True).running():
+    with running(outer):
+        with running(Watch(lambda thing: True)):
             os.getenv("PATH")
         for read in [library["read"]] * 3 + [lambda: os.getenv("PATH")] * 3:
             read()
@@ -113,7 +114,7 @@ def test_a_variable_is_noted_once_for_each_run_and_reader() -> None:
 
 
 def test_a_deep_copy_has_the_usual_ids_without_audit_events() -> None:
-    with Watch(bool).running():
+    with running(Watch(bool)):
         assert vars(copy)["id"] is not id
     for value in (None, 1, int, type, [], Wrapper(1)):
         assert vars(copy)["id"](value) == id(value)

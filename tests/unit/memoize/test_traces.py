@@ -660,12 +660,12 @@ def test_untracked_silences_the_warning_of_a_stored_result(project: Project, cap
 
 ENDING = """
 import os, tiercluster
-from tiercluster.memoize.inputs import watching
+from tiercluster.memoize.inputs import patches, watching
 class Late:
     def __del__(self, environ=os.environ, write=os.write, id=id, iter=iter):
         id(self), iter(environ), environ["HOME"]
         write(1, b"ended")
-with watching.Watch(bool).running():
+with patches.running(watching.Watch(bool)):
     os.late = Late()
 """
 

@@ -19,7 +19,7 @@ from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.origins import globals_in, is_users
 from tiercluster.memoize.hashing.secrets import is_secret
-from tiercluster.memoize.inputs import environment
+from tiercluster.memoize.inputs import environment, patches
 from tiercluster.memoize.inputs.recording import Recording
 from tiercluster.memoize.inputs.traces import MAX_CAVEATS, MAX_KEPT, Input, Kind, Root, Trace
 from tiercluster.memoize.inputs.watching import MAX_WATCHED, Reader, Watch, settings_read_by
@@ -91,7 +91,7 @@ class Run:
         self._began_ns = time.time_ns()
 
     def watching(self) -> AbstractContextManager[None]:
-        return self._watch.running()
+        return patches.running(self._watch)
 
     # --- the key --------------------------------------------------------------------------------
 

@@ -1,6 +1,7 @@
 """What a result depends on outside the program: files, the environment and URLs.
 
 watching      what Python is seen to read during a run
+patches       the audit hook and the wrappers that report to `watching`
 named_files   the files that its strings name, which native code may read unseen
 environment   which environment variables matter
 outputs       the written files that its result names

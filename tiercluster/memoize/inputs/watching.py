@@ -9,18 +9,14 @@ Native code and other processes open files unseen; `named_files` guesses those.
 
 from __future__ import annotations
 
-import copy
-import ctypes
 import os
 import stat
-import sys
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from enum import IntEnum
-from functools import cache, lru_cache, partial, update_wrapper, wraps
+from functools import lru_cache
 from operator import attrgetter
 from types import CodeType, FrameType, FunctionType
 from typing import Any, Final, Literal, NamedTuple
@@ -38,8 +34,7 @@ from tiercluster.memoize.code.origins import (
     is_in_library,
     is_users_frame,
 )
-from tiercluster.memoize.hashing.clients import note_received
-from tiercluster.platforms.paths import os_path, route_tests_through_stat, slashed
+from tiercluster.platforms.paths import os_path, slashed
 
 from . import environment, files
 from .files import Listing
@@ -49,7 +44,6 @@ MAX_WATCHED: Final = files.MAX_FILES  # things of each kind that are noted for o
 # What these open is no data: modules, source lines for tracebacks, and the client's credentials.
 _MACHINERY = ("<frozen importlib", "/importlib/metadata/", "/linecache.py", "/zmq/auth/")
 _EVENT_LOOP = "/asyncio/events.py"  # the frames above this one say nothing about a task
-_METH_NOARGS = 4
 _LOOKUPS = ("get", "__contains__")  # mapping methods that read one variable, never for a copy
 _GLOBS = ("glob", "rglob", "_iglob", "select_wildcard", "select_recursive_step")
 _RESOLVERS = ("realpath", "resolve")  # these give the same path whether or not a file is there
@@ -168,20 +162,6 @@ class Watch:
         self.is_running = False
         self.bug: Exception | None = None
         self._copier = Reader.LIBRARY
-
-    @contextmanager
-    def running(self) -> Iterator[None]:
-        _install()
-        if "http.cookiejar" in sys.modules:
-            _watch_cookies(getattr(sys.modules["http.cookiejar"], "CookieJar", None))
-        self.is_running = True
-        try:
-            with _watched_by((self, *_watches())):
-                yield
-        finally:
-            self.is_running = False
-        if self.bug is not None:
-            raise self.bug
 
     def note_read(self, name: str, reader: Reader, *, is_database: bool = False) -> None:
         path = os_path.realpath(name)
@@ -532,7 +512,7 @@ def _on_find_class(frame: FrameType, module: str, name: str) -> None:
             watch.unpickled.add((module, name))
 
 
-_HANDLERS: dict[str, Callable[..., None]] = {
+HANDLERS: dict[str, Callable[..., None]] = {
     "open": _on_open,
     "sqlite3.connect": _on_connect,
     "os.rename": _on_rename,
@@ -552,105 +532,18 @@ _HANDLERS: dict[str, Callable[..., None]] = {
 }
 
 
-def _audit_hook() -> Callable[[str, tuple[Any, ...]], None]:
-    """Build the audit hook that records the files and other inputs of running cached functions.
-
-    When Python ends, it sets our globals to None while other objects' ``__del__`` still run. So the
-    hook and the wrappers of ``os.environ`` use no global before they have ruled that out.
-    """
-    handlers = _HANDLERS
-    is_finalizing = sys.is_finalizing
-
-    def audit(event: str, arguments: tuple[Any, ...]) -> None:
-        if event in handlers and not is_finalizing() and _watches():
-            # An error here would fail the user's own call. A path may be a descriptor, or invalid.
-            with _deferring_bugs(), suppress(TypeError, ValueError, OSError):
-                handlers[event](sys._getframe(1), *arguments)
-
-    return audit
-
-
-def _unaudited_id() -> Any:
-    """Return `id` without its audit event: CPython's function behind it, as a method of `object`.
-
-    `copy.deepcopy` calls `id` so often that any audit hook, even an empty one, doubles its time.
-    """
-    api = ctypes.PyDLL("python", handle=ctypes.pythonapi._handle)  # with prototypes of its own
-    api.PyDescr_NewMethod.restype = ctypes.py_object
-    address_of = ctypes.cast(api.PyLong_FromVoidPtr, ctypes.c_void_p)
-    definition = _MethodDef(b"id", address_of, _METH_NOARGS)
-    api.Py_IncRef(ctypes.py_object(definition))  # the method points to it, even while Python ends
-    return api.PyDescr_NewMethod(ctypes.py_object(object), ctypes.byref(definition))
-
-
-class _MethodDef(ctypes.Structure):
-    """``PyMethodDef`` of CPython's stable ABI."""
-
-    _fields_ = (
-        ("name", ctypes.c_char_p),
-        ("function", ctypes.c_void_p),
-        ("flags", ctypes.c_int),
-        ("doc", ctypes.c_char_p),
-    )
-
-
 # --- what raises no event -------------------------------------------------------------------------
 
 
-class _WatchedLookup:
-    """A wrapper of `os.stat`, `os.lstat` or `os.access` that records tests for files.
-
-    `os.path` and `pathlib` build on those functions, so the wrapper sees when a cached function
-    depends on whether a file exists.
-
-    Like the built-in function, it does not become a method in a class, and is pickled by name. It
-    equals that function, and so is found in `os.supports_fd` and the like.
-    """
-
-    def __init__(self, name: str) -> None:
-        self._name = name
-        self._look_up = getattr(os, name)
-        self._is_finalizing = sys.is_finalizing
-        self._in_context = _in_context.get
-        self._of_threads = _of_threads
-        update_wrapper(self, self._look_up, updated=())
-        self.__module__ = "os"
-
-    def __call__(self, path: Any, *args: Any, **options: Any) -> Any:
-        try:
-            found = self._look_up(path, *args, **options)
-        except (FileNotFoundError, NotADirectoryError):
-            self._note(path, options, found=None)
-            raise
-        if found is False:  # as from `os.access`
-            self._note(path, options, found=None)
-        elif self._in_context() or self._of_threads:
-            self._note(path, options, found)
-        return found
-
-    def _note(self, path: Any, options: dict[str, Any], found: object) -> None:
-        if not self._is_finalizing() and _watches():
-            frame = sys._getframe(1).f_back
-            is_link = stat.S_ISLNK(getattr(found, "st_mode", 0))
-            noted = _RESOLVERS if is_link else files.EXISTENCE_TESTS
-            if frame is None or (found and not _is_called_by_user(frame, noted)):
-                return
-            with _deferring_bugs(), suppress(TypeError, ValueError, OSError):  # as for audits
-                if found:
-                    note = Watch.note_link if is_link else Watch.note_present
-                    for watch in watches_of_file(name := os.fsdecode(path)):
-                        note(watch, name)
-                else:
-                    _on_absent(frame, os.fsdecode(path), options.get("dir_fd"))
-
-    def __eq__(self, other: object) -> bool:
-        return other is self or bool(self._look_up == other)
-
-    def __hash__(self) -> int:
-        return hash(self._look_up)
-
-    def __reduce__(self) -> str:
-        return self._name
+def on_lookup(frame: FrameType, path: Any, descriptor: int | None, found: object) -> None:
+    """Record a call of `os.stat`, `os.lstat` or `os.access`. ``found`` is its result, or None."""
+    is_link = stat.S_ISLNK(getattr(found, "st_mode", 0))
+    if not found:
+        _on_absent(frame, os.fsdecode(path), descriptor)
+    elif _is_called_by_user(frame, _RESOLVERS if is_link else files.EXISTENCE_TESTS):
+        note = Watch.note_link if is_link else Watch.note_present
+        for watch in watches_of_file(name := os.fsdecode(path)):
+            note(watch, name)
 
 
 def _is_called_by_user(frame: FrameType | None, functions: Collection[str]) -> bool:
@@ -714,128 +607,17 @@ def _remember_setting(frame: FrameType | None, name: str) -> None:
                 _settings.put(reader, frozenset((name, *(_settings.get(reader) or ()))))
 
 
-@cache
-def _watch_cookies(jar_class: Any) -> None:
-    """Patch `CookieJar` to record the cookies that arrive while a cached function runs.
+def on_variable(caller: FrameType, name: str, value: str | None, reader: Reader) -> int:
+    """Record a read of an environment variable for all running cached functions.
 
-    ``jar_class`` is None while its module is still being imported, and then nothing is patched.
+    Return the smallest `Reader` value that those have recorded for the variable, or 0 if any
+    has recorded none. Later reads matter only if they have a greater value.
     """
-    if jar_class is None:
-        return
-    make = jar_class.make_cookies
-
-    @wraps(make)
-    def make_cookies(jar: Any, response: Any, request: Any) -> Any:
-        cookies = make(jar, response, request)
-        if _watches():
-            with _deferring_bugs():
-                note_received(jar, cookies, [watch.function for watch in _watches()])
-        return cookies
-
-    jar_class.make_cookies = make_cookies
-
-
-def _watching_variable(get: Callable[[Any, str], str]) -> Callable[[Any, str], str]:
-    is_finalizing = sys.is_finalizing
-
-    def note_lookup(caller: FrameType, environ: Any, name: str, reader: Reader) -> int:
-        """Record a read of an environment variable for all running cached functions.
-
-        Return the smallest `Reader` value that those have recorded for the variable, or 0 if any
-        has recorded none. Later reads matter only if they have a greater value.
-        """
-        value = None
-        with suppress(KeyError):
-            value = get(environ, name)
-        note = Watch.note_variable if caller.f_code.co_name in _LOOKUPS else Watch.note_item
-        lowest: int = Reader.USER
-        for watch in watches_of_variable(name):
-            note(watch, name, value, reader)
-            lowest = min(lowest, watch.variables[name].reader if name in watch.variables else 0)
-        if lowest and environment.selects_service(name):
-            _remember_setting(caller, name)
-        return lowest
-
-    @wraps(get)
-    def __getitem__(environ: Any, name: str) -> str:
-        if not is_finalizing() and type(name) is str and (watch := _innermost()):
-            settled = watch.settled.get(name, 0)
-            if settled < Reader.USER and (caller := sys._getframe().f_back):
-                try:
-                    if reader := _reader_at(caller, settled):
-                        watch.settled[name] = note_lookup(caller, environ, name, reader)
-                except Exception:  # entering the context for each read would double its cost
-                    with _deferring_bugs():
-                        raise
-        return get(environ, name)
-
-    return __getitem__
-
-
-def _watching_copy(iterate: Callable[[Any], Iterator[Any]]) -> Callable[[Any], Iterator[Any]]:
-    is_finalizing = sys.is_finalizing
-
-    @wraps(iterate)
-    def __iter__(environ: Any) -> Iterator[Any]:
-        if not is_finalizing() and _watches():
-            with _deferring_bugs():
-                if reader := _reader_at(sys._getframe().f_back):
-                    for watch in _watches():
-                        watch.note_iteration(iterate(environ), reader)
-        return iterate(environ)
-
-    return __iter__
-
-
-def _watching_thread(start: Callable[[Any], None]) -> Callable[[Any], None]:
-    """Wrap `Thread.start` so that a new thread inherits the active watches.
-
-    A `Watch` records the files and variables that one running cached function uses.
-
-    A pool's thread does not, since it may go on to work for other runs. Each of its jobs carries
-    its own watches.
-    """
-
-    @wraps(start)
-    def watched(thread: threading.Thread) -> None:
-        if watches := tuple(_watches()):
-            starter = sys._getframe().f_back
-            if not starter or starter.f_globals.get("__name__") != ThreadPoolExecutor.__module__:
-                with _deferring_bugs():
-                    _of_threads[thread] = tuple(map(ref, watches))
-        start(thread)
-
-    return watched
-
-
-def _watching_job(submit: Callable[..., Any]) -> Callable[..., Any]:
-    @wraps(submit)
-    def watched(pool: Any, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if watches := tuple(_watches()):
-            fn = partial(_run_job, watches, fn)
-        return submit(pool, fn, *args, **kwargs)
-
-    return watched
-
-
-@cache
-def _install() -> None:
-    """Install the audit hook and the wrappers, once in a process.
-
-    Two threads may both get here. Each event is then noted twice, which changes nothing.
-    """
-    sys.addaudithook(_audit_hook())
-    with suppress(AttributeError):  # an embedded Python may not export its functions
-        vars(copy)["id"] = _unaudited_id()
-    for name in ("stat", "lstat", "access"):
-        setattr(os, name, _WatchedLookup(name))
-    environ: Any = os._Environ
-    environ.__getitem__ = _watching_variable(environ.__getitem__)
-    environ.__iter__ = _watching_copy(environ.__iter__)
-    threads: Any = threading.Thread
-    threads.start = _watching_thread(threads.start)
-    pools: Any = ThreadPoolExecutor
-    pools.submit = _watching_job(pools.submit)
-
-
-route_tests_through_stat()  # before any key is made, since these functions may be globals in it
+    note = Watch.note_variable if caller.f_code.co_name in _LOOKUPS else Watch.note_item
+    lowest: int = Reader.USER
+    for watch in watches_of_variable(name):
+        note(watch, name, value, reader)
+        lowest = min(lowest, watch.variables[name].reader if name in watch.variables else 0)
+    if lowest and environment.selects_service(name):
+        _remember_setting(caller, name)
+    return lowest
