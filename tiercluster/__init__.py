@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from tiercluster.client.functions import AsyncCachedFunction, CachedFunction
     from tiercluster.client.local import async_local, local
     from tiercluster.memoize.catalog.reports import CachedResult, Explanation, FunctionStats
+    from tiercluster.memoize.reach.declarations import constant
     from tiercluster.memoize.switches import cached_off, cached_refresh
     from tiercluster.tiermap import Event
     from tiercluster.values.serialization import DEFAULT, Serializer
@@ -47,6 +48,7 @@ __all__ = [
     "async_local",
     "cached_off",
     "cached_refresh",
+    "constant",
     "errors",
     "export_archive",
     "import_archive",
@@ -77,6 +79,7 @@ _HOMES = {
     "async_local": "client.local",
     "cached_off": "memoize.switches",
     "cached_refresh": "memoize.switches",
+    "constant": "memoize.reach.declarations",
     "export_archive": "client.archives.exports",
     "import_archive": "client.archives.imports",
     "local": "client.local",

@@ -131,6 +131,7 @@ def test_an_argument_is_named(machine: Machine, cache: Client, caplog: Log) -> N
     f = cache.cached(**machine.options)(machine.app.of_argument)
     machine.runs_in(JUDGED, f, 1, machine.app.TABLE)
     assert "Slowest to check: the argument table." in caplog.text
+    assert "If that never changes, wrap it in tiercluster.constant()" in caplog.text
 
 
 def test_slow_keys_of_misses_are_time_lost(machine: Machine, cache: Client) -> None:

@@ -18,7 +18,7 @@ from tiercluster.memoize.catalog.records import Record
 from tiercluster.memoize.catalog.reports import duration
 from tiercluster.memoize.caveats import Caveat, Caveats
 from tiercluster.memoize.inputs.watching import is_watched
-from tiercluster.memoize.keys.default_keys import Call, DefaultKeys
+from tiercluster.memoize.keys.default_keys import CODE, FILES, Call, DefaultKeys
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.store.steps import Procedure, with_one_timeout
 from tiercluster.values.keys import Key
@@ -32,7 +32,8 @@ ASYNC: Final = "it is async, and may cost money"
 _ASIDE = "runs without the cache until a run is slow: {}"
 _LOSES = "is slower with the cache: {}"
 _BLOCKS = "holds up the event loop at each call: {}"
-_REMEDY = "Pass it less, use hash_by=, or cache only its caller"
+_FOR_VALUE = "If that never changes, wrap it in tiercluster.constant()"
+_FOR_OTHERS = "Pass it less, or cache only its caller"
 _DOWNLOAD = "is slower to download than to run: {}"
 
 _inner_payoffs = Recent[object, Payoff](MAX_INNER)
@@ -139,7 +140,7 @@ class Referee:
         if self._payoff.state is State.LOSING and not self._reason_to_stay():
             yield from self._try_stepping_aside(call)
         if self._payoff.state is State.LOSING and (reason := self._reason_to_stay()):
-            self._warn(_LOSES, call, self.times(), f"It stays cached because {reason}. {_REMEDY}")
+            self._warn(_LOSES, call, self.times(), f". It stays cached because {reason}")
         elif self._kept_for == ASYNC:
             self._warn(_BLOCKS, call, self.times())
 
@@ -179,12 +180,14 @@ class Referee:
             return "it has waited, which may cost money"
         return "its cached caller must learn what it reads" if is_watched() else ""
 
-    def _warn(self, what: str, call: Call, times: str, remedy: str = _REMEDY) -> None:
+    def _warn(self, what: str, call: Call, times: str, note: str = "") -> None:
         scheme = self._keys.scheme
         assert isinstance(scheme, DefaultKeys)  # custom keys check nothing
         if self._keys.caveats.is_new(what):
-            subject = f"{times}. Slowest to check: {scheme.slowest_input(call)}"
-            self._keys.caveats.add(Caveat(what, subject, remedy))
+            slowest = scheme.slowest_input(call)
+            remedy = _FOR_OTHERS if slowest in (CODE, FILES) else _FOR_VALUE
+            subject = f"{times}. Slowest to check: {slowest}"
+            self._keys.caveats.add(Caveat(what, subject, remedy + note))
 
 
 def _times(check_s: float, run_s: float) -> str:

@@ -196,9 +196,15 @@ def checkout_of(function: Any) -> str:
     The result is empty for a function of a script, whose `Home` has that directory.
     """
     known = _globals_of(function)
-    name = module_name(known)
+    return "" if module_name(known) == SCRIPT else checkout_with(known)
+
+
+def checkout_with(known: Mapping[str, Any]) -> str:
+    """Return the root directory of the project of the module or script with these globals."""
+    if (name := module_name(known)) == SCRIPT:
+        return home_at(os_path.abspath(file_of(known) or "")).checkout
     file = known.get("__file__")
-    return _checkout(name, str(file)) if file and name != SCRIPT else ""
+    return _checkout(name, str(file)) if file else ""
 
 
 @lru_cache(MAX_MODULES)

@@ -20,6 +20,7 @@ from __future__ import annotations
 import gc
 import io
 import logging
+import os
 import re
 import sys
 from collections import OrderedDict, defaultdict, deque
@@ -72,6 +73,7 @@ from .cache_attributes import Role, is_written, roles
 from .changes import Entry, Fingerprint, Position, is_fill
 from .clients import Settings, holds_headers, may_be_client, reads_store
 from .columns import LEAVES, MIN_ROWS, SCALARS, Column
+from .constants import CONSTANTS, Constant, has_constant
 from .models import is_model, is_module, model_state, with_sorted_indices
 from .references import DataPath, path_in, texts_in, variables_in
 from .secrets import masked_attributes, may_hold_secret
@@ -152,6 +154,10 @@ class Labels:
             count = self._counts[name] = self._counts.get(name, 0) + 1
             self._labels[id(thing), name] = name if count == 1 else f"{name} #{count}", thing
         return self._labels[id(thing), name][0]
+
+    @staticmethod
+    def name_in(label: str) -> str:
+        return label.partition(" #")[0]
 
     def copy(self) -> Labels:
         other = Labels()
@@ -315,11 +321,13 @@ class Description:
         secrets: The credentials in the values that their fingerprints leave out, by name.
         has_tensors: The values hold a tensor or a module of PyTorch.
         classes_count: The code of the classes will be added, so their names need not be unique.
+        trusts_constants: A value in `constants` is described as it was when it was declared.
         has_store: The values hold a client of a data store, whose data is in no fingerprint.
         scope: The cached function that the fingerprints are for.
     """
 
     classes_count = True
+    trusts_constants = True
     has_tensors = False
     has_store = False
     scope = Scope()
@@ -380,7 +388,7 @@ class Description:
         Raises:
             TypeError: A part other than a cache cannot be hashed.
         """
-        if type(value) in self._leaves:
+        if type(value) in self._leaves and not (CONSTANTS and self.constant_for(value)):
             is_long = length_hint(value) > columns.SLICE_CHARS
             digest = columns.digest_of_text(value) if is_long else digest_of(value)
             return Fingerprint(digest, digest)
@@ -428,6 +436,8 @@ class Description:
 
     def of(self, value: Any, levels: int) -> Any:
         """Describe a value, descending at most ``levels`` deep. TypeError if it is refused."""
+        if CONSTANTS and id(value) in CONSTANTS and (constant := self.constant_for(value)):
+            return self._constant(value, constant)
         kind: Any = type(value)
         if kind in LEAVES:
             return value
@@ -542,7 +552,7 @@ class Description:
             return [["rows", *(self._batch(rows, levels) for rows in columns.batches(items))]]
         if self._context is not _OUTSIDE:
             items = self._with_texts_read(items)
-        leaves = self._leaves
+        leaves = () if CONSTANTS and has_constant(items) else self._leaves
         return [item if type(item) in leaves else self.of(item, levels) for item in items]
 
     def _with_texts_read(self, items: Collection[Any]) -> Collection[Any]:
@@ -566,6 +576,7 @@ class Description:
         """Return a new `Description` for a nested value, which numbers its objects separately."""
         inner = Description(self._labels, hash_by, self._checkout)
         inner.classes_count = self.classes_count
+        inner.trusts_constants = self.trusts_constants
         inner.scope = self.scope
         return inner
 
@@ -582,6 +593,34 @@ class Description:
         digest = inner.digest(value)
         self._adopt(inner)
         return digest
+
+    # --- constants --------------------------------------------------------------------------------
+
+    def constant_for(self, value: Any) -> Constant | None:
+        """Return what is known of a declared value, or None if the value must be read."""
+        constant = CONSTANTS.get(id(value))
+        if constant is None or not self.trusts_constants:
+            return None
+        if self._hash_by and _has_rule(self._hash_by, constant.kinds):
+            return None  # the rule may know more than the value holds, such as a version
+        if any(definition() is None for _, definition in constant.definitions):
+            return None
+        return constant
+
+    def _constant(self, value: Any, constant: Constant) -> list[Any]:
+        self._graph.mutables.append(value)
+        self._graph.variables += [(name, os.environ.get(name)) for name in constant.variables]
+        self.paths += constant.paths
+        self.secrets |= constant.secrets
+        self.modules.update(constant.modules)
+        self.has_tensors |= constant.has_tensors
+        self.has_store |= constant.has_store
+        labels = []
+        for name, reference in constant.definitions:
+            if isinstance(definition := reference(), type):
+                note_copy(definition)
+            labels.append(self._defined(definition, name))
+        return ["declared", constant.digest, labels]
 
     # --- many values at once --------------------------------------------------------------------
 
@@ -637,6 +676,8 @@ class Description:
         kind: Any = type(group[0])
         outer = self._context
         if levels <= 0 or nesting.may_recur(group) or _is_disguised(group[0]):
+            return None
+        if CONSTANTS and self.trusts_constants and has_constant(group):
             return None
         if kind not in _BUILT_IN and self._listed_class(group[0]):
             return None
@@ -1029,6 +1070,14 @@ class Description:
             return [names, described, self._each(state.rest, levels)]
         finally:
             self._context = outer
+
+
+def _has_rule(hash_by: HashBy, kinds: Iterable[type]) -> bool:
+    """Return whether ``hash_by`` may apply to an object of one of these classes within a value."""
+    try:
+        return any(map(issubclass, set(kinds) - _BUILT_IN, repeat(tuple(hash_by))))
+    except TypeError:  # a protocol with attributes can test only instances
+        return True
 
 
 def _has_any(dicts: Iterable[Mapping[Any, Any]], key: str) -> bool:

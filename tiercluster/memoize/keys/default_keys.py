@@ -46,6 +46,7 @@ from tiercluster.memoize.hashing.changes import (
     note_fills,
 )
 from tiercluster.memoize.hashing.columns import LEAVES
+from tiercluster.memoize.hashing.constants import release_unused
 from tiercluster.memoize.hashing.fingerprints import Description, HashBy, Labels, Scope
 from tiercluster.memoize.hashing.models import torch_mode
 from tiercluster.memoize.hashing.references import DataPath
@@ -73,6 +74,8 @@ from .arguments import Argument, ClassOf, Parameters, seed_parameters
 
 MAX_REACHES: Final = 64  # reaches of classes and functions in arguments that one function caches
 MAX_NAMED: Final = 3  # files or variables in one message
+CODE: Final = "its code"  # the answers of `DefaultKeys.slowest_input` that are not values
+FILES: Final = "its files"
 
 _TORCH_MODE = "no_grad or autocast of PyTorch"
 _NONE: Mapping[str, bytes] = MappingProxyType({})
@@ -488,7 +491,7 @@ class DefaultKeys:
 
     def slowest_input(self, call: Call) -> str:
         """Check each input of a call once more, and name the one that takes longest."""
-        times = {"its code": 0.0, "its files": call.files_s}
+        times = {CODE: 0.0, FILES: call.files_s}
         for reach in call.reaches:
             for label, span in reach.spans.items():
                 times[f"the {label}"] = _time_of(reach.guards.between(*span).hold)
@@ -946,6 +949,7 @@ class DefaultKeys:
             ImportedLate: The run has imported code that the key does not cover.
             SerializationError: Something other than the function has changed code or variables.
         """
+        release_unused()
         if not (outdated := [reach for reach in call.reaches if not reach.is_current()]):
             return self.probed_again(call)
         try:

@@ -52,6 +52,7 @@ from tiercluster.memoize.code.origins import (
 )
 from tiercluster.memoize.hashing.changes import Fingerprint, adopt_fills, changed_attributes
 from tiercluster.memoize.hashing.columns import LEAVES
+from tiercluster.memoize.hashing.constants import CONSTANTS
 from tiercluster.memoize.hashing.fingerprints import (
     MEMO,
     Description,
@@ -106,7 +107,16 @@ from .uses import (
     static_attribute,
     written_parts,
 )
-from .variables import MISSING, Global, Guards, Reading, Rereading, cell_content, home_of
+from .variables import (
+    MISSING,
+    Global,
+    Guards,
+    Reading,
+    Rereading,
+    WeakGuards,
+    cell_content,
+    home_of,
+)
 
 MAX_MERGING_WALKS: Final = 8  # after these, copies count separately, which can only cause a miss
 MAX_OWN_CHANGES: Final = 1024  # variables whose change by a cached function is remembered
@@ -368,6 +378,7 @@ def fingerprint(value: Any) -> str:
     """
     description = Description(Labels(), {})
     description.classes_count = False
+    description.trusts_constants = False
     digest = description.digest(value)
     reaches = [
         (label, reach_of(definition, Tracking(), "", is_argument=True).digest)
@@ -930,16 +941,18 @@ class _Walk:
         repeated = sum(map(self._values.__contains__, reading.values))
         self._budget.spend(self._package, WORK_OF_VARIABLE + repeated, len(reading.definitions))
         self._values |= reading.values
-        if reading.is_volatile:
+        if (constant := reading.constant_for(value)) and not constant.variables:
+            self._guards.expect(lambda: CONSTANTS.get(id(getter())), constant)
+        elif reading.is_volatile:
             self._guards.expect(
                 partial(_has_digest, partial(Rereading, *how), getter, digest), value=True
             )
+        elif reading.has_constant:
+            select = selection.again if selection else None
+            renew = partial(_new_guards, partial(Reading, *how), getter, select, digest)
+            self._guards.expect(WeakGuards(renew).hold, value=True)
         else:
-            if selection:
-                self._guards.add(selection.guards)
-            else:
-                self._guards.expect(getter, value)
-            self._guards.add(reading.guards)
+            _add_guards(self._guards, reading, getter, value, selection)
         held = strings_in(value)
         self._found.strings.update(held)
         self._found.held.update(held)
@@ -1519,6 +1532,40 @@ def _has_digest(new: Callable[[], Reading], getter: Callable[[], Any], digest: b
         return new().digest(getter()) == digest
     except TypeError:
         return False
+
+
+def _add_guards(
+    guards: Guards,
+    reading: Reading,
+    getter: Callable[[], Any],
+    value: Any,
+    selection: Selection | None,
+) -> None:
+    """Add the tests that a variable still leads to this value, and that the value is as read."""
+    if selection:
+        guards.add(selection.guards)
+    else:
+        guards.expect(getter, value)
+    if not reading.guards.is_empty:  # they become needless if the value is declared constant
+        guards.expect(partial(CONSTANTS.get, id(value)), CONSTANTS.get(id(value)))
+        guards.add(reading.guards)
+
+
+def _new_guards(
+    new: Callable[[], Reading],
+    getter: Callable[[], Any],
+    select: Callable[[], Selection] | None,
+    digest: bytes,
+) -> Guards | None:
+    """Read a variable again, and return its guards if it still has this hash."""
+    reading = new()
+    selection = select() if select else None
+    value = selection.content() if selection else getter()
+    if not _has_digest(lambda: reading, lambda: value, digest) or reading.is_volatile:
+        return None
+    guards = Guards()
+    _add_guards(guards, reading, getter, value, selection)
+    return guards
 
 
 def _attribute_of(getter: Callable[[], Any], name: str) -> Any:

@@ -18,6 +18,7 @@ from typing import Any, Final
 from tiercluster.memoize.code.bytecode import Lookup, Route, Selector, digest_of
 from tiercluster.memoize.code.origins import is_users
 from tiercluster.memoize.hashing.columns import LEAVES, SCALARS, SLICE_CHARS
+from tiercluster.memoize.hashing.constants import CONSTANTS
 from tiercluster.memoize.hashing.fingerprints import HashBy
 from tiercluster.memoize.hashing.states import is_compared_by_identity
 from tiercluster.values.classes import derives_from, package_of
@@ -57,6 +58,7 @@ class Selection:
         container: The value in which the first argument was looked up.
         keys_used: How many arguments a route has looked up.
         place: Identifies the selected part. It is equal for all keys that lead to one record.
+        again: Follows the routes once more, and returns a new selection.
         guards: While these hold, the routes reach the same objects. They keep only those alive.
     """
 
@@ -69,6 +71,7 @@ class Selection:
     ) -> None:
         self._identified = tuple(hash_by)
         self._keys = keys
+        self.again = partial(Selection, getter, routes, hash_by, keys)
         self.values: list[Any] = []
         self._stops: list[int | list[str] | None] = []  # how far each route has got
         self.pending: list[Route] = []
@@ -157,6 +160,8 @@ def _reached(getter: Callable[[], Any], steps: Iterable[_Step]) -> Any:
 
 def is_plain(value: Any, selector: Selector) -> bool:
     """Return whether a lookup just fetches a stored item or attribute, without running code."""
+    if id(value) in CONSTANTS:  # only its whole is known; a part would be checked at each call
+        return False
     if selector.lookup is Lookup.ATTRIBUTE:
         return _is_plain_class(type(value)) and _is_stored(value, selector.key)
     if type(value) in (list, tuple):

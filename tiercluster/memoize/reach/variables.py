@@ -26,6 +26,7 @@ from types import (
     SimpleNamespace,
 )
 from typing import Any, Final, NamedTuple
+from weakref import ref
 
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.origins import globals_in, is_users, module_name, portable
@@ -34,6 +35,7 @@ from tiercluster.memoize.hashing.cache_attributes import Role
 from tiercluster.memoize.hashing.changes import Fingerprint
 from tiercluster.memoize.hashing.clients import Settings
 from tiercluster.memoize.hashing.columns import LEAVES, MIN_ROWS, plain_memory
+from tiercluster.memoize.hashing.constants import CONSTANTS, Constant
 from tiercluster.memoize.hashing.fingerprints import (
     Description,
     HashBy,
@@ -163,6 +165,28 @@ class Guards:
             return False
 
 
+class WeakGuards:
+    """Guards that the garbage collector may take, and that are then made again.
+
+    Ordinary guards would keep a large constant alive after the program has deleted its holder.
+
+    Args:
+        renew: Reads the variable again. Returns new guards, or None if the variable has changed.
+    """
+
+    def __init__(self, renew: Callable[[], Guards | None]) -> None:
+        self._renew = renew
+        self._guards: Callable[[], Guards | None] = lambda: None
+
+    def hold(self) -> bool:
+        if guards := self._guards():
+            return guards.hold()
+        if guards := self._renew():
+            guards.expect(lambda: guards, guards)  # this cycle lasts until the next collection
+            self._guards = ref(guards)
+        return guards is not None
+
+
 class Reading(Description):
     """Hashes the value of one variable, and collects guards that detect later changes.
 
@@ -174,9 +198,11 @@ class Reading(Description):
         unseen: Why a part of the value is not in its fingerprint; empty if all parts are.
         guards: While these hold, the fingerprint stays the same, unless the value ``is_volatile``.
         is_volatile: The value can change without failing a guard, as an array can.
+        has_constant: The value holds a declared constant.
         has_client: The value holds an API client.
     """
 
+    has_constant = False
     has_client = False
     _is_of_library = False  # the whole value is a library's callable
 
@@ -237,7 +263,9 @@ class Reading(Description):
             raise TooLarge(self.unseen)
 
     def of(self, value: Any, levels: int) -> Any:
-        return self._portable(value) if type(value) is str else super().of(value, levels)
+        if type(value) is str and not (id(value) in CONSTANTS and self.trusts_constants):
+            return self._portable(value)
+        return super().of(value, levels)
 
     def _each(self, items: Collection[Any], levels: int) -> list[Any]:
         if self._credentials and len(items) < MIN_ROWS:
@@ -261,6 +289,12 @@ class Reading(Description):
         self.guards.expect(settings.is_current, value=True)
         self.has_client = True
         return settings
+
+    def _constant(self, value: Any, constant: Constant) -> list[Any]:
+        self.guards.expect(partial(CONSTANTS.get, id(value)), constant)
+        self.is_volatile |= bool(constant.variables)
+        self.has_constant = True
+        return super()._constant(value, constant)
 
     def _portable(self, text: str) -> str:
         if (name := portable(text, self._checkout)) is text:
