@@ -9,13 +9,13 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
-from datetime import timedelta
 from math import inf
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 from tiercluster.common.clock import monotonic
 from tiercluster.common.messages import MAX_TITLE_CHARS, MAX_WARNING_CHARS, abridged
 from tiercluster.common.threads import fork_lock
+from tiercluster.common.units import Duration
 from tiercluster.errors import (
     NEVER_A_MISS,
     ProtocolError,
@@ -558,7 +558,7 @@ class Api:
         value: Any,
         ttl: TTL | Default,
         tags: Iterable[Key] = (),
-        cost: float | timedelta | None = None,
+        cost: Duration | None = None,
         persist: bool | None = None,
     ) -> Procedure[bool]:
         metadata = NO_METADATA if cost is None else with_cost(cost)

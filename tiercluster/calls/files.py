@@ -12,6 +12,7 @@ from io import BytesIO
 from typing import Any
 
 from tiercluster.common.threads import process
+from tiercluster.common.units import parse_size
 from tiercluster.errors import SerializationError, Unavailable
 from tiercluster.store.interface import Download, PartGone, Upload
 from tiercluster.store.operations import GetOp, Use
@@ -54,7 +55,7 @@ def open_file(
     mode: str,
     ttl: TTL | Default,
     tags: Iterable[Key],
-    size: int,
+    size: int | str,
     persist: bool | None = None,
 ) -> Procedure[Reading | Writing]:
     """Open a value for reading or writing. `Client.open` describes the arguments and errors."""
@@ -66,7 +67,7 @@ def open_file(
         return (yield from _open_to_read(api, key))
     encoded_key = api.space.encode_key(key)
     ttl_s = api.ttl_of(ttl)
-    size = integer("size", size, 0)
+    size = integer("size", parse_size(size) if isinstance(size, str) else size, 0)
     metadata = yield from api.metadata(tags or (), Metadata(persist=persist))
     if metadata is None:
         raise Unavailable(NO_ROOM)

@@ -27,6 +27,7 @@ from tiercluster.cluster.seeds import seeds_of
 from tiercluster.cluster.session.operations import MapOp, NodeOp
 from tiercluster.cluster.session.session import Pool
 from tiercluster.common.clock import monotonic
+from tiercluster.common.units import Duration, duration_argument
 from tiercluster.errors import DeadlineExceeded, NoQuorum, Refused, Unavailable, UnknownRef
 from tiercluster.store.operations import Operation
 from tiercluster.store.options import check_timeout
@@ -55,7 +56,7 @@ class Admin:
 
     Args:
         nodes: Addresses of one or more nodes, as for `Client`.
-        timeout: Seconds allowed for one call.
+        timeout: The time allowed for one call.
         credentials: As for `Client`. Calls that change the cluster require the operator's.
         proxy: A SOCKS5 proxy, as for `Client`.
     """
@@ -65,7 +66,7 @@ class Admin:
     def __init__(
         self,
         nodes: str | Iterable[str],
-        timeout: float = 2.0,
+        timeout: Duration = 2.0,
         credentials: str | os.PathLike[str] | CurveKeys | None = None,
         proxy: str | None = None,
     ) -> None:
@@ -218,17 +219,17 @@ class Admin:
         self._check_known(node)
         return report_of(self._request(node, Kind.PROBE, Probe(tier)))
 
-    def watch(self, version: int, timeout: float) -> TierMap:
+    def watch(self, version: int, timeout: Duration) -> TierMap:
         """Wait for the tier map to change.
 
         Args:
             version: Wait for a map newer than this version.
-            timeout: The maximum time to wait, in seconds.
+            timeout: The maximum time to wait.
 
         Returns:
             The newest known map, even if the wait timed out.
         """
-        until = monotonic() + timeout
+        until = monotonic() + duration_argument("timeout", timeout)
         tier_map = self.hello()
         if tier_map.version > version:
             return tier_map

@@ -15,7 +15,6 @@ from collections.abc import (
     Sequence,
 )
 from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Never, ParamSpec, Self, TypeVar, cast, overload
 
@@ -23,6 +22,7 @@ from tiercluster.calls import scans
 from tiercluster.calls.files import open_file
 from tiercluster.calls.results import Item, Placement, Stats, TierStatus
 from tiercluster.common.event_loops import in_thread, take_turn
+from tiercluster.common.units import Duration
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.calls.batches import batch_caching
 from tiercluster.memoize.calls.cached_calls import Caching, function_and_ttl
@@ -141,7 +141,7 @@ class AsyncClient(Handle[AsyncConnection]):
         ttl: TTL | Default = DEFAULT,
         *,
         tags: Iterable[Key] = (),
-        cost: float | timedelta | None = None,
+        cost: Duration | None = None,
         persist: bool | None = None,
     ) -> bool:
         """Store a value, replacing any previous value of the key. See `Client.set`."""
@@ -183,7 +183,7 @@ class AsyncClient(Handle[AsyncConnection]):
         ttl: TTL | Default = DEFAULT,
         *,
         tags: Iterable[Key] = (),
-        size: int = 0,
+        size: int | str = 0,
         persist: bool | None = None,
     ) -> AsyncFile:
         """Open a ``bytes`` value as a binary file, to stream it in a bounded amount of memory.
@@ -265,7 +265,7 @@ class AsyncClient(Handle[AsyncConnection]):
         default: Any,
         ttl: TTL | Default = DEFAULT,
         *,
-        lock: bool | float | None = None,
+        lock: bool | Duration | None = None,
         tags: Iterable[Key] = (),
         persist: bool | None = None,
     ) -> Any:
@@ -325,8 +325,8 @@ class AsyncClient(Handle[AsyncConnection]):
         cache_none: bool = True,
         unless: Callable[[Any], bool] | None = None,
         tags: Sequence[str] = (),
-        lock: bool | float | None = None,
-        stale: float = 0.0,
+        lock: bool | Duration | None = None,
+        stale: Duration = 0.0,
         persist: bool | None = None,
     ) -> Callable[[Callable[P, Awaitable[T]]], AsyncCachedFunction[P, T]]: ...
     def cached(
@@ -346,8 +346,8 @@ class AsyncClient(Handle[AsyncConnection]):
         cache_none: bool = True,
         unless: Callable[[Any], bool] | None = None,
         tags: Sequence[str] = (),
-        lock: bool | float | None = None,
-        stale: float = 0.0,
+        lock: bool | Duration | None = None,
+        stale: Duration = 0.0,
         persist: bool | None = None,
     ) -> Any:
         """Return a decorator that caches a coroutine function's results in the cluster.

@@ -13,7 +13,6 @@ from collections.abc import (
     MutableMapping,
     Sequence,
 )
-from datetime import timedelta
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, overload
@@ -22,6 +21,7 @@ from tiercluster.calls import scans
 from tiercluster.calls.api import Api
 from tiercluster.calls.files import open_file
 from tiercluster.calls.results import Item, Placement, Stats, TierStatus
+from tiercluster.common.units import Duration
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.calls.batches import batch_caching
 from tiercluster.memoize.calls.cached_calls import Caching, function_and_ttl
@@ -61,14 +61,16 @@ class Client(Handle[Connection]):
     Any call that reaches the cluster can raise `Unavailable`, `DeadlineExceeded` or another
     `TierclusterError`, unless ``on_error`` has it compute, or miss, instead.
 
+    A duration is a number of seconds, a ``timedelta``, or a string such as ``"10m"`` or ``"7d"``. A
+    size is a number of bytes, or a string such as ``"2G"``.
+
     Args:
         nodes: Addresses of one or more nodes, as ``"host:port,host:port"`` or an iterable. One
             reachable node is enough; the client discovers the others.
         namespace: Keeps this client's keys separate from those of other namespaces.
-        default_ttl: Time to live for writes that specify none, in seconds or as a timedelta. None
-            never expires.
+        default_ttl: Time to live for writes that specify none. None never expires.
         serializer: ``"cbor"``, ``"json"``, ``"pickle"``, ``"bytes"``, or a custom `Serializer`.
-        timeout: Seconds that one call may wait for the cluster without progress, including all
+        timeout: How long one call may wait for the cluster without progress, including all
             retries. Bytes that are under way are progress, and a far cluster gets about six round
             trips more. Serialization does not count.
         on_error: What to do when the cluster fails. With ``"compute"``, cached functions and
@@ -215,7 +217,7 @@ class Client(Handle[Connection]):
         ttl: TTL | Default = DEFAULT,
         *,
         tags: Iterable[Key] = (),
-        cost: float | timedelta | None = None,
+        cost: Duration | None = None,
         persist: bool | None = None,
     ) -> bool:
         """Store a value, replacing any previous value of the key.
@@ -223,10 +225,10 @@ class Client(Handle[Connection]):
         Args:
             key: The cache key.
             value: The value to store. It may be larger than memory tiers and single disks.
-            ttl: Time to live, in seconds or as a timedelta. None never expires; the default is the
+            ttl: Time to live, such as ``60`` or ``"1h"``. None never expires; the default is the
                 client's ``default_ttl``. With 0, the value expires immediately.
             tags: Up to 32 tags. `invalidate_tag` on any of them invalidates the value.
-            cost: How long the value took to compute, in seconds or as a timedelta. A full disk
+            cost: How long the value took to compute, such as ``90`` or ``"2h"``. A full disk
                 keeps the large values that save the most time per byte, and admits every small
                 value that took 0.1 s or more. From 1 s on, a value is persistent by default.
             persist: Whether the value survives a crash of all its nodes. None leaves that to the
@@ -254,7 +256,7 @@ class Client(Handle[Connection]):
 
         Args:
             mapping: The cache keys and their values.
-            ttl: Time to live, in seconds or as a timedelta. None never expires; the default is the
+            ttl: Time to live, such as ``60`` or ``"1h"``. None never expires; the default is the
                 client's ``default_ttl``.
             tags: Tags for each of the values, as for `set`.
             persist: Whether the values survive a crash, as for `set`.
@@ -314,7 +316,7 @@ class Client(Handle[Connection]):
 
         Args:
             key: The cache key.
-            ttl: Time to live, in seconds or as a timedelta. None never expires; the default is the
+            ttl: Time to live, such as ``60`` or ``"1h"``. None never expires; the default is the
                 client's ``default_ttl``.
 
         Returns:
@@ -329,7 +331,7 @@ class Client(Handle[Connection]):
         ttl: TTL | Default = DEFAULT,
         *,
         tags: Iterable[Key] = (),
-        size: int = 0,
+        size: int | str = 0,
         persist: bool | None = None,
     ) -> io.BufferedIOBase:
         """Open a ``bytes`` value as a binary file, to stream it in a bounded amount of memory.
@@ -346,7 +348,7 @@ class Client(Handle[Connection]):
             mode: ``"rb"`` to read, or ``"wb"`` to write.
             ttl: When writing, the time to live, as for `set`.
             tags: When writing, the tags, as for `set`.
-            size: When writing, the expected size in bytes, if known. A value that is too large is
+            size: When writing, the expected size, if known. A value that is too large is
                 then rejected before any data is sent.
             persist: When writing, whether the value survives a crash, as for `set`.
 
@@ -378,7 +380,7 @@ class Client(Handle[Connection]):
         Args:
             key: The cache key.
             value: The value to store.
-            ttl: Time to live, in seconds or as a timedelta. None never expires; the default is the
+            ttl: Time to live, such as ``60`` or ``"1h"``. None never expires; the default is the
                 client's ``default_ttl``.
             tags: Tags for the value, as for `set`.
             persist: Whether the value survives a crash, as for `set`.
@@ -399,7 +401,7 @@ class Client(Handle[Connection]):
         Args:
             key: The cache key.
             value: The value to store.
-            ttl: Time to live, in seconds or as a timedelta. None never expires; the default is the
+            ttl: Time to live, such as ``60`` or ``"1h"``. None never expires; the default is the
                 client's ``default_ttl``.
             persist: Whether the value survives a crash, as for `set`.
 
@@ -425,7 +427,7 @@ class Client(Handle[Connection]):
             key: The cache key.
             value: The value to store.
             version: The version that `gets` returned.
-            ttl: Time to live, in seconds or as a timedelta. None never expires; the default is the
+            ttl: Time to live, such as ``60`` or ``"1h"``. None never expires; the default is the
                 client's ``default_ttl``.
             persist: Whether the value survives a crash, as for `set`.
 
@@ -496,7 +498,7 @@ class Client(Handle[Connection]):
         default: Any,
         ttl: TTL | Default = DEFAULT,
         *,
-        lock: bool | float | None = None,
+        lock: bool | Duration | None = None,
         tags: Iterable[Key] = (),
         persist: bool | None = None,
     ) -> Any:
@@ -505,13 +507,13 @@ class Client(Handle[Connection]):
         Args:
             key: The cache key.
             default: The value to store on a miss, or a function without arguments that computes it.
-            ttl: Time to live, in seconds or as a timedelta. None never expires; the default is the
+            ttl: Time to live, such as ``60`` or ``"1h"``. None never expires; the default is the
                 client's ``default_ttl``.
             lock: Turns on single flight: one caller in the cluster computes the value, and the
                 others wait for as long as the cluster is reachable. With True, the lock is renewed
                 while the function runs, for up to a day; if the process dies, another caller takes
-                over 10 s after the last renewal. With a number of seconds, the lock is not renewed,
-                and another caller takes over after that time. With a number and
+                over 10 s after the last renewal. With a duration, the lock is not renewed,
+                and another caller takes over after that time. With a duration and
                 ``on_error="miss"``, no caller waits longer than that time plus ``timeout``.
             tags: Tags for the stored value, as for `set`.
             persist: Whether the value survives a crash, as for `set`.
@@ -599,8 +601,8 @@ class Client(Handle[Connection]):
         cache_none: bool = True,
         unless: Callable[[Any], bool] | None = None,
         tags: Sequence[str] = (),
-        lock: bool | float | None = None,
-        stale: float = 0.0,
+        lock: bool | Duration | None = None,
+        stale: Duration = 0.0,
         persist: bool | None = None,
     ) -> Decorator: ...
     def cached(
@@ -620,8 +622,8 @@ class Client(Handle[Connection]):
         cache_none: bool = True,
         unless: Callable[[Any], bool] | None = None,
         tags: Sequence[str] = (),
-        lock: bool | float | None = None,
-        stale: float = 0.0,
+        lock: bool | Duration | None = None,
+        stale: Duration = 0.0,
         persist: bool | None = None,
     ) -> Any:
         """Return a decorator that caches a function's results in the cluster.
@@ -655,7 +657,7 @@ class Client(Handle[Connection]):
             tags: Tag templates, such as ``"user:{id}"``. Pass the formatted tag to
                 `invalidate_tag`.
             lock: Turns on single flight, as for `get_or_set`.
-            stale: Seconds after the TTL during which the old result is still served while one
+            stale: The time after the TTL during which the old result is still served while one
                 caller recomputes it.
             persist: Whether results survive a crash. None leaves that to the client's ``persist``,
                 which by default keeps large results and those that took a second or more.

@@ -29,6 +29,7 @@ from tiercluster.cluster.session.operations import MapOp, NodeOp, fetch_map
 from tiercluster.cluster.session.session import Pool, Session
 from tiercluster.cluster.store import ClusterStore
 from tiercluster.common.clock import monotonic
+from tiercluster.common.units import Duration
 from tiercluster.errors import ProtocolError, TierclusterError, Unavailable
 from tiercluster.store.interface import Connection
 from tiercluster.store.key_slots import slot_of
@@ -48,7 +49,7 @@ def cluster_store(
     nodes: str | Iterable[str],
     proxy: str | None,
     credentials: str,
-    timeout: float,
+    timeout: Duration,
     disk_cache: DiskCacheOptions | None,
 ) -> ClusterStore:
     """Check these arguments of `Client`, and return the store that they describe."""

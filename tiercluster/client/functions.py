@@ -11,10 +11,10 @@ import inspect
 import sys
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
-from datetime import timedelta
 from types import FunctionType, MethodType
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
+from tiercluster.common.units import Duration
 from tiercluster.memoize import bugs
 from tiercluster.memoize.calls import autoreload
 from tiercluster.memoize.calls.batches import calls_of
@@ -355,14 +355,14 @@ class CachedFunction(_Cached, Generic[P, T]):
         """
         self._run(self._run.calls.clear())
 
-    def prune(self, *, older_than: float | timedelta = 0, dry_run: bool = False) -> int:
+    def prune(self, *, older_than: Duration = 0, dry_run: bool = False) -> int:
         """Delete the results of earlier code.
 
         Earlier code has other code, globals or closure variables than the function has now. A hit
         on any of its results keeps all of them. Results with a custom ``key`` stay.
 
         Args:
-            older_than: For how many seconds the code must have been unused. Pass some days to keep
+            older_than: For how long the code must have been unused. Pass ``"30d"`` or so to keep
                 the results of other branches.
             dry_run: Only count the results.
 
@@ -456,14 +456,14 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
         """
         await self._run(self._run.calls.clear())
 
-    async def prune(self, *, older_than: float | timedelta = 0, dry_run: bool = False) -> int:
+    async def prune(self, *, older_than: Duration = 0, dry_run: bool = False) -> int:
         """Delete the results of earlier code.
 
         Earlier code has other code, globals or closure variables than the function has now. A hit
         on any of its results keeps all of them. Results with a custom ``key`` stay.
 
         Args:
-            older_than: For how many seconds the code must have been unused. Pass some days to keep
+            older_than: For how long the code must have been unused. Pass ``"30d"`` or so to keep
                 the results of other branches.
             dry_run: Only count the results.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
+from tiercluster.common.units import Duration
 from tiercluster.embedded.store import EmbeddedStore
 from tiercluster.values.serialization import TTL, Serializer
 from tiercluster.values.signed import HmacKey
@@ -24,7 +25,7 @@ class ClientOptions(TypedDict, total=False):
     namespace: str
     default_ttl: TTL
     serializer: str | Serializer
-    timeout: float
+    timeout: Duration
     on_error: str
     persist: bool | None
     hmac_key: HmacKey | None

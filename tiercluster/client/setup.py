@@ -19,6 +19,7 @@ from tiercluster.calls.local_secret import LocalSecret
 from tiercluster.calls.public_names import shown_as
 from tiercluster.calls.results import Stats
 from tiercluster.common.credentials import credentials_in, hmac_key_in
+from tiercluster.common.units import Duration
 from tiercluster.errors import NeedsCluster
 from tiercluster.memoize.catalog.listings import Listing
 from tiercluster.memoize.catalog.reports import (
@@ -82,7 +83,7 @@ class Handle(StandsFor, Generic[C]):
         namespace: str = "",
         default_ttl: TTL = None,
         serializer: str | Serializer = "cbor",
-        timeout: float = 1.0,
+        timeout: Duration = 1.0,
         on_error: str = "compute",
         disk_cache: str | os.PathLike[str] | None = None,
         disk_cache_size: int | str = DEFAULT_DISK_CACHE_SIZE,

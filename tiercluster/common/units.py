@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import math
 import re
+from datetime import timedelta
 from decimal import Decimal
+
+Duration = float | timedelta | str  # a number is seconds; a string is for `parse_seconds`
 
 UNITS: dict[str, int] = {
     "B": 1,
@@ -19,18 +22,20 @@ UNITS: dict[str, int] = {
 }
 MAX_TIER_TB = 10**6  # sizes travel as numbers of 64 bits, to the cold process and in a status
 _BY_LOWER = {name.lower(): size for name, size in UNITS.items()}
+# "2G" is binary, as in joblib, Docker and SLURM. "2Gi" is how Kubernetes writes the same size.
+_BY_LOWER |= {letter + end: _BY_LOWER[f"{letter}ib"] for letter in "kmgt" for end in ("", "i")}
 SECONDS = {"ms": 0.001, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
 _TIME = re.compile(rf"(.*[0-9.])\s*({'|'.join(SECONDS)})")
 _SIZE = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*([A-Za-z]*)", re.ASCII)
 
 
 def parse_size(text: str) -> int:
-    """Convert ``64MiB`` to bytes; a bare number is bytes. ValueError lists the valid units."""
+    """Convert ``64MiB`` or ``2G`` to bytes; a bare number is bytes. ValueError lists the units."""
     match = _SIZE.fullmatch(text.strip())
     unit = _BY_LOWER.get((match[2] or "B").lower()) if match else None
     if match is None or unit is None:
         raise ValueError(
-            f"{text!r} is not a size: expected a number and KB, MB, GB, KiB, MiB or GiB"
+            f"{text!r} is not a size: expected a number and K, M, G, KB, MB, GB, KiB, MiB or GiB"
         )
     return int(Decimal(match[1]) * unit)
 
@@ -72,6 +77,28 @@ def parse_seconds(text: str) -> float:
         raise ValueError(
             f"{text!r} is not a duration: expected a number of seconds, or use {units}"
         ) from None
+
+
+def duration_argument(name: str, duration: Duration) -> float:
+    """Convert a duration argument to seconds. The caller checks the range.
+
+    Raises:
+        TypeError: The duration has another type. The message begins with ``name``.
+        ValueError: The duration is a malformed string.
+    """
+    if isinstance(duration, int | float) and not isinstance(duration, bool):
+        return duration
+    if isinstance(duration, timedelta):
+        return duration.total_seconds()
+    if not isinstance(duration, str):
+        raise TypeError(
+            f"{name} must be a number of seconds, a timedelta or a string such as '1h', "
+            f"not {duration!r}"
+        )
+    try:
+        return parse_seconds(duration)
+    except ValueError as error:
+        raise ValueError(f"{name}: {error}") from None
 
 
 def exact_size(size: int) -> str:

@@ -22,6 +22,7 @@ from joblib._store_backends import CacheWarning, StoreBackendBase
 
 from tiercluster import Client
 from tiercluster.client.setup import api_of
+from tiercluster.common.units import Duration
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize.calls.single_flight import single_flight_lock
 from tiercluster.memoize.reach.reach import fingerprint
@@ -59,7 +60,7 @@ class TierclusterMemory(joblib.Memory):
         self,
         nodes: Location | Sequence[str] | Client | None = None,
         *,
-        lock: bool | float | None = True,
+        lock: bool | Duration | None = True,
         compress: bool | int | str = False,
         verbose: int = 1,
         **options: Any,
@@ -156,7 +157,7 @@ class ResultStore:
     It does not inherit from joblib's base class, which assumes files.
     """
 
-    def __init__(self, client: Client, lock: bool | float | None, compress: object) -> None:
+    def __init__(self, client: Client, lock: bool | Duration | None, compress: object) -> None:
         self._client = client
         self._lock = lock
         self._compress = compress

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
 from tiercluster.common.credentials import credentials_in
-from tiercluster.common.units import size_argument
+from tiercluster.common.units import Duration, duration_argument, parse_seconds, size_argument
 from tiercluster.values.keys import encode_namespace
 from tiercluster.values.serialization import TTL, Serializer, ValueCodec, checked_persist, seconds
 from tiercluster.values.signed import Secret
@@ -93,7 +93,7 @@ def make_options(
     namespace: str,
     default_ttl: TTL,
     serializer: str | Serializer,
-    timeout: float,
+    timeout: Duration,
     on_error: str,
     disk_cache: DiskCacheOptions | None = None,
     persist: bool | None = None,
@@ -129,20 +129,21 @@ def disk_cache_options(
     return DiskCacheOptions(Path(os.path.realpath(os.path.expanduser(given))), size_bytes, given)
 
 
-def check_timeout(timeout: float) -> float:
-    """Check that a timeout is above 0 and at most an hour."""
-    if not isinstance(timeout, int | float) or not 0 < timeout <= MAX_TIMEOUT_S:
+def check_timeout(timeout: Duration) -> float:
+    """Return a timeout in seconds, after checking that it is above 0 and at most an hour."""
+    timeout_s = duration_argument("timeout", timeout)
+    if not 0 < timeout_s <= MAX_TIMEOUT_S:
         raise ValueError(
             f"timeout must be above 0 and at most {MAX_TIMEOUT_S:g} s, not {timeout!r}"
         )
-    return float(timeout)
+    return float(timeout_s)
 
 
 _PERSIST = {"true": True, "1": True, "false": False, "0": False, "none": None, "": None}
 _PARSERS: dict[str, Callable[[str], Any]] = {
-    "default_ttl": lambda text: None if text.lower() in ("", "none") else float(text),
+    "default_ttl": lambda text: None if text.lower() in ("", "none") else parse_seconds(text),
     "serializer": str,
-    "timeout": float,
+    "timeout": parse_seconds,
     "on_error": str,
     "disk_cache": str,
     "disk_cache_size": str,

@@ -2,30 +2,27 @@
 
 from __future__ import annotations
 
-import math
-import sys
+from tiercluster.common.units import Duration, duration_argument
 
+from .limits import MAX_TTL_S
 from .serialization import MAX_INT, MIN_INT
 
-_LARGEST = sys.float_info.max
 
-
-def number(name: str, value: float, least: float = -math.inf, most: float = math.inf) -> float:
-    """Validate the argument called ``name``, and return it as a finite float.
+def period(name: str, value: Duration) -> float:
+    """Validate the duration called ``name``, and return it in seconds.
 
     Raises:
-        TypeError: The value is not a number.
-        ValueError: The value is NaN or out of range.
+        TypeError: The value is not a duration.
+        ValueError: The value is malformed, negative, or longer than the longest TTL.
     """
-    if isinstance(value, bool) or not isinstance(value, int | float):
-        raise TypeError(f"{name} must be a number, not {value!r}")
-    if not least <= value <= most:
-        raise ValueError(f"{name} must be a number from {least:g} to {most:g}, not {value!r}")
-    return float(max(-_LARGEST, min(value, _LARGEST)))  # an int may exceed the largest float
+    seconds = duration_argument(name, value)
+    if not 0 <= seconds <= MAX_TTL_S:
+        raise ValueError(f"{name} must be 0 to {MAX_TTL_S:g} s, not {value!r}")
+    return float(seconds)
 
 
 def integer(name: str, value: int, least: int = MIN_INT) -> int:
-    """Like `number`, for integers of at most 64 bits."""
+    """Validate the argument called ``name`` as an integer of at most 64 bits."""
     if isinstance(value, bool) or not isinstance(value, int):
         raise TypeError(f"{name} must be an integer, not {value!r}")
     if not MIN_INT <= value <= MAX_INT:

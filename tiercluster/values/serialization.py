@@ -32,7 +32,7 @@ import struct
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from copy import copy
-from datetime import date, datetime, timedelta
+from datetime import date, datetime
 from enum import Enum, IntEnum
 from fractions import Fraction
 from functools import partial
@@ -42,6 +42,7 @@ from uuid import UUID
 import cbor2
 from xxhash import xxh3_128_digest
 
+from tiercluster.common.units import Duration, duration_argument
 from tiercluster.errors import CannotWrite, SerializationError
 
 from . import sections, shapes
@@ -51,7 +52,7 @@ from .limits import MAX_COST_S, MAX_TTL_S, MAX_VALUE_BYTES
 from .sections import Buffer, Section
 
 K = TypeVar("K")
-TTL = float | int | timedelta | None  # seconds; None: never expires; <= 0: expires at once
+TTL = Duration | None  # None: never expires; <= 0: expires at once
 MAX_INT: Final = 2**63 - 1
 MIN_INT: Final = -(2**63)
 _ALL_BYTES = frozenset((bytes,))
@@ -78,10 +79,7 @@ def seconds(ttl: TTL) -> float | None:
     """Convert a TTL to seconds, as on the wire; None: it never expires."""
     if ttl is None:
         return None
-    if isinstance(ttl, timedelta):
-        return ttl.total_seconds()
-    if not isinstance(ttl, int | float) or isinstance(ttl, bool):
-        raise TypeError(f"a TTL must be a number of seconds, a timedelta or None, not {ttl!r}")
+    ttl = duration_argument("a TTL", ttl)
     if ttl != ttl:
         raise ValueError("a TTL cannot be NaN")
     return None if ttl == math.inf else float(max(min(ttl, MAX_TTL_S), -1))
@@ -657,11 +655,9 @@ def in_one_entry(value: Large) -> bytes | None:
     return entry if len(entry) <= MAX_VALUE_BYTES else None
 
 
-def with_cost(cost: float | timedelta) -> Metadata:
+def with_cost(cost: Duration) -> Metadata:
     """Convert a write's ``cost`` argument to metadata; TypeError or ValueError if it is invalid."""
-    cost_s = cost.total_seconds() if isinstance(cost, timedelta) else cost
-    if not isinstance(cost_s, int | float) or isinstance(cost_s, bool):
-        raise TypeError(f"cost must be a number of seconds or a timedelta, not {cost!r}")
+    cost_s = duration_argument("cost", cost)
     if not cost_s >= 0:
         raise ValueError(f"cost must be 0 or more seconds, not {cost!r}")
     return Metadata(cost_s=float(min(cost_s, MAX_COST_S)))

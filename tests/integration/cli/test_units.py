@@ -21,6 +21,9 @@ from tiercluster.common.units import exact_size, parse_seconds, parse_size, shor
         ("64MiB", 2**26),
         ("1GiB", 2**30),
         ("1.5 GiB", 3 * 2**29),
+        ("2G", 2**31),
+        ("2Gi", 2**31),
+        ("512m", 2**29),
         ("4096", 4096),
         ("0.5kib", 512),
     ],
@@ -29,7 +32,7 @@ def test_sizes_are_parsed(text: str, size: int) -> None:
     assert parse_size(text) == size
 
 
-@pytest.mark.parametrize("text", ["", "MiB", "-1MiB", "1M", "1 2MiB", "1e3", "\u0661MiB", "nan"])
+@pytest.mark.parametrize("text", ["", "MiB", "-1MiB", "1i", "1 2MiB", "1e3", "\u0661MiB", "nan"])
 def test_an_invalid_size_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="KiB, MiB or GiB"):
         parse_size(text)

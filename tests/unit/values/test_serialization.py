@@ -183,7 +183,7 @@ def test_a_ttl_is_seconds_or_none_for_never(ttl: Any, expected: float | None) ->
     assert seconds(ttl) == expected
 
 
-@pytest.mark.parametrize("ttl", ["5", True, object(), math.nan])
+@pytest.mark.parametrize("ttl", ["five", True, object(), math.nan])
 def test_an_invalid_ttl_is_an_error(ttl: Any) -> None:
     with pytest.raises((TypeError, ValueError)):
         seconds(ttl)

@@ -27,7 +27,11 @@ from tiercluster.cli.suggestions import correction
 from tiercluster.cluster.net.curve_keys import check_directory
 from tiercluster.common import addresses
 from tiercluster.common.credentials import credentials_in
-from tiercluster.common.units import exact_size, parse_size
+from tiercluster.common.units import (
+    exact_size,
+    parse_seconds,
+    parse_size,
+)
 from tiercluster.node.settings import NOT_CONFIGURABLE, NodeSettings
 from tiercluster.node.workers.etcd_gateway import EtcdPlace, load_secrets
 from tiercluster.tiermap import check_domain_name
@@ -179,6 +183,10 @@ def read_size(value: Any) -> int:
     return parse_size(str(value)) if isinstance(value, str) else read_count(value)
 
 
+def read_seconds(value: Any) -> float:
+    return read_number(parse_seconds(value) if isinstance(value, str) else value)
+
+
 def read_path(value: Any) -> Path:
     """Parse a path. An empty path is rejected, because it would mean the current directory."""
     if isinstance(value, Path):
@@ -285,6 +293,7 @@ _READERS: dict[Any, Callable[[Any], Any]] = {
     Path: read_path,
     Path | None: read_path,
 }
+_READ_BY_UNIT: dict[str, Callable[[Any], Any]] = {"bytes": read_size, "s": read_seconds}
 _READ_BY_NAME: dict[str, Callable[[Any], Any]] = {
     "listen": read_address,
     "advertise": read_address_or_none,
@@ -312,7 +321,7 @@ def _settings_of(cls: Any, prefix: tuple[str, ...] = ()) -> Iterable[Setting]:
             yield from _settings_of(hints[field.name], path)
             continue
         name = ".".join((*prefix, _RENAMED.get(field.name, field.name)))
-        read = read_size if field.name == "capacity_bytes" else _READ_BY_NAME.get(name)
+        read = _READ_BY_NAME.get(name) or _READ_BY_UNIT.get(field.name.rpartition("_")[2])
         yield Setting(name, path, read or _READERS[hints[field.name]])
 
 

@@ -17,7 +17,6 @@ import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import timedelta
 from functools import partial
 from itertools import compress
 from math import inf
@@ -27,6 +26,7 @@ from tiercluster.calls import scans
 from tiercluster.calls.api import Api, Fetch
 from tiercluster.common.clock import monotonic
 from tiercluster.common.stopwatch import Stopwatch
+from tiercluster.common.units import Duration
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize import switches
 from tiercluster.memoize.bugs import nothing, shielded, unshielded
@@ -48,8 +48,7 @@ from tiercluster.memoize.reach.reach import Tracking
 from tiercluster.store.operations import DeleteOp, GetOp
 from tiercluster.store.steps import Compute, Just, Procedure, with_one_timeout
 from tiercluster.values.keys import Key
-from tiercluster.values.limits import MAX_TTL_S
-from tiercluster.values.numbers import number
+from tiercluster.values.numbers import period
 from tiercluster.values.serialization import (
     DEFAULT,
     TTL,
@@ -121,9 +120,9 @@ class Caching:
     key: KeyMaker
     cache_none: bool
     unless: Callable[[Any], bool] | None
-    stale_s: float
+    stale_s: Duration
     tags: Sequence[str]
-    lock: bool | float | None
+    lock: bool | Duration | None
     version: Version = None
     persist: bool | None = None
     ignore: Sequence[str] = ()
@@ -168,7 +167,7 @@ class CachedCalls:
         self._function = function
         self._caching = caching
         self._ttl_s = api.ttl_of(caching.ttl)
-        self._stale_s = number("stale", caching.stale_s, 0.0, MAX_TTL_S)
+        self._stale_s = period("stale", caching.stale_s)
         self._lock = single_flight_lock(caching.lock)
         checked_persist(caching.persist)
         self.tracking = tracking_of(
@@ -544,9 +543,8 @@ class CachedCalls:
             RESULT_HEADINGS, (yield from self._catalog.results(self._keys.scheme.version()))
         )
 
-    def prune(self, older_than: float | timedelta, *, is_dry: bool) -> Procedure[int]:
-        given = older_than.total_seconds() if isinstance(older_than, timedelta) else older_than
-        unused_s = number("older_than", given, 0.0, MAX_TTL_S)
+    def prune(self, older_than: Duration, *, is_dry: bool) -> Procedure[int]:
+        unused_s = period("older_than", older_than)
         yield from self._hits.report(self._api.options.timeout)
         pruning = Pruning(self._api, self._keys.prefix)
         count = yield from pruning.run(unused_s, is_dry=is_dry, current=self._keys.scheme.version())

@@ -34,6 +34,7 @@ from xxhash import xxh3_128_digest
 from tiercluster.calls.api import Api
 from tiercluster.calls.holds import MAX_HOLD_S, Hold
 from tiercluster.common.clock import monotonic
+from tiercluster.common.units import Duration, duration_argument
 from tiercluster.errors import (
     AccessDenied,
     DeadlineExceeded,
@@ -230,7 +231,7 @@ def get_or_set(
     key: Key,
     compute: Any,
     ttl: TTL | Default,
-    lock: bool | float | None,
+    lock: bool | Duration | None,
     tags: Iterable[Key] = (),
     persist: bool | None = None,
 ) -> Procedure[Any]:
@@ -514,21 +515,23 @@ def mark_failure(api: Api, encoded_key: bytes, hold: Hold, ttl_s: float) -> Proc
         yield from Hold(api.holds, name, ttl_s, is_renewed=False).acquire()
 
 
-def single_flight_lock(lock: bool | float | None) -> SingleFlightLock | None:
+def single_flight_lock(lock: bool | Duration | None) -> SingleFlightLock | None:
     """Check the ``lock`` argument of a call, and return None if no lock is wanted.
 
     Args:
-        lock: True for a renewed lock, or a number of seconds for a fixed one.
+        lock: True for a renewed lock, or a duration for a fixed one.
 
     Raises:
-        ValueError: The argument is invalid.
+        TypeError: The argument has another type.
+        ValueError: The duration is malformed or out of range.
     """
     if not lock:
         return None
     if lock is True:
         return RENEWED_LOCK
-    if not isinstance(lock, int | float) or not MIN_SINGLE_FLIGHT_LOCK_S <= lock <= MAX_HOLD_S:
+    lock_s = duration_argument("lock", lock)
+    if not MIN_SINGLE_FLIGHT_LOCK_S <= lock_s <= MAX_HOLD_S:
         raise ValueError(
             f"lock must be True or {MIN_SINGLE_FLIGHT_LOCK_S:g} to {MAX_HOLD_S:g} s, not {lock!r}"
         )
-    return SingleFlightLock(float(lock), is_renewed=False)
+    return SingleFlightLock(float(lock_s), is_renewed=False)

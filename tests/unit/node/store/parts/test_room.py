@@ -222,7 +222,7 @@ def test_a_cost_reaches_the_node_in_each_of_its_forms(make: Make) -> None:
 
 def test_a_wrong_cost_is_refused_unsent(make: Make) -> None:
     one = alone(make)
-    for error, costs in ((ValueError, [-1, nan, timedelta(-1)]), (TypeError, ["1", True])):
+    for error, costs in ((ValueError, [-1, nan, timedelta(-1)]), (TypeError, [b"1", True])):
         for cost in costs:
             with pytest.raises(error, match="cost must be"):
                 one.set("k", 1, None, "t", cost=cost)
