@@ -87,13 +87,17 @@ _HOMES = {
 }
 
 
-def __getattr__(name: str) -> Any:
+def _load(name: str) -> Any:
     home = _HOMES.get(name)
     if home is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     value = getattr(importlib.import_module(f"tiercluster.{home}"), name)
     globals()[name] = value
     return value
+
+
+if not TYPE_CHECKING:  # or a type checker would accept every misspelled name
+    __getattr__ = _load
 
 
 def __dir__() -> list[str]:

@@ -124,7 +124,7 @@ RELEASE = [
     Stage("processes", ("",), workers=3),
     Stage("worlds", ("simulation/",)),
     Stage("faults", (*EACH_FAULT_ONCE, *ON_A_FULL_CLUSTER)),
-    Stage("corpus", ("compatibility/corpus/",)),
+    Stage("corpus", ("compatibility/corpus/", "compatibility/editors/")),
     Stage("suites", ("compatibility/suites/",)),
     Stage("systems", ("compatibility/systems/",)),
     Stage("budgets", TEN_BUDGETS),

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import click
 
@@ -96,7 +96,7 @@ class ClientLike(Protocol):
     def open(
         self,
         key: str,
-        mode: str = "rb",
+        mode: Literal["rb", "wb"] = "rb",
         ttl: float | None = None,
         *,
         size: int = 0,

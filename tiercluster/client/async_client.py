@@ -16,7 +16,18 @@ from collections.abc import (
 )
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import TYPE_CHECKING, Any, Never, ParamSpec, Self, TypeVar, cast, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Literal,
+    Never,
+    ParamSpec,
+    Self,
+    TypeVar,
+    Unpack,
+    cast,
+    overload,
+)
 
 from tiercluster.calls import scans
 from tiercluster.calls.files import open_file
@@ -25,7 +36,13 @@ from tiercluster.common.event_loops import in_thread, take_turn
 from tiercluster.common.units import Duration
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.calls.batches import batch_caching
-from tiercluster.memoize.calls.cached_calls import Caching, function_and_ttl
+from tiercluster.memoize.calls.cached_calls import (
+    BatchedOptions,
+    CachedOptions,
+    Caching,
+    KeywordOptions,
+    function_and_ttl,
+)
 from tiercluster.memoize.calls.single_flight import get_or_set
 from tiercluster.memoize.catalog import catalog
 from tiercluster.memoize.catalog.reports import FunctionStats
@@ -46,7 +63,7 @@ from tiercluster.store.steps import (
     run_async,
 )
 from tiercluster.values.keys import Key
-from tiercluster.values.serialization import DEFAULT, TTL, Default, Serializer
+from tiercluster.values.serialization import DEFAULT, TTL, Default, Serializer, SerializerName
 
 from .background import EVENTS_AGAIN_S, EVENTS_POLL_S
 from .files import AsyncFile
@@ -179,7 +196,7 @@ class AsyncClient(Handle[AsyncConnection]):
     async def open(
         self,
         key: Key,
-        mode: str = "rb",
+        mode: Literal["rb", "wb"] = "rb",
         ttl: TTL | Default = DEFAULT,
         *,
         tags: Iterable[Key] = (),
@@ -307,27 +324,16 @@ class AsyncClient(Handle[AsyncConnection]):
     # --- cached functions -----------------------------------------------------------------------
 
     @overload
-    def cached(self, function: Callable[P, Awaitable[T]], /) -> AsyncCachedFunction[P, T]: ...
+    def cached(
+        self, function: Callable[P, Awaitable[T]], /, **options: Unpack[CachedOptions]
+    ) -> AsyncCachedFunction[P, T]: ...
     @overload
     def cached(
         self,
         /,
         ttl: TTL | Default = DEFAULT,
         key: KeyMaker = None,
-        *,
-        ignore: Sequence[str] = (),
-        hash_by: HashBy | None = None,
-        depends_on: Sequence[Dependency] = (),
-        untracked: Sequence[str] = (),
-        version: Version = None,
-        serializer: str | Serializer | None = None,
-        previews: bool = True,
-        cache_none: bool = True,
-        unless: Callable[[Any], bool] | None = None,
-        tags: Sequence[str] = (),
-        lock: bool | Duration | None = None,
-        stale: Duration = 0.0,
-        persist: bool | None = None,
+        **options: Unpack[KeywordOptions],
     ) -> Callable[[Callable[P, Awaitable[T]]], AsyncCachedFunction[P, T]]: ...
     def cached(
         self,
@@ -341,7 +347,7 @@ class AsyncClient(Handle[AsyncConnection]):
         depends_on: Sequence[Dependency] = (),
         untracked: Sequence[str] = (),
         version: Version = None,
-        serializer: str | Serializer | None = None,
+        serializer: SerializerName | Serializer | None = None,
         previews: bool = True,
         cache_none: bool = True,
         unless: Callable[[Any], bool] | None = None,
@@ -350,7 +356,7 @@ class AsyncClient(Handle[AsyncConnection]):
         stale: Duration = 0.0,
         persist: bool | None = None,
     ) -> Any:
-        """Return a decorator that caches a coroutine function's results in the cluster.
+        """Return a decorator that caches a coroutine function's results.
 
         See `Client.cached`.
         """
@@ -376,10 +382,12 @@ class AsyncClient(Handle[AsyncConnection]):
         return decorate if bare is None else decorate(bare)
 
     @overload
-    def batched(self, function: Callable[P, Awaitable[T]], /) -> AsyncCachedFunction[P, T]: ...
+    def batched(
+        self, function: Callable[P, Awaitable[T]], /, **options: Unpack[BatchedOptions]
+    ) -> AsyncCachedFunction[P, T]: ...
     @overload
     def batched(
-        self, /, *, batch_size: int = 256, progress: bool = False, **options: Any
+        self, /, **options: Unpack[BatchedOptions]
     ) -> Callable[[Callable[P, Awaitable[T]]], AsyncCachedFunction[P, T]]: ...
     def batched(
         self,

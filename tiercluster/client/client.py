@@ -15,7 +15,18 @@ from collections.abc import (
 )
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Literal,
+    Never,
+    ParamSpec,
+    Protocol,
+    Self,
+    TypeVar,
+    Unpack,
+    overload,
+)
 
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api
@@ -24,7 +35,13 @@ from tiercluster.calls.results import Item, Placement, Stats, TierStatus
 from tiercluster.common.units import Duration
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.calls.batches import batch_caching
-from tiercluster.memoize.calls.cached_calls import Caching, function_and_ttl
+from tiercluster.memoize.calls.cached_calls import (
+    BatchedOptions,
+    CachedOptions,
+    Caching,
+    KeywordOptions,
+    function_and_ttl,
+)
 from tiercluster.memoize.calls.single_flight import get_or_set
 from tiercluster.memoize.catalog import catalog
 from tiercluster.memoize.catalog.reports import FunctionStats
@@ -35,7 +52,14 @@ from tiercluster.store.interface import AsyncConnection, Connection
 from tiercluster.store.operations import GetOp, Mode, Operation
 from tiercluster.store.steps import Compute, Pause, Procedure, Resume, Step, run
 from tiercluster.values.keys import Key
-from tiercluster.values.serialization import DEFAULT, ENVELOPE, TTL, Default, Serializer
+from tiercluster.values.serialization import (
+    DEFAULT,
+    ENVELOPE,
+    TTL,
+    Default,
+    Serializer,
+    SerializerName,
+)
 
 from .files import as_file
 from .functions import AsyncCachedFunction, CachedFunction, Decorator, decorated
@@ -327,7 +351,7 @@ class Client(Handle[Connection]):
     def open(
         self,
         key: Key,
-        mode: str = "rb",
+        mode: Literal["rb", "wb"] = "rb",
         ttl: TTL | Default = DEFAULT,
         *,
         tags: Iterable[Key] = (),
@@ -580,30 +604,23 @@ class Client(Handle[Connection]):
 
     @overload
     def cached(  # type: ignore[overload-overlap]
-        self, function: Callable[P, Coroutine[Any, Any, T]], /
+        self, function: Callable[P, Never], /, **options: Unpack[CachedOptions]
+    ) -> CachedFunction[P, Any]: ...
+    @overload
+    def cached(  # type: ignore[overload-overlap]
+        self, function: Callable[P, Coroutine[Any, Any, T]], /, **options: Unpack[CachedOptions]
     ) -> AsyncCachedFunction[P, T]: ...
     @overload
-    def cached(self, function: Callable[P, T], /) -> CachedFunction[P, T]: ...
+    def cached(
+        self, function: Callable[P, T], /, **options: Unpack[CachedOptions]
+    ) -> CachedFunction[P, T]: ...
     @overload
     def cached(
         self,
         /,
         ttl: TTL | Default = DEFAULT,
         key: KeyMaker = None,
-        *,
-        ignore: Sequence[str] = (),
-        hash_by: HashBy | None = None,
-        depends_on: Sequence[Dependency] = (),
-        untracked: Sequence[str] = (),
-        version: Version = None,
-        serializer: str | Serializer | None = None,
-        previews: bool = True,
-        cache_none: bool = True,
-        unless: Callable[[Any], bool] | None = None,
-        tags: Sequence[str] = (),
-        lock: bool | Duration | None = None,
-        stale: Duration = 0.0,
-        persist: bool | None = None,
+        **options: Unpack[KeywordOptions],
     ) -> Decorator: ...
     def cached(
         self,
@@ -617,7 +634,7 @@ class Client(Handle[Connection]):
         depends_on: Sequence[Dependency] = (),
         untracked: Sequence[str] = (),
         version: Version = None,
-        serializer: str | Serializer | None = None,
+        serializer: SerializerName | Serializer | None = None,
         previews: bool = True,
         cache_none: bool = True,
         unless: Callable[[Any], bool] | None = None,
@@ -626,7 +643,7 @@ class Client(Handle[Connection]):
         stale: Duration = 0.0,
         persist: bool | None = None,
     ) -> Any:
-        """Return a decorator that caches a function's results in the cluster.
+        """Return a decorator that caches a function's results.
 
         ``@cache.cached`` without parentheses is the same as ``@cache.cached()``. An ``async def``
         becomes an `AsyncCachedFunction`. A generator runs uncached, with a warning.
@@ -686,14 +703,18 @@ class Client(Handle[Connection]):
 
     @overload
     def batched(  # type: ignore[overload-overlap]
-        self, function: Callable[P, Coroutine[Any, Any, T]], /
+        self, function: Callable[P, Never], /, **options: Unpack[BatchedOptions]
+    ) -> CachedFunction[P, Any]: ...
+    @overload
+    def batched(  # type: ignore[overload-overlap]
+        self, function: Callable[P, Coroutine[Any, Any, T]], /, **options: Unpack[BatchedOptions]
     ) -> AsyncCachedFunction[P, T]: ...
     @overload
-    def batched(self, function: Callable[P, T], /) -> CachedFunction[P, T]: ...
-    @overload
     def batched(
-        self, /, *, batch_size: int = 256, progress: bool = False, **options: Any
-    ) -> Decorator: ...
+        self, function: Callable[P, T], /, **options: Unpack[BatchedOptions]
+    ) -> CachedFunction[P, T]: ...
+    @overload
+    def batched(self, /, **options: Unpack[BatchedOptions]) -> Decorator: ...
     def batched(
         self,
         function: Callable[P, T] | None = None,

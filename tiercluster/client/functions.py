@@ -12,7 +12,18 @@ import sys
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from types import FunctionType, MethodType
-from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, cast, overload
+from typing import (
+    Any,
+    Concatenate,
+    Generic,
+    Never,
+    ParamSpec,
+    Protocol,
+    Self,
+    TypeVar,
+    cast,
+    overload,
+)
 
 from tiercluster.common.units import Duration
 from tiercluster.memoize import bugs
@@ -36,7 +47,9 @@ from tiercluster.values.keys import Key
 from .runners import Runner
 from .setup import Handle, api_of, for_event_loops, hits_of
 
+S = TypeVar("S")
 T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
 P = ParamSpec("P")
 Q = ParamSpec("Q")
 
@@ -48,12 +61,28 @@ _SHOWN_OPTIONS = ("key", "version", "tags", "lock", "ignore", "untracked")
 class Decorator(Protocol):
     """What `Client.cached` and `Client.batched` return when they are given options."""
 
+    # A result of an unknown type matches every overload, so the first must not be the coroutine's.
+    @overload
+    def __call__(  # type: ignore[overload-overlap]
+        self, function: Callable[P, Never], /
+    ) -> CachedFunction[P, Any]: ...
     @overload
     def __call__(  # type: ignore[overload-overlap]
         self, function: Callable[P, Coroutine[Any, Any, T]], /
     ) -> AsyncCachedFunction[P, T]: ...
     @overload
     def __call__(self, function: Callable[P, T], /) -> CachedFunction[P, T]: ...
+
+
+class _Unrelated:
+    """For type checkers: a class that fits only a parameter that accepts everything."""
+
+
+class _ClassMethod(Protocol[P, T_co]):
+    """For type checkers: a cached class method, whose helpers take the class since Python 3.13."""
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T_co: ...
+    def __getattr__(self, name: str) -> Any: ...
 
 
 def decorated(usual: type[_Cached], client: Handle[Any], caching: Caching, function: Any) -> Any:
@@ -301,12 +330,24 @@ class CachedFunction(_Cached, Generic[P, T]):
     warns; pass ``hash_by`` or ``ignore`` to the decorator in that case.
     """
 
+    # Type checkers ignore `classmethod` and `staticmethod` here, so the first parameter tells the
+    # kind of method: it takes anything (unknown), the class, the instance, or neither (static).
     @overload
-    def __get__(self, instance: None, owner: type | None = None) -> Self: ...
+    def __get__(  # type: ignore[misc]
+        self: Callable[Concatenate[_Unrelated, Q], Any], instance: object, owner: type
+    ) -> CachedFunction[..., T]: ...
+    @overload
+    def __get__(  # type: ignore[misc]
+        self: Callable[Concatenate[type[S], Q], Any], instance: object, owner: type[S]
+    ) -> _ClassMethod[Q, T]: ...
+    @overload
+    def __get__(self, instance: None, owner: type) -> Self: ...
     @overload
     def __get__(
-        self: CachedFunction[Concatenate[Any, Q], T], instance: object, owner: type | None = None
+        self: Callable[Concatenate[S, Q], Any], instance: S, owner: type
     ) -> CachedFunction[Q, T]: ...
+    @overload
+    def __get__(self, instance: object, owner: type) -> Self: ...
     def __get__(self, instance: object, owner: type | None = None) -> Any:
         """Bind as a method: the instance becomes the first argument of every call."""
         return self._bound(instance)
@@ -396,13 +437,21 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
     """A coroutine function decorated with the ``cached`` of any client. See `CachedFunction`."""
 
     @overload
-    def __get__(self, instance: None, owner: type | None = None) -> Self: ...
+    def __get__(  # type: ignore[misc]
+        self: Callable[Concatenate[_Unrelated, Q], Any], instance: object, owner: type
+    ) -> AsyncCachedFunction[..., T]: ...
+    @overload
+    def __get__(  # type: ignore[misc]
+        self: Callable[Concatenate[type[S], Q], Any], instance: object, owner: type[S]
+    ) -> _ClassMethod[Q, Coroutine[Any, Any, T]]: ...
+    @overload
+    def __get__(self, instance: None, owner: type) -> Self: ...
     @overload
     def __get__(
-        self: AsyncCachedFunction[Concatenate[Any, Q], T],
-        instance: object,
-        owner: type | None = None,
+        self: Callable[Concatenate[S, Q], Any], instance: S, owner: type
     ) -> AsyncCachedFunction[Q, T]: ...
+    @overload
+    def __get__(self, instance: object, owner: type) -> Self: ...
     def __get__(self, instance: object, owner: type | None = None) -> Any:
         """Bind as a method: the instance becomes the first argument of every call."""
         return self._bound(instance)

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, Any, TypedDict, Unpack
+from typing import TYPE_CHECKING, Any, Unpack
 
-from tiercluster.common.units import Duration
 from tiercluster.embedded.store import EmbeddedStore
-from tiercluster.values.serialization import TTL, Serializer
-from tiercluster.values.signed import HmacKey
 
 from .client import Client
-from .setup import api_of, runner_of
+from .setup import LocalOptions, api_of, runner_of
 
 if TYPE_CHECKING:
     from .async_client import AsyncClient
@@ -19,23 +16,11 @@ if TYPE_CHECKING:
 TIMEOUT_S = 10.0  # a call may wait for other processes, on a machine that is busy computing
 
 
-class ClientOptions(TypedDict, total=False):
-    """The arguments of `Client` that a local client has, too."""
-
-    namespace: str
-    default_ttl: TTL
-    serializer: str | Serializer
-    timeout: Duration
-    on_error: str
-    persist: bool | None
-    hmac_key: HmacKey | None
-
-
 def local(
     directory: str | os.PathLike[str] | None = None,
     *,
     size: int | str | None = None,
-    **options: Unpack[ClientOptions],
+    **options: Unpack[LocalOptions],
 ) -> Client:
     """Return a client for a cache in a directory of this machine.
 
@@ -70,7 +55,7 @@ def async_local(
     directory: str | os.PathLike[str] | None = None,
     *,
     size: int | str | None = None,
-    **options: Unpack[ClientOptions],
+    **options: Unpack[LocalOptions],
 ) -> AsyncClient:
     """Return an `AsyncClient` for a cache on this machine. See `local` for the arguments.
 
@@ -81,7 +66,7 @@ def async_local(
     return AsyncClient(**_arguments(EmbeddedStore.of(directory, size), options))
 
 
-def _arguments(store: EmbeddedStore, options: ClientOptions) -> dict[str, Any]:
-    if unknown := options.keys() - ClientOptions.__annotations__.keys():
+def _arguments(store: EmbeddedStore, options: LocalOptions) -> dict[str, Any]:
+    if unknown := options.keys() - LocalOptions.__annotations__.keys():
         raise TypeError(f"a local client takes no argument {min(unknown)!r}")
     return {"nodes": store, "timeout": TIMEOUT_S, **options}

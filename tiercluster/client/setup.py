@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 from importlib import import_module
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Self, TypedDict, TypeVar, Unpack
 
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.calls.local_secret import LocalSecret
@@ -36,6 +36,7 @@ from tiercluster.store.options import (
     DEFAULT_NODES,
     FromEnvironment,
     OnError,
+    OnErrorName,
     Options,
     arguments_of_environment,
     arguments_of_url,
@@ -44,7 +45,7 @@ from tiercluster.store.options import (
 )
 from tiercluster.store.steps import Procedure, Resume
 from tiercluster.values.keys import Space, encode_namespace
-from tiercluster.values.serialization import TTL, Serializer, ValueCodec
+from tiercluster.values.serialization import TTL, Serializer, SerializerName, ValueCodec
 from tiercluster.values.signed import HmacKey, secret_of
 
 from .background import DeleteRetrier, HitReporter, LockKeeper, Prober
@@ -68,6 +69,28 @@ _PATIENCE = {
 }
 
 
+class LocalOptions(TypedDict, total=False):
+    """The arguments of `Client` that a local client has, too."""
+
+    namespace: str
+    default_ttl: TTL
+    serializer: SerializerName | Serializer
+    timeout: Duration
+    on_error: OnErrorName
+    persist: bool | None
+    hmac_key: HmacKey | None
+
+
+class ClientOptions(LocalOptions, total=False):
+    """All arguments of `Client`."""
+
+    nodes: str | Iterable[str]
+    disk_cache: str | os.PathLike[str] | None
+    disk_cache_size: int | str
+    credentials: str | os.PathLike[str] | None
+    proxy: str | None
+
+
 @shown_as("Client")
 class Handle(StandsFor, Generic[C]):
     """The common part of `Client` and `AsyncClient`. `Client` describes the arguments."""
@@ -82,9 +105,9 @@ class Handle(StandsFor, Generic[C]):
         *,
         namespace: str = "",
         default_ttl: TTL = None,
-        serializer: str | Serializer = "cbor",
+        serializer: SerializerName | Serializer = "cbor",
         timeout: Duration = 1.0,
-        on_error: str = "compute",
+        on_error: OnErrorName = "compute",
         disk_cache: str | os.PathLike[str] | None = None,
         disk_cache_size: int | str = DEFAULT_DISK_CACHE_SIZE,
         persist: bool | None = None,
@@ -195,7 +218,7 @@ class Handle(StandsFor, Generic[C]):
         return cls(**arguments_of_url(url))
 
     @classmethod
-    def from_env(cls, **defaults: Any) -> Self:
+    def from_env(cls, **defaults: Unpack[ClientOptions]) -> Self:
         """Create a client from environment variables.
 
         ``TIERCLUSTER_CLUSTER`` sets ``nodes``. ``TIERCLUSTER_NAMESPACE``,
@@ -210,7 +233,8 @@ class Handle(StandsFor, Generic[C]):
         Raises:
             ValueError: A variable has an invalid value.
         """
-        return cls(**defaults | arguments_of_environment(os.environ))
+        arguments: dict[str, Any] = {**defaults, **arguments_of_environment(os.environ)}
+        return cls(**arguments)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._store.location!r}, namespace={self.namespace!r})"

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
 from tiercluster.common.credentials import credentials_in
@@ -35,6 +35,9 @@ _ENVIRONMENT = {
     "TIERCLUSTER_DISK_CACHE_SIZE": "disk_cache_size",
     "TIERCLUSTER_PERSIST": "persist",
 }
+
+
+OnErrorName = Literal["compute", "raise", "miss"]
 
 
 class OnError(StrEnum):

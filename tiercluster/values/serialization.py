@@ -36,7 +36,7 @@ from datetime import date, datetime
 from enum import Enum, IntEnum
 from fractions import Fraction
 from functools import partial
-from typing import Any, ClassVar, Final, NamedTuple, NoReturn, Protocol, TypeVar
+from typing import Any, ClassVar, Final, Literal, NamedTuple, NoReturn, Protocol, TypeVar
 from uuid import UUID
 
 import cbor2
@@ -139,6 +139,9 @@ class Serializer(Protocol):
 
     def loads(self, data: bytes, /) -> Any:
         """Decode what `dumps` returned."""
+
+
+SerializerName = Literal["cbor", "json", "pickle", "bytes"]
 
 
 class _InSections(NamedTuple):

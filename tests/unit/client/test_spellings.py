@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from inspect import signature
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tiercluster import Client, local
+from tiercluster import AsyncClient, Client, local
 from tiercluster.cli.run.config import SETTINGS
-from tiercluster.client.setup import api_of
+from tiercluster.client.setup import ClientOptions, api_of
+from tiercluster.memoize.calls.cached_calls import CachedOptions
 
 
 @pytest.mark.parametrize("hour", ["1h", timedelta(hours=1)])
@@ -39,3 +41,10 @@ def test_urls_and_the_settings_of_a_node_take_units() -> None:
 def test_a_malformed_duration_is_named_at_decoration(option: str) -> None:
     with Client() as client, pytest.raises(ValueError, match=f"(?i){option}: '1M' is not a dur"):
         client.cached(**{option: "1M"})(lambda: 1)
+
+
+def test_type_checkers_are_told_of_every_option() -> None:
+    assert signature(Client).parameters.keys() == ClientOptions.__annotations__.keys()
+    for kind in (Client, AsyncClient):
+        options = signature(kind.cached).parameters.keys() - {"self", "first"}
+        assert options == CachedOptions.__annotations__.keys()

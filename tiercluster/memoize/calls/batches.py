@@ -43,6 +43,7 @@ from tiercluster.values.serialization import DEFAULT, Metadata
 from . import rows
 from .batch_arguments import BatchParameters, Given
 from .cached_calls import (
+    BatchedOptions,
     Batching,
     CachedCalls,
     Caching,
@@ -62,10 +63,7 @@ MAX_READ: Final = 1024  # items in one bulk read
 # After a read within this fraction of the timeout, the next has twice the items.
 QUICK_SHARE: Final = 0.1
 
-_OPTIONS = (
-    *("ttl", "key", "ignore", "hash_by", "depends_on", "untracked", "version", "serializer"),
-    *("previews", "cache_none", "unless", "tags", "persist", "split", "shared"),
-)
+_OPTIONS = tuple(BatchedOptions.__annotations__)
 # The names by which code gets numbers that no seed determines.
 _CHANCE = frozenset(("urandom", "uuid4", "secrets", "SystemRandom"))
 _WHOLE = "so the call ran whole and without the cache"

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import compress
 from math import inf
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn, TypedDict, TypeVar
 
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api, Fetch
@@ -55,6 +55,7 @@ from tiercluster.values.serialization import (
     Default,
     Metadata,
     Serializer,
+    SerializerName,
     checked_persist,
 )
 
@@ -100,6 +101,47 @@ def function_and_ttl(first: Any, ttl: TTL | Default) -> tuple[Any, TTL | Default
     return None, ttl if first is DEFAULT else first
 
 
+class CommonOptions(TypedDict, total=False):
+    """The options of both decorators that cannot be given by position."""
+
+    ignore: Sequence[str]
+    hash_by: HashBy | None
+    depends_on: Sequence[Dependency]
+    untracked: Sequence[str]
+    version: Version
+    serializer: SerializerName | Serializer | None
+    previews: bool
+    cache_none: bool
+    unless: Callable[[Any], bool] | None
+    tags: Sequence[str]
+    persist: bool | None
+
+
+class KeywordOptions(CommonOptions, total=False):
+    """The options of `Client.cached` that cannot be given by position."""
+
+    lock: bool | Duration | None
+    stale: Duration
+
+
+class CachedOptions(KeywordOptions, total=False):
+    """All options of `Client.cached`."""
+
+    ttl: TTL | Default
+    key: KeyMaker
+
+
+class BatchedOptions(CommonOptions, total=False):
+    """All options of `Client.batched`."""
+
+    ttl: TTL | Default
+    key: KeyMaker
+    batch_size: int
+    progress: bool
+    split: Sequence[str]
+    shared: Sequence[str]
+
+
 class Batching(NamedTuple):
     """The options that only `Client.batched` has."""
 
@@ -129,7 +171,7 @@ class Caching:
     hash_by: HashBy | None = None
     depends_on: Sequence[Dependency] = ()
     untracked: Sequence[str] = ()
-    serializer: str | Serializer | None = None
+    serializer: SerializerName | Serializer | None = None
     previews: bool = True
     # The script's project, determined at decoration because a worker may lack its directories.
     home: Home | None = None

@@ -88,7 +88,7 @@ from .states import (
     without_notes,
 )
 
-HashBy = Mapping[type, Callable[[Any], Any]]
+HashBy = Mapping[type[Any], Callable[[Any], Any]]
 
 MAX_DEPTH: Final = 50  # of the recursion; what lies deeper waits in a queue
 MAX_OBJECTS: Final = 200_000  # in that queue, for one value; they take a few seconds
