@@ -112,6 +112,7 @@ nav:
           - Coming from Redis and memcached: coming-from.md
   - Reference:
       - Cached functions in detail: cached-functions-reference.md
+      - Effects on your process and disk: footprint.md
       - Python API:
           - Overview: api.md
           - Client: api-client.md

@@ -24,13 +24,16 @@ def local(
 ) -> Client:
     """Return a client for a cache in a directory of this machine.
 
-    It starts no process and opens no port. All of the current user's processes that name the same
+    It needs no server and opens no port. All of the current user's processes that name the same
     directory share the cache; other users cannot access it. `Client.tiers`, `Client.explain` and
     `Client.on_event` raise `NeedsCluster`.
 
+    The input files of cached functions are hashed by short-lived helper processes, which keep the
+    hashes in the user's cache directory.
+
     Args:
         directory: Where to keep the cache; by default the user's cache directory, such as
-            ``~/.cache``. All files are kept in its subdirectory ``tiercluster-UID``.
+            ``~/.cache``. The cache is kept in its subdirectory ``tiercluster-UID``.
         size: The most that the cache may take on disk, in bytes or as a string such as ``"20GiB"``.
             None keeps the last size; initially a quarter of the free space, at most 16 GiB.
         **options: ``namespace``, ``default_ttl``, ``serializer``, ``timeout``, ``on_error``,

@@ -6,10 +6,16 @@ gives that spelling to a path that comes from anywhere else.
 
 from __future__ import annotations
 
-import genericpath
 import os
 import sys
-from types import BuiltinFunctionType, ModuleType
+from types import BuiltinFunctionType
+
+# The tests for files that bypass `os.stat`, with their names in `os.path`. Only Windows has any.
+NATIVE_TESTS: dict[object, str] = {
+    test: name
+    for name in ("exists", "lexists", "isfile", "isdir", "islink")
+    if type(test := getattr(os.path, name)) is BuiltinFunctionType
+}
 
 if sys.platform == "win32":
     from . import windows_paths
@@ -55,23 +61,3 @@ def spellings_of(path: str) -> tuple[str, ...]:
 def is_remote(path: str) -> bool:
     """Return whether accessing a path may connect to another host, like ``//host/a`` on Windows."""
     return sys.platform == "win32" and slashed(path).startswith(("//", "/??/"))
-
-
-def route_tests_through_stat() -> None:
-    """Make `os.path.exists` and its like call `os.stat`, as they do on all other systems.
-
-    Since Python 3.12 they are written in C on Windows, where no wrapper of `os.stat` sees them.
-    Python's own portable versions replace them, also in the modules that have imported them.
-    """
-    if sys.platform != "win32":
-        return
-    portable = {
-        native: getattr(genericpath, name)
-        for name in ("exists", "lexists", "isfile", "isdir", "islink")
-        if type(native := getattr(os.path, name)) is BuiltinFunctionType
-    }
-    for module in list(sys.modules.values()):
-        if type(module) is ModuleType and module is not os_path:
-            for name, value in list(vars(module).items()):
-                if type(value) is BuiltinFunctionType and value in portable:
-                    setattr(module, name, portable[value])

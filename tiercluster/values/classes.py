@@ -52,6 +52,7 @@ class Scope(NamedTuple):
         modules_before: How many modules were loaded at that time.
         stored_classes: The application's and libraries' classes that the CBOR codec has stored by
             name.
+        jars: The cookie jars of the API clients in the call's key, by id.
     """
 
     script: Mapping[str, Any]
@@ -60,10 +61,11 @@ class Scope(NamedTuple):
     began_at: float
     modules_before: int
     stored_classes: set[type]
+    jars: dict[int, Any]
 
     @classmethod
     def of_new_call(cls, script: Mapping[str, Any], of_function: dict[str, type]) -> Scope:
-        return cls(script, {}, of_function, time.time(), len(sys.modules), set())
+        return cls(script, {}, of_function, time.time(), len(sys.modules), set(), {})
 
 
 current_scope = ContextVar[Scope | None]("tiercluster_scope", default=None)

@@ -184,6 +184,23 @@ def test_only_cookies_from_outside_a_run_count(start: Start, url: str, client: s
         assert runs(app, app.C, app.D, app.C, app.D) == 3
 
 
+def test_a_run_hides_the_cookies_of_only_its_own_clients_from_overlapping_calls(
+    start: Start, url: str
+) -> None:
+    function = "@cache.cached(ignore=['job'])\ndef g(client, job=None): job()"
+    app = start(f"C = session()\nD = session()\n{function}")
+    before = app.g.key_for(app.D)
+
+    def meanwhile() -> None:
+        for client in (app.C, app.D):
+            client.get(f"{url}/who")
+        assert app.g.key_for(app.C) == before != app.g.key_for(app.D)
+        app.C.cookies["language"] = "de"
+        assert app.g.key_for(app.C) != before
+
+    app.g(app.C, meanwhile)
+
+
 def test_a_login_during_a_run_is_a_change(start: Start, url: str) -> None:
     app = start("", f"return x.get('{url}/sessionid').status_code")
     assert runs(app, app.session(), app.session()) == 2

@@ -24,7 +24,7 @@ PLACES = (
     "client.functions.home_of",
     KEY,
     "memoize.calls.results.preview",
-    "memoize.inputs.patches._install",
+    "memoize.inputs.patches._add_audit_hook",
     "memoize.inputs.watching.Watch.note_read",
     "memoize.inputs.watching.Watch.note_absent",
     "memoize.inputs.watching.Watch.note_variable",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import gc
 import os
 import sys
@@ -18,8 +17,9 @@ import pytest
 from tiercluster import Client
 from tiercluster.client.runners import MIN_FREE_FRAMES
 from tiercluster.errors import Unavailable
-from tiercluster.memoize.inputs.patches import running
 from tiercluster.memoize.inputs.watching import Reader, Watch
+
+from .watches import running
 
 DECORATORS: dict[str, Callable[..., Any]] = {
     "plain": lambda cache, function: cache.cached(function),
@@ -111,15 +111,6 @@ def test_a_variable_is_noted_once_for_each_run_and_reader() -> None:
             read()
     assert asked == ["env:PATH"] * 2
     assert outer.variables["PATH"].reader is Reader.USER
-
-
-def test_a_deep_copy_has_the_usual_ids_without_audit_events() -> None:
-    with running(Watch(bool)):
-        assert vars(copy)["id"] is not id
-    for value in (None, 1, int, type, [], Wrapper(1)):
-        assert vars(copy)["id"](value) == id(value)
-    kept = [1]
-    assert copy.deepcopy([kept], {id(kept): kept})[0] is kept
 
 
 class Wrapper:

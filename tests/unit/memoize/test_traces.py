@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import pickle
 import shutil
 import sqlite3
 import subprocess
@@ -328,16 +327,6 @@ def test_an_absent_file_counts_although_it_resembles_a_secret(
     assert not app.f()
     Path(name.strip("'")).touch()
     assert app.f()
-
-
-def test_the_watched_lookups_can_be_used_like_the_plain_ones(project: Project, caplog: Log) -> None:
-    defined(project, "return 1").f()
-    assert os.stat in os.supports_fd & os.supports_dir_fd & os.supports_follow_symlinks
-    assert os.access in os.supports_effective_ids
-    assert pickle.loads(pickle.dumps(os.lstat)) is os.lstat
-    assert type("Accessor", (), {"stat": os.stat})().stat("data") == os.stat("data")
-    app = defined(project, "return stat('data').st_ino", above="from os import stat")
-    assert (app.f(), app.RUNS, caplog.messages) == (app.f(), [1], [])
 
 
 def test_a_function_that_deletes_its_working_directory_still_returns(project: Project) -> None:
@@ -665,8 +654,11 @@ class Late:
     def __del__(self, environ=os.environ, write=os.write, id=id, iter=iter):
         id(self), iter(environ), environ["HOME"]
         write(1, b"ended")
-with patches.running(watching.Watch(bool)):
-    os.late = Late()
+os.late = Late()
+os.late.run = patches.running(watching.Watch(bool), None)
+next(os.late.run)
+import ctypes
+ctypes.pythonapi.Py_IncRef(ctypes.py_object(os.late.run))  # it never ends, as in a daemon thread
 """
 
 

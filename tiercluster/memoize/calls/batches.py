@@ -491,8 +491,7 @@ class BatchedCalls(CachedCalls):
         run = run_of(self._keys, whole)
         stopwatch = Stopwatch(is_thorough=whole.check_s > NOTICED_S)
         began = monotonic()
-        with run.watching():
-            result = yield Compute(batch.applied_to(self._function))
+        result = yield from run.compute(Compute(batch.applied_to(self._function)))
         elapsed_s = monotonic() - began
         cost_s = elapsed_s / len(calls)
         if busy_s := stopwatch.busy_s(elapsed_s):

@@ -729,8 +729,8 @@ class CallLoader:
         function = partial(decorated.function, *call.args, **call.kwargs)
         stopwatch = Stopwatch(is_thorough=call.check_s > NOTICED_S)
         began = monotonic()
-        with turn.running(), run.watching():
-            value = yield Compute(function)
+        with turn.running():
+            value = yield from run.compute(Compute(function))
         cost_s = monotonic() - began
         busy_s = stopwatch.busy_s(cost_s)
         call.run_times = cost_s, busy_s

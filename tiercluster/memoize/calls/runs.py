@@ -8,7 +8,7 @@ import pickle
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any, Final
 
@@ -18,6 +18,7 @@ from tiercluster.memoize import switches
 from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.origins import globals_in, is_users
+from tiercluster.memoize.hashing.clients import receiving_cookies
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.inputs import environment, patches
 from tiercluster.memoize.inputs.recording import Recording
@@ -27,7 +28,7 @@ from tiercluster.memoize.keys.default_keys import Call, DefaultKeys, ImportedLat
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.reach.imports import Workers
 from tiercluster.memoize.reach.reach import OWN_CHANGE
-from tiercluster.store.steps import FileWork, OwnTurn, Procedure
+from tiercluster.store.steps import Compute, FileWork, OwnTurn, Procedure
 
 from .payoff import NOTICED_S
 
@@ -43,7 +44,7 @@ _numpy_states = Recent[bytes, bytes](1)
 
 
 def run_of(keys: FunctionKeys, call: Call) -> Run | UnwatchedRun:
-    """Begin a run. Call the function right afterwards, inside the run's ``watching()``."""
+    """Begin a run. Call the function right afterwards, by the run's ``compute``."""
     if isinstance(keys.scheme, DefaultKeys):
         return Run(keys, keys.scheme, call)
     return UnwatchedRun(call)
@@ -52,10 +53,11 @@ def run_of(keys: FunctionKeys, call: Call) -> Run | UnwatchedRun:
 class UnwatchedRun:
     """A run under a custom key, which is taken to describe all of its inputs."""
 
-    watching = nullcontext[None]
-
     def __init__(self, call: Call) -> None:
         self._call = call
+
+    def compute(self, step: Compute) -> Procedure[Any]:
+        return (yield step)
 
     def after(self, late: object = None) -> Procedure[Call]:
         yield from ()
@@ -84,14 +86,16 @@ class Run:
         self._caveats = list(default.check_memos(call, {}))
         # A bound method here would form a reference cycle, and keep the arguments in memory.
         leaves_out = partial(_leaves_out, default, default.paths_left_out(call), self._untracked)
-        self._watch = Watch(leaves_out, default.scope.function)
+        self._watch = Watch(leaves_out)
         for directory in call.trees:
             self._watch.note_tree(directory)
         self._generators = _generator_states()
         self._began_ns = time.time_ns()
 
-    def watching(self) -> AbstractContextManager[None]:
-        return patches.running(self._watch)
+    def compute(self, step: Compute) -> Procedure[Any]:
+        """Have the user's function called, and return its result."""
+        with receiving_cookies(self._default.scope.function):
+            return (yield from patches.running(self._watch, step))
 
     # --- the key --------------------------------------------------------------------------------
 
@@ -101,6 +105,8 @@ class Run:
         Raises:
             SerializationError: An argument or another input has changed during the run.
         """
+        if event := self._watch.blinded_by:
+            raise SerializationError(f"{event} while it was running, so its inputs are unknown")
         if self._call.check_s > NOTICED_S:
             yield from own_turn()
         default = self._default

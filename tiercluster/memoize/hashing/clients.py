@@ -16,7 +16,8 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from enum import Enum
 from functools import lru_cache
 from itertools import islice
@@ -31,6 +32,7 @@ from tiercluster.memoize.code.origins import globals_in, is_users
 from tiercluster.values.classes import (
     MAX_CLASSES,
     attributes,
+    current_scope,
     derives_from,
     module_of,
     native_base,
@@ -70,6 +72,7 @@ _ROUTING_COOKIE = lazy_pattern(r"__cf\w+|_cfuvid|AWS[AE]LB\w*|GCLB|ARRAffinity\w
 
 # For each cookie, and each cached function that has received it, the value that counts instead.
 _received: WeakKeyDictionary[Any, dict[str, str | None]] = WeakKeyDictionary()
+_jars_in_use: list[_JarInUse] = []  # the oldest first
 
 
 @lru_cache(MAX_CLASSES)
@@ -102,20 +105,43 @@ def holds_headers(client: Any) -> bool:
     return False
 
 
-def note_received(jar: Any, cookies: Iterable[Any], functions: Sequence[str]) -> None:
-    """Keep the cookies that a cached function is receiving from changing that function's keys.
+@contextmanager
+def receiving_cookies(function: str) -> Iterator[None]:
+    """Keep the cookies that a call's clients receive in this block out of its function's keys.
 
     A renewed cookie counts by its earlier value. A new login counts like any other change.
 
     Args:
-        jar: The `http.cookiejar.CookieJar`, which does not hold the cookies yet.
-        cookies: The cookies of a response.
-        functions: The names of the running cached functions. For all others, the cookies count.
+        function: The name of the running cached function. For all others, the cookies count.
     """
-    for cookie in cookies:
-        if not re.fullmatch(secrets.LOGIN_COOKIE, cookie.name, re.I):
-            place = cookie.domain, cookie.path, cookie.name
-            _received[cookie] = {name: _cookies_in(jar, name).get(place) for name in functions}
+    scope = current_scope.get()
+    uses = [_JarInUse(jar, function) for jar in list(scope.jars.values())] if scope else []
+    _jars_in_use.extend(uses)
+    try:
+        yield
+    finally:
+        for use in uses:
+            use.note_received()
+            _jars_in_use.remove(use)
+
+
+class _JarInUse:
+    """An `http.cookiejar.CookieJar`, and what it held when a cached function began to run."""
+
+    def __init__(self, jar: Any, function: str) -> None:
+        self.jar = jar
+        self.function = function
+        with jar._cookies_lock:
+            self._cookies = set(jar)
+            self._values = _cookies_in(jar, function)
+
+    def note_received(self) -> None:
+        with self.jar._cookies_lock:
+            for cookie in set(self.jar) - self._cookies:
+                is_login = re.fullmatch(secrets.LOGIN_COOKIE, cookie.name, re.I)
+                if cookie.domain and not is_login:  # without a domain, the program has set it
+                    earlier = self._values.get((cookie.domain, cookie.path, cookie.name))
+                    _received.setdefault(cookie, {}).setdefault(self.function, earlier)
 
 
 class Settings:
@@ -269,7 +295,13 @@ def _foreign_in(value: Any, client: type, levels: int) -> list[Any]:
 
 
 def _cookies_in(jar: Any, function: str) -> dict[tuple[str, str, str], str]:
+    """Return the cookies that count for a cached function, and note the jar for its call."""
+    if scope := current_scope.get():
+        scope.jars[id(jar)] = jar
     with jar._cookies_lock:
+        uses = (use for use in list(_jars_in_use) if use.jar is jar and use.function == function)
+        if oldest := next(uses, None):  # another call of the function is running
+            oldest.note_received()
         return {
             (cookie.domain, cookie.path, cookie.name): value
             for cookie in jar

@@ -45,6 +45,7 @@ from types import (
 )
 from typing import Any, Final, NamedTuple, get_args, get_origin
 
+from tiercluster.common.patching import unpatched
 from tiercluster.memoize.bugs import unshielded
 from tiercluster.memoize.code.bytecode import analyze, digest_of
 from tiercluster.memoize.code.origins import (
@@ -54,7 +55,7 @@ from tiercluster.memoize.code.origins import (
     module_name,
     portable,
 )
-from tiercluster.platforms.paths import POSIX_NAMES, slashed
+from tiercluster.platforms.paths import NATIVE_TESTS, POSIX_NAMES, slashed
 from tiercluster.values.classes import (
     ALIAS,
     MAX_CLASSES,
@@ -864,7 +865,7 @@ class Description:
             return ["cached", self._defined(value, f"the options of {name}")]
         if kind in _DESCRIPTORS:
             return ["method", self._class(value.__objclass__), value.__name__]
-        if imported := _imported_name(value):
+        if imported := _imported_name(unpatched(value)):
             self._note_module(imported)
             return ["imported", imported]
         if kind is FunctionType:
@@ -1152,6 +1153,8 @@ def _imported_name(value: Any) -> str | None:
     kind = type(value)
     if kind is MethodType or is_users(value if kind is FunctionType else kind):
         return None
+    if kind is BuiltinFunctionType and value in NATIVE_TESTS:
+        return f"genericpath.{NATIVE_TESTS[value]}"  # as on other systems
     name = own_attribute(value, "__qualname__", own_attribute(value, "__name__"))
     homes = ("numpy", "scipy.special") if kind.__name__ == "ufunc" else (module_of(value),)
     if not isinstance(name, str):
@@ -1161,7 +1164,7 @@ def _imported_name(value: Any) -> str | None:
         for attribute in str(name).split("."):
             found = (globals_in(found) or own_attribute(found, "__dict__", {})).get(attribute)
         found = found.__func__ if type(found) in (classmethod, staticmethod) else found
-        if found is value and module is not None and not is_users(module):
+        if unpatched(found) is value and module is not None and not is_users(module):
             return f"{POSIX_NAMES.get(home, home)}.{name}"
     return None
 

@@ -50,11 +50,6 @@ _CODE = (FunctionType, MethodType, partial)
 # An address in the vectorizers of scikit-learn, and what a sparse matrix has noted about itself.
 _NOTES = ("_stop_words_id", "_has_sorted_indices", "_has_canonical_format")
 
-# Python 3.11.2 pickles fe80::1%eth0 as fe80::1, so both would have one key, and a pickled result
-# would lose its zone. This is the method of later versions.
-if "__reduce__" not in vars(IPv6Address):
-    copyreg.pickle(IPv6Address, lambda address: (type(address), (str(address),)))
-
 
 class State(NamedTuple):
     """The components of an object from which its fingerprint is computed.
@@ -247,6 +242,8 @@ def _reduction(kind: Any, value: Any) -> Any:
     """
     if registered := copyreg.dispatch_table.get(kind):
         return registered(value)
+    if kind is IPv6Address:  # Python 3.11.2 would drop the zone of fe80::1%eth0
+        return type(value), (str(value),)
     has_reduce = _overrides(kind, "__reduce__")
     if _overrides(kind, "__reduce_ex__") and (type(value) is kind or not has_reduce):
         return kind.__reduce_ex__(value, _PROTOCOL)

@@ -1,21 +1,34 @@
-"""The audit hook and the wrappers through which `watching` learns what a run does."""
+"""The audit hook and the wrappers through which `watching` learns what a run does.
+
+Python's audit hooks report files, listings and programs. They do not report a test for a file, the
+reading of a variable or work that goes to another thread, so the functions in `PATCHES` are
+wrapped while any run is in progress. The hook stays, because Python cannot remove one.
+
+docs/footprint.md lists all this for users, and a test compares that list with the interpreter.
+
+When Python ends, it sets our globals to None while other objects' ``__del__`` still run. So the
+hook and the wrappers of `os` use no global before they have ruled that out.
+"""
 
 from __future__ import annotations
 
-import copy
-import ctypes
+import genericpath
 import os
 import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
-from functools import cache, partial, update_wrapper, wraps
-from typing import Any
+from contextlib import suppress
+from functools import cache, partial
+from operator import itemgetter
+from typing import Any, Final
 from weakref import ref
 
-from tiercluster.memoize.hashing.clients import note_received
-from tiercluster.platforms.paths import route_tests_through_stat
+from tiercluster.common.patching import Patch
+from tiercluster.common.threads import fork_lock
+from tiercluster.platforms.paths import NATIVE_TESTS
+from tiercluster.platforms.portable import system
+from tiercluster.store.steps import Compute, Procedure
 
 from . import watching
 from .watching import (
@@ -27,71 +40,84 @@ from .watching import (
     _of_threads,
     _reader_at,
     _run_job,
-    _watched_by,
+    _running,
     _watches,
 )
 
-_METH_NOARGS = 4
 
-
-@contextmanager
-def running(watch: Watch) -> Iterator[None]:
-    _install()
-    if "http.cookiejar" in sys.modules:
-        _watch_cookies(getattr(sys.modules["http.cookiejar"], "CookieJar", None))
-    watch.is_running = True
+def running(watch: Watch, step: Compute) -> Procedure[Any]:
+    """Have the user's function called while ``watch`` records, and return its result."""
+    outer = _in_context.get()
     try:
-        with _watched_by((watch, *_watches())):
-            yield
-    finally:
-        watch.is_running = False
+        try:
+            _begin(watch)
+            result = yield step
+        finally:
+            _end(watch, outer)
+    except BaseException:
+        _end(watch, outer)  # a KeyboardInterrupt may have cut the first attempt short
+        raise
     if watch.bug is not None:
         raise watch.bug
+    return result
 
 
-def _audit_hook() -> Callable[[str, tuple[Any, ...]], None]:
-    """Build the audit hook that records the files and other inputs of running cached functions.
+def _begin(watch: Watch) -> None:
+    _in_context.set((watch, *_watches()))
+    with fork_lock():
+        _add_audit_hook()
+        if _running:
+            _note_undone_patches()
+        _running.add(watch)
+        for patch in PATCHES:
+            patch.apply()
 
-    When Python ends, it sets our globals to None while other objects' ``__del__`` still run. So the
-    hook and the wrappers of ``os.environ`` use no global before they have ruled that out.
-    """
+
+def _end(watch: Watch, outer: tuple[Watch, ...]) -> None:
+    with fork_lock():
+        if watch in _running:
+            _note_undone_patches()
+            _running.discard(watch)
+        if not _running:
+            _remove_patches()
+    if watch in _in_context.get():  # an abandoned task is closed in another context
+        _in_context.set(outer)
+
+
+def _remove_patches() -> None:
+    for patch in PATCHES:
+        patch.remove()
+
+
+def _note_undone_patches() -> None:
+    for patch in filter(Patch.is_undone, PATCHES):
+        for watch in list(_running):
+            watch.blinded_by = f"another patch of {patch} ended"
+
+
+def _end_inherited_runs() -> None:
+    """Stop watching in the child of a fork, where the runs of the parent may never end."""
+    while _running:
+        _running.pop().blinded_by = "the process forked"
+    _remove_patches()
+
+
+@cache
+def _add_audit_hook() -> None:
+    runs = _running
     handlers = watching.HANDLERS
     is_finalizing = sys.is_finalizing
 
     def audit(event: str, arguments: tuple[Any, ...]) -> None:
-        if event in handlers and not is_finalizing() and _watches():
+        if runs and event in handlers and not is_finalizing() and _watches():
             # An error here would fail the user's own call. A path may be a descriptor, or invalid.
             with _deferring_bugs(), suppress(TypeError, ValueError, OSError):
                 handlers[event](sys._getframe(1), *arguments)
 
-    return audit
+    sys.addaudithook(audit)
 
 
-def _unaudited_id() -> Any:
-    """Return `id` without its audit event: CPython's function behind it, as a method of `object`.
-
-    `copy.deepcopy` calls `id` so often that any audit hook, even an empty one, doubles its time.
-    """
-    api = ctypes.PyDLL("python", handle=ctypes.pythonapi._handle)  # with prototypes of its own
-    api.PyDescr_NewMethod.restype = ctypes.py_object
-    address_of = ctypes.cast(api.PyLong_FromVoidPtr, ctypes.c_void_p)
-    definition = _MethodDef(b"id", address_of, _METH_NOARGS)
-    api.Py_IncRef(ctypes.py_object(definition))  # the method points to it, even while Python ends
-    return api.PyDescr_NewMethod(ctypes.py_object(object), ctypes.byref(definition))
-
-
-class _MethodDef(ctypes.Structure):
-    """``PyMethodDef`` of CPython's stable ABI."""
-
-    _fields_ = (
-        ("name", ctypes.c_char_p),
-        ("function", ctypes.c_void_p),
-        ("flags", ctypes.c_int),
-        ("doc", ctypes.c_char_p),
-    )
-
-
-# --- what raises no event -------------------------------------------------------------------------
+# --- the wrappers ---------------------------------------------------------------------------------
 
 
 class _WatchedLookup:
@@ -100,18 +126,13 @@ class _WatchedLookup:
     `os.path` and `pathlib` build on those functions, so the wrapper sees when a cached function
     depends on whether a file exists.
 
-    Like the built-in function, it does not become a method in a class, and is pickled by name. It
-    equals that function, and so is found in `os.supports_fd` and the like.
+    Like the built-in function, it does not become a method in a class. It is pickled as that
+    function and equals it, and so is found in `os.supports_fd` and the like.
     """
 
-    def __init__(self, name: str) -> None:
-        self._name = name
-        self._look_up = getattr(os, name)
+    def __init__(self, look_up: Callable[..., Any]) -> None:
+        self._look_up = look_up
         self._is_finalizing = sys.is_finalizing
-        self._in_context = _in_context.get
-        self._of_threads = _of_threads
-        update_wrapper(self, self._look_up, updated=())
-        self.__module__ = "os"
 
     def __call__(self, path: Any, *args: Any, **options: Any) -> Any:
         try:
@@ -119,16 +140,16 @@ class _WatchedLookup:
         except (FileNotFoundError, NotADirectoryError):
             self._note(path, options, found=None)
             raise
-        if found is False:  # as from `os.access`
-            self._note(path, options, found=None)
-        elif self._in_context() or self._of_threads:
-            self._note(path, options, found)
+        self._note(path, options, found or None)  # `os.access` returns False
         return found
 
     def _note(self, path: Any, options: dict[str, Any], found: object) -> None:
-        if not self._is_finalizing() and _watches() and (frame := sys._getframe(1).f_back):
-            with _deferring_bugs(), suppress(TypeError, ValueError, OSError):  # as for audits
+        if not self._is_finalizing() and _innermost() and (frame := sys._getframe(1).f_back):
+            try:
                 watching.on_lookup(frame, path, options.get("dir_fd"), found)
+            except Exception:  # as for audits, but without the cost of a context for each call
+                with _deferring_bugs(), suppress(TypeError, ValueError, OSError):
+                    raise
 
     def __eq__(self, other: object) -> bool:
         return other is self or bool(self._look_up == other)
@@ -136,35 +157,18 @@ class _WatchedLookup:
     def __hash__(self) -> int:
         return hash(self._look_up)
 
-    def __reduce__(self) -> str:
-        return self._name
+    def __reduce__(self) -> tuple[Any, ...]:
+        return itemgetter(0), ([self._look_up],)
 
 
-@cache
-def _watch_cookies(jar_class: Any) -> None:
-    """Patch `CookieJar` to record the cookies that arrive while a cached function runs.
-
-    ``jar_class`` is None while its module is still being imported, and then nothing is patched.
-    """
-    if jar_class is None:
-        return
-    make = jar_class.make_cookies
-
-    @wraps(make)
-    def make_cookies(jar: Any, response: Any, request: Any) -> Any:
-        cookies = make(jar, response, request)
-        if _watches():
-            with _deferring_bugs():
-                note_received(jar, cookies, [watch.function for watch in _watches()])
-        return cookies
-
-    jar_class.make_cookies = make_cookies
+def _through_stat(test: Callable[..., bool]) -> Callable[..., bool]:
+    """Replace a native test for a file by Python's portable one, which calls `os.stat`."""
+    return partial(getattr(genericpath, NATIVE_TESTS[test]) if test in NATIVE_TESTS else test)
 
 
 def _watching_variable(get: Callable[[Any, str], str]) -> Callable[[Any, str], str]:
     is_finalizing = sys.is_finalizing
 
-    @wraps(get)
     def __getitem__(environ: Any, name: str) -> str:
         if not is_finalizing() and type(name) is str and (watch := _innermost()):
             settled = watch.settled.get(name, 0)
@@ -186,7 +190,6 @@ def _watching_variable(get: Callable[[Any, str], str]) -> Callable[[Any, str], s
 def _watching_copy(iterate: Callable[[Any], Iterator[Any]]) -> Callable[[Any], Iterator[Any]]:
     is_finalizing = sys.is_finalizing
 
-    @wraps(iterate)
     def __iter__(environ: Any) -> Iterator[Any]:
         if not is_finalizing() and _watches():
             with _deferring_bugs():
@@ -207,7 +210,6 @@ def _watching_thread(start: Callable[[Any], None]) -> Callable[[Any], None]:
     its own watches.
     """
 
-    @wraps(start)
     def watched(thread: threading.Thread) -> None:
         if watches := tuple(_watches()):
             starter = sys._getframe().f_back
@@ -220,7 +222,6 @@ def _watching_thread(start: Callable[[Any], None]) -> Callable[[Any], None]:
 
 
 def _watching_job(submit: Callable[..., Any]) -> Callable[..., Any]:
-    @wraps(submit)
     def watched(pool: Any, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if watches := tuple(_watches()):
             fn = partial(_run_job, watches, fn)
@@ -229,24 +230,15 @@ def _watching_job(submit: Callable[..., Any]) -> Callable[..., Any]:
     return watched
 
 
-@cache
-def _install() -> None:
-    """Install the audit hook and the wrappers, once in a process.
+PATCHES: Final = (
+    Patch(os, "stat", _WatchedLookup),
+    Patch(os, "lstat", _WatchedLookup),
+    Patch(os, "access", _WatchedLookup),
+    Patch(os._Environ, "__getitem__", _watching_variable),
+    Patch(os._Environ, "__iter__", _watching_copy),
+    Patch(threading.Thread, "start", _watching_thread),
+    Patch(ThreadPoolExecutor, "submit", _watching_job),
+    *(Patch(os.path, name, _through_stat) for name in NATIVE_TESTS.values()),
+)
 
-    Two threads may both get here. Each event is then noted twice, which changes nothing.
-    """
-    sys.addaudithook(_audit_hook())
-    with suppress(AttributeError):  # an embedded Python may not export its functions
-        vars(copy)["id"] = _unaudited_id()
-    for name in ("stat", "lstat", "access"):
-        setattr(os, name, _WatchedLookup(name))
-    environ: Any = os._Environ
-    environ.__getitem__ = _watching_variable(environ.__getitem__)
-    environ.__iter__ = _watching_copy(environ.__iter__)
-    threads: Any = threading.Thread
-    threads.start = _watching_thread(threads.start)
-    pools: Any = ThreadPoolExecutor
-    pools.submit = _watching_job(pools.submit)
-
-
-route_tests_through_stat()  # before any key is made, since these functions may be globals in it
+system.register_at_fork(after_in_child=_end_inherited_runs)

@@ -1,8 +1,6 @@
 """Watches a running function for the files, directories and environment variables that it uses.
 
-Python's audit hooks report files, listings and programs. They do not report a test for a file, the
-reading of a variable or work that goes to another thread, so those functions are wrapped. All this
-is installed at the first miss, and does nothing outside a watched run.
+The audit hook and the wrappers in `patches` call the handlers here.
 
 Native code and other processes open files unseen; `named_files` guesses those.
 """
@@ -11,6 +9,7 @@ from __future__ import annotations
 
 import os
 import stat
+import sys
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -131,12 +130,12 @@ class Watch:
         imports: The modules that Python has begun to import.
         advisories: The libraries and secrets of the cached results that the run has used.
         is_incomplete: There were more than `MAX_WATCHED` things of one kind.
-        bug: An unexpected error in a hook, which `running` raises at its end.
+        blinded_by: The event after which some inputs went unseen; empty if there was none.
+        bug: An unexpected error in a hook, which `patches.running` raises at its end.
     """
 
-    def __init__(self, leaves_out: Callable[[str], bool], function: str = "") -> None:
+    def __init__(self, leaves_out: Callable[[str], bool]) -> None:
         self.leaves_out = leaves_out
-        self.function = function  # the name of the cached function that runs
         self.directory = files.working_directory()
         self.read: dict[str, Read] = {}
         self.written: set[str] = set()
@@ -159,7 +158,7 @@ class Watch:
         self.imports: set[str] = set()
         self.advisories: dict[Any, None] = {}
         self.is_incomplete = False
-        self.is_running = False
+        self.blinded_by = ""
         self.bug: Exception | None = None
         self._copier = Reader.LIBRARY
 
@@ -256,22 +255,45 @@ class Watch:
 
 # --- which runs a thread works for, the innermost first -------------------------------------------
 
+MAX_SPAWNERS: Final = 16  # greenlets between a cached function and one that works for it
+
+_running: set[Watch] = set()  # in all threads
 _in_context: ContextVar[tuple[Watch, ...]] = ContextVar("tiercluster_watches", default=())
 _of_threads: WeakKeyDictionary[object, tuple[ref[Watch], ...]] = WeakKeyDictionary()
 
 
 def _watches() -> list[Watch]:
-    found: Sequence[Watch | None] = _in_context.get()
-    if not found and _of_threads:
-        found = [reference() for reference in _of_threads.get(threading.current_thread(), ())]
-    return [watch for watch in found if watch and watch.is_running]
+    if not _running:
+        return []
+    found = _in_context.get() or _of_thread() or _of_greenlet()
+    return [watch for watch in found if watch and watch in _running]
+
+
+def _of_thread() -> Sequence[Watch | None]:
+    references = _of_threads.get(threading.current_thread(), ()) if _of_threads else ()
+    return [reference() for reference in references]
+
+
+def _of_greenlet() -> Sequence[Watch]:
+    """Return the watches of the greenlet that has spawned this one, which inherits no context."""
+    # There may be no such module or no further spawner, or the spawner runs in another thread.
+    with suppress(AttributeError, ValueError):
+        if module := sys.modules.get("greenlet"):
+            greenlet = module.getcurrent()
+            for _ in range(MAX_SPAWNERS):
+                reference = getattr(greenlet, "spawning_greenlet", None)  # gevent's
+                spawner = reference() if reference else None
+                greenlet = greenlet.parent if spawner is None else spawner
+                if watches := (greenlet.gr_context or {}).get(_in_context):
+                    return tuple(watches)
+    return ()
 
 
 def _innermost() -> Watch | None:
     """Return the input recorder of the innermost cached function that is running, if any."""
-    if (found := _in_context.get()) and found[0].is_running:
+    if (found := _in_context.get()) and found[0] in _running:
         return found[0]
-    return next(iter(_watches()), None) if found or _of_threads else None
+    return next(iter(_watches()), None) if _running else None
 
 
 def is_watched() -> bool:
@@ -325,16 +347,6 @@ def note_copy() -> None:
 
 
 @contextmanager
-def _watched_by(watches: tuple[Watch, ...]) -> Iterator[None]:
-    token = _in_context.set(watches)
-    try:
-        yield
-    finally:
-        with suppress(ValueError):  # an abandoned task is closed in another context
-            _in_context.reset(token)
-
-
-@contextmanager
 def _deferring_bugs() -> Iterator[None]:
     """Catch internal errors of our hooks, to raise them only after the user's function ends."""
     try:
@@ -349,8 +361,11 @@ def _deferring_bugs() -> Iterator[None]:
 def _run_job(
     watches: tuple[Watch, ...], job: Callable[..., Any], /, *args: Any, **kwargs: Any
 ) -> Any:
-    with _watched_by(watches):
+    token = _in_context.set(watches)
+    try:
         return job(*args, **kwargs)
+    finally:
+        _in_context.reset(token)
 
 
 def _reader_at(frame: FrameType | None, above: int = 0) -> Reader | None:
@@ -481,7 +496,7 @@ def _note_listing(frame: FrameType, listing: Listing) -> None:
 
 
 def _on_popen(frame: FrameType, executable: object, arguments: Any, *options: object) -> None:
-    if _reader_at(frame) is Reader.USER:
+    if _reader_at(frame):  # even a library: Sentry, for one, wraps `Popen`
         listed = arguments if isinstance(arguments, list | tuple) else [arguments]
         texts = [slashed(os.fsdecode(argument)) for argument in listed]
         words = [word.strip("'\"") for text in texts for word in text.replace("=", " ").split()]

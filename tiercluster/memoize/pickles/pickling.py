@@ -28,6 +28,7 @@ from contextlib import suppress
 from enum import Enum
 from functools import cached_property, lru_cache, partial
 from importlib import import_module
+from ipaddress import IPv6Address
 from itertools import chain
 from logging import Logger
 from operator import getitem
@@ -159,6 +160,8 @@ class _Pickler(pickle.Pickler):
         if kind in (FunctionType, BuiltinFunctionType):
             self.packages.add(package_of(item))
             return _function_by_name(item)
+        if kind is IPv6Address:  # Python 3.11.2 would drop the zone of fe80::1%eth0
+            return kind, (str(item),)
         if kind not in self._met:
             self._met.add(kind)
             self._meet(kind)

@@ -1,0 +1,85 @@
+"""Wraps a function of another module for a while, beside others who patch the same name.
+
+A wrapper goes around whatever stands under the name, and is taken off only while it is outermost.
+If another patch has covered it meanwhile, it stays inside that patch. So a wrapper must work at any
+time, and also within a second wrapper of its kind.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import update_wrapper
+from types import FunctionType
+from typing import Any
+from weakref import finalize
+
+# What each living wrapper stands for, by the wrapper's id. An attribute could not mark our
+# wrappers, because `functools.wraps` and proxies would show it on the wrappers of others, too.
+_originals: dict[int, Any] = {}
+
+
+def unpatched(value: Any) -> Any:
+    """Return the function that the wrapper of a `Patch` stands for, or any other value as it is."""
+    return _originals.get(id(value), value)
+
+
+class Patch:
+    """One name to wrap. Applying or removing it twice is the same as once.
+
+    Args:
+        owner: The module or class.
+        name: The name of its function.
+        wrap: Takes a function, and returns a new wrapper of it.
+    """
+
+    def __init__(self, owner: Any, name: str, wrap: Callable[[Any], Any]) -> None:
+        # gevent puts a subclass in place of `Thread`, which only inherits the function.
+        self._owner = next(
+            base for base in getattr(owner, "__mro__", [owner]) if name in vars(base)
+        )
+        self._name = name
+        self._wrap = wrap
+        self._held = vars(self._owner)
+        self._first = self._held[name]
+        self._wrapper = self._wrapper_of(self._first)
+
+    def __str__(self) -> str:
+        return f"{self._owner.__name__}.{self._name}"
+
+    def apply(self) -> None:
+        current = self._held[self._name]
+        if current is not self._wrapper.__wrapped__:
+            if current is self._wrapper:
+                return
+            self._wrapper = self._wrapper_of(unpatched(current))
+        setattr(self._owner, self._name, self._wrapper)
+
+    def remove(self) -> None:
+        if (original := _originals.get(id(self._held[self._name]))) is not None:
+            setattr(self._owner, self._name, original)
+
+    def is_undone(self) -> bool:
+        """Return whether the bare function is back, as at the end of an older `mock.patch`."""
+        return self._held[self._name] is self._first
+
+    def _wrapper_of(self, original: Any) -> Any:
+        is_plain = type(original) is FunctionType or not isinstance(self._owner, type)
+        wrapper = self._wrap(original if is_plain else _as_method(original))
+        update_wrapper(wrapper, original, updated=())
+        # `torch.compile` follows each call, and fails on code that looks at frames or threads.
+        # This makes it follow the original instead.
+        wrapper._torchdynamo_inline = original
+        finalize(wrapper, _originals.pop, id(wrapper), None).atexit = False
+        _originals[id(wrapper)] = original
+        return wrapper
+
+
+def _as_method(member: Any) -> Callable[..., Any]:
+    """Return a function that calls a mock or a proxy in a class as Python would, given ``self``."""
+
+    def method(instance: Any, /, *args: Any, **kwargs: Any) -> Any:
+        bind = getattr(type(member), "__get__", None)
+        bound = bind(member, instance, type(instance)) if bind else member
+        return bound(*args, **kwargs)
+
+    return method
