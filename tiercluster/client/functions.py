@@ -11,7 +11,7 @@ import inspect
 import sys
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
-from types import FunctionType, MethodType
+from types import MethodType
 from typing import (
     Any,
     Concatenate,
@@ -180,21 +180,6 @@ class _Cached(Tracked):
         if is_written_there and module_of(owner) == SCRIPT:
             with bugs.decorating(self._run.calls.caveats):
                 label_script_class(owner)
-
-    @property  # type: ignore[misc]
-    def __class__(self) -> type:
-        """`FunctionType` if `inspect.isfunction` asks, and the real class otherwise.
-
-        Ray and others recognize tasks and methods by `inspect.isfunction`. But cloudpickle and
-        ``%autoreload`` would take a function apart, and lose the cache. See
-        docs/decisions/0068-workers.md.
-        """
-        caller = sys._getframe().f_back
-        is_inspected = caller is not None and caller.f_code is inspect.isfunction.__code__
-        return FunctionType if is_inspected and self._is_function() else type(self)
-
-    def _is_function(self) -> bool:
-        return not self._bound_args and inspect.isfunction(self.__wrapped__)
 
     __signature__ = _Signature()
     __code__ = _of_original("__code__")

@@ -41,7 +41,7 @@ if __name__ == "__main__":
         check(lambda function, point: dask.submit(function, point, pure=False).result())
 """
 RAY = """
-check(lambda function, point: ray.get(ray.remote(function).remote(point)))
+check(lambda function, point: ray.get(ray.remote(lambda x: function(x)).remote(point)))
 awaiting = tiercluster.AsyncClient.from_env(timeout=30)
 
 @ray.remote
@@ -54,8 +54,11 @@ class Stamper:
     def plain(self, x):
         return Point(x, os.urandom(8))
 
+    async def both(self, x):
+        return await self.awaited(x), self.plain(x)
+
 actors = Stamper.remote(), Stamper.remote()
-first, second = (ray.get([one.awaited.remote(1), one.plain.remote(1)]) for one in actors)
+first, second = (ray.get(one.both.remote(1)) for one in actors)
 assert first == second
 """
 SPARK = "check(lambda function, x: spark.sparkContext.parallelize([x]).map(function).collect()[0])"

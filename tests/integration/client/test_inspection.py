@@ -1,4 +1,4 @@
-"""Frameworks that inspect a cached function find a function."""
+"""Frameworks that inspect a cached function find its signature and code."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ async def awaited(x: int) -> int:
 
 
 @pytest.mark.parametrize(("kind", "function"), [(Client, plain), (AsyncClient, awaited)])
-def test_a_cached_function_is_a_function_to_inspect(kind: Any, function: Any) -> None:
+def test_a_cached_function_can_be_inspected(kind: Any, function: Any) -> None:
     cached = kind("a:1").cached(function)
-    for ask in ("isfunction", "iscoroutinefunction", "getfullargspec", "getfile", "getclosurevars"):
+    for ask in ("isroutine", "iscoroutinefunction", "getfullargspec", "getsource"):
         assert getattr(inspect, ask)(cached) == getattr(inspect, ask)(function)
     actor = type("Actor", (), {"method": cached})
-    assert inspect.getmembers(actor, inspect.isfunction) == [("method", cached)]
+    assert inspect.getmembers(actor, inspect.isroutine)[-1] == ("method", cached)
 
 
 def test_a_cached_partial_or_bound_method_is_no_function() -> None:

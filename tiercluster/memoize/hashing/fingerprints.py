@@ -1218,13 +1218,13 @@ def own_attribute(value: Any, name: str, default: Any = None) -> Any:
 def _is_disguised(value: Any) -> bool:
     """Return whether a value is a proxy that reports another object's class as its own.
 
-    Even `isinstance` would make a lazy proxy load its target. Cached functions and wrapt's wrappers
-    are exempt, since they are never lazy.
+    Even `isinstance` would make a lazy proxy load its target. wrapt's wrappers are exempt, since
+    they are never lazy.
     """
     bases = type(value).__mro__[:-1]
     if not any("__class__" in vars(base) for base in bases):
         return False
-    return not any(base is StandsFor or base.__name__ in _OF_WRAPT for base in bases)
+    return not any(base.__name__ in _OF_WRAPT for base in bases)
 
 
 @lru_cache(MAX_CLASSES)
