@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 import click
 
 from tiercluster.common.units import exact_size, parse_seconds, parse_size
+from tiercluster.common.urls import refuse_url
 
 from .addresses import split_list
 from .invocation import CLUSTER_META, CREDENTIALS_META, LOCAL_META, PROXY_META
@@ -49,7 +50,7 @@ class Seconds(Number):
 
 
 class Location(click.Path):
-    """The path of a file or directory.
+    """The path of a file or directory, which must not be a URL.
 
     An empty path, as from an unset variable, is rejected: it would mean the current directory.
     """
@@ -60,6 +61,10 @@ class Location(click.Path):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if value == "":
             self.fail("must not be empty.", param, ctx)
+        try:
+            refuse_url(value)
+        except ValueError as error:
+            self.fail(f"{error}.", param, ctx)
         return super().convert(os.path.expanduser(value), param, ctx)  # as in --out=~/x
 
 

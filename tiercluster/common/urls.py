@@ -1,10 +1,18 @@
-"""Removes the secrets from a URL before a message shows it."""
+"""Tells URLs from paths, and removes their secrets before a message shows them."""
 
 from __future__ import annotations
 
+import os
 import re
 
 HIDDEN = "***"
+
+
+def refuse_url(path: str | os.PathLike[str], remedy: str = "pass a path on this machine") -> None:
+    """Raise ValueError if a path is a URL, which would make a directory named ``s3:`` or so."""
+    # `Path` keeps only one of the two slashes. A single letter is a drive on Windows.
+    if url := re.match(r"([A-Za-z][A-Za-z0-9+.:-]+):[/\\]", os.fsdecode(path)):
+        raise ValueError(f"{url[1]}://... is a URL: {remedy}")
 
 
 def redact(url: str) -> str:

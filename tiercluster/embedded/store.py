@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
 from tiercluster.common.units import exact_size, size_argument
+from tiercluster.common.urls import refuse_url
 from tiercluster.store.interface import AsyncConnection, Commit, Namespaces, Store
 from tiercluster.store.key_slots import slots_with
 from tiercluster.store.local_directory import SPARE_PARENT, LocalDirectory, default_parent
@@ -33,6 +34,11 @@ from .verbs import on_database, on_engine
 
 FILE_BYTES: Final = 128 * 2**10  # above this, a file is quicker than a row
 LARGE_COSTLY_S: Final = 1.0  # a large value that took less could take longer to sync than to make
+
+_INSTEAD_OF_URL: Final = (
+    "a local cache needs a directory on this machine. For a cluster, use Client.from_url(); "
+    "to share results through a bucket, use export_archive() and import_archive()"
+)
 
 _log = logging.getLogger("tiercluster")
 
@@ -75,12 +81,13 @@ class EmbeddedStore(Store):
 
         Raises:
             TypeError: An argument has the wrong type.
-            ValueError: The directory is an empty string, or the size is invalid.
+            ValueError: The directory is an empty string or a URL, or the size is invalid.
         """
         if not isinstance(directory, str | os.PathLike | None):
             raise TypeError(f"the directory must be a path or None, not {directory!r}")
         if directory is not None and not os.fspath(directory):
             raise ValueError("the directory is an empty string: pass a path or None")
+        refuse_url(directory or "", _INSTEAD_OF_URL)
         size_bytes = None if size is None else size_argument("size", size)
         if size_bytes is not None and size_bytes < eviction.MIN_SIZE_BYTES:
             least = exact_size(eviction.MIN_SIZE_BYTES)

@@ -12,6 +12,7 @@ from urllib.parse import parse_qsl, unquote
 
 from tiercluster.common.credentials import credentials_in
 from tiercluster.common.units import Duration, duration_argument, parse_seconds, size_argument
+from tiercluster.common.urls import refuse_url
 from tiercluster.values.keys import encode_namespace
 from tiercluster.values.serialization import TTL, Serializer, ValueCodec, checked_persist, seconds
 from tiercluster.values.signed import Secret
@@ -128,6 +129,7 @@ def disk_cache_options(
         raise TypeError(f"disk_cache must be the path of a directory, not {directory!r}")
     if not (text := os.fsdecode(directory)) or "\0" in text:
         raise ValueError(f"disk_cache must be the path of a directory, not {text!r}")
+    refuse_url(text, "disk_cache must be a directory on this machine")
     given = text if text.startswith("~") else os.path.abspath(text)
     return DiskCacheOptions(Path(os.path.realpath(os.path.expanduser(given))), size_bytes, given)
 

@@ -8,8 +8,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from click import BadParameter
 
-from tiercluster import AsyncClient, Client, local
+from tiercluster import AsyncClient, Client, async_local, local
+from tiercluster.cli.options import Location
 from tiercluster.cli.run.config import SETTINGS
 from tiercluster.client.setup import ClientOptions, api_of
 from tiercluster.memoize.calls.cached_calls import CachedOptions
@@ -48,3 +50,23 @@ def test_type_checkers_are_told_of_every_option() -> None:
     for kind in (Client, AsyncClient):
         options = signature(kind.cached).parameters.keys() - {"self", "first"}
         assert options == CachedOptions.__annotations__.keys()
+
+
+@pytest.mark.parametrize(
+    "url", ["s3://me:secret@team/a", "tier://h:1", "simplecache::gs://a", Path("s3://team/a")]
+)
+def test_a_url_is_no_directory(url: Any) -> None:
+    for take in (
+        local,
+        async_local,
+        lambda url: Client(disk_cache=url),
+        lambda url: SETTINGS["cold_dir"].read(str(url)),
+        Location(),
+    ):
+        with pytest.raises((ValueError, BadParameter), match=r"^[\w:]+://\.\.\. is a URL"):
+            take(url)
+
+
+@pytest.mark.parametrize("path", ["C:/cache", "./s3:/a", "runs/12:30", "run:1"])
+def test_a_directory_may_have_a_colon(path: str) -> None:
+    assert Location()(path) == Path(path)

@@ -32,6 +32,7 @@ from tiercluster.common.units import (
     parse_seconds,
     parse_size,
 )
+from tiercluster.common.urls import refuse_url
 from tiercluster.node.settings import NOT_CONFIGURABLE, NodeSettings
 from tiercluster.node.workers.etcd_gateway import EtcdPlace, load_secrets
 from tiercluster.tiermap import check_domain_name
@@ -193,6 +194,7 @@ def read_path(value: Any) -> Path:
         return value
     if not read_text(value):
         raise ValueError("expected a path, got an empty string")
+    refuse_url(value)
     return Path(os.path.expanduser(value))
 
 
