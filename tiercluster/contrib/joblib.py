@@ -27,7 +27,7 @@ from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize.calls.single_flight import single_flight_lock
 from tiercluster.memoize.reach.reach import fingerprint
 
-from .settings import Location, client_for_bytes
+from .settings import Location, client_for_bytes, is_directory
 from .signing import SignedCodec
 
 ROOT = "joblib/"  # of all keys, so that a client can be shared
@@ -39,15 +39,18 @@ CallId = Sequence[str]  # the function, and the hash of its code and arguments
 
 
 class TierclusterMemory(joblib.Memory):
-    """A ``joblib.Memory`` that is shared by all clients of a cluster.
+    """A ``joblib.Memory`` in a local cache or a cluster. It takes joblib's arguments, and more.
 
     Args:
-        nodes: Node addresses, a ``tier://`` URL, the path of a local cache, or a `Client`. A word
-            without a port is a directory, as in joblib.
-        lock: Single flight, as for `Client.get_or_set`. By default one caller computes a result
-            while the others wait.
+        location: A directory, node addresses, a ``tier://`` URL, or a `Client`. As in joblib, a
+            word without a port is a directory, and None turns caching off.
+        backend: Must be ``"local"``, which is joblib's default.
+        mmap_mode: Has no effect.
         compress: As for ``joblib.Memory``.
         verbose: As for ``joblib.Memory``.
+        backend_options: Has no effect.
+        lock: Single flight, as for `Client.get_or_set`. By default one caller computes a result
+            while the others wait.
         **options: Any argument of `Client`, ``url`` and ``hmac_key``. ``timeout`` defaults to 10 s.
             All results are persistent, unless the client has ``persist=False``.
 
@@ -58,20 +61,29 @@ class TierclusterMemory(joblib.Memory):
 
     def __init__(
         self,
-        nodes: Location | Sequence[str] | Client | None = None,
+        location: Location | Sequence[str] | Client | None = None,
+        backend: str = "local",
+        mmap_mode: str | None = None,
+        compress: bool | int | str | tuple[str, int] = False,
+        verbose: int = 1,
+        backend_options: dict[str, Any] | None = None,
         *,
         lock: bool | Duration | None = True,
-        compress: bool | int | str = False,
-        verbose: int = 1,
         **options: Any,
     ) -> None:
         single_flight_lock(lock)
-        if isinstance(nodes, str) and nodes and ":" not in nodes and "," not in nodes:
+        if backend != "local":
+            raise ValueError(f"tiercluster replaces joblib's backend: remove backend={backend!r}")
+        if location is None and not (options.get("nodes") or options.get("url")):
+            super().__init__(None, compress=compress, verbose=verbose)
+            return
+        nodes = location
+        if isinstance(nodes, str) and ":" not in nodes and "," not in nodes:
             nodes = Path(nodes)
         client = client_for_bytes(nodes, options, "joblib", unpickles=True)
         store = ResultStore(client, lock, compress)
         super().__init__(store, "tiercluster", compress=compress, verbose=verbose)
-        self.location = store.location
+        self.location = location if is_directory(nodes) else store.location
 
     def cache(self, func: Callable[..., Any] | None = None, *args: Any, **kwargs: Any) -> Any:
         """Like ``joblib.Memory.cache``, except that ``mmap_mode`` has no effect."""

@@ -29,12 +29,13 @@ BULK_TIMEOUT_S = 10.0  # the default of adapters that move megabytes in one call
 def is_directory(location: object) -> bool:
     """Return whether a location names a local cache's directory, rather than nodes or a URL.
 
-    A directory is a path object, or a string that begins with a dot or a tilde, or has a path
-    separator. A colon before the separator indicates a scheme or a port instead.
+    A directory is a path object, or a string that is absolute, begins with a dot or a tilde, or has
+    a path separator. A colon before the separator indicates a scheme or a port instead.
     """
     if isinstance(location, str):
         first, separator, _ = location.partition(os.sep)
-        return location.startswith((".", "~")) or (bool(separator) and ":" not in first)
+        is_anchored = os.path.isabs(location) or location.startswith((".", "~"))
+        return is_anchored or (bool(separator) and ":" not in first)
     return isinstance(location, os.PathLike)
 
 

@@ -7,6 +7,7 @@ import os
 import pickle
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from inspect import signature
 from pathlib import Path
 from typing import Any
 
@@ -283,3 +284,21 @@ def test_a_bare_word_is_a_directory_whose_results_are_signed(
     assert is_cached()
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state of another user"))
     assert not is_cached()
+
+
+def test_it_takes_the_arguments_of_joblib(tmp_path: Path) -> None:
+    ours, theirs = (
+        [(each.name, each.kind, each.default) for each in signature(kind).parameters.values()]
+        for kind in (TierclusterMemory, joblib.Memory)
+    )
+    assert ours[: len(theirs)] == theirs
+    memory = TierclusterMemory(str(tmp_path), "local", "r", ("zlib", 3), 0, {})
+    count = counted(memory)
+    assert (count(), count(), memory.location) == (1, 1, str(tmp_path))
+    with pytest.raises(ValueError, match="remove backend='s3'"):
+        TierclusterMemory(tmp_path, backend="s3")
+
+
+def test_without_a_location_nothing_is_cached() -> None:
+    count = counted(TierclusterMemory(location=None))
+    assert (count(), count()) == (1, 2)

@@ -8,7 +8,7 @@ import joblib
 from tiercluster.contrib.joblib import TierclusterMemory
 
 
-def memory(location=None, mmap_mode=None, backend_options=None, **options):
+def memory(location=None, **options):
     if location is None or "backend" in options:
         return joblib.Memory(location, **options)
     namespace = hashlib.sha256(str(location).encode()).hexdigest()
