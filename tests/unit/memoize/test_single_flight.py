@@ -361,3 +361,16 @@ def test_a_lock_that_is_regained_after_its_release_is_released_again(memory: Mem
     memory.carry_out(add)
     memory.run(renewal)
     assert not memory.locks
+
+
+def test_a_wait_is_explained_once_and_only_if_the_holder_is_dead(
+    memory: Memory, caplog: pytest.LogCaptureFixture
+) -> None:
+    api = calls()
+    alive = [get_or_set(api, "alive", lambda: Takes(5.0, 1), None, True) for _ in range(2)]
+    memory.run_all([*alive, keeper(api, 5.0)])
+    assert not caplog.messages
+    steps_until(Compute, memory, get_or_set(calls(), "k", lambda: "never", None, True))
+    memory.run_all(callers(1, Takes(0.2, "made")))
+    (message,) = caplog.messages
+    assert "may have been killed. The lock expires in 7 s" in message

@@ -19,6 +19,7 @@ would take the lock one after another, and the last would wait for all the other
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -59,6 +60,7 @@ SINGLE_FLIGHT_MARK = b"m"  # prefix of lock names
 FAILED_MARK = b"f"  # prefix of the names of failure markers
 FAILED_S = 5.0  # lifetime of a failure marker; waiting callers poll every MAX_PAUSE_S
 SINGLE_FLIGHT_LOCK_S = 10.0  # with ``lock=True``, the lock ends this long after its last renewal
+OVERDUE_S = 3.0  # after this long without a renewal, a waiting caller says why it waits
 MIN_SINGLE_FLIGHT_LOCK_S = 0.05  # a lock shorter than a round trip would be requested forever
 RETRY_TIMEOUT_S = 10.0  # how long a caller retries while the cluster fails; longer than a failover
 PATIENCE = 10.0  # a waiting caller retries for at most so many times as long as it has waited
@@ -69,7 +71,12 @@ LAPSED = (
     "a single-flight lock was lost. Either a node or tier failed, or the function blocks other "
     f"threads for {SINGLE_FLIGHT_LOCK_S:g} s and needs a fixed duration: lock=SECONDS"
 )
+_OVERDUE = (
+    "waiting for a result whose process has stopped renewing its lock, and may have been killed. "
+    "The lock expires in %.0f s"
+)
 
+_log = logging.getLogger("tiercluster")
 # The locks of the functions that are running in this thread or task, outermost first.
 _enclosing_holds: ContextVar[tuple[Hold, ...]] = ContextVar("enclosing holds", default=())
 
@@ -355,6 +362,7 @@ class SingleFlight:
         self._lock = lock
         self._wait_until = deadline
         self._lock_version = 0  # at the last poll; 0: the lock was free
+        self._overdue_version = 0  # of the last lock that was reported as overdue
         self._began = monotonic()
         self._patience_s = 0.0  # how long failures of the cluster are tolerated
         self._retry_until = inf  # when to stop retrying; infinite while the cluster answers
@@ -417,10 +425,18 @@ class SingleFlight:
         )
         yield peek
         self._lock_version = peek.versions[0]
+        self._report_if_overdue(peek.ttls[0])
         is_ours = any(hold.encoded_key == name and hold.is_held for hold in _enclosing_holds.get())
         if is_ours or peek.versions[1] > 0:
             self._wait_until = -inf
         return None
+
+    def _report_if_overdue(self, left_s: float | None) -> None:
+        """Warn once if the holder seems dead, or the wait for its lock would look like a hang."""
+        is_overdue = self._lock.is_renewed and left_s and left_s < self._lock.ttl_s - OVERDUE_S
+        if is_overdue and self._lock_version != self._overdue_version:
+            self._overdue_version = self._lock_version
+            _log.warning(_OVERDUE, left_s)
 
     def _try_under_lock(self, hold: Hold, turn: Turn) -> Procedure[Outcome | None]:
         """Ask for the lock once, and load the value if it is granted.
