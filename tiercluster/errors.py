@@ -13,6 +13,7 @@ __all__ = [
     "InvalidKey",
     "NeedsCluster",
     "NoQuorum",
+    "NotCached",
     "NotRemembered",
     "ProtocolError",
     "Refused",
@@ -59,6 +60,13 @@ class NoQuorum(Unavailable):
     """Too few voters can reach each other, so the cluster cannot serve the keys or change its map.
 
     Nodes that reach no majority refuse requests, because their values may be outdated.
+    """
+
+
+class NotCached(TierclusterError):
+    """A result would have to be computed, which ``TIERCLUSTER_CACHED=only`` forbids.
+
+    The message gives the reason for the miss. This is raised even with ``on_error="miss"``.
     """
 
 

@@ -17,6 +17,7 @@ from functools import partial, reduce
 from operator import methodcaller
 from typing import Any, Final, TypeVar
 
+from tiercluster.memoize import switches
 from tiercluster.memoize.bugs import TOO_DEEP, FunctionFailed
 from tiercluster.memoize.calls.cached_calls import CachedCalls, UncachedCalls
 from tiercluster.memoize.caveats import Caveat
@@ -84,12 +85,19 @@ class Runner:
         """Return the generator that performs a cached ``call`` or ``refresh``, not yet started.
 
         None means that the caller must run the function uncached, as when the stack is nearly full.
+
+        Raises:
+            NotCached: The function would run whatever is cached, and runs are forbidden.
         """
         if isinstance(self.calls, UncachedCalls):
+            self._check_run(self.calls.reason)
             return None
+        if verb == "refresh":
+            self._check_run("refresh() was called")
         try:
             _check_stack()
         except RecursionError:
+            self._check_run("it was called near the recursion limit")
             with suppress(RecursionError):
                 self.calls.caveats.add(TOO_DEEP)
                 self.calls.caveats.log()
@@ -123,9 +131,13 @@ class Runner:
         except TypeError:
             if fits(signature_of(self._function, follow_wrapped=False), args, kwargs):
                 raise
+        self._check_run("its arguments do not fit its signature")
         result = yield Compute(partial(self._function, *args, **kwargs))
         self.calls.caveats.add(_FALSE_SIGNATURE)
         return result
+
+    def _check_run(self, why: str) -> None:
+        switches.check_run(self.calls.caveats.function, why)
 
     def _scoped(self, procedure: Procedure[Any]) -> Procedure[Any]:
         token = current_scope.set(Scope.of_new_call(self._script, self._copies))

@@ -24,6 +24,7 @@ from tiercluster import Client
 from tiercluster.client.setup import api_of
 from tiercluster.common.units import Duration
 from tiercluster.errors import SerializationError, TierclusterError
+from tiercluster.memoize import switches
 from tiercluster.memoize.calls.single_flight import single_flight_lock
 from tiercluster.memoize.reach.reach import fingerprint
 
@@ -34,6 +35,7 @@ ROOT = "joblib/"  # of all keys, so that a client can be shared
 MAX_NAME = 200  # characters of a function's name in a key; a longer one is hashed
 OUTPUT = "output"
 METADATA = "metadata"
+_WHY_RUN = "no usable result is stored for this code and these arguments, or call() was used"
 
 CallId = Sequence[str]  # the function, and the hash of its code and arguments
 
@@ -75,6 +77,7 @@ class TierclusterMemory(joblib.Memory):
         if backend != "local":
             raise ValueError(f"tiercluster replaces joblib's backend: remove backend={backend!r}")
         if location is None and not (options.get("nodes") or options.get("url")):
+            switches.check_run("TierclusterMemory", "it has no location")
             super().__init__(None, compress=compress, verbose=verbose)
             return
         nodes = location
@@ -117,6 +120,10 @@ class _KeyedByCode(memory.MemorizedFunc):
         arguments = super()._get_args_id(*args, **kwargs)
         return joblib.hash((self.func_code_info[0], fingerprint(codes), arguments))
 
+    def _before_call(self, args: Any, kwargs: Any) -> None:
+        switches.check_run(self.func_id, _WHY_RUN)
+        super()._before_call(args, kwargs)
+
     def _write_func_code(self, func_code: str, first_line: int) -> None:
         pass
 
@@ -144,6 +151,7 @@ class MemorizedFunc(_KeyedByCode):
         return super()._call((self.func_id, self._get_args_id(*args, **kwargs)), args, kwargs)
 
     def _call(self, call_id: CallId, args: Any, kwargs: Any, shelving: bool = False) -> Any:
+        switches.check_run(self.func_id, _WHY_RUN)  # before the lock
         compute = super()._call
         made = []
 

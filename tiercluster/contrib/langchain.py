@@ -21,6 +21,7 @@ from tiercluster import Client
 from tiercluster.calls.api import Api
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.errors import TierclusterError
+from tiercluster.memoize import switches
 from tiercluster.values.allowed import exactly
 from tiercluster.values.serialization import DEFAULT, TTL, Default
 
@@ -68,6 +69,12 @@ class TierclusterCache(BaseCache):
         self._has_warned = False
 
     def lookup(self, prompt: str, llm_string: str) -> list[Generation] | None:
+        found = self._read(prompt, llm_string)
+        if found is None:
+            switches.check_run("LangChain", "no response could be read for this prompt and model")
+        return found
+
+    def _read(self, prompt: str, llm_string: str) -> list[Generation] | None:
         api = self._json_api()
         key = self._prefix + _digest(prompt, llm_string)
         stored = runner_of(self._client)(api.or_recompute(api.get(key, None)))

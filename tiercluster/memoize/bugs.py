@@ -120,11 +120,14 @@ def shielded(
 
     Raises:
         FunctionFailed: The user's function has raised.
+        NotCached: There was a bug, and the fallback may not run the function.
     """
     attempt = _Attempt()
     try:
         return (yield from intercepted(procedure, Compute, attempt.run))
     except Exception as error:
+        if not attempt.has_begun and is_bug(error):
+            switches.check_run(caveats.function, "its lookup has met a bug in tiercluster")
         if not _is_tolerated(error, caveats):
             raise
     if attempt.has_begun and attempt.result is None:

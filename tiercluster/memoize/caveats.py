@@ -51,7 +51,7 @@ class Caveats:
     """
 
     def __init__(self, function: str, source: object) -> None:
-        self._function = abridged(visible(function), MAX_TITLE_CHARS)
+        self.function = abridged(visible(function), MAX_TITLE_CHARS)
         self._source = source
         self._pending: list[Caveat] = []
 
@@ -79,8 +79,8 @@ class Caveats:
 
     def warn(self, *caveats: Caveat) -> None:
         """Log these caveats now, in as few warnings as they fit in."""
-        for message in _messages(caveats, MAX_WARNING_CHARS - len(f"{self._function} ")):
-            _log.warning("%s %s", self._function, message)
+        for message in _messages(caveats, MAX_WARNING_CHARS - len(f"{self.function} ")):
+            _log.warning("%s %s", self.function, message)
 
 
 _Kind = Sequence[Caveat]  # caveats that share a sentence

@@ -16,7 +16,7 @@ import pytest
 from tests.harness.cluster import wait_until
 from tests.harness.persistence import persistence
 from tiercluster import Client, local
-from tiercluster.errors import SerializationError
+from tiercluster.errors import NotCached, SerializationError
 
 joblib = pytest.importorskip("joblib")
 
@@ -302,3 +302,20 @@ def test_it_takes_the_arguments_of_joblib(tmp_path: Path) -> None:
 def test_without_a_location_nothing_is_cached() -> None:
     count = counted(TierclusterMemory(location=None))
     assert (count(), count()) == (1, 2)
+
+
+def test_with_only_a_miss_raises(memory: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def ask() -> None: ...
+
+    count = counted(memory)
+    count()
+    monkeypatch.setenv("TIERCLUSTER_CACHED", "only")
+    for run in (
+        count.call,
+        lambda: memory.eval(os.path.basename, "a"),
+        lambda: asyncio.run(memory.cache(ask)()),
+        TierclusterMemory,
+    ):
+        with pytest.raises(NotCached):
+            run()
+    assert count() == 1

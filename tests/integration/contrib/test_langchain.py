@@ -13,6 +13,7 @@ import pytest
 from tests.harness.pages import asserting, left_to
 from tests.harness.process import python_output
 from tiercluster import Client
+from tiercluster.errors import NotCached
 
 pytestmark = pytest.mark.slow
 
@@ -139,3 +140,16 @@ def test_the_examples_of_the_page_ask_each_question_once(request, tiercluster_ur
                 assert len(server.asked) == 3
         finally:
             server.shutdown()
+
+
+def test_with_only_a_new_prompt_does_not_reach_the_model(make, monkeypatch):
+    from langchain_core.language_models import FakeListChatModel
+
+    model = FakeListChatModel(responses=["a", "b", "c"], cache=make())
+    model.invoke("old")
+    monkeypatch.setenv("TIERCLUSTER_CACHED", "only")
+    assert model.invoke("old").content == "a"
+    for ask in (model.invoke, lambda prompt: asyncio.run(model.ainvoke(prompt))):
+        with pytest.raises(NotCached):
+            ask("new")
+    assert model.i == 1

@@ -18,6 +18,7 @@ from tiercluster import Client, local
 ON_BOTH_STORES = (
     "test_catalog.py",
     "test_definitions.py",
+    "test_only.py",
     "test_pickled_results.py",
     "test_plain_runs.py",
     "test_variants.py",

@@ -248,6 +248,13 @@ def test_the_slow_checks_of_gathered_calls_take_turns(
     assert caplog.text.count("holds up the event loop") == warnings
 
 
+def test_only_means_cached(machine: Machine, monkeypatch: Patch) -> None:
+    f = machine.cached()
+    assert machine.runs_in(2 * JUDGED, f, 1) > 1
+    monkeypatch.setenv("TIERCLUSTER_CACHED", "only")
+    assert machine.runs_in(2 * JUDGED, f, 1) == 0
+
+
 def test_strict_means_cached(machine: Machine, caplog: Log, monkeypatch: Patch) -> None:
     monkeypatch.setenv("TIERCLUSTER_CACHED", "strict")
     assert (machine.runs_in(2 * JUDGED, machine.cached(), 1), caplog.messages) == (1, [])

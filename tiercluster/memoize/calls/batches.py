@@ -156,8 +156,11 @@ class BatchedCalls(CachedCalls):
                 "say what identifies an item with hash_by="
             )
 
-    def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
-        mode = switches.mode()
+    def _without_run(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
+        # The items may be an iterator, and the explanation of a miss needs them again.
+        return super()._without_run(*self._parameters.given(args, kwargs).whole())
+
+    def _in_mode(self, args: tuple[Any, ...], kwargs: dict[str, Any], mode: str) -> Procedure[Any]:
         given = self._parameters.given(args, kwargs)
         if mode == switches.ON and self._referee.is_aside():
             return self._referee.uncached(self._results(given, switches.OFF))
@@ -196,6 +199,8 @@ class BatchedCalls(CachedCalls):
         given = self._parameters.given(args, kwargs)
         if why := self._why_bypassed():
             return self._explainer.said("bypassed", why)
+        if not given.items:
+            return self._explainer.said("bypassed", "it has no items")
         if names := self._parameters.doubtful(given):
             return self._explainer.said("bypassed", f"{names[0]} is in neither split= nor shared=")
         try:

@@ -29,11 +29,17 @@ from tiercluster.common.stopwatch import Stopwatch
 from tiercluster.common.units import Duration
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize import switches
-from tiercluster.memoize.bugs import nothing, shielded, unshielded
+from tiercluster.memoize.bugs import FunctionFailed, nothing, shielded, unshielded
 from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.catalog.hits import Hits
 from tiercluster.memoize.catalog.pruning import Pruning
-from tiercluster.memoize.catalog.reports import RESULT_HEADINGS, CachedResult, Explanation, Table
+from tiercluster.memoize.catalog.reports import (
+    RESULT_HEADINGS,
+    CachedResult,
+    Explanation,
+    Table,
+    visible,
+)
 from tiercluster.memoize.caveats import Caveat, Caveats
 from tiercluster.memoize.code.origins import innermost
 from tiercluster.memoize.code.projects import Home
@@ -46,7 +52,7 @@ from tiercluster.memoize.keys.trust import Trust
 from tiercluster.memoize.pickles.result_codec import api_for_results
 from tiercluster.memoize.reach.reach import Tracking
 from tiercluster.store.operations import DeleteOp, GetOp
-from tiercluster.store.steps import Compute, Just, Procedure, with_one_timeout
+from tiercluster.store.steps import Compute, Just, Procedure, intercepted, with_one_timeout
 from tiercluster.values.keys import Key
 from tiercluster.values.numbers import period
 from tiercluster.values.serialization import (
@@ -285,6 +291,29 @@ class CachedCalls:
         On a miss, call the function and cache its result.
         """
         mode = switches.mode()
+        if mode == switches.ONLY:
+            return self._without_run(args, kwargs)
+        return self._in_mode(args, kwargs, mode)
+
+    def _without_run(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
+        """Make an ordinary call, but raise `NotCached` wherever that would run the function."""
+        if not switches.mode_of_block():
+            with suppress(FunctionFailed):
+                call = self._in_mode(args, kwargs, switches.ON)
+                return (yield from intercepted(call, Compute, _fail_run))
+        why = yield from shielded(self._why_missed(args, kwargs), self.caveats, nothing)
+        raise switches.refusal(self.caveats.function, why)
+
+    def _why_missed(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[str]:
+        try:
+            told = yield from self._api.gate.guarded(self.explain(args, kwargs))
+        except TierclusterError as error:
+            return str(error)
+        if told:
+            return "a result is stored, but this call could not use it; see the log"
+        return visible(": ".join(filter(None, (told.reason, told.detail))))
+
+    def _in_mode(self, args: tuple[Any, ...], kwargs: dict[str, Any], mode: str) -> Procedure[Any]:
         fallback = partial(self._after_bug, args, kwargs, mode)
         return shielded(self._call(args, kwargs, mode), self.caveats, fallback)
 
@@ -379,7 +408,7 @@ class CachedCalls:
             aged = yield from api.or_recompute(
                 self._read_with_age(encoded_key, fetch), self._variants.note_unreadable
             )
-            if aged is not None and aged.left_s <= self._stale_s:
+            if aged is not None and aged.left_s <= self._stale_s and switches.allows_runs():
                 loader = self._loader(call)
                 return self._counted(loader, began, (yield from self._renew(aged, loader)))
             if aged is not None:
@@ -414,7 +443,9 @@ class CachedCalls:
             call = chosen
         yield from self._log_miss(call)
         loader = self._loader(call, claim if claim.is_own else None)
-        return self._counted(loader, began, (yield from load_missing(loader, self._lock, deadline)))
+        # A holder that may not run would fail, and so make all waiting callers compute.
+        lock = self._lock if self._lock and switches.allows_runs() else None
+        return self._counted(loader, began, (yield from load_missing(loader, lock, deadline)))
 
     def _with_imports(self, call: Call) -> Procedure[Call]:
         return _with_imports(self._keys, self._catalog, call)
@@ -576,7 +607,8 @@ class CachedCalls:
         return (yield from self._explainer.explain(call))
 
     def _why_bypassed(self) -> str:
-        if (mode := switches.mode()) != switches.ON:
+        mode = switches.mode_of_block() or switches.mode()
+        if mode in (switches.OFF, switches.REFRESH):
             return f"caching is switched to {mode}"
         return self._referee.times() if self._referee.is_aside() else ""
 
@@ -619,11 +651,11 @@ class UncachedCalls:
 
     def __init__(self, function: Callable[..., Any], reason: str) -> None:
         self._name = getattr(function, "__qualname__", type(function).__qualname__)
-        self._reason = reason
+        self.reason = reason
         self.caveats = Caveats(self._name, self._name)
 
     def _refuse(self, *arguments: object, **options: object) -> NoReturn:
-        raise NoKey(self._name, self._reason)
+        raise NoKey(self._name, self.reason)
 
     key_for = invalidate = explain = results = prune = clear = _refuse
 
@@ -753,6 +785,13 @@ class CallLoader:
         except ImportedLate as late:
             yield from run.note_imports(self._decorated.catalog, [self.call], self._ttl_s)
             return (yield from run.after_imports(late))
+
+
+def _fail_run(step: Compute) -> Procedure[Any]:
+    """Act as if the function had raised, so that the call gives up its claims."""
+    if type(step) is Compute:  # and not our own work on files
+        raise FunctionFailed
+    return (yield step)
 
 
 def why_uncached(error: TierclusterError) -> str:

@@ -42,6 +42,7 @@ from tiercluster.errors import (
     TierclusterError,
     Unavailable,
 )
+from tiercluster.memoize import switches
 from tiercluster.store.operations import PeekOp
 from tiercluster.store.steps import Compute, Just, Pause, Procedure, with_deadline, with_one_timeout
 from tiercluster.values.keys import Key
@@ -253,10 +254,11 @@ def get_or_set(
     return (yield from api.gate.guarded(_get_or_load(loader, single_flight_lock(lock))))
 
 
-def _get_or_load(loader: Loader, lock: SingleFlightLock | None) -> Procedure[Any]:
+def _get_or_load(loader: ValueLoader, lock: SingleFlightLock | None) -> Procedure[Any]:
     deadline = first_read_deadline(loader.api)
     if (found := (yield from loader.read())) is not None:
         return found.value
+    loader.check_run()
     return (yield from load_missing(loader, lock, deadline)).value
 
 
@@ -292,6 +294,11 @@ class ValueLoader:
 
     def read(self) -> Procedure[Just | None]:
         return self.api.cached(self.encoded_key)
+
+    def check_run(self) -> None:
+        """Raise `NotCached` if the value would have to be computed, and that is forbidden."""
+        if callable(self._compute):
+            switches.check_run(repr(self._key), "no value could be read for this key")
 
     def load(self, turn: Turn) -> Procedure[Outcome]:
         prepared = yield from turn.read_tokens(self.api, [self._tags], self._given)

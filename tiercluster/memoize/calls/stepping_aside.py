@@ -75,7 +75,7 @@ class Referee:
         A call within another cached function never does, because the outer function learns of some
         files only from this function's key and trace.
         """
-        return self._payoff.state is State.ASIDE and not is_watched()
+        return self._payoff.state is State.ASIDE and not is_watched() and switches.allows_runs()
 
     def times(self) -> str:
         return _times(self._payoff.check_s, self._payoff.run_s)
