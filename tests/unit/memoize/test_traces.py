@@ -611,7 +611,7 @@ def test_what_a_memo_has_read_counts_for_later_calls(project: Project, caplog: L
     [
         ("random.random()", "of random:"),
         ("numpy.random.rand()", "of numpy.random:"),
-        ("numpy.random.rand(), random.random(), eval('1')", "of random, numpy.random:"),
+        ("numpy.random.rand(), random.random(), eval('1')", "of numpy.random, random:"),
         ("RNG.random()", "changes the global app.RNG"),
         ("random.Random(n).random(), numpy.random.default_rng(n).random()", ""),
     ],
@@ -627,15 +627,6 @@ def test_each_process_repeats_the_warning_of_a_result_once(
         of_eval = [False] if "eval" in body else []  # both do not fit one warning
         assert [named in text for text in caplog.messages] == of_eval + [True] * bool(named)
         assert len(app.RUNS) == runs
-
-
-def test_the_draw_of_a_normal_that_numpy_has_kept_is_noticed(project: Project, caplog: Log) -> None:
-    """NumPy makes them in pairs, so this one takes nothing from the bit generator."""
-    app = defined(project, "return numpy.random.standard_normal()")
-    app.numpy.random.seed(0)
-    app.numpy.random.standard_normal()
-    app.f()
-    assert "of numpy.random:" in caplog.text
 
 
 def test_untracked_silences_the_warning_of_a_stored_result(project: Project, caplog: Log) -> None:

@@ -17,6 +17,8 @@ from tiercluster.memoize.calls import costly_misses
 from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.caveats import Caveat, Caveats
 
+from .programs import program
+
 Patch = pytest.MonkeyPatch
 Log = pytest.LogCaptureFixture
 
@@ -147,3 +149,37 @@ def test_neither_an_old_invalidation_nor_new_items_hide_a_costly_miss(
     f(range(5))
     (line,) = caplog.messages
     assert "environment variable REGION" in line
+
+
+KIT = {
+    "kit.dist-info/RECORD": "kit.py,,",
+    "kit.py": "import random\ndef load(): random.random()\ndef set_seed(n): random.seed(n)",
+}
+DICE = "class Dice:\n def sides(self): return 6\n def roll(self): return random.random()"
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    ("above", "body", "generator"),
+    [
+        ("import kit", "kit.load()", ""),
+        ("", "random.seed(x); random.random()", ""),
+        ("from kit import set_seed", "set_seed(x); random.random()", ""),
+        ("from numpy.random import seed, rand", "seed(x); rand()", ""),
+        ("", "time.sleep(0 * random.random())", ""),
+        ("", "pause = random.uniform(0, 0); time.sleep(pause)", ""),
+        ("", "if x: import torch; torch.rand(1, generator=x)", ""),
+        (DICE, "Dice().sides()", ""),
+        (DICE, "Dice().roll()", "random"),
+        ("random.seed(0)", "time.sleep(0); return random.random()", "random"),
+        ("from random import choice as pick", "[pick('ab') for _ in 'a']", "random"),
+        ("from numpy.random import rand", "random.seed(x); rand()", "numpy.random"),
+        ("", "import numpy as np; np.random.standard_normal()", "numpy.random"),
+        ("", "if x: import torch; torch.randn(1)", "torch"),
+    ],
+)
+def test_only_an_unseeded_draw_by_the_user_s_code_warns(
+    project: Project, caplog: Log, above: str, body: str, generator: str
+) -> None:
+    project.load(program(f"import random, time\n{above}", body), KIT).f()
+    assert [f"of {generator}:" in text for text in caplog.messages] == [True] * bool(generator)

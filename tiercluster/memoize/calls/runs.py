@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
-import pickle
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
 from functools import lru_cache, partial
-from typing import Any, Final
+from typing import Any
 
-from tiercluster.common.recent import Recent
 from tiercluster.errors import SerializationError
 from tiercluster.memoize import switches
 from tiercluster.memoize.catalog.catalog import Catalog
@@ -26,21 +22,21 @@ from tiercluster.memoize.inputs.traces import MAX_CAVEATS, MAX_KEPT, Input, Kind
 from tiercluster.memoize.inputs.watching import MAX_WATCHED, Reader, Watch, settings_read_by
 from tiercluster.memoize.keys.default_keys import Call, DefaultKeys, ImportedLate, listed
 from tiercluster.memoize.keys.function_keys import FunctionKeys
+from tiercluster.memoize.reach.draws import may_run
 from tiercluster.memoize.reach.imports import Workers
 from tiercluster.memoize.reach.reach import OWN_CHANGE
 from tiercluster.store.steps import Compute, FileWork, OwnTurn, Procedure
 
 from .payoff import NOTICED_S
 
-_FRESH_POSITION: Final = 623  # the field ``pos`` of NumPy's generator right after the import
-_DRAWS = "uses the global generator of {}: the seed is not in the key, and a hit draws nothing"
+_DRAWS = "has code that draws from the global generator of {}: a hit repeats the first draw"
+_SEED_IT = "Pass the function a seed, and make a generator from that"
 _TOO_MANY = Caveat(
     f"uses more than {MAX_WATCHED:,} files, and will not notice changes of the rest",
     remedy="List their directory in untracked=, and a file that changes with them in depends_on=",
 )
 
 _packed = lru_cache(MAX_KEPT)(Trace.packed)  # for traces without inputs, which are small and recur
-_numpy_states = Recent[bytes, bytes](1)
 
 
 def run_of(keys: FunctionKeys, call: Call) -> Run | UnwatchedRun:
@@ -89,7 +85,6 @@ class Run:
         self._watch = Watch(leaves_out)
         for directory in call.trees:
             self._watch.note_tree(directory)
-        self._generators = _generator_states()
         self._began_ns = time.time_ns()
 
     def compute(self, step: Compute) -> Procedure[Any]:
@@ -212,9 +207,9 @@ class Run:
         for reach in after.reaches_after or after.own_reaches:
             yield from (caveat for caveat in reach.warnings if caveat.what == OWN_CHANGE)
         yield from default.unreached(after, self._watch.unpickled)
-        for name in _drawn_from(self._generators):
+        for name in _unseeded_generators(after):
             if (option := f"seed:{name}") not in default.surroundings.untracked:
-                yield Caveat(_DRAWS, name, "Pass it a seed for a generator of its own", option)
+                yield Caveat(_DRAWS, name, _SEED_IT, option)
 
     def _settings(self) -> Iterator[str]:
         """Yield the environment values that the user's code has read, since they may name files."""
@@ -222,6 +217,17 @@ class Run:
             is_setting = environment.may_be_named(name) and not is_secret(name, value)
             if value and is_setting and reader is Reader.USER:
                 yield value
+
+
+def _unseeded_generators(call: Call) -> list[str]:
+    """Return the global random generators that a call's code draws from, and does not seed."""
+    draws = [draw for reach in call.reaches for draw in reach.draws.drawn]
+    if not draws:
+        return []
+    words = {word for reach in call.reaches for word in reach.mentioned}
+    words.add(getattr(call.reaches[0].origin.root, "__name__", ""))
+    drawn = {generator for generator, code in draws if may_run(code, words)}
+    return sorted(drawn.difference(*(reach.draws.seeded for reach in call.reaches)))
 
 
 def _leaves_out(default: DefaultKeys, ignored: tuple[str, ...], used: set[str], thing: str) -> bool:
@@ -246,73 +252,3 @@ def completed(keys: FunctionKeys, call: Call) -> Procedure[Call]:
     if not call.key:
         yield FileWork(partial(keys.scheme.complete, call))
     return call
-
-
-# --- global random generators ---------------------------------------------------------------------
-
-
-def _generator_states() -> dict[str, Any]:
-    """Return the states of the loaded global random generators, by module name."""
-    states = {}
-    for name, (read, _) in _GENERATORS.items():
-        if namespace := globals_in(sys.modules.get(name)):
-            with suppress(KeyError, RuntimeError):  # it is still being imported, or is faked
-                states[name] = read(namespace)
-    return states
-
-
-def _drawn_from(before: dict[str, Any]) -> Iterator[str]:
-    """Yield the modules whose global random generators were used since these states were read."""
-    for name, state in _generator_states().items():
-        is_fresh = _GENERATORS[name][1]
-        if state != before[name] if name in before else not is_fresh(globals_in(sys.modules[name])):
-            yield name
-
-
-def _state_in_random(namespace: dict[str, Any]) -> object:
-    """Return the state of the global generator of `random`, given that module's globals.
-
-    Reading the usual generator's memory is quicker than the 625 integers of `getstate`.
-    """
-    owner: Any = getattr(namespace["getstate"], "__self__", None)
-    if type(owner) is not namespace["Random"]:
-        return namespace["getstate"]()
-    return _native_fields(owner, namespace["_random"].Random), owner.gauss_next
-
-
-def _state_in_numpy(namespace: dict[str, Any]) -> bytes:
-    """Return the state of NumPy's global generator, given the globals of `numpy.random`.
-
-    `get_state` would take a sixth of a small miss. The usual generator has all of its state within
-    two objects, so it is asked again only if a byte of those has changed.
-    """
-    get_state = namespace["get_state"]
-    bits = namespace["get_bit_generator"]()
-    owner = getattr(get_state, "__self__", None)
-    if type(owner) is not namespace["RandomState"] or type(bits) is not namespace["MT19937"]:
-        return pickle.dumps(get_state(legacy=False))
-    fields = _native_fields(owner, type(owner)) + _native_fields(bits, type(bits))
-    if (state := _numpy_states.get(fields)) is None:
-        _numpy_states.put(fields, state := pickle.dumps(get_state(legacy=False)))
-    return state
-
-
-def _native_fields(item: object, kind: type) -> bytes:
-    """Return the bytes of an object's C struct, without its reference count and type."""
-    return ctypes.string_at(id(item), kind.__basicsize__)[object.__basicsize__ :]
-
-
-def _is_fresh_in_torch(namespace: dict[str, Any]) -> bool:
-    fresh = namespace["Generator"]().manual_seed(namespace["initial_seed"]())
-    return bool(namespace["equal"](fresh.get_state(), namespace["get_rng_state"]()))
-
-
-# From a module's globals: the state of its generator, and whether that is unused since the import.
-_GENERATORS: dict[str, tuple[Callable[[Any], Any], Callable[[Any], bool]]] = {
-    "random": (_state_in_random, lambda known: True),
-    "numpy.random": (
-        _state_in_numpy,
-        lambda known: known["get_state"](legacy=False)["state"].get("pos") == _FRESH_POSITION,
-    ),
-    "torch": (lambda known: known["get_rng_state"]().tolist(), _is_fresh_in_torch),
-}

@@ -40,6 +40,7 @@ _FAST = re.compile(r"(?:LOAD|STORE)_FAST(?!_AND)")
 _GLOBAL_LOADS = ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS")
 _LOADS = (*_GLOBAL_LOADS, "LOAD_FAST", "LOAD_DEREF", "LOAD_CLASSDEREF", "LOAD_FROM_DICT_OR_DEREF")
 _STORES = ("STORE_GLOBAL", "STORE_DEREF", "STORE_FAST", "STORE_NAME")
+_ENDINGS = (*_STORES, "STORE_ATTR", "STORE_SUBSCR", "POP_TOP", "RETURN_VALUE", "RETURN_CONST")
 _COLLECTORS = ("BUILD_LIST", "BUILD_TUPLE", "BUILD_MAP", "BUILD_CONST_KEY_MAP")
 _APPEND_MODES = ("a", "ab", "at")
 _DELETES = ("DELETE_FAST", "DELETE_DEREF")
@@ -169,6 +170,24 @@ class Code(NamedTuple):
     size: int
 
 
+class Statement(NamedTuple):
+    """A simple statement, together with the condition of an ``if`` that comes right before it.
+
+    Attributes:
+        uses: Its uses of variables, in the order of their evaluation.
+        variable: The variable that it assigns; empty if there is none.
+    """
+
+    uses: tuple[Use, ...]
+    variable: str
+
+    @property
+    def words(self) -> set[str]:
+        """The variables and attributes that it reads."""
+        reads = (use for use in self.uses if use.access is not Access.WRITE)
+        return {word for use in reads for word in (use.name, *use.path)}
+
+
 class _Step(NamedTuple):
     """A bytecode instruction, normalized across versions of Python.
 
@@ -235,6 +254,23 @@ def analyze(code: CodeType) -> Code:
         course=course,
         size=size,
     )
+
+
+@lru_cache(MAX_CODES)
+def statements_of(code: CodeType) -> Sequence[Statement]:
+    """Split code into statements, without the code that is nested in it."""
+    steps = list(_steps(code))
+    statements = []
+    uses = []
+    for at, step in enumerate(steps):
+        if step.name in _LOADS:
+            uses.append(_use(steps, at))
+        elif step.name in _ENDINGS or step.name == "RAISE_VARARGS":
+            statements.append(Statement(tuple(uses), step.argument if step.name in _STORES else ""))
+            is_unpacking = step.name in _STORES and steps[at + 1].name in _STORES
+            if not is_unpacking:
+                uses.clear()
+    return statements
 
 
 def parameters_of(code: CodeType) -> tuple[str, ...]:

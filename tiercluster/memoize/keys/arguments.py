@@ -17,7 +17,7 @@ from tiercluster.memoize.hashing.fingerprints import StandsFor
 
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 
-_GENERATORS = ("default_rng", "RandomState", "Random", "SeedSequence")
+_GENERATORS = ("default_rng", "RandomState", "Random", "SeedSequence", "seed")
 
 
 class Argument(NamedTuple):

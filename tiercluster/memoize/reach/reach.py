@@ -71,6 +71,7 @@ from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import SCRIPT, attributes, module_of, package_of
 from tiercluster.values.shapes import library_name
 
+from .draws import Draws, draws_in
 from .imports import absolute_name, closure_of, first_unimported, may_prepare, source_files
 from .members import (
     annotations_of,
@@ -489,6 +490,11 @@ class Reach:
     def may_write(self) -> bool:
         """Whether the code may write files."""
         return may_write(self.words, self.strings)
+
+    @cached_property
+    def draws(self) -> Draws:
+        """What the code does with the global random generators."""
+        return draws_in(self.functions)
 
     @cached_property
     def prepares_imports(self) -> bool:
