@@ -32,7 +32,8 @@ class Caveat:
         what: Follows the function's name, with ``{}`` for the subject: "will not notice {}".
         subject: Caveats that differ only in this and in ``name`` share a sentence.
         remedy: What the user can do, as a sentence without its period.
-        name: What to list in ``untracked`` to accept the caveat; empty if nothing does.
+        name: The entry of ``untracked`` that silences the caveat, if any. The warning does not
+            advise it, since what it leaves out may decide the result.
     """
 
     what: str
@@ -115,9 +116,7 @@ def _fitted(kinds: Sequence[_Kind], room: int) -> str:
 
 
 def _text(kinds: Sequence[_Kind], named: int = MAX_SUBJECTS) -> str:
-    text = ". It also ".join(_sentence(kind, named) for kind in kinds)
-    names = dict.fromkeys(caveat.name for kind in kinds for caveat in kind[:named] if caveat.name)
-    return visible(f"{text}. To accept this, pass untracked={[*names]}" if names else text)
+    return visible(". It also ".join(_sentence(kind, named) for kind in kinds))
 
 
 def _sentence(kind: _Kind, named: int) -> str:

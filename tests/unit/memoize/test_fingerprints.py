@@ -359,7 +359,7 @@ def test_a_value_without_a_fingerprint_is_refused_with_advice(value: Any, why: s
 
 @pytest.mark.parametrize("value", [object(), iter([1]), memoryview(b"")], ids=range(3))
 def test_a_closure_without_a_fingerprint_is_refused_as_it_tells_functions_apart(value: Any) -> None:
-    with pytest.raises(SerializationError, match=r"variable factor.*untracked=\['factor'\]"):
+    with pytest.raises(SerializationError, match=r"variable factor.*hash_by="):
         FunctionKeys(times(value), None, (), None).key((1,), {})
     held = value, iter(())
     with pytest.raises(SerializationError, match="argument 'held'"):

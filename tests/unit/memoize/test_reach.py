@@ -242,7 +242,8 @@ def test_what_cannot_be_seen_is_named_once_with_a_way_to_accept_it(
     (warning,) = caplog.messages
     assert warning.startswith("app.f will not notice")
     advice = f"untracked=[{name!r}]"
-    assert warning.endswith(advice)
+    assert name in warning
+    assert "untracked" not in warning
     caller = "\n@cache.cached\ndef g(): return f()"
     project.load(program(above, f"return {read}", advice) + caller, FRAMEWORKS).g()
     assert caplog.messages == [warning]
@@ -566,7 +567,7 @@ def test_a_proxy_of_a_library_is_named_in_a_warning(
     for options in ("", f"untracked=[{name!r}]"):
         library = {"kit.py": PROXIES, "kit.dist-info/RECORD": "kit.py,,"}
         project.load(program(above, read, options), library).f()
-        assert [one.endswith(f"untracked=[{name!r}]") for one in caplog.messages] == [True]
+        assert [name in one for one in caplog.messages] == [True]
 
 
 def test_a_warning_is_not_repeated_when_the_script_is_rerun(project: Project, caplog: Log) -> None:
@@ -655,7 +656,7 @@ def test_what_a_function_from_a_library_holds_unseen_is_named(
 ) -> None:
     library = LIBRARIES | {"kit.py": "def load(model): return lambda: bool(model)"}
     project.load(program("import kit\npredict = kit.load(iter([]))", "predict()"), library).f()
-    assert "untracked=['model']" in caplog.text
+    assert "the variable model of" in caplog.text
 
 
 def test_a_pool_whose_initializer_cannot_be_read_causes_a_warning(

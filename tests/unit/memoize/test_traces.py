@@ -624,8 +624,8 @@ def test_each_process_repeats_the_warning_of_a_result_once(
         caplog.clear()
         app = defined(project, f"return {body}", above="RNG = random.Random(0)")
         app.f(), app.f()
-        of_eval = [False] if "eval" in body else []  # both do not fit one warning
-        assert [named in text for text in caplog.messages] == of_eval + [True] * bool(named)
+        assert ("with eval" in caplog.text) == ("eval" in body)
+        assert [named in text for text in caplog.messages] == [True] * bool(named)
         assert len(app.RUNS) == runs
 
 

@@ -87,6 +87,7 @@ def test_a_costly_miss_names_the_changed_input_once(
         app.f([1, 2])
     (line,) = caplog.messages
     assert line.startswith(f"app.f was computed again after a change of {label}. ")
+    assert "untracked" not in line
 
 
 @pytest.mark.usefixtures("costly")
@@ -183,3 +184,29 @@ def test_only_an_unseeded_draw_by_the_user_s_code_warns(
 ) -> None:
     project.load(program(f"import random, time\n{above}", body), KIT).f()
     assert [f"of {generator}:" in text for text in caplog.messages] == [True] * bool(generator)
+
+
+TAGGER = """
+class Tagger:
+    def __init__(self, name): self.model = [name]
+    def tag(self):
+        self.model.append("a new word")
+        return self.model[0]
+"""
+
+
+@pytest.mark.parametrize("name", ["x", "tagger"])
+def test_the_advice_for_an_object_that_changes_with_use_keeps_it_in_the_key(
+    project: Project, caplog: Log, name: str
+) -> None:
+    def run(made: str) -> tuple[str, int]:
+        above = f"import tiercluster{TAGGER}tagger = {made}"
+        app = project.load(program(above, f"return {name}.tag()"))
+        return app.f(app.tagger if name == "x" else 0), len(app.RUNS)
+
+    run("Tagger('a')")
+    assert "tiercluster.constant()" in caplog.text
+    assert "untracked" not in caplog.text
+    caplog.clear()
+    answers = [run(f"tiercluster.constant(Tagger({model!r}))") for model in "aab"]
+    assert (answers, caplog.messages) == ([("a", 1), ("a", 0), ("b", 1)], [])

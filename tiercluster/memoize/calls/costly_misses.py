@@ -24,6 +24,7 @@ from .variants import PRECIOUS_S
 MAX_SEARCHES: Final = 16
 
 _WHAT = "was computed again after a change of {}"
+_REMEDY = 'If that is unexpected, see "What makes it recompute" in docs/caching-functions.md'
 
 
 class CostlyMisses:
@@ -61,7 +62,5 @@ class CostlyMisses:
             if changed and VERSION_LABEL not in changed:  # a new version asks for new results
                 self._has_told = True
                 if self._caveats.is_new(_WHAT):
-                    self._caveats.warn(
-                        Caveat(_WHAT, listed(changed), "To ignore it, list it in untracked=")
-                    )
+                    self._caveats.warn(Caveat(_WHAT, listed(changed), _REMEDY))
                 return

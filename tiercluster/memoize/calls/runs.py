@@ -122,7 +122,7 @@ class Run:
                 what = "it has failed to import" if failed else "a worker may have imported"
                 raise SerializationError(
                     f"{what} {listed(names)}, so that code is not in its key; move the import to "
-                    f"the top of the module, or accept this with untracked=['{names[0]}.*']"
+                    "the top of the module"
                 )
 
     def note_imports(

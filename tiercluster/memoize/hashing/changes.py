@@ -17,6 +17,8 @@ from tiercluster.memoize.code.bytecode import digest_of
 from .cache_attributes import Role
 
 MAX_FILLS: Final = 100_000  # that a process remembers; an older one counts in keys again
+MAX_COUNTERS: Final = 3  # that a warning names
+USE_CONSTANT: Final = "If the change affects no result, wrap the object in tiercluster.constant()"
 
 _fills: Recent[bytes, bytes] = Recent(MAX_FILLS)  # the digest of each, by its place
 
@@ -60,21 +62,29 @@ class Fingerprint(NamedTuple):
     objects: Sequence[tuple[str, list[Any], list[Any]]] = ()
 
 
-def changed_attributes(before: Fingerprint, after: Fingerprint) -> list[str]:
+def advice_for_change(before: Fingerprint, after: Fingerprint) -> str:
+    """Return how to accept that an object changes with use, while it stays part of the key."""
+    if 0 < len(counters := _changed_counters(before, after)) <= MAX_COUNTERS:
+        return f"If it only counts or times calls, pass untracked={counters}"
+    return USE_CONSTANT
+
+
+def _changed_counters(before: Fingerprint, after: Fingerprint) -> list[str]:
     """Return the attributes that differ in the first changed object, as ``Class.attribute``.
 
+    The list is empty unless all are numbers: any other attribute may hold a model or its data.
     Later objects may differ only because they contain the first, so they are not reported.
     """
     for (kind, names, old), (*layout, new) in zip(before.objects, after.objects, strict=False):
         if layout != [kind, names]:
             break
-        changed = [
-            f"{kind}.{name}"
+        changed = {
+            f"{kind}.{name}": {type(old_value), type(new_value)}
             for name, old_value, new_value in zip(names, old, new, strict=True)
             if type(name) is str and digest_of(old_value) != digest_of(new_value)
-        ]
+        }
         if changed:
-            return changed
+            return list(changed) if all(types <= {int, float} for types in changed.values()) else []
     return []
 
 

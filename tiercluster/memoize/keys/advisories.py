@@ -39,6 +39,7 @@ PUBLIC_HASH_BYTES: Final = 3  # of a random secret; one difference in 16 million
 
 _OTHER_ACCOUNT = "returned a result that was computed elsewhere with another value of {}"
 _NAME_ACCOUNT = "If the result depends on the account, pass the account's name as an argument"
+_KEEP_IT = 'To keep it, see "After an upgrade" in docs/cached-functions-reference.md'
 _OLDER = "returned a result from before a change of {}"
 
 
@@ -46,7 +47,7 @@ class Advisories:
     """Records and compares the libraries and secrets of one function."""
 
     def __init__(self, function: str, surroundings: Surroundings) -> None:
-        self._remedy = f"To recompute, call {function.rpartition('.')[2]}.clear()"
+        self._remedy = f"To recompute, call {function.rpartition('.')[2]}.clear(). {_KEEP_IT}"
         self._surroundings = surroundings
         self._versions = Recent[tuple[frozenset[str], int], list[Input]](MAX_REMEMBERED)
 

@@ -40,8 +40,9 @@ from tiercluster.memoize.code.origins import (
     portable,
 )
 from tiercluster.memoize.hashing.changes import (
+    USE_CONSTANT,
     Fingerprint,
-    changed_attributes,
+    advice_for_change,
     is_changed,
     note_fills,
 )
@@ -81,11 +82,7 @@ _TORCH_MODE = "no_grad or autocast of PyTorch"
 _NONE: Mapping[str, bytes] = MappingProxyType({})
 _CHANGES = "has changed its argument {}, which a hit would not do, so its result is not stored"
 _UNSEEDED = "seeds a random generator with {}, which is None, so all hits return the same draw"
-_RETURN_IT = "Let it change a copy and return that; instead of a random generator, pass a seed"
-_UNTRACK_IT = (
-    "If the attribute only counts or throttles calls, pass untracked={}. "
-    "Otherwise change a copy and return that"
-)
+_RETURN_IT = "Change a copy and return that, or pass a seed instead of a generator"
 _INNER_ARGUMENTS = Caveat(
     "calls a cached function whose depends_on= takes arguments, and will not notice what that does",
     remedy="Give it a depends_on= of its own",
@@ -786,12 +783,10 @@ class DefaultKeys:
         return chosen
 
     def _refusal_of_variable(self, error: UnknownVariable) -> NoKey:
-        way_out = f", or, only if the result does not depend on it, untracked=[{error.name!r}]"
         return NoKey(
             self._name,
             f"its variable {error.name!r} has no key" if error.name else "it has no key",
-            f" ({error}). Give cached() hash_by= to say what identifies it"
-            + (way_out if error.name else ""),
+            f" ({error}). Give cached() hash_by= to say what identifies it",
         )
 
     def _add_definitions(
@@ -912,7 +907,7 @@ class DefaultKeys:
         code = getattr(innermost(self.function), "__code__", None)
         assigned = analyze(code).assigned if code else ()
         changed = {
-            name: _remedy_for_change(old, new)
+            name: f"{_RETURN_IT}. {advice_for_change(old, new)}"
             for name, old, new in pairs
             if is_changed(old, new, assigned)
         }
@@ -961,8 +956,7 @@ class DefaultKeys:
             raise ImportedLate(late, changed)
         if changed:
             raise SerializationError(
-                f"the {listed(changed)} changed while it was running; if that cannot change the "
-                "result, list the name in untracked="
+                f"the {listed(changed)} changed while it was running. {USE_CONSTANT}"
             )
         reach, _ = self.current()  # warns about what the function has changed
         call.reaches_after = self._chosen(call, reach).reaches if reach.choices else [reach]
@@ -1015,11 +1009,6 @@ class DefaultKeys:
             if not is_reached and not self._tracking.leaves_out(name, f"{start}.{path}"):
                 what = "finds {} through a pickle, and will not notice changes of its code"
                 yield Caveat(what, f"{start}.{path}", "List it in depends_on=", name)
-
-
-def _remedy_for_change(before: Fingerprint, after: Fingerprint) -> str:
-    names = changed_attributes(before, after)
-    return _UNTRACK_IT.format(names) if 0 < len(names) <= MAX_NAMED else _RETURN_IT
 
 
 def _time_of(function: Callable[..., object], *args: object) -> float:

@@ -50,7 +50,7 @@ from tiercluster.memoize.code.origins import (
     module_name,
     portable,
 )
-from tiercluster.memoize.hashing.changes import Fingerprint, adopt_fills, changed_attributes
+from tiercluster.memoize.hashing.changes import Fingerprint, adopt_fills, advice_for_change
 from tiercluster.memoize.hashing.columns import LEAVES
 from tiercluster.memoize.hashing.constants import CONSTANTS
 from tiercluster.memoize.hashing.fingerprints import (
@@ -305,11 +305,13 @@ class _OwnChange(NamedTuple):
         digest: The variable's hash after the change.
         before: The variable before the change.
         writers: The labels of the functions that may have made the change.
+        is_in_place: The variable still holds the same object.
     """
 
     digest: bytes
     before: _Variable
     writers: frozenset[str]
+    is_in_place: bool
 
 
 class _CountingReading(Reading):
@@ -567,7 +569,10 @@ class Reach:
         own = {label: writers for label in changed if (writers := self._writers(label, now))}
         for label, writers in own.items():
             before = self.variables[label]
-            _own_changes.put(before.place, _OwnChange(now.symbols[label], before, writers))
+            is_in_place = before.address == now.variables[label].address
+            _own_changes.put(
+                before.place, _OwnChange(now.symbols[label], before, writers, is_in_place)
+            )
         return [label for label in changed if label not in own]
 
     def _adopt_fills(self, label: str, now: Reach) -> bool:
@@ -989,10 +994,9 @@ class _Walk:
             return variable
         is_lazy_client = variable.has_client and not change.before.has_client
         if context.unknown is not Unknown.PASS and not is_lazy_client:
-            remedy = "Its own changes are not in the key, and a hit does not repeat them"
-            changed = changed_attributes(change.before.fingerprint, variable.fingerprint)
-            if len(changed) == 1 and change.before.address == variable.address:
-                name = changed[0]  # so that the rest of the object still counts
+            remedy = "A hit does not repeat that, so make the change in the caller"
+            if change.is_in_place:
+                remedy += f". {advice_for_change(change.before.fingerprint, variable.fingerprint)}"
             warning = Caveat(OWN_CHANGE, f"the {label}", remedy, name)
             self._found.warnings.append(warning)
         return change.before._replace(address=variable.address)
