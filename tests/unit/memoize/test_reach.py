@@ -182,12 +182,10 @@ def test_a_function_may_count_its_calls_in_a_global(
     [
         ("n = 0", "global n; n += 1; log.debug(n)"),
         ("n = {}", "n[x] = n.get(x, 0) + 1"),
-        ("n = None\nclass Model: ...", "global n; n = n or Model()"),
         ("import random\nn = random.Random(1)", "n.random()"),
         ("import numpy\nn = numpy.random.default_rng(1)", "n.random()"),
         ("import random\nn = random.Random(1)", "(lambda rng: rng.random())(n)"),
         ("import itertools\nn = itertools.count()", "next(n)"),
-        ("class N:\n @functools.cached_property\n def late(self): return 1\nn = N()", "n.late"),
     ],
 )
 def test_its_own_changes_of_what_it_reads_do_not_count_and_are_named(

@@ -58,6 +58,7 @@ from tiercluster.memoize.inputs.traces import Surroundings
 from tiercluster.memoize.inputs.watching import Watch
 from tiercluster.memoize.reach.choices import Choices, Chosen
 from tiercluster.memoize.reach.imports import import_ahead
+from tiercluster.memoize.reach.loads import Load
 from tiercluster.memoize.reach.reach import (
     INTROSPECTED,
     Reach,
@@ -87,7 +88,7 @@ _INNER_ARGUMENTS = Caveat(
     "calls a cached function whose depends_on= takes arguments, and will not notice what that does",
     remedy="Give it a depends_on= of its own",
 )
-# For each helper under `functools.cache`, the hashes of the inputs since it was last seen empty.
+# For each `functools.cache` and `Load`, the hashes of the inputs since it was last seen empty.
 _memo_inputs: WeakKeyDictionary[Any, Recent[object, bytes]] = WeakKeyDictionary()
 
 
@@ -856,7 +857,7 @@ class DefaultKeys:
     def check_memos(
         self, call: Call, guessed: Mapping[str, bytes], seen: Mapping[str, bytes] = _NONE
     ) -> Iterator[Caveat]:
-        """Yield a warning for each helper whose `functools.cache` may hold an outdated value.
+        """Yield a warning for each `functools.cache` or `Load` that may hold an outdated value.
 
         Such a value would be stored in a new result, and outlive the process. We must not clear the
         helper's cache, which may hold a singleton. Call this before the run, and again afterwards
@@ -872,9 +873,10 @@ class DefaultKeys:
         shared = [
             pair for pair in call.inputs.items() if pair[0].startswith(("environment ", "URL "))
         ]
-        for memo, digest in (pair for reach in call.reaches for pair in reach.memos.items()):
+        reaches = *call.reaches, *(reach for reach in call.reaches_after if reach.loads)
+        for memo, digest in (pair for reach in reaches for pair in reach.memos.items()):
             known = _memo_inputs.get(memo)
-            is_filled = memo.cache_info().currsize
+            is_filled = known is not None if type(memo) is Load else memo.cache_info().currsize
             since = "its first call" if known is None and is_filled else ""
             if known is None or not is_filled:
                 known = _memo_inputs[memo] = Recent(files.MAX_FILES)
@@ -886,10 +888,7 @@ class DefaultKeys:
                 elif then != now:
                     since = "a change of the code or its inputs"
             if since:
-                name = getattr(memo, "__name__", "the helper")
-                what = f"may store what {{}} remembers from before {since}"
-                remedy = f"If that is outdated, call {name}.cache_clear() and clear() this function"
-                yield Caveat(what, name, remedy, name)
+                yield _outdated_memo(memo, since)
 
     # --- after the function has run -------------------------------------------------------------
 
@@ -1009,6 +1008,17 @@ class DefaultKeys:
             if not is_reached and not self._tracking.leaves_out(name, f"{start}.{path}"):
                 what = "finds {} through a pickle, and will not notice changes of its code"
                 yield Caveat(what, f"{start}.{path}", "List it in depends_on=", name)
+
+
+def _outdated_memo(memo: Any, since: str) -> Caveat:
+    if type(memo) is Load:
+        name = memo.name
+        reset = f"reset {name}"
+    else:
+        name = getattr(memo, "__name__", "the helper")
+        reset = f"call {name}.cache_clear()"
+    what = f"may store what {{}} remembers from before {since}"
+    return Caveat(what, name, f"If that is outdated, {reset} and clear() this function", name)
 
 
 def _time_of(function: Callable[..., object], *args: object) -> float:

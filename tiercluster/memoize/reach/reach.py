@@ -73,6 +73,7 @@ from tiercluster.values.shapes import library_name
 
 from .draws import Draws, draws_in
 from .imports import absolute_name, closure_of, first_unimported, may_prepare, source_files
+from .loads import Content, Load, contents_of, loads_between
 from .members import (
     annotations_of,
     declared_fields,
@@ -240,7 +241,7 @@ class _Variable(NamedTuple):
     is_mutable: bool
     fingerprint: Fingerprint
     summary: Summary | None = None
-    has_client: bool = False
+    contents: Mapping[str, Content] = {}
 
 
 class _Context(NamedTuple):
@@ -306,12 +307,14 @@ class _OwnChange(NamedTuple):
         before: The variable before the change.
         writers: The labels of the functions that may have made the change.
         is_in_place: The variable still holds the same object.
+        loads: What was loaded on first use; empty if the variable has changed in any other way.
     """
 
     digest: bytes
     before: _Variable
     writers: frozenset[str]
     is_in_place: bool
+    loads: Sequence[Load]
 
 
 class _CountingReading(Reading):
@@ -421,6 +424,7 @@ class Reach:
         written: By a variable's name, the labels of the functions that may change it.
         assigned: By a variable's name, the labels of the functions that may rebind it.
         changes: The changes of variables by cached functions that are still in effect.
+        loads: What the code has loaded on first use, and the key leaves out.
         memo_options: For each helper under `functools.cache`, the options that it was reached with.
         askers: The globals and the words of each function that runs queries.
         spoken: The identifiers in all functions, which show whether a `Language` is used.
@@ -457,6 +461,7 @@ class Reach:
     written: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
     assigned: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
     changes: list[_OwnChange] = field(default_factory=list)
+    loads: list[Load] = field(default_factory=list)
     memo_options: dict[Any, Tracking] = field(default_factory=dict)
     askers: list[tuple[dict[str, Any], AbstractSet[str]]] = field(default_factory=list)
     spoken: set[str] = field(default_factory=set)
@@ -480,13 +485,26 @@ class Reach:
 
     @cached_property
     def memos(self) -> dict[Any, bytes]:
-        """The helpers under `functools.cache`, each with the hash of its own reach."""
+        """The helpers under `functools.cache` and the ``loads``, with hashes of what fills them."""
         found = dict.fromkeys(self.memo_options, b"")
         for memo, tracking in self.memo_options.items():
             with suppress(UnknownVariable):  # this reach has warned of it
                 reach = reach_of(memo.__wrapped__, tracking, checkout_of(memo), beside=self)
                 found[memo] = reach.digest
+        for load in self.loads:
+            with suppress(UnknownVariable):
+                found[load] = digest_of(sorted(self._digests_of_loaders(load)))
         return found
+
+    def _digests_of_loaders(self, load: Load) -> Iterator[bytes]:
+        """Yield the hash of each loader's reach, without the variables that it loads."""
+        names = {loader.__qualname__ for loader in load.loaders}  # they may have been redefined
+        options = self.origin.tracking
+        for function in self.functions:
+            if function.__qualname__ in names:
+                untracked = options.untracked | analyze(function.__code__).assigned | {load.name}
+                tracking = Tracking(untracked, options.hash_by, function=options.function)
+                yield reach_of(function, tracking, checkout_of(function), beside=self).digest
 
     @cached_property
     def may_write(self) -> bool:
@@ -539,11 +557,13 @@ class Reach:
         Each is identified by its owner's id and its name. A change by other code is an input:
         ``predict`` must see what a cached ``fit`` did to a model.
         """
-        return frozenset(
-            change.before.place
-            for change in self.changes
-            if change.writers <= self.written[change.before.place[1]]
-        )
+        return frozenset(change.before.place for change in self.changes if self._is_own(change))
+
+    def _is_own(self, change: _OwnChange) -> bool:
+        writers = self.written[change.before.place[1]]
+        loaders = {loader for load in change.loads for loader in load.loaders}
+        can_load = bool(writers and loaders) and loaders.issubset(self.functions)
+        return can_load or change.writers <= writers
 
     def adopt_changes(self) -> list[str]:
         """Record the changes that a run has made to its own variables, so that keys ignore them.
@@ -568,12 +588,22 @@ class Reach:
         changed = [label for label in changed if not self._adopt_fills(label, now)]
         own = {label: writers for label in changed if (writers := self._writers(label, now))}
         for label, writers in own.items():
-            before = self.variables[label]
-            is_in_place = before.address == now.variables[label].address
-            _own_changes.put(
-                before.place, _OwnChange(now.symbols[label], before, writers, is_in_place)
-            )
+            self._note_change(self.variables[label], now.variables[label], writers)
         return [label for label in changed if label not in own]
+
+    def _note_change(self, before: _Variable, after: _Variable, writers: frozenset[str]) -> None:
+        """Remember a change that the code has made, and whether it has only loaded so far."""
+        own = filter(self._is_own, self.changes)
+        earlier = next((change for change in own if change.before.place == before.place), None)
+        if earlier and earlier.digest == after.digest:  # this run has added nothing to it
+            return
+        loads = loads_between(before.place[1], before.contents, after.contents, self.functions)
+        if earlier and loads:
+            by_name = {load.name: load for load in (*loads, *earlier.loads)}
+            loads = list(by_name.values()) if earlier.loads else []
+        is_in_place = before.address == after.address
+        change = _OwnChange(after.digest, before, writers, is_in_place, loads)
+        _own_changes.put(before.place, change)
 
     def _adopt_fills(self, label: str, now: Reach) -> bool:
         """Return whether only a library's caches differ in a variable, and if so, ignore them."""
@@ -979,10 +1009,9 @@ class _Walk:
             elif context.unknown is Unknown.WARN:
                 self._found.warnings.append(warning)
         is_mutable = reading.is_volatile or not reading.guards.is_empty
+        contents = {} if selection else contents_of(value)
         found = reading.definitions, reading.paths, reading.has_tensors
-        return _Variable(
-            place, id(value), digest, *found, is_mutable, whole, has_client=reading.has_client
-        )
+        return _Variable(place, id(value), digest, *found, is_mutable, whole, contents=contents)
 
     def _before_own_change(self, label: str, variable: _Variable, context: _Context) -> _Variable:
         change = _own_changes.get(variable.place)
@@ -992,14 +1021,14 @@ class _Walk:
         self._found.changes.append(change)
         if variable.place not in self._reverted:
             return variable
-        is_lazy_client = variable.has_client and not change.before.has_client
-        if context.unknown is not Unknown.PASS and not is_lazy_client:
+        self._found.loads += change.loads
+        if context.unknown is not Unknown.PASS and not change.loads:
             remedy = "A hit does not repeat that, so make the change in the caller"
             if change.is_in_place:
                 remedy += f". {advice_for_change(change.before.fingerprint, variable.fingerprint)}"
             warning = Caveat(OWN_CHANGE, f"the {label}", remedy, name)
             self._found.warnings.append(warning)
-        return change.before._replace(address=variable.address)
+        return change.before._replace(address=variable.address, contents=variable.contents)
 
     def _used(
         self, owner: object, label: str, getter: Callable[[], Any], use: Use, context: _Context
@@ -1311,7 +1340,7 @@ class _Walk:
         Other attributes are the bookkeeping of decorators, or call counters.
         """
         self._guards.contents(held := self._guards.attribute(function, "__dict__"))
-        for name in sorted(held.keys() - context.tracking.untracked):
+        for name in sorted({*held, *_attributes_set_by(function)} - context.tracking.untracked):
             getter = partial(held.get, name, MISSING)
             add = partial(
                 self._variable, held, name, f"attribute {name} of {label}", getter, context
@@ -1580,6 +1609,14 @@ def _new_guards(
 
 def _attribute_of(getter: Callable[[], Any], name: str) -> Any:
     return static_attribute(getter(), (name,))
+
+
+def _attributes_set_by(function: Any) -> set[str]:
+    """Return the attributes that a function gives itself, as in ``get_model.model = load()``."""
+    if type(function) is not FunctionType:
+        return set()
+    own = (use for use in analyze(function.__code__).uses if use.name == function.__name__)
+    return {use.target for use in own if use.target and not use.path}
 
 
 def _locals_of(function: FunctionType) -> set[str]:

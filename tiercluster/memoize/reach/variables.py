@@ -199,11 +199,9 @@ class Reading(Description):
         guards: While these hold, the fingerprint stays the same, unless the value ``is_volatile``.
         is_volatile: The value can change without failing a guard, as an array can.
         has_constant: The value holds a declared constant.
-        has_client: The value holds an API client.
     """
 
     has_constant = False
-    has_client = False
     _is_of_library = False  # the whole value is a library's callable
 
     def __init__(
@@ -287,7 +285,6 @@ class Reading(Description):
     def _settings(self, client: Any) -> Settings:
         settings = super()._settings(client)
         self.guards.expect(settings.is_current, value=True)
-        self.has_client = True
         return settings
 
     def _constant(self, value: Any, constant: Constant) -> list[Any]:

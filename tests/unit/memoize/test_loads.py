@@ -1,0 +1,145 @@
+"""Loading a model on first use is no change, and other changes are not taken for it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.harness.projects import Project
+from tiercluster.memoize.reach.loads import MAX_LOADED
+
+from .programs import program
+
+Log = pytest.LogCaptureFixture
+GLOBAL = "M = None\ndef get(x):\n global M\n if M is None: M = [NAME]\n return M"
+LOADERS = {
+    "global": GLOBAL,
+    "or": "M = None\ndef get(x):\n global M\n M = M or [NAME]\n return M",
+    "flag and lock": """
+M, T, ready, lock = None, None, False, threading.Lock()
+def get(x):
+    global M, T, ready
+    with lock:
+        if not ready:
+            M, T = [NAME], {"a": 1}
+            ready = True
+    return T and M""",
+    "separate loader": """
+M = None
+def load():
+    global M
+    M = [NAME]
+def get(x):
+    if M is None: load()
+    return M""",
+    "one after the other": GLOBAL.replace("get", "first")
+    + """
+T = None
+def get(x):
+    global T
+    if x == 1: return first(x)
+    if T is None: T = [*first(0)]
+    return T""",
+    "dict": "M = {}\ndef get(x):\n if x not in M: M[x] = [NAME, x]\n return M[x]",
+    "dict with get": """
+M = {}
+def get(x):
+    key = str(x)
+    model = M.get(key)
+    if model is None: model = M[key] = [NAME, x]
+    return model""",
+    "try": "M = {}\ndef get(x):\n try: return M[x]\n except KeyError: M[x] = [NAME]\n return M[x]",
+    "item": "M = {'m': None}\ndef get(x):\n if not M['m']: M['m'] = [NAME]\n return M['m']",
+    "list": "M = []\ndef get(x):\n if not M: M.append(NAME)\n return M",
+    "default": "def get(x, m={}):\n if x not in m: m[x] = [NAME]\n return m[x]",
+    "function attribute": "def get(x):\n if not hasattr(get, 'm'): get.m = [NAME]\n return get.m",
+    "class attribute": """
+class Models:
+    _model = None
+    @classmethod
+    def get(cls):
+        if cls._model is None: cls._model = [NAME]
+        return cls._model
+def get(x): return Models.get()""",
+    "object": """
+class Holder:
+    def __init__(self, name): self.name, self._model = name, None
+    def __call__(self, x):
+        if self._model is None: self._model = [self.name]
+        return self._model
+get = Holder(NAME)""",
+    "cached property": """
+class Holder:
+    @functools.cached_property
+    def model(self): return [NAME]
+H = Holder()
+def get(x): return H.model""",
+    "closure": """
+def lazy(name):
+    model = None
+    def get(x):
+        nonlocal model
+        if model is None: model = [name]
+        return model
+    return get
+get = lazy(NAME)""",
+}
+SECOND = "\n@cache.cached\ndef g(x):\n RUNS.append(x)\n return get(x)[0]"
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("kind", LOADERS)
+def test_a_load_is_silent_and_another_model_recomputes(
+    project: Project, caplog: Log, kind: str
+) -> None:
+    for name, runs in (("a", [1, 2, 3]), ("a", []), ("b", [1, 2, 3])):
+        source = program(f"NAME = {name!r}\n{LOADERS[kind]}", "return get(x)[0]")
+        app = project.load(source + SECOND)
+        assert [app.f(1), app.f(2), app.g(3), app.f(1)] == [name] * 4
+        assert (app.RUNS, caplog.messages) == (runs, [])
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    ("start", "change"),
+    [
+        ("None", "if M is None: M = [x]"),
+        ("None", "name = str(x)\n if M is None: M = [name]"),
+        ("None", "M = [1]"),
+        ("None", "M = (M or 0) + 1"),
+        ("None", "if M is None: M = [1, 2]\n M.pop()"),
+        ("0", "if M < 5: M += 1"),
+        ("{}", "if x not in M: M[x] = len(M)"),
+        ("{}", "if 'm' not in M: M['m'] = [x]"),
+        ("{}", "if x not in M: M[x] = []\n M[x].append(x)"),
+        (f"dict.fromkeys(range(-{MAX_LOADED}, 0))", "if x not in M: M[x] = []"),
+        ("set()", "if x not in M: M.add(x)"),
+    ],
+)
+def test_any_other_change_warns(project: Project, caplog: Log, start: str, change: str) -> None:
+    app = project.load(program(f"M = {start}", f"global M\n {change}\n return str(M)"))
+    app.f(1), app.f(2)
+    (warning,) = caplog.messages
+    assert "changes the global app.M" in warning
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    ("step", "answer"),
+    [
+        ("NAME = 'b'", "a"),
+        ("FILE.write_text('b')", "a"),
+        ("NAME = 'b'; M = None", "b"),
+        ("M = ['b']", "b"),
+    ],
+)
+def test_a_model_that_stays_loaded_after_a_change_of_its_inputs_warns(
+    project: Project, tmp_path: Path, caplog: Log, step: str, answer: str
+) -> None:
+    loader = GLOBAL.replace("[NAME]", "[NAME, FILE.read_text()]")
+    app = project.load(program(f"NAME = 'a'\n{loader}", "return get(x)[0]"))
+    app.FILE = tmp_path / "weights"
+    exec(f"FILE.write_text('old'); f(); {step}", vars(app))  # noqa: S102
+    assert app.f() == answer
+    assert ["reset M" in text for text in caplog.messages] == [True] * (answer == "a")
