@@ -36,6 +36,7 @@ T = TypeVar("T")
 
 QUERY_KEYS: Final = 128  # in one statement
 ROW_BYTES: Final = 100  # an entry's overhead besides its key and its body
+RECORDS_SHARE: Final = 50  # see `Transaction._release_attachments`
 MIN_COMPRESSED_BYTES: Final = 512
 # After so many failures in a row, a transaction tries to compress only one value in so many.
 COMPRESSION_TRIES: Final = 4
@@ -376,13 +377,17 @@ class Transaction:
         """Make the bookkeeping records that were stored with the removed entries evictable.
 
         Such a record (attachment) has no eviction priority while its entry exists. It outlasts a
-        cached function's result for a while, so that it can explain why a later call misses.
+        cached function's result for a while, so that it can explain why a later call misses. The
+        smaller it is beside the result, the longer it stays: such records then take about
+        1 / RECORDS_SHARE of the room that large results take.
         """
         owners = [head for head in self._removed.values() if head.has_attachment]
         if owners:
+            size = f"({ROW_BYTES} + 2 * length(key) + length(body))"
+            gain = f"cost * (0.5 + 1.0 * bytes / {size} / {RECORDS_SHARE})"
             self.database.sql.executemany(
-                "INSERT INTO ranks SELECT ?3, max(priority, ?2) + cost / 2, cost,"
-                f" {ROW_BYTES} + length(body), 0, 0, 0 FROM ranks, entries"
+                f"INSERT INTO ranks SELECT ?3, max(priority, ?2) + {gain}, cost,"
+                f" {size}, 0, 0, 0 FROM ranks, entries"
                 " WHERE ranks.position = ?1 AND entries.position = ?3",
                 [(head.position, self.state.clock, head.position - ATTACHED) for head in owners],
             )

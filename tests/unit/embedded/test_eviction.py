@@ -80,6 +80,16 @@ def test_a_record_lasts_as_long_as_its_result(cache: Client) -> None:
     assert len(square.results()) == 1
 
 
+def test_large_results_are_remembered_long_after_their_eviction(
+    cache: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tiercluster.memoize.calls.cached_calls.monotonic", count().__next__)
+    train = cache.cached(lambda number: os.urandom(900_000))
+    for number in range(30):
+        train(number)
+    assert {train.explain(number).reason for number in range(30)} == {"hit", "no longer stored"}
+
+
 @pytest.mark.slow
 def test_unused_tokens_do_not_crowd_out_the_values(cache: Client) -> None:
     cache.set("costly", 1, cost=60)
