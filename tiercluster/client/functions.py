@@ -169,6 +169,12 @@ class _Cached(Tracked):
                 label_script_classes()
             self._run = Runner(runs_on, function, calls, script_of(function))
 
+    def __init_subclass__(cls) -> None:
+        super().__init_subclass__()
+        # Celery checks a task's arguments against those of ``__call__``, and would demand ``self``.
+        if call := vars(cls).get("__call__"):
+            call.__signature__ = inspect.signature(lambda *args, **kwargs: None)
+
     def __set_name__(self, owner: type, name: str) -> None:
         """Record the name and origin of a script's class that has this cached method.
 

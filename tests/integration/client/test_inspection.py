@@ -24,6 +24,7 @@ def test_a_cached_function_can_be_inspected(kind: Any, function: Any) -> None:
     cached = kind("a:1").cached(function)
     for ask in ("isroutine", "iscoroutinefunction", "getfullargspec", "getsource"):
         assert getattr(inspect, ask)(cached) == getattr(inspect, ask)(function)
+    assert not inspect.getfullargspec(cached.__call__).args, "Celery would demand these"
     actor = type("Actor", (), {"method": cached})
     assert inspect.getmembers(actor, inspect.isroutine)[-1] == ("method", cached)
 
