@@ -19,7 +19,7 @@ NAN = float("nan")
         (lambda c: list(c.scan(limit="3")), "limit"),
         (lambda c: c.set("k", 1, ttl=NAN), "TTL"),
         (lambda c: c.add("k", 1, ttl=True), "TTL"),
-        (lambda c: c.touch("k", "1"), "TTL"),
+        (lambda c: c.touch("k", "soon"), "TTL"),
         (lambda c: c.cached(ttl=NAN)(len), "TTL"),
         (lambda c: c.incr("k", 1.5), "delta"),
         (lambda c: c.incr("k", 2**63), "delta"),
