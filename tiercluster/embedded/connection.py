@@ -7,6 +7,7 @@ from copy import copy
 from math import inf
 from pathlib import Path
 from typing import Final
+from weakref import finalize
 
 from tiercluster.common.clock import monotonic
 from tiercluster.store.interface import ClientClosed, Counts, Overloaded
@@ -57,7 +58,13 @@ class EmbeddedConnection:
 
     def __init__(self, parent: Path, size: Size | None) -> None:
         self._engine = engine_of(parent)
-        self._engine.connections.add(self)
+        self._token = object()
+        self._engine.connections.add(self._token)
+        # The engine must not close the store in a finalizer of its own:
+        # 1. Its last connection is dropped, and that finalizer begins to close the files.
+        # 2. Weak references work until a finalizer ends, so another thread gets the same engine.
+        # 3. The files are closed under that thread, and no finalizer runs a second time.
+        finalize(self, self._engine.leave, self._token, may_wait=False).atexit = False
         self._size = size
         self._counts = Counts()
         self._is_closed = False
@@ -100,9 +107,7 @@ class EmbeddedConnection:
 
     def close(self) -> None:
         self._is_closed = True
-        self._engine.connections.discard(self)
-        if not self._engine.connections:
-            self._engine.close()
+        self._engine.leave(self._token, may_wait=True)
 
 
 def persistent_files(operation: Operation) -> list[Manifest]:

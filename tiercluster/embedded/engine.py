@@ -25,7 +25,7 @@ from functools import partial
 from math import inf
 from pathlib import Path
 from typing import Final, TypeVar, assert_never
-from weakref import WeakSet, WeakValueDictionary
+from weakref import WeakValueDictionary
 
 from tiercluster.common.clock import awake_time
 from tiercluster.errors import TierclusterError, Unavailable
@@ -108,12 +108,12 @@ class Engine:
     on demand. ``wait_s`` is always how long to wait for another process.
 
     Attributes:
-        connections: The open connections. Closing the last of them closes the store.
+        connections: A token for each open connection; see `leave`.
         store_id: The id of the database that was opened last.
     """
 
     def __init__(self, parent: Path) -> None:
-        self.connections = WeakSet[object]()
+        self.connections = set[object]()
         self.store_id = b""
         self._directory = LocalDirectory(parent)
         self._mutex = threading.RLock()
@@ -376,9 +376,22 @@ class Engine:
                         self.report_hits(at_once=True)
                 self._close()
 
-    def __del__(self) -> None:
-        if self._folders is not None:  # after `_close_all`, this module's globals may be gone
-            self._close()
+    def leave(self, token: object, *, may_wait: bool) -> None:
+        """Forget a connection, and close the store if that was the last one.
+
+        A finalizer must not wait, since its thread may hold any lock. It need not either: whoever
+        has the mutex is closing the store, or has a new connection that will leave later.
+        """
+        self.connections.discard(token)
+        if self.connections:
+            return
+        if may_wait:
+            self.close()
+        elif self._mutex.acquire(blocking=False):
+            try:
+                self.close()
+            finally:
+                self._mutex.release()
 
     def _close_database(self) -> None:
         database = self._database
@@ -388,12 +401,14 @@ class Engine:
 
     def _close(self) -> None:
         was_open = self._database is not None
+        folders = self._folders  # a finalizer may enter this method again at any line
+        marker = self._marker
         self._close_database()
-        if self._folders and self._marker and self._pid == os.getpid():
-            self._marker.remove()
+        if folders and marker and self._pid == os.getpid():
+            marker.remove()
             with suppress(OSError):  # the markers of killed workers would keep other hosts out
-                if not self._folders.count_users() and was_open:
-                    self._folders.keep_reserve()
+                if not folders.count_users() and was_open:
+                    folders.keep_reserve()
         self._marker = None
         self._folders = None
         self._pid = os.getpid()

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import fcntl
+import gc
 import os
 import shutil
 import sqlite3
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
 from unittest.mock import patch
@@ -116,11 +118,38 @@ def test_a_program_removes_the_markers_of_its_workers(place: Path) -> None:
     assert not os.listdir(store_of(place).with_name("users"))
 
 
+def test_a_dropped_client_closes_the_store_while_no_other_thread_can_use_it(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    could_enter = []
+    close = database.Database.close
+
+    def can_enter() -> bool:
+        mutex = engine.engine_of(place)._mutex  # noqa: SLF001 - a real call would wait for it
+        if is_free := mutex.acquire(blocking=False):
+            mutex.release()
+        return is_free
+
+    def close_beside_thread(opened: database.Database) -> None:
+        if opened.folders.directory.parent == place:
+            with ThreadPoolExecutor(1) as pool:
+                could_enter.append(pool.submit(can_enter).result())
+        close(opened)
+
+    cache = tiercluster.local(place)
+    cache.set("key", 1)
+    monkeypatch.setattr(database.Database, "close", close_beside_thread)
+    del cache
+    gc.collect()
+    assert could_enter == [False]
+    assert not os.listdir(store_of(place).with_name("users"))
+
+
 def test_the_timeout_of_a_signal_handler_is_no_failure_of_the_disk(place: Path) -> None:
     def interrupted(_: object) -> None:
         raise TimeoutError("the program's own")
 
-    with pytest.raises(TimeoutError, match="own"):
+    with tiercluster.local(place), pytest.raises(TimeoutError, match="own"):
         engine.engine_of(place).read(interrupted, 1)
 
 
