@@ -1,4 +1,4 @@
-"""Scripts and notebooks share results across checkouts, but not across projects or Pythons."""
+"""Scripts and notebooks share results across checkouts, and keep them through housekeeping."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import os
 import pickle
 import runpy
 import shutil
-import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -22,6 +21,7 @@ from tiercluster.cli.main import cli
 from tiercluster.memoize.calls import single_flight
 from tiercluster.memoize.calls.variants import MAX_VARIANTS
 from tiercluster.memoize.catalog import versions
+from tiercluster.memoize.code.origins import portable
 from tiercluster.memoize.code.projects import home_at
 
 Patch = pytest.MonkeyPatch
@@ -56,72 +56,73 @@ def origin(url: str) -> dict[str, str]:
     return {".git/config": f'[core]\n\tbare = false\n[remote "origin"]\n\turl = {url}\n'}
 
 
-def name_in(folder: Path) -> str:
-    return home_at(str(folder / "jobs/train.py")).name
-
-
 @pytest.fixture
 def run(cache: Client) -> Run:
     return lambda script: runpy.run_path(str(script), {"cache": cache}, "__main__")
 
 
-# --- the name of a project ------------------------------------------------------------------------
+# --- the location of a script ---------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("files", "name"),
+    ("script", "text"),
+    [("train.py", BY_GLOBAL), ("jobs/train.py", TRAIN.format(read='Path("data.csv").read_text()'))],
+    ids=["at the top", "in a folder"],
+)
+def test_housekeeping_keeps_the_results(
+    script: str, text: str, run: Run, tmp_path: Path, monkeypatch: Patch
+) -> None:
+    folder = write(tmp_path / "draft", {script: text, "data.csv": "1"})
+    monkeypatch.chdir(folder)
+    run(folder / script)
+    for files in ({".git/index": ""}, origin("git@host:study"), NAMED):
+        home_at.cache_clear()
+        assert run(write(folder, files) / script)["hit"]
+    assert run(folder.rename(tmp_path / "final") / script)["hit"]
+
+
+@pytest.mark.parametrize("project", [{}, NAMED], ids=["alone", "in one project"])
+@pytest.mark.parametrize(
+    ("options", "read"),
     [
-        (NAMED, "shop"),
-        (NAMED | origin("git@host:team/other.git"), "shop"),
-        ({"pyproject.toml": '[tool.poetry]\nname = "shop"\n'}, "shop"),
-        (origin("git@host:shop.git"), "shop"),
-        (origin("https://me:secret@host/fork/Shop/"), "shop"),
-        (origin("/srv/shop.git") | {"jobs/pyproject.toml": "[tool.ruff]\n"}, "shop"),
-        ({"pyproject.toml": "[not toml"}, "folder"),
-        ({"pyproject.toml": "project = 1"}, "folder"),
-        ({"setup.py": ""}, "folder"),
+        ("", "HERE.name"),
+        ("", "os.path.basename(os.getcwd())"),
+        ("", 'Path(__file__).with_name("data.csv").read_text()'),
+        ("", 'DB.execute("SELECT * FROM t").fetchone()[0]'),
+        ("untracked=['DB']", 'DB.execute("SELECT * FROM t").fetchone()[0]'),
+        ("ignore=['db']", 'db.execute("SELECT * FROM t").fetchone()[0]'),
+        ("", 'subprocess.check_output("pwd", text=True)[-6:-1]'),
     ],
 )
-def test_a_script_is_known_by_its_project_and_its_path_there(
-    files: dict[str, str], name: str, tmp_path: Path
+def test_copies_of_a_script_get_their_own_results(
+    options: str, read: str, project: dict[str, str], run: Run, tmp_path: Path, monkeypatch: Patch
 ) -> None:
-    assert name_in(write(tmp_path / "folder", files)) == f"{name}/jobs/train.py"
+    text = f"""
+import os, sqlite3, subprocess
+from pathlib import Path
+HERE = Path(__file__).parent
+DB = sqlite3.connect(":memory:")
+DB.execute("CREATE TABLE t AS SELECT ?", [HERE.name])
+@cache.cached({options})
+def load(db): return {read}
+result = load({"DB" if "ignore" in options else None})
+DB.close()
+"""
+    for name in ("north", "south"):
+        folder = write(write(tmp_path, project) / name, {"train.py": text, "data.csv": name})
+        monkeypatch.chdir(folder)
+        assert run(folder / "train.py")["result"] == name
 
 
-def test_a_script_outside_any_project_is_known_by_its_whole_path(tmp_path: Path) -> None:
-    assert home_at(f"{tmp_path}/train.py") == (f"{tmp_path}/train.py", "")
+def test_a_detour_to_the_checkout_does_not_count_unless_it_follows_a_link(tmp_path: Path) -> None:
+    write(tmp_path, {"books/old/a": ""})
+    (tmp_path / "link").symlink_to(tmp_path / "books/old")
 
+    def is_direct(way: str, checkout: str = f"{tmp_path}/") -> bool:
+        return portable(f"{tmp_path}/{way}/a", checkout) == portable(f"{checkout}a", checkout)
 
-@pytest.mark.slow
-@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
-def test_a_repository_without_an_origin_has_one_name_in_its_clones_worktrees_and_copies(
-    tmp_path: Path,
-) -> None:
-    def git(words: str) -> None:
-        user = "-c user.name=a -c user.email=a@b -c commit.gpgsign=false"
-        subprocess.run(f"git {user} {words}".split(), cwd=tmp_path, check=True)
-
-    for place in ("a", "b"):
-        git(f"init -q {place}/shop")
-        git(f"-C {place}/shop commit -q --allow-empty -m {place}")
-    git("clone -q a/shop clone")
-    git("clone -q -o upstream clone second")
-    git("-C a/shop commit -q --allow-empty -m later")
-    git("-C a/shop worktree add -q ../../tree")
-    shutil.copytree(tmp_path / "a/shop", tmp_path / "copy")
-    (name,) = {name_in(tmp_path / one) for one in ("a/shop", "clone", "second", "tree", "copy")}
-    assert name != name_in(tmp_path / "b/shop")
-
-
-def test_no_program_is_run_to_name_a_repository(tmp_path: Path, monkeypatch: Patch) -> None:
-    monkeypatch.delattr(subprocess, "Popen")
-    log = f"{'0' * 40} {'1' * 40} Ada <a@b> 1 +0000\tcommit (initial): a\n"
-    assert name_in(write(tmp_path, {".git/logs/HEAD": log})) == "111111111111/jobs/train.py"
-
-
-def test_repositories_without_a_log_are_not_known_by_their_folders_name(tmp_path: Path) -> None:
-    folders = [write(tmp_path / one / "shop", {".git/packed-refs": one}) for one in "ab"]
-    assert name_in(folders[0]) != name_in(folders[1])
+    assert [*map(is_direct, ("books/..", "books/old/../..", "link/.."))] == [True, True, False]
+    assert is_direct("books/../lib", f"{tmp_path}/lib/")
 
 
 @pytest.mark.parametrize("files", [NAMED, origin("git@host:shop.git")])
@@ -140,8 +141,8 @@ def test_a_project_of_another_user_counts_only_for_their_scripts(
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "lstat", of_stranger)
-        name = name_in(tmp_path)
-    assert name == ("shop/jobs/train.py" if owns_script else str(script))
+        home = home_at(str(script), str(script.parent))
+    assert home.checkout == f"{tmp_path if owns_script else script.parent}/"
 
 
 # --- results --------------------------------------------------------------------------------------
@@ -262,7 +263,7 @@ def test_the_refresh_switch_leaves_no_older_result_in_another_slot(
     assert len(load.results()) == 1
 
 
-def test_a_notebook_is_known_by_its_directory_in_the_project(
+def test_a_notebook_is_known_by_the_name_of_its_directory(
     cache: Client, tmp_path: Path, monkeypatch: Patch
 ) -> None:
     def hits_in(folder: str) -> bool:
@@ -290,7 +291,7 @@ def prune(served: ServedCluster, cache: Client) -> str:
 
 
 @pytest.mark.slow
-def test_two_projects_neither_share_nor_prune_the_results_of_their_scripts(
+def test_scripts_of_other_names_neither_share_nor_prune_their_results(
     run: Run, served: ServedCluster, cache: Client, tmp_path: Path
 ) -> None:
     found = []
@@ -299,8 +300,8 @@ def test_two_projects_neither_share_nor_prune_the_results_of_their_scripts(
         ("b", BY_GLOBAL),
         ("c", BY_GLOBAL.replace("()\n", "()*2\n")),
     ):
-        files = origin(f"git@host:{name}") | {"train.py": text, "data.csv": "1"}
-        found.append(run(write(tmp_path / name / "project", files) / "train.py"))
+        files = {f"{name}.py": text, "data.csv": "1"}
+        found.append(run(write(tmp_path / name / "project", files) / f"{name}.py"))
     assert [one["hit"] for one in found] == [False] * 3
     assert [prune(served, cache), found[-1]["load"].prune(older_than=0)] == ["0", 0]
 

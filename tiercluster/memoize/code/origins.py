@@ -180,8 +180,11 @@ def home_of(function: Any) -> Home:
     This tells apart programs that are all called ``__main__``. A notebook's location is its working
     directory. For a function of an imported module, the `Home` is empty.
     """
-    script = script_of(function)
-    return home_at(os_path.abspath(file_of(script) or "")) if script else Home()
+    if not (script := script_of(function)):
+        return Home()
+    file = file_of(script)
+    path = os_path.abspath(file or "")
+    return home_at(path, os_path.dirname(path) if file else path)
 
 
 def script_of(function: Any) -> Mapping[str, Any]:
@@ -225,8 +228,21 @@ def portable(path: str, checkout: str) -> str:
     checkout is unchanged.
     """
     name = slashed(path)
+    if checkout and "/.." in name:
+        name = _without_detour(name, checkout)
     is_inside = checkout and (name + "/").startswith(checkout)
     return "\0" + name[len(checkout) - 1 :] if is_inside else path
+
+
+def _without_detour(path: str, checkout: str) -> str:
+    """Shorten a path that reaches the checkout through "..", as with that entry in `sys.path`."""
+    detour = re.match(r"[^\0]*?(/\.\.)+(?=/|$)", path)
+    if detour is None or not checkout.startswith(f"{os_path.normpath(detour[0])}/"):
+        return path
+    start = os_path.normpath(detour[0])
+    direct = start + path[detour.end() :]
+    is_same = os_path.realpath(start) == os_path.realpath(detour[0])  # not so after a link
+    return direct if is_same and f"{direct}/".startswith(checkout) else path
 
 
 def file_of(script: Mapping[str, Any]) -> str | None:
@@ -240,7 +256,7 @@ def file_of(script: Mapping[str, Any]) -> str | None:
 
 
 def class_identity(kind: type, may_be_replaced: bool) -> list[str | None]:
-    """Return a class's module and name, and for a script's class also the script's location.
+    """Return a class's module and name, and for a script's class also the script's name.
 
     A pickled copy of the class in a worker process carries these in an attribute, which
     `label_script_classes` has set.
@@ -269,12 +285,12 @@ def _name_of(kind: type, may_be_replaced: bool) -> str:
 
 
 def _script_name(script: Mapping[str, Any]) -> str | None:
-    """Return a script's project name and path within the project; None if it has no file.
+    """Return a script's file name; None if it has no file.
 
     ``script`` holds the script's globals. If it is empty, the running script is meant.
     """
     file = file_of(script or vars(sys.modules[SCRIPT]))
-    return file and home_at(os_path.abspath(file)).name
+    return file and os_path.basename(file)
 
 
 def label_script_classes(within: Any = None, outer: str = "") -> None:

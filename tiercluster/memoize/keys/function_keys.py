@@ -27,7 +27,6 @@ from tiercluster.memoize.code.origins import innermost
 from tiercluster.memoize.code.projects import Home
 from tiercluster.memoize.inputs.traces import ANYWHERE, Surroundings
 from tiercluster.memoize.reach.reach import Tracking, fingerprint
-from tiercluster.platforms.paths import os_path
 from tiercluster.store.globs import escaped
 from tiercluster.store.selectors import KeyPattern
 from tiercluster.values.classes import module_of
@@ -274,7 +273,7 @@ def _prefix(name: str, function: Callable[..., Any], home: str) -> str:
     code = getattr(innermost(function), "__code__", None)
     body = analyze(code).digest if code and name.endswith("<lambda>") else None
     if home or body:
-        place = re.sub(r"[^\w.-]", "_", os_path.basename(home))
+        place = re.sub(r"[^\w.-]", "_", home)
         name += f"@{place}{'-' if place else ''}{digest_of([home, body]).hex()[:12]}"
     return re.sub(r"[{}:]", "_", name) + ":"
 
