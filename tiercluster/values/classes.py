@@ -6,7 +6,7 @@ import struct
 import sys
 import time
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import lru_cache
@@ -37,15 +37,17 @@ class WouldBeLost(TypeError):
 
 
 class Scope(NamedTuple):
-    """Where one call of a cached function looks up the classes that its script defines.
+    """Where one call of a cached function looks up the user's classes.
 
     ``__main__`` will not do: in a worker it is another program, and in Streamlit it is the latest
     run. A worker may also hold several copies of a class (pickled by value) under one name, from
-    different scripts or versions.
+    different scripts or versions. Likewise, after a module is reloaded, code that has imported a
+    class from it still uses the old class.
 
     Attributes:
         script: The function's globals; empty unless a script defines the function.
-        of_call: The copied classes that this call has come across, by name.
+        of_call: The copied classes that this call has come across, and the `named_classes` that
+            its key covers, by name.
         of_function: The latest copied classes that any call of the function has come across. These
             are needed because the function's globals are read only once.
         began_at: The Unix time at which the call began.
@@ -102,11 +104,24 @@ def package_of(definition: Any) -> str:
     return str(module_of(definition)).partition(".")[0]
 
 
+def named_classes(kinds: Iterable[type]) -> dict[str, type]:
+    """Return the modules' classes by name, with a "+" for each earlier class of the same name."""
+    named: dict[str, type] = {}
+    for kind in kinds:
+        name = f"{module_of(kind)}:{kind.__qualname__}"
+        if module_of(kind) != SCRIPT and class_named(name) is not None:
+            while named.setdefault(name, kind) is not kind:
+                name += "+"
+    return named
+
+
 def name_of(kind: type) -> str:
     """Return the class's name as ``module:class``; TypeError if `class_named` cannot find it."""
     name = f"{module_of(kind)}:{kind.__qualname__}"
     if label := note_copy(kind):
         return label[0]
+    while class_named(name) is not kind and class_named(f"{name}+") is not None:
+        name += "+"
     if class_named(name) is not kind:
         is_of_script = module_of(kind) == SCRIPT and "<locals>" not in name
         where = ", in a module that the script imports" if is_of_script else ""
@@ -122,7 +137,10 @@ def class_named(name: str) -> type | None:
     """
     module, _, path = name.partition(":")
     names = path.split(".")
-    if module == SCRIPT and (scope := current_scope.get()) is not None:
+    scope = current_scope.get()
+    if scope is not None and module != SCRIPT and name in scope.of_call:
+        return scope.of_call[name]
+    if scope is not None and module == SCRIPT:
         own = _class_within(scope.script.get(names[0]), names[1:])
         for kind in (own, scope.of_call.get(name), scope.of_function.get(name)):
             if kind is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import weakref
+from importlib import reload
 from pathlib import Path
 from typing import Any
 from unittest.mock import create_autospec
@@ -17,7 +18,7 @@ from tests.harness.cluster import wait_until
 from tests.harness.program_parts import HEAD, LIBRARY_PARTS, PARTS, filled
 from tests.harness.projects import Project
 from tests.harness.served_cluster import ServedCluster
-from tiercluster import Client
+from tiercluster import Client, local
 from tiercluster.calls import unconfirmed
 from tiercluster.cluster.protocol.messages import Kind
 from tiercluster.cluster.store import ClusterStore
@@ -538,6 +539,25 @@ def test_an_instance_of_a_replaced_class_has_a_key_of_its_own(project: Project) 
     exec(definition, vars(app))  # noqa: S102
     assert [app.f(one) for one in (app.Mode.FAST, old, old)] == [True, False, False]
     assert len(app.RUNS) == 2
+
+
+@pytest.mark.parametrize(
+    "definition",
+    [
+        "@dataclasses.dataclass\nclass Fit: score: int",
+        "class Fit(typing.NamedTuple): score: int",
+        "class Fit(enum.Enum): GOOD = 1",
+        "class Fit(Exception): pass",
+    ],
+)
+def test_results_keep_their_classes_after_a_reload(definition: str, tmp_path: Path) -> None:
+    kinds = f"import dataclasses, enum, typing\n{definition}"
+    text = program("import kinds\nfrom kinds import Fit", "return Fit(x), kinds.Fit(x)")
+    with local(tmp_path / "cache", hmac_key="k" * 32) as cache, Project(tmp_path, cache) as project:
+        app = project.load(text, {"kinds.py": kinds})
+        reload(app.kinds)
+        assert [*map(type, app.f(1) + app.f(1))] == [app.Fit, app.kinds.Fit] * 2
+        assert app.RUNS == [1]
 
 
 PROXIES = """

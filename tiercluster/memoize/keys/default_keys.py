@@ -69,7 +69,7 @@ from tiercluster.memoize.reach.reach import (
     store_caveat,
 )
 from tiercluster.platforms.paths import os_path
-from tiercluster.values.classes import module_of
+from tiercluster.values.classes import current_scope, module_of
 from tiercluster.values.keys import Key
 
 from .arguments import Argument, ClassOf, Parameters, seed_parameters
@@ -435,6 +435,9 @@ class DefaultKeys:
             inputs |= chosen
         if definitions:
             inputs |= self._add_definitions(definitions, reaches, {})
+        for found in reversed(reaches):  # the function's own classes take precedence
+            if found.kinds and (scope := current_scope.get()) is not None:
+                scope.of_call.update(found.named)
         if reach.askers:
             texts = (argument.value for argument in call.arguments if type(argument.value) is str)
             inputs.update(named for text in texts for named in reach.named_by(text))

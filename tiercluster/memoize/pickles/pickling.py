@@ -478,12 +478,14 @@ def _class_by_name(kind: type) -> Any:
 
     A reduction is the tuple that ``__reduce__`` returns, from which pickle rebuilds an object.
 
-    Pickle would look in ``__main__``, which in a worker is another program.
+    Pickle would look in ``__main__``, which in a worker is another program. It would also refuse a
+    class that a reload has replaced.
     """
     generic = vars(kind).get("__pydantic_generic_metadata__")
     if generic and generic["origin"]:  # ``Page[Item]`` is a class that no module needs to hold
         return getitem, (generic["origin"], generic["args"])
-    if module_of(kind) != SCRIPT and not (is_users(kind) and _fields_of(kind)):
+    is_own = is_users(kind) and (_fields_of(kind) or class_named(_full_name(kind)) is not None)
+    if module_of(kind) != SCRIPT and not is_own:
         return NotImplemented
     return _class, (name_of(kind), _fields_of(kind))
 
@@ -610,7 +612,9 @@ def _global(module: str, path: str) -> Any:
 
 def _class(name: str, fields: list[str]) -> type:
     module, _, path = name.partition(":")
-    kind: type | None = class_named(name) if module == SCRIPT else _global(module, path)
+    kind = class_named(name)
+    if kind is None and module != SCRIPT:
+        kind = _global(module, path)
     if kind is None:
         raise LookupError(f"{name} is not defined here")
     if _fields_of(kind) != fields:

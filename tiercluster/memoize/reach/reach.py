@@ -68,7 +68,7 @@ from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.inputs.depends_on import Outside
 from tiercluster.memoize.inputs.named_files import may_write, strings_in
 from tiercluster.platforms.paths import os_path
-from tiercluster.values.classes import SCRIPT, attributes, module_of, package_of
+from tiercluster.values.classes import SCRIPT, attributes, module_of, named_classes, package_of
 from tiercluster.values.shapes import library_name
 
 from .draws import Draws, draws_in
@@ -408,6 +408,7 @@ class Reach:
         counted: The symbols, with equal copies counted once.
         digest: The hash of ``counted`` and of `location`.
         classes: The label of each class, by its id.
+        kinds: Those classes, in the order in which they were reached.
         paths: The paths in the variables.
         directories: The directories of the modules whose ``__file__`` the code reads.
         unimported: The user's modules that the code may import, and that nothing has imported yet.
@@ -446,6 +447,7 @@ class Reach:
     digest: bytes = b""
     labels: Labels = field(default_factory=Labels)
     classes: dict[int, str] = field(default_factory=dict)
+    kinds: list[type] = field(default_factory=list)
     paths: set[str] = field(default_factory=set)
     directories: set[str] = field(default_factory=set)
     unimported: set[str] = field(default_factory=set)
@@ -512,6 +514,11 @@ class Reach:
         else:
             counted = places if finds_folder else []
         return {"location of the script": digest_of(counted)} if files and counted else {}
+
+    @cached_property
+    def named(self) -> dict[str, type]:
+        """The classes by the names under which results refer to them."""
+        return named_classes(self.kinds)
 
     @cached_property
     def memos(self) -> dict[Any, bytes]:
@@ -1516,6 +1523,7 @@ class _Walk:
     def _class(self, label: str, kind: type, context: _Context) -> Any:
         """Describe a class with all its members, since a library may call any of them."""
         self._found.classes[id(kind)] = label
+        self._found.kinds.append(kind)
         outline = type(kind), self._guards.attribute(kind, "__bases__"), declared_fields(kind)
         self._guards.contents(vars(kind))
         if issubclass(kind, tuple):
