@@ -34,7 +34,7 @@ from tiercluster.values.classes import class_named
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.sections import Buffer
 
-from . import environment, files, watching
+from . import doubles, environment, files, watching
 from .depends_on import NoValidator
 from .files import Listing
 from .named_files import strings_in
@@ -66,6 +66,7 @@ class Kind(StrEnum):
     VARIABLE = "environment variable"
     SETTINGS = "environment variables"  # see `environment.named_settings`
     CHECKOUT = "location of the checkout"  # the result holds a path that depends on it
+    DOUBLE = "presence of"  # see `doubles`
     UNTRACKED = "option untracked"  # a pattern of that option which has excluded an input
     PICKLED = "version of"  # Python, or a library whose objects are in the result's pickle
     LIBRARY = "library"  # this and the next are `advisories`
@@ -140,6 +141,12 @@ def version_input(kind: Kind, package: str) -> Input:
     states = tuple(digest_of(text)[:STATE_BYTES] for text in sorted(texts))
     distributions = os.fsencode(version.distributions)
     return Input(kind, Root.NONE, os.fsencode(package), distributions, states, str(version))
+
+
+def double_inputs() -> tuple[Input, ...]:
+    """Return the test doubles that are in place, as inputs."""
+    names = map(os.fsencode, sorted(doubles.in_place()))
+    return tuple(ANYWHERE.as_it_is(Input(Kind.DOUBLE, Root.NONE, name)) for name in names)
 
 
 def _can_import(package: str) -> bool:
@@ -340,6 +347,8 @@ class Surroundings(NamedTuple):
                 state = settings_digest(self.settings())
             case Kind.CHECKOUT:
                 state = digest_of([self.project, self.start_of(Root.HOME)])
+            case Kind.DOUBLE:
+                state = digest_of(name in doubles.in_place())
             case Kind.UNTRACKED:
                 state = digest_of(name in self.untracked)
             case Kind.PICKLED:
@@ -410,6 +419,8 @@ class Surroundings(NamedTuple):
                         watch.note_variable(name, os.environ.get(name), Reader.USER)
                 case Kind.SETTINGS:
                     watching.note_copy()
+                case Kind.DOUBLE:  # each run lists them itself
+                    pass
                 case Kind.CHECKOUT | Kind.UNTRACKED | Kind.PICKLED | Kind.LIBRARY | Kind.SECRET:
                     pass
                 case _:

@@ -201,9 +201,10 @@ class Trust:
         A trace, the list of inputs stored with a cached result, is untrusted if none of the
         reader's secrets has signed it. Its writer could use it to probe the reader's files.
 
-        Under a custom key, only the version of Python may be checked.
+        Under a custom key, only the version of Python and test doubles may be checked.
         """
         asked = [wanted for wanted in inputs if (wanted.kind, wanted.name) != _OF_ANY_PICKLE]
+        asked = [wanted for wanted in asked if wanted.kind is not Kind.DOUBLE]
         asked.sort(key=lambda wanted: wanted.kind is not Kind.LISTING)
         if not asked or not isinstance(default := self._keys.scheme, DefaultKeys):
             return next(iter(asked), None)
@@ -320,7 +321,7 @@ class _Named:
                 return os.fsdecode(recorded.name) in self._variables
             case Kind.SETTINGS | Kind.CHECKOUT:  # the reader chooses what these stand for
                 return self._kinds[recorded.kind] == 1
-            case Kind.UNTRACKED:
+            case Kind.UNTRACKED | Kind.DOUBLE:
                 return True
             case Kind.PICKLED | Kind.LIBRARY | Kind.SECRET:  # a hit would tell what is here
                 return False

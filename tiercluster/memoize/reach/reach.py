@@ -1074,7 +1074,7 @@ class _Walk:
     ) -> str | None:
         """Add the parts of a variable that one use reads. Return the label, or None for a write."""
         value = getter()
-        if (_is_users_module(value) and use.path) or leads_to_input(value, use.path):
+        if (_is_users_module(value) and use.path) or leads_to_input(value, use.path, self._guards):
             self._guards.expect(getter, value)
             return self._within(value, use, context)
         if may_change(value, use):
@@ -1426,7 +1426,7 @@ class _Walk:
         if globals_in(sys.modules.get(SCRIPT)).get(package) is module:
             self._library_settings(module, context)
         for use in uses:
-            if is_own or leads_to_input(module, use.path):
+            if is_own or leads_to_input(module, use.path, self._guards):
                 yield self._within(module, use, context)
             else:
                 self._warn_of_lookup(function.__globals__, module or ModuleType(name), use)

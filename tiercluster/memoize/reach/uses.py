@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import inspect
+import os
 import sys
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any
 
@@ -19,7 +20,7 @@ from tiercluster.memoize.hashing.states import is_proxy
 from tiercluster.memoize.inputs.environment import selects_service
 from tiercluster.values.classes import attributes, derives_from, module_of
 
-from .variables import CONTAINERS, MISSING
+from .variables import CONTAINERS, MISSING, Guards
 
 RECORDERS = ("append", "appendleft", "extend", "add", "update", "clear")  # these return nothing
 _READERS = ("get", "items", "keys", "values", "copy", "index", "count")
@@ -37,21 +38,26 @@ _LOADERS = frozenset(
 )
 
 
-def leads_to_input(module: Any, path: Sequence[str]) -> bool:
+def leads_to_input(module: Any, path: Sequence[str], guards: Guards) -> bool:
     """Return whether a chain of attributes of a library leads to input of the program.
 
-    Examples are ``sys.argv``, ``flask.request``, ``streamlit.session_state``, and a function that
-    the user has patched in. Unlike the rest of a library, these must be hashed by value.
+    Examples are ``sys.argv``, ``flask.request``, ``streamlit.session_state``, and a function or
+    mock that the user has patched in. Unlike the rest of a library, these must be hashed by value.
+    The ``guards`` are made to notice a later patch.
     """
     if not path or not issubclass(type(module), ModuleType):
         return False
     if module is sys:
         return path[0] == "argv"
     found: Any = globals_in(module).get(path[0])
+    if callable(found) and module not in (os, os.path):  # each miss replaces functions of these
+        guards.expect(partial(globals_in(module).get, path[0]), found)
     if issubclass(type(found), FunctionType | type) and is_users(found):
         return True
+    if derives_from(type(found), "unittest.mock:NonCallableMock"):
+        return True
     if issubclass(type(found), ModuleType | type):
-        return leads_to_input(found, path[1:])
+        return leads_to_input(found, path[1:], guards)
     return is_proxy(type(found))
 
 

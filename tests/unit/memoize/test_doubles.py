@@ -1,0 +1,95 @@
+"""The answers of test doubles are not served to the real program."""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import gc
+import inspect
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from tiercluster import Client
+from tiercluster.memoize.inputs import doubles
+
+PROGRAM = """
+import base64, binascii, unittest, tiercluster
+@tiercluster.local("cache", timeout=60).cached
+def ask(): return base64.b16encode(b"a").decode()
+class Test(unittest.TestCase):
+    def test(self):
+        binascii.hexlify = lambda data: b"FAKE"
+        assert ask() == "FAKE" and ask.explain()
+"""
+
+
+@pytest.fixture
+def noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Undo what conftest.py does for all other tests."""
+    monkeypatch.setattr(doubles, "in_place", inspect.unwrap(doubles.in_place))
+
+
+def ask() -> bytes:
+    return base64.b16encode(b"a")
+
+
+def fake(data: bytes) -> bytes:
+    return b"FAKE"
+
+
+@pytest.mark.usefixtures("noticed")
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    ("key", "double"),
+    [(None, {"return_value": b"FAKE"}), (None, {"new": fake}), ("k", {"new": fake})],
+)
+def test_a_result_is_a_hit_only_under_its_patch(cache: Client, key: Any, double: Any) -> None:
+    cached = cache.cached(ask, key=key)
+    with mock.patch("binascii.hexlify", **double):
+        assert cached() == b"FAKE"
+        assert cached.explain()
+    assert not cached.explain()
+    assert cached() == b"61"
+    assert cached.explain()
+
+
+@pytest.mark.usefixtures("noticed")
+def test_the_patches_of_pytest_count(cache: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    cached = cache.cached(ask)
+    with monkeypatch.context() as patch:
+        patch.setattr(binascii, "hexlify", fake)
+        assert cached() == b"FAKE"
+    assert cached.explain().changed == ("presence of a patch of hexlify",)
+    assert cached() == b"61"
+
+
+@pytest.mark.parametrize("double", [fake, mock.MagicMock(return_value=b"FAKE")])
+def test_a_double_that_the_code_names_is_in_the_key(cache: Client, double: Any) -> None:
+    cached = cache.cached(ask)
+    assert cached() == b"61"
+    with mock.patch("base64.b16encode", double):
+        assert cached() == b"FAKE"
+    assert cached() == b"61"
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("noticed")
+def test_the_search_for_patches_is_not_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
+    gc.collect()
+    found = doubles.in_place()
+    monkeypatch.setitem(vars(gc), "get_referrers", None)
+    assert doubles.in_place() == found
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("runner", ["unittest", "pytest"])
+def test_a_program_gets_no_result_of_its_tests(runner: str, tmp_path: Path) -> None:
+    (tmp_path / "app.py").write_text(PROGRAM)
+    subprocess.run([sys.executable, "-m", runner, "app.py"], cwd=tmp_path, check=True)
+    real = [sys.executable, "-c", "import app; assert app.ask() == '61'"]
+    subprocess.run(real, cwd=tmp_path, check=True)
