@@ -1,7 +1,8 @@
 """What short scripts pay for `local()`, beside diskcache: `python benchmarks/local_scripts.py`.
 
 The two take turns. Each row has the median seconds, and the median ratio to diskcache. A script is
-timed from its launch to its exit, with compiled bytecode, as after an installation.
+timed from its launch to its exit, with compiled bytecode, as after an installation. A last line
+compares the CPU time of a cached function's small miss with joblib's.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from pathlib import Path
 from statistics import median
 
 import diskcache
+import joblib
 
 import tiercluster
 from tiercluster.client.setup import api_of
@@ -26,6 +28,7 @@ from tiercluster.common.interpreter import python_command, python_environment
 VALUE = bytes(100)
 FILE_BYTES = 2**16  # both store such a value as a file here; a start reads none of them
 BATCH = 10_000
+MISSES = 300  # of a cached function, in one round
 MISS = 3
 SCRIPT = f"import sys, {{}}; sys.exit({MISS} if {{}}.get(sys.argv[2]) is None else 0)"
 OURS = SCRIPT.format("tiercluster", "tiercluster.local(sys.argv[1])")
@@ -87,6 +90,24 @@ def writes(place: Path, rounds: int, count: int) -> None:
         compare(name, rounds, partial(store_s, theirs.set), partial(store_s, ours.set))
 
 
+def kilobyte(number: int) -> bytes:
+    return b"%08d" % number * 128
+
+
+def misses(place: Path, rounds: int, count: int) -> None:
+    def miss_ms(cached: Callable[[int], bytes], turn: int) -> float:
+        began = time.process_time()
+        for number in range(turn * count, (turn + 1) * count):
+            cached(number)
+        return (time.process_time() - began) / count * 1000
+
+    with tiercluster.local(place) as cache:
+        both = joblib.Memory(place, verbose=0).cache(kilobyte), cache.cached(kilobyte)
+        times = [[miss_ms(cached, turn) for cached in both] for turn in range(rounds)]
+    their_ms, our_ms = map(median, zip(*times, strict=True))
+    print(f"\nCPU time of a miss of 1 KB: joblib {their_ms:.2f} ms, local() {our_ms:.2f} ms")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=7)
@@ -108,6 +129,7 @@ def main() -> None:
                 hits(name, Path(root, str(number)), chosen.rounds, count, value)
         if chosen.writes:
             writes(Path(root, "writes"), chosen.rounds, chosen.writes)
+        misses(Path(root, "misses"), chosen.rounds, MISSES)
 
 
 if __name__ == "__main__":

@@ -49,6 +49,7 @@ SHORT: dict[str, tuple[str, ...]] = {
 }
 NEEDS = {
     "large_results": ("openssl", ""),
+    "local_scripts": ("", "joblib"),
     "slow_link": ("redis-server", "redis"),
     "speed": ("memcached redis-server", "pymemcache redis"),
 }
