@@ -9,8 +9,8 @@ import pytest
 
 from tests.harness.projects import Project
 from tiercluster.memoize.code import origins
-from tiercluster.memoize.inputs import files
-from tiercluster.memoize.inputs.named_files import MAX_CLIMB
+from tiercluster.memoize.inputs import files, folders
+from tiercluster.memoize.inputs.named_files import MAX_CLIMB, MAX_PLACES
 from tiercluster.memoize.reach import packages
 
 from .data_files import defined, home, write
@@ -151,7 +151,9 @@ def test_an_absent_directory_counts_as_a_path_too(project: Project, body: str) -
     assert app.f(given)
 
 
-@pytest.mark.parametrize("test", ["os.path.exists('_SUCCESS')", "Path('_SUCCESS').is_file()"])
+@pytest.mark.parametrize(
+    "test", ["os.path.exists('_success!'[:-1].upper())", "Path('SSECCUS_'[::-1]).is_file()"]
+)
 @pytest.mark.parametrize("body", ["{}", "cache.cached(lambda: {})()"])
 def test_a_file_that_is_only_tested_for_must_still_exist(
     project: Project, body: str, test: str
@@ -163,6 +165,138 @@ def test_a_file_that_is_only_tested_for_must_still_exist(
     assert app.f.explain()
     os.remove("_SUCCESS")
     assert not app.f()
+
+
+# --- whatever the library or the suffix -----------------------------------------------------------
+
+UNSEEN = "def unseen(*names, **options): pass\n"  # stands for native code
+
+
+def create(*names: str, text: str = "1") -> None:
+    for name in names:
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text(text)
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "unseen('models/best', device='cpu')",
+        "unseen(f'models/{n}')",
+        "unseen(f'models/{n.lower()}')",
+        "unseen(Path('models') / n)",
+        "unseen('models/*/*.xyz')",
+        "unseen(glob.glob('models/best/*.xyz'))",
+        "unseen(list(Path('sledom'[::-1]).iterdir()))",
+        "at = Path('models/best')\n (at / 'config.json').read_text(), unseen(at)",
+        "at = Path('models/best')\n (at / 'score.xyz').write_text('1'), unseen(at)",
+        "unseen(Path('models/best') / f'{chr(119)}.xyz'), (DATA / f'{id(n)}.xyz').write_text('')",
+        "lib.has('zyx.w/tseb/sledom'[::-1])",
+    ],
+)
+def test_a_named_or_listed_file_counts_whoever_reads_it(project: Project, body: str) -> None:
+    create("models/best/config.json", "models/best/w.xyz")
+    app = defined(project, body, above=UNSEEN + WITH_LIBRARY)
+    app.f("best")
+    assert app.f.explain("best")
+    create("models/best/w.xyz", text="2")
+    assert app.f.explain("best").changed == ("file models/best/w.xyz",)
+
+
+@pytest.mark.parametrize("spelling", [str, Path])
+@pytest.mark.parametrize("use", ["Path(at, name).read_text()", "unseen(at, name)"])
+def test_the_others_of_a_kind_do_not_count_once_one_is_picked(
+    project: Project, spelling: type, use: str
+) -> None:
+    create("many/1.xyz", "many/2.xyz", "many/index")
+    pick = defined(project, "pass", above=f"{UNSEEN}g = cache.cached(lambda at, name: {use})").g
+    pick(spelling("many"), "1.xyz")
+    create("many/2.xyz", "many/3.xyz", text="2")
+    assert pick.explain(spelling("many"), "1.xyz")
+    create("many/1.xyz", "many/index", text="2")
+    assert pick.explain(spelling("many"), "1.xyz").changed == ("file many/1.xyz", "file many/index")
+
+
+@pytest.mark.parametrize("has_workers", [False, True])
+def test_a_look_at_one_listed_file_is_no_pick_if_there_are_workers(
+    project: Project, has_workers: bool
+) -> None:
+    create("many/1.xyz", "many/2.xyz")
+    body = "Path(min(glob.glob('many/*'))).read_text(), n and multiprocessing.Process()"
+    app = defined(project, body, above="import multiprocessing")
+    with Patch.context() as patch:
+        patch.setattr("multiprocessing.process._children", set())  # those of other tests
+        app.f(has_workers)
+    create("many/2.xyz", text="2")
+    assert bool(app.f.explain(has_workers)) is not has_workers
+
+
+def test_a_folder_that_a_memo_has_loaded_counts_for_later_calls(
+    project: Project, caplog: pytest.LogCaptureFixture
+) -> None:
+    memo = "@functools.cache\ndef load(at): return Path(at, 'a1.txt').read_text(), at"
+    app = defined(project, "return load('data')", above=memo)
+    app.f(1), app.f(2)
+    create("data/a1.csv")
+    assert (bool(app.f.explain(1)), bool(app.f.explain(2)), caplog.messages) == (False, False, [])
+
+
+def test_tools_and_logs_in_a_named_folder_do_not_count(project: Project) -> None:
+    names = [f"data/{name}" for name in (".git/a", "env/pyvenv.cfg", "c/CACHEDIR.TAG", "a.py")]
+    create(*names)
+    app = defined(project, "with open('data/done.log', 'a') as log: print(DATA, file=log)")
+    app.f(1), app.f(2)
+    create(*names, "data/env/b.csv", text="2")
+    assert app.f.explain(1)
+    create("data/new/b.csv")
+    assert app.f.explain(1).changed == ("files below data",)
+
+
+def test_no_result_is_stored_if_a_file_leaves_a_folder_meanwhile(project: Project) -> None:
+    app = defined(project, "meanwhile()", "untracked=['meanwhile']")
+    app.meanwhile = lambda: os.remove("data/a1.csv")
+    app.f(Path("data"))
+    assert "changed while it was running" in app.f.explain(Path("data")).detail
+
+
+def test_each_folder_of_a_batch_counts_only_for_its_item(project: Project) -> None:
+    create("a/w.xyz", "b/w.xyz")
+    app = defined(project, "pass", above="g = cache.batched(lambda ns: RUNS.extend(ns) or ns)")
+    app.g(["a", "b"])
+    create("b/w.xyz", text="2")
+    app.g(["a", "b"])
+    assert app.RUNS == ["a", "b", "b"]
+
+
+@pytest.mark.parametrize(("reader", "count"), [("polars", 1), ("json", 0)])
+def test_a_name_that_goes_from_a_file_to_a_native_reader_is_reported(
+    project: Project, caplog: pytest.LogCaptureFixture, reader: str, count: int
+) -> None:
+    create("query.sql", text="select * from 'data/*.csv'")
+    defined(project, f"{reader}.__name__, Path('query.sql').read_text()").f()
+    assert ["changes of data/*.csv" in text for text in caplog.messages] == [True] * count
+
+
+def test_a_name_is_sought_only_in_so_many_directories(project: Project) -> None:
+    places = [f"d{n:03}" for n in range(MAX_PLACES)]
+    create(*(f"{place}/.w.xyz" for place in places))  # hidden, so the folder does not cover it
+    app = defined(project, "return '.w.xyz'")
+    app.f(places)
+    create("d000/.w.xyz", f"{places[-1]}/.w.xyz", text="2")
+    assert app.f.explain(places).changed == ("file d000/.w.xyz",)
+
+
+def test_only_so_many_entries_of_directories_are_remembered(monkeypatch: Patch) -> None:
+    scanned: list[str] = []
+    scan = os.scandir
+    monkeypatch.setattr(os, "scandir", lambda path: scanned.append(Path(path).name) or scan(path))
+    monkeypatch.setattr(folders, "MAX_REMEMBERED", 1)
+    monkeypatch.setattr(folders, "is_settled", bool)
+    monkeypatch.setattr(folders, "_tells_changes", bool)
+    create("a/1", "b/1")
+    for name in "aaba":
+        folders.Folder(name, lambda path: False)
+    assert scanned == ["a", "b", "a"]
 
 
 # --- a str and a Path -----------------------------------------------------------------------------
@@ -196,13 +330,14 @@ def test_an_output_that_a_value_names_is_written_again(
 
 
 @WRITES
-def test_an_output_that_only_the_code_names_must_exist(project: Project, save: str) -> None:
+def test_an_output_that_only_the_code_names_must_be_unchanged(project: Project, save: str) -> None:
     app = defined(project, "save('last.csv', str(n))", above=f"import time\n{save}")
-    for n in (1, 2, 1, 2):
+    for n in (1, 1, 2, 1):
         app.f(n)
+        assert Path("last.csv").read_text().strip() == str(n)
     os.remove("last.csv")
     app.f(1)
-    assert app.RUNS == [1, 2, 1]
+    assert app.RUNS == [1, 2, 1, 1]
 
 
 @EITHER
@@ -240,15 +375,13 @@ def test_a_directory_whose_use_is_not_seen_counts_as_a_whole(
 def test_the_other_files_count_in_a_directory_that_is_written_to(
     project: Project, call: str
 ) -> None:
-    inner = (
-        "@cache.cached\ndef g(folder): polars.scan_csv, (folder / 'summary.csv').write_text('1')"
-    )
+    inner = "@cache.cached\ndef g(folder): str(folder), (folder / 'summary.csv').write_text('1')"
     app = defined(project, call, above=inner)
     given = Path("data") if call == "g(n)" else 1
     app.f(given)
     assert app.f.explain(given)
     write(2)
-    assert "files below data" in app.f.explain(given).changed
+    assert "file data/a1.csv" in app.f.explain(given).changed
 
 
 def test_a_file_that_arrives_during_a_run_is_not_taken_for_its_output(project: Project) -> None:
@@ -291,11 +424,11 @@ def test_a_costly_miss_names_the_output_that_was_overwritten(
     assert "after a change of output file best.txt" in caplog.text
 
 
-def test_a_directory_that_is_only_mentioned_is_no_input(project: Project) -> None:
-    app = defined(project, "os.makedirs(n, exist_ok=True)")
-    app.f("data/parts")
+def test_a_directory_that_is_only_made_is_no_input(project: Project) -> None:
+    app = defined(project, "os.makedirs('data/parts', exist_ok=True)")
+    app.f()
     write(2)
-    assert app.f.explain("data/parts")
+    assert app.f.explain()
 
 
 def test_a_name_is_sought_only_so_far_above_a_path(project: Project) -> None:

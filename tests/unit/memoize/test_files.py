@@ -56,10 +56,11 @@ def test_a_file_is_hashed_once_unless_it_could_change_with_the_same_stamp(
         assert len(hashed) == count
 
 
-def test_a_directory_counts_by_all_below_it(
+def test_a_directory_in_depends_on_counts_by_all_below_it(
     cache: Client, tmp_path: Path, monkeypatch: Patch
 ) -> None:
-    key, below = cache.cached(lambda path: 0).key_for, tmp_path / "below"
+    key = cache.cached(depends_on=[tmp_path])(lambda path: 0).key_for
+    below = tmp_path / "below"
     changes = [
         below.mkdir,
         (below / "a").touch,

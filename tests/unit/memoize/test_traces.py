@@ -28,7 +28,7 @@ from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client
 from tiercluster.common.recent import Recent
 from tiercluster.memoize import caveats
-from tiercluster.memoize.inputs import files, named_files, recording, traces, watching
+from tiercluster.memoize.inputs import file_rules, files, named_files, traces, watching
 from tiercluster.memoize.inputs.named_files import MAX_GUESSED, MAX_SEARCHED, strings_in
 from tiercluster.values.serialization import (
     ENVELOPE,
@@ -92,10 +92,13 @@ def test_a_file_counts_however_it_is_read(project: Project, caplog: Log, read: s
         "polars.read_csv(f'data/a{n}.csv').height",
         "Path(f'data/a{abs(n)}.csv').read_text(), polars.read_csv(b'a').height",
         "polars.read_parquet(DATA / 'parts' / '0.parquet').height",
-        "f'data/a{n + 1}.csv'[:1]",
         "len(glob.glob('data/*.txt'))",
-        "[Path(f'data/a{one}.csv').read_text() for one in ()]",
-        "Path('data/a2.csv').write_text('a')",
+        "Path(f'data/a{n + 3}.csv').write_text('a')",
+        "{'data': 1, 'parts': 2}['data'], {}.get('data'), dict(data=1), n == 'data'",
+        "'.', '/', '', '..', '~', '/usr'",
+        "Path(os.path.join('data', 'a1.txt')).read_text()",
+        "(Path('data') / f'a{n}.txt').read_text()",
+        "Path(f'{DATA}/a1.txt').read_text()",
         "os.listdir(made := tempfile.mkdtemp(dir='.')), os.rmdir(made)",
     ],
 )
@@ -237,7 +240,9 @@ def test_a_directory_that_is_too_large_to_search_is_reported(
     monkeypatch.setattr(files, "MAX_FILES", 2)
     monkeypatch.setattr(caveats, "_logged", Recent(10))
     defined(project, f"return polars.read_csv(b'a').height, {name!r}").f()
-    assert "will not notice changes of the rest" in caplog.text
+    (warning,) = caplog.messages
+    assert "will not notice all changes in data," in warning
+    assert "depends_on=" in warning
 
 
 @pytest.mark.parametrize(
@@ -681,7 +686,7 @@ def test_a_trace_that_is_too_large_is_not_stored(project: Project, monkeypatch: 
 def test_large_files_that_were_only_maybe_read_are_not_hashed(
     project: Project, monkeypatch: Patch
 ) -> None:
-    monkeypatch.setattr(recording, "MAX_HASHED_BYTES", 1)
+    monkeypatch.setattr(file_rules, "MAX_HASHED_BYTES", 1)
     app = defined(project, "return polars.read_parquet('data/parts').item()")
     app.f()
     os.utime("data/parts/0.parquet", (1, 1))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import sys
-import time
 from collections.abc import Iterator, Sequence
 from functools import lru_cache, partial
 from typing import Any
@@ -19,7 +18,7 @@ from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.inputs import environment, patches
 from tiercluster.memoize.inputs.recording import Recording
 from tiercluster.memoize.inputs.traces import MAX_CAVEATS, MAX_KEPT, Input, Kind, Root, Trace
-from tiercluster.memoize.inputs.watching import MAX_WATCHED, Reader, Watch, settings_read_by
+from tiercluster.memoize.inputs.watching import Reader, Watch, settings_read_by
 from tiercluster.memoize.keys.default_keys import Call, DefaultKeys, ImportedLate, listed
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.reach.draws import may_run
@@ -31,10 +30,6 @@ from .payoff import NOTICED_S
 
 _DRAWS = "has code that draws from the global generator of {}: a hit repeats the first draw"
 _SEED_IT = "Pass the function a seed, and make a generator from that"
-_TOO_MANY = Caveat(
-    f"uses more than {MAX_WATCHED:,} files, and will not notice changes of the rest",
-    remedy="List their directory in untracked=, and a file that changes with them in depends_on=",
-)
 
 _packed = lru_cache(MAX_KEPT)(Trace.packed)  # for traces without inputs, which are small and recur
 
@@ -78,14 +73,14 @@ class Run:
         self._call = call
         self._untracked: set[str] = set()  # the patterns that have left something out
         self._modules = sys.modules.copy() if call.awaited_modules else {}
-        self._workers = Workers() if any(reach.unimported for reach in call.reaches) else None
+        self._workers = Workers()
         self._caveats = list(default.check_memos(call, {}))
         # A bound method here would form a reference cycle, and keep the arguments in memory.
         leaves_out = partial(_leaves_out, default, default.paths_left_out(call), self._untracked)
         self._watch = Watch(leaves_out)
-        for directory in call.trees:
-            self._watch.note_tree(directory)
-        self._began_ns = time.time_ns()
+        for name in call.paths:
+            if name not in call.files:
+                self._watch.note_argument(name)
 
     def compute(self, step: Compute) -> Procedure[Any]:
         """Have the user's function called, and return its result."""
@@ -114,7 +109,7 @@ class Run:
 
     def _check_imports(self, call: Call) -> None:
         """Raise SerializationError if the function may have run a module that is not imported."""
-        has_workers = self._workers is not None and self._workers.have_existed()
+        has_workers = self._workers.have_existed()
         for reach in call.reaches:
             failed = reach.unimported & self._watch.imports
             unseen = failed or (reach.delegated if has_workers else ())
@@ -171,11 +166,11 @@ class Run:
         self._note_earlier_settings(after)
         names = default.names_of(after, (*items, *self._settings()))
         surroundings = default.surroundings_of(after)
-        recording = Recording(self._watch, names, surroundings, after.files, self._began_ns)
+        self._watch.has_workers = self._workers.have_existed()
+        recording = Recording(self._watch, names, surroundings, after.files)
         inputs: list[tuple[Input, ...]] = yield FileWork(partial(recording.inputs, result, items))
         self._caveats += default.check_memos(after, recording.guessed(), recording.seen())
-        if recording.is_incomplete():
-            self._caveats.append(_TOO_MANY)
+        self._caveats += recording.caveats
         self._keys.caveats.add(*self._caveats)
         caveats = tuple(dict.fromkeys(self._caveats))[:MAX_CAVEATS]
         options = [

@@ -188,7 +188,7 @@ class Statement(NamedTuple):
         return {word for use in reads for word in (use.name, *use.path)}
 
 
-class _Step(NamedTuple):
+class Step(NamedTuple):
     """A bytecode instruction, normalized across versions of Python.
 
     Attributes:
@@ -211,7 +211,7 @@ def digest_of(described: Any) -> bytes:
 @lru_cache(MAX_CODES)
 def analyze(code: CodeType) -> Code:
     """Return the hash of a code object, and the variables, imports and strings that it uses."""
-    steps = _without_class_notes(list(_steps(code)))
+    steps = _without_class_notes(list(steps_of(code)))
     course = tuple(_course(steps, code.co_freevars))
     uses = [event for event, _ in course if isinstance(event, Use)]
     imports = [event for event, _ in course if isinstance(event, Import)]
@@ -259,7 +259,7 @@ def analyze(code: CodeType) -> Code:
 @lru_cache(MAX_CODES)
 def statements_of(code: CodeType) -> Sequence[Statement]:
     """Split code into statements, without the code that is nested in it."""
-    steps = list(_steps(code))
+    steps = list(steps_of(code))
     statements = []
     uses = []
     for at, step in enumerate(steps):
@@ -278,7 +278,7 @@ def parameters_of(code: CodeType) -> tuple[str, ...]:
     return code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
 
 
-def _course(steps: Sequence[_Step], cells: Collection[str]) -> Iterator[tuple[Use | Import, bool]]:
+def _course(steps: Sequence[Step], cells: Collection[str]) -> Iterator[tuple[Use | Import, bool]]:
     """Yield the variable uses and imports in order, each with whether every run reaches it.
 
     Every run reaches an instruction that no earlier jump or return can skip. Exceptions are
@@ -309,7 +309,7 @@ def shifts_arguments(code: CodeType, name: str, leading: int, wrapped: Collectio
         wrapped: The wrapper's names for the wrapped function, since ``retry(f, *args)`` shifts
             nothing.
     """
-    steps = list(_steps(code))
+    steps = list(steps_of(code))
     for at, step in enumerate(steps):
         if type(step.argument) is CodeType and name in step.argument.co_freevars:
             if shifts_arguments(step.argument, name, leading, wrapped):
@@ -327,7 +327,7 @@ def shifts_arguments(code: CodeType, name: str, leading: int, wrapped: Collectio
     return False
 
 
-def _steps(code: CodeType) -> Iterator[_Step]:
+def steps_of(code: CodeType) -> Iterator[Step]:
     """Yield the instructions with values in place of indexes, which a docstring would shift."""
     extra = 0  # the effect of the fillers since the last step
     for instruction in dis.get_instructions(code):
@@ -340,7 +340,7 @@ def _steps(code: CodeType) -> Iterator[_Step]:
             variables = instruction.argval if len(opnames) > 1 else (instruction.argval,)
             effect -= dis.stack_effect(instruction.opcode, instruction.arg)
             for opname, variable in zip(opnames, variables, strict=True):
-                yield _Step(
+                yield Step(
                     opname,
                     variable,
                     effect + (1 if opname == "LOAD_FAST" else -1),
@@ -348,13 +348,13 @@ def _steps(code: CodeType) -> Iterator[_Step]:
                 )
                 effect = 0
         elif instruction.opcode in _JUMPS:
-            yield _Step(name, instruction.argval, None, instruction.offset)
+            yield Step(name, instruction.argval, None, instruction.offset)
         elif instruction.opcode in dis.hasconst:
-            yield _Step(name, code.co_consts[instruction.arg or 0], effect, instruction.offset)
+            yield Step(name, code.co_consts[instruction.arg or 0], effect, instruction.offset)
         elif name in ("BINARY_OP", "BINARY_SUBSCR"):
-            yield _Step("BINARY_OP", instruction.argrepr or ITEM, effect, instruction.offset)
+            yield Step("BINARY_OP", instruction.argrepr or ITEM, effect, instruction.offset)
         else:
-            yield _Step(
+            yield Step(
                 name,
                 instruction.argval if instruction.opcode in _NAMED else instruction.arg,
                 effect,
@@ -362,14 +362,14 @@ def _steps(code: CodeType) -> Iterator[_Step]:
             )
 
 
-def _without_class_notes(steps: list[_Step]) -> list[_Step]:
+def _without_class_notes(steps: list[Step]) -> list[Step]:
     """Drop the instructions by which a class body assigns its docstring and line number."""
     notes = (("STORE_NAME", "__doc__"), ("STORE_NAME", "__firstlineno__"))
     stores = {at for at, step in enumerate(steps) if step[:2] in notes}
     return [step for at, step in enumerate(steps) if at not in stores and at + 1 not in stores]
 
 
-def _digest(code: CodeType, steps: Sequence[_Step]) -> bytes:
+def _digest(code: CodeType, steps: Sequence[Step]) -> bytes:
     # Each loop implies this instruction, and patch releases of Python 3.13 place it differently.
     steps = [step for step in steps if step.name != "GET_ITER"]
     offsets = [step.offset for step in steps]
@@ -400,14 +400,14 @@ def _constant(value: Any) -> Any:
     return value
 
 
-def _attributes(steps: Sequence[_Step]) -> Iterator[str]:
+def _attributes(steps: Sequence[Step]) -> Iterator[str]:
     for before, step in pairwise(steps):
         is_load = step.name in ("LOAD_ATTR", "LOAD_SUPER_ATTR", "IMPORT_FROM")
         if is_load and not _is_target(before, step):
             yield step.argument
 
 
-def _strings(code: CodeType, steps: Sequence[_Step]) -> Iterator[str]:
+def _strings(code: CodeType, steps: Sequence[Step]) -> Iterator[str]:
     parameters = set(parameters_of(code))
     parameters.difference_update(step.argument for step in steps if step.name in _STORES)
     pieces = set[int]()  # of f-strings
@@ -417,12 +417,12 @@ def _strings(code: CodeType, steps: Sequence[_Step]) -> Iterator[str]:
             values = step.argument if is_many else (step.argument,)
             yield from (value for value in values if type(value) is str)
         elif step.name == "BUILD_STRING":
-            spans = list(_spans(steps, at))[::-1]
+            spans = list(spans_of(steps, at))[::-1]
             pieces.update(start for start, end in spans if end - start == 1)
             yield "".join(_piece(steps[start:end], parameters) for start, end in spans)
 
 
-def _spans(steps: Sequence[_Step], at: int) -> Iterator[tuple[int, int]]:
+def spans_of(steps: Sequence[Step], at: int) -> Iterator[tuple[int, int]]:
     """Yield the range of instructions for each piece of an f-string, last piece first.
 
     The instruction ``at`` builds the string. Each piece has added one value to the stack.
@@ -436,7 +436,7 @@ def _spans(steps: Sequence[_Step], at: int) -> Iterator[tuple[int, int]]:
         yield at, end
 
 
-def _piece(steps: Sequence[_Step], parameters: Collection[str]) -> str:
+def _piece(steps: Sequence[Step], parameters: Collection[str]) -> str:
     """Return one piece of an f-string as template text.
 
     Literal text stays. A field with a parameter gets the marker `PARAMETER`, the name and the
@@ -454,12 +454,12 @@ def _piece(steps: Sequence[_Step], parameters: Collection[str]) -> str:
     return "{}"
 
 
-def _is_target(before: _Step, step: _Step) -> bool:
+def _is_target(before: Step, step: Step) -> bool:
     """Return whether two instructions begin an augmented assignment such as ``x.a += 1``."""
     return before[:2] == ("COPY", 1) and step.name == "LOAD_ATTR"
 
 
-def _use(steps: Sequence[_Step], start: int) -> Use:
+def _use(steps: Sequence[Step], start: int) -> Use:
     """Follow the value that is loaded at ``start`` to the instruction that consumes it.
 
     Whatever is not recognized is a read.
@@ -507,7 +507,7 @@ def _use(steps: Sequence[_Step], start: int) -> Use:
     return use._replace(route=route, context_methods=_context_methods(steps[start + 1 : start + 3]))
 
 
-def _context_methods(steps: Sequence[_Step]) -> tuple[str, ...]:
+def _context_methods(steps: Sequence[Step]) -> tuple[str, ...]:
     """Return the methods that are called if these two instructions begin a ``with`` statement."""
     # Since Python 3.14, the exit method is loaded first, by its number in a table of CPython.
     match [step[:2] for step in steps]:
@@ -518,7 +518,7 @@ def _context_methods(steps: Sequence[_Step]) -> tuple[str, ...]:
     return ()
 
 
-def _route(steps: Sequence[_Step], at: int) -> Iterator[Selector]:
+def _route(steps: Sequence[Step], at: int) -> Iterator[Selector]:
     """Yield the chain of lookups, as in ``.rates[year]``, that begins at instruction ``at``."""
     while True:
         match [step[:2] for step in steps[at : at + _LONGEST_SELECTOR]]:
@@ -553,13 +553,13 @@ def _pushes(name: str, argument: Any) -> bool:
     return name in ("LOAD_CONST", *_LOADS) or (name in _COLLECTORS and argument == 0)
 
 
-def _target(above: int, step: _Step, after: _Step) -> str:
+def _target(above: int, step: Step, after: Step) -> str:
     if above:
         return "" if step.name == "BINARY_OP" else ITEM
     return str(step.argument if step.name == "STORE_ATTR" else after.argument)
 
 
-def _is_write(load: _Step, above: int, step: _Step, after: _Step) -> bool:
+def _is_write(load: Step, above: int, step: Step, after: Step) -> bool:
     match above, step.name:
         case (0, "STORE_ATTR") | (1, "STORE_SUBSCR"):
             return True
@@ -573,7 +573,7 @@ def _is_write(load: _Step, above: int, step: _Step, after: _Step) -> bool:
     return False
 
 
-def _imports(steps: Sequence[_Step], at: int) -> Iterator[Import]:
+def _imports(steps: Sequence[Step], at: int) -> Iterator[Import]:
     """Yield an `Import` for each variable that the import statement at ``at`` assigns."""
     level, names, module = (step.argument for step in steps[at - 2 : at + 1])
     path: tuple[str, ...] = ()

@@ -10,15 +10,14 @@ import os
 import re
 import stat
 import sys
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from fnmatch import fnmatch, fnmatchcase
+from fnmatch import fnmatch
 from itertools import islice
 from typing import Final, NamedTuple
 
 from blake3 import blake3
 
-from tiercluster.common.file_stamps import stamp_of
 from tiercluster.errors import SerializationError
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.origins import is_in_adopted_package
@@ -47,7 +46,7 @@ _SOFTWARE = tuple(
     for prefix in ("/usr", "/usr/local", sys.prefix, sys.base_prefix)
     for folder in ("bin", "sbin", "lib", "lib64", "share", "etc", "ssl")
 )
-_CODE = re.compile(r"\.(py|pyc|pyd|so)$|\.(egg|dist)-info/|/<[^/]*>$|/\.git/")
+_CODE = re.compile(r"\.(py|pyc|pyd|so)$|\.(egg|dist)-info/|/<[^/]*>$|/\.git/|/__pycache__/")
 _LOGS = ("-wal", ".wal")  # only they hold SQLite's and DuckDB's last commits
 # Formats that have no companion files.
 _SINGLE = (".csv", ".tsv", ".txt", ".json", ".jsonl", ".parquet", ".png", ".jpg", ".wav")
@@ -72,33 +71,6 @@ def contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
     """
     others, regular = _walk(path, with_directories=with_directories)
     return others | hashes(regular)
-
-
-def tree(directory: str, left_out: Collection[str]) -> bytes:
-    """Hash the names and contents of all files below a directory.
-
-    Args:
-        directory: The directory, which need not exist.
-        left_out: Wildcard patterns for the relative paths of files that are not to be hashed.
-
-    Raises:
-        SerializationError: There are more than `MAX_FILES`.
-        NoValidator: A file cannot be hashed.
-    """
-    _, regular = _walk(directory, with_directories=True)
-    names = {path: path[len(directory) :].lstrip("/") for path in regular}
-    kept = {path: regular[path] for path in regular if not matches_any(names[path], left_out)}
-    return digest_of(sorted((names[path], digest) for path, digest in hashes(kept).items()))
-
-
-def stamps_below(directory: str) -> dict[str, object]:
-    """Return the inode, size and timestamps of each data file below a directory, by path."""
-    _, regular = _walk(directory, with_directories=True)
-    return {path: stamp_of(status) for path, status in regular.items()}
-
-
-def matches_any(name: str, patterns: Iterable[str]) -> bool:
-    return any(fnmatchcase(name, pattern) for pattern in patterns)
 
 
 def _walk(
@@ -133,7 +105,7 @@ def _walk(
                 raise NoValidator(f"the stream {path} cannot be checked without consuming it")
         if len(found) + len(regular) + len(waiting) > MAX_FILES:
             raise SerializationError(
-                f"{path} holds more than {MAX_FILES} files; pass it as a str, and give depends_on= "
+                f"{path} holds more than {MAX_FILES} files; give depends_on= "
                 "a file that changes with them"
             )
     return found, regular
@@ -223,31 +195,37 @@ class Listing(NamedTuple):
                     yield name
 
     def paths(self) -> list[str]:
-        return [os_path.join(self.directory, name) for name in self.names()]
+        return self.joined(self.names())
 
-    def files(self) -> Iterator[str]:
-        """Yield the matching paths that are files, in any order.
+    def joined(self, names: Iterable[str]) -> list[str]:
+        return [os_path.normpath(os_path.join(self.directory, name)) for name in names]
 
-        Unlike `glob`, read only as much of the directory as the caller takes.
-        """
+    def scan(self) -> Iterator[str]:
+        """Yield the matching paths in any order, and read only as far as the caller takes them."""
         if "/" in self.pattern:
-            paths = (os_path.join(self.directory, name) for name in self._matches())
-            yield from filter(os_path.isfile, paths)
+            yield from (os_path.join(self.directory, name) for name in self._matches())
             return
         with suppress(OSError, ValueError), os.scandir(self.directory) as entries:
-            for entry in entries:
-                if _fits(entry.name, self.pattern) and os_path.isfile(entry):
-                    yield slashed(entry.path)
+            yield from (slashed(entry.path) for entry in entries if fits(entry.name, self.pattern))
 
-    def has_file(self, path: str) -> bool:
-        """Return whether a path is an existing file that matches this glob, which has no ``**``."""
-        names = os_path.relpath(path, self.directory).split("/")
-        patterns = self.pattern.split("/")
-        fits = len(names) == len(patterns) and all(map(_fits, names, patterns))
-        return fits and os_path.isfile(path)
+    def matches_among(self, paths: Iterable[str]) -> list[str]:
+        """Return the paths, or the directories above them, that match. ``**`` is read as ``*``."""
+        start = os_path.join(os_path.abspath(self.directory), "")
+        patterns = self.pattern.rstrip("/").split("/")
+        found = set()
+        for path in map(os_path.abspath, paths):
+            names = path.removeprefix(start).split("/")[: len(patterns)]
+            if (
+                path.startswith(start)
+                and len(names) == len(patterns)
+                and all(map(fits, names, patterns))
+            ):
+                found.add("/".join(names))
+        return self.joined(sorted(found))
 
 
-def _fits(name: str, pattern: str) -> bool:
+def fits(name: str, pattern: str) -> bool:
+    """Return whether a glob finds a name, and that name may hold data."""
     is_hidden = name.startswith(".") and not pattern.startswith(".")
     return fnmatch(name, pattern) and not is_hidden and not _NO_DATA.fullmatch(name)
 
@@ -262,6 +240,13 @@ class RealPaths(dict[str, str]):
         else:
             self[path] = os_path.join(self[os_path.join(directory, "")], name)
         return self[path]
+
+
+def upwards(path: str) -> Iterator[str]:
+    """Yield a path and the directories above it, without the root."""
+    while os_path.basename(path):
+        yield path
+        path = os_path.dirname(path)
 
 
 def is_searchable(directory: str) -> bool:
@@ -306,6 +291,15 @@ def is_of_system(path: str) -> bool:
     return is_of_kernel(path) or path.startswith(SOFTWARE_FOLDERS + _SOFTWARE)
 
 
+def holds_software(start: str) -> bool:
+    """Return whether a directory, with its final slash, is or holds one such as /etc."""
+    return any(folder.startswith(start) for folder in (*SOFTWARE_FOLDERS, "/usr/lib/", "/var/"))
+
+
+def is_code(path: str) -> bool:
+    return bool(_CODE.search(path))
+
+
 def is_of_libraries(path: str, directory: str) -> bool:
     """Return whether a path is where libraries keep their code, settings and downloads.
 
@@ -316,4 +310,4 @@ def is_of_libraries(path: str, directory: str) -> bool:
     hidden = os_path.expanduser("~/.")
     is_at_work = directory.startswith(hidden) and path.startswith(f"{directory}/")
     is_users = is_at_work or is_in_adopted_package(path)
-    return (path.startswith(hidden) and not is_users) or bool(_CODE.search(path))
+    return (path.startswith(hidden) and not is_users) or is_code(path)

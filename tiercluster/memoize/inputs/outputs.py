@@ -25,21 +25,16 @@ def _entries_below(directories: Iterable[str]) -> Iterator[str]:
     return islice(paths, MAX_ENTRIES)
 
 
-def named_outputs(
-    names: Iterable[str],
-    is_written: Callable[[str], bool],
-    below: Callable[[Iterable[str]], Iterable[str]] = _entries_below,
-) -> list[str]:
+def named_outputs(names: Iterable[str], is_written: Callable[[str], bool]) -> list[str]:
     """Return the paths that a cached function has written, and that its return value mentions.
 
     Args:
         names: Strings of the result. A directory stands for all that is in it, and a pattern for
             the directory before its first wildcard.
         is_written: Tells whether the run has written a path.
-        below: Gives the paths in some directories that the run may have written.
     """
     named = list(filter(_is_specific, dict.fromkeys(map(_fixed_part, islice(names, MAX_NAMES)))))
-    inside = below(filter(os_path.isdir, named))
+    inside = _entries_below(filter(os_path.isdir, named))
     return list(filter(is_written, dict.fromkeys(chain(named, inside))))
 
 

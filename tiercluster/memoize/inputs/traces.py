@@ -37,6 +37,7 @@ from tiercluster.values.sections import Buffer
 from . import doubles, environment, files, watching
 from .depends_on import NoValidator
 from .files import Listing
+from .folders import Folder
 from .named_files import strings_in
 from .watching import Reader
 
@@ -59,9 +60,9 @@ class Kind(StrEnum):
     FILE = "file"
     OUTPUT = "output file"  # the run has written it
     OUTLINE = "size or time of the file"  # see `files.outline`
-    PRESENCE = "existence of"  # the run has only tested for the file, or has written it
+    PRESENCE = "existence of"  # the run has only tested for the file
     LINK = "target of the link"  # the run has resolved it
-    TREE = "files below"  # see `files.tree`
+    TREE = "files below"  # their names; see `Folder.state`
     LISTING = "list of"
     VARIABLE = "environment variable"
     SETTINGS = "environment variables"  # see `environment.named_settings`
@@ -95,7 +96,7 @@ class Input:
         kind: What is checked.
         root: The directory that a path is relative to.
         name: A path, or the name of a variable or library, encoded by `os.fsencode`.
-        pattern: The glob of a `Listing`, the patterns that a tree leaves out (one on each line),
+        pattern: The glob of a `Listing`, the kinds of files that count in a `Folder`,
             the distributions of a library, or the owner of a secret.
         states: The truncated hashes with which the result is still valid.
         version: A library's version, for messages.
@@ -338,7 +339,9 @@ class Surroundings(NamedTuple):
             case Kind.LINK:
                 state = self._target_of(self.path_of(wanted))
             case Kind.TREE:
-                state = _tree(self.path_of(wanted), os.fsdecode(wanted.pattern))
+                state = Folder(self.path_of(wanted), self.untracked_by).state(
+                    os.fsdecode(wanted.pattern).split()
+                )
             case Kind.LISTING:
                 state = digest_of(self._listing(wanted).names())
             case Kind.VARIABLE:
@@ -401,7 +404,7 @@ class Surroundings(NamedTuple):
                     watching.note_files([name])
                 case Kind.OUTPUT:
                     for watch in watching.watches_of_file(name):
-                        watch.note_output(name)
+                        watch.note_write(name, Reader.USER)
                 case Kind.LINK:
                     for watch in watching.watches_of_file(name):
                         watch.note_link(name)
@@ -410,7 +413,7 @@ class Surroundings(NamedTuple):
                         watch.note_present(name)
                 case Kind.TREE:
                     for watch in watching.watches_of_file(name):
-                        watch.note_tree(name, os.fsdecode(recorded.pattern).splitlines())
+                        watch.note_folder(name, os.fsdecode(recorded.pattern))
                 case Kind.LISTING:
                     for watch in watching.watches_of_file(name):
                         watch.note_listing(self._listing(recorded), Reader.USER)
@@ -428,14 +431,6 @@ class Surroundings(NamedTuple):
 
 
 ANYWHERE: Final = Surroundings("", frozenset(), dict)  # without a checkout or options
-
-
-def _tree(directory: str, patterns: str) -> bytes | None:
-    if not os_path.isdir(directory):
-        return files.ABSENT
-    with suppress(NoValidator, SerializationError):
-        return files.tree(directory, patterns.splitlines())
-    return None
 
 
 @lru_cache(MAX_KEPT)

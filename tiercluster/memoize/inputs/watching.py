@@ -2,7 +2,7 @@
 
 The audit hook and the wrappers in `patches` call the handlers here.
 
-Native code and other processes open files unseen; `named_files` guesses those.
+Native code and other processes open files unseen; `named_files` finds those.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import os
 import stat
 import sys
 import threading
+import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -24,7 +25,6 @@ from weakref import WeakKeyDictionary, ref
 
 from tiercluster.common.recent import Recent
 from tiercluster.common.threads import fork_lock
-from tiercluster.errors import SerializationError
 from tiercluster.memoize.bugs import is_bug
 from tiercluster.memoize.code.origins import (
     MAX_MODULES,
@@ -37,6 +37,7 @@ from tiercluster.platforms.paths import os_path, slashed
 
 from . import environment, files
 from .files import Listing
+from .folders import Folder
 
 MAX_WATCHED: Final = files.MAX_FILES  # things of each kind that are noted for one run
 
@@ -80,16 +81,11 @@ class Listed(NamedTuple):
     reader: Reader
 
 
-class Tree(NamedTuple):
-    """A snapshot of a directory that was passed to a cached function as a `Path`.
+class Written(NamedTuple):
+    """A file that a cached function has written, and whose code has done so."""
 
-    Attributes:
-        stamps: The size and times of each file in it when it was passed, by path.
-        outputs: Wildcard patterns for the files that other calls may write there.
-    """
-
-    stamps: dict[str, object]
-    outputs: set[str]
+    name: str
+    writer: Reader
 
 
 class Variable(NamedTuple):
@@ -107,16 +103,17 @@ class Watch:
     Attributes:
         leaves_out: Tells whether an absolute path, or ``env:NAME``, is to be ignored.
         directory: The working directory at the start of the run.
+        began_ns: The Unix time at which the run began.
         read: The files whose earlier contents the run has read.
         written: The files that the run has written without reading their earlier contents.
         appended: The files that were added to ``written`` without being truncated.
         rewritten: The files in ``read`` that were written afterwards.
-        read_back: The files in ``written`` that were read afterwards, with their names.
         absent: The names at which the run has looked for a file or a directory, and found none.
         present: The names whose existence the user's code has tested, and that exist.
         links: The symbolic links that the user's code has resolved.
-        outputs: The names of the files that inner cached calls have written, or would have.
-        trees: The directories that the run may read as a whole, and that are not in its key.
+        examined: The names of the existing files whose status it has asked for in other ways.
+        folders: The folders that inner cached calls depend on, with the kinds of their files.
+        snapshots: The folders that were passed as a `Path`, as they were before the run.
         made: The directories that the run has created.
         listings: The directory listings and globs, with what they have found.
         variables: The value of each environment variable when it was first read.
@@ -126,6 +123,7 @@ class Watch:
         copied: None unless the run has iterated over the environment, as a copy does. Then the
             variables whose values that iteration has not fetched yet.
         commands: The arguments of the programs that the run has started.
+        has_workers: Whether worker processes have existed during the run. Set after its end.
         unpickled: The module and name of the classes and functions that pickles have referred to.
         imports: The modules that Python has begun to import.
         advisories: The libraries and secrets of the cached results that the run has used.
@@ -137,16 +135,17 @@ class Watch:
     def __init__(self, leaves_out: Callable[[str], bool]) -> None:
         self.leaves_out = leaves_out
         self.directory = files.working_directory()
+        self.began_ns = time.time_ns()
         self.read: dict[str, Read] = {}
-        self.written: set[str] = set()
+        self.written: dict[str, Written] = {}
         self.appended: set[str] = set()
         self.rewritten: set[str] = set()
-        self.read_back: dict[str, str] = {}
         self.absent: dict[str, Reader] = {}
         self.present: set[str] = set()
         self.links: set[str] = set()
-        self.outputs: set[str] = set()
-        self.trees: dict[str, Tree] = {}
+        self.examined: set[str] = set()
+        self.folders: set[tuple[str, str]] = set()
+        self.snapshots: list[Folder] = []
         self.made: set[str] = set()
         self.listings: dict[Listing, Listed] = {}
         self.variables: dict[str, Variable] = {}
@@ -154,6 +153,7 @@ class Watch:
         self.replaced: dict[str, str | None] = {}
         self.copied: set[str] | None = None
         self.commands: set[str] = set()
+        self.has_workers = False
         self.unpickled: set[tuple[str, str]] = set()
         self.imports: set[str] = set()
         self.advisories: dict[Any, None] = {}
@@ -162,24 +162,28 @@ class Watch:
         self.bug: Exception | None = None
         self._copier = Reader.LIBRARY
 
+    def absolute(self, name: str) -> str:
+        return os_path.normpath(os_path.join(self.directory, name))
+
     def note_read(self, name: str, reader: Reader, *, is_database: bool = False) -> None:
         path = os_path.realpath(name)
         if path in self.written and path not in self.appended:
-            self.read_back[path] = self._from_start(name)
-        elif known := self.read.get(path):
+            return
+        if known := self.read.get(path):
             self.read[path] = known._replace(reader=max(reader, known.reader))
         elif self._has_room(len(self.read)):
-            self.written.discard(path)
+            self.written.pop(path, None)
             self.read[path] = Read(
                 self._from_start(name), files.status_of(path), reader, is_database
             )
 
-    def note_write(self, name: str, *, is_append: bool = False) -> None:
+    def note_write(self, name: str, writer: Reader, *, is_append: bool = False) -> None:
         path = os_path.realpath(name)
-        if path in self.read:
+        if path in self.read and self.read[path].status:
             self.rewritten.add(path)
         elif path not in self.written and self._has_room(len(self.written)):
-            self.written.add(path)
+            self.read.pop(path, None)  # it was missing
+            self.written[path] = Written(self._from_start(name), writer)
             if is_append:
                 self.appended.add(path)
 
@@ -196,21 +200,19 @@ class Watch:
         if self._has_room(len(self.links)):
             self.links.add(self._from_start(name))
 
-    def note_output(self, name: str) -> None:
-        self.note_write(name)
-        if self._has_room(len(self.outputs)):
-            self.outputs.add(self._from_start(name))
+    def note_argument(self, name: str) -> None:
+        """Record what is at a `Path` argument that is no file, to tell later what is new there."""
+        self.note_directory(name)  # native code may make it
+        if os_path.isdir(name):
+            self.snapshots.append(Folder(name, self.leaves_out))
 
-    def note_tree(self, name: str, outputs: Iterable[str] = ()) -> None:
-        from_start = self._from_start(name)
-        if from_start not in self.trees and self._has_room(len(self.trees)):
-            self.note_directory(name)  # native code may make it
-            stamps = {}
-            with suppress(SerializationError):  # `recording` will report that
-                stamps = files.stamps_below(os_path.abspath(name))
-            self.trees[from_start] = Tree(stamps, set())
-        if tree := self.trees.get(from_start):
-            tree.outputs.update(outputs)
+    def note_examined(self, name: str) -> None:
+        if self._has_room(len(self.examined)):
+            self.examined.add(self._from_start(name))
+
+    def note_folder(self, name: str, kinds: str) -> None:
+        if self._has_room(len(self.folders)):
+            self.folders.add((self._from_start(name), kinds))
 
     def note_directory(self, name: str) -> None:
         if not os_path.exists(name) and self._has_room(len(self.made)):
@@ -436,13 +438,13 @@ def _on_open(frame: FrameType, path: Any, mode: object, flags: int) -> None:
         return
     for watch in watches_of_file(name):
         if flags & (os.O_TRUNC | os.O_EXCL):
-            watch.note_write(name)
+            watch.note_write(name, reader)
         elif flags & os.O_WRONLY:
-            watch.note_write(name, is_append=True)
+            watch.note_write(name, reader, is_append=True)
         else:
             watch.note_read(name, reader)
             if flags & os.O_RDWR:
-                watch.note_write(name)
+                watch.note_write(name, reader, is_append=bool(flags & os.O_APPEND))
 
 
 def _on_connect(frame: FrameType, database: Any) -> None:
@@ -455,9 +457,11 @@ def _on_connect(frame: FrameType, database: Any) -> None:
 
 
 def _on_rename(frame: FrameType, source: Any, target: Any, *descriptors: object) -> None:
-    if _reader_at(frame):
+    if reader := _reader_at(frame):
         for watch in watches_of_file(name := os.fsdecode(target)):
-            watch.note_write(name)
+            watch.note_write(name, reader)
+            if os_path.isdir(source):
+                watch.note_directory(name)
 
 
 def _on_copy(frame: FrameType, source: Any, target: Any, flags: object) -> None:
@@ -559,6 +563,14 @@ def on_lookup(frame: FrameType, path: Any, descriptor: int | None, found: object
         note = Watch.note_link if is_link else Watch.note_present
         for watch in watches_of_file(name := os.fsdecode(path)):
             note(watch, name)
+    elif stat.S_ISREG(getattr(found, "st_mode", 0)) and descriptor is None:
+        _on_examined(frame, os.fsdecode(path))
+
+
+def _on_examined(frame: FrameType, name: str) -> None:
+    if not (is_in_library(name) or _is_within(frame, _GLOBS + _RESOLVERS)) and _reader_at(frame):
+        for watch in watches_of_file(name):
+            watch.note_examined(name)
 
 
 def _is_called_by_user(frame: FrameType | None, functions: Collection[str]) -> bool:

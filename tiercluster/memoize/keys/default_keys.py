@@ -150,7 +150,6 @@ class Call:
         has_tensors: Whether the arguments hold PyTorch tensors.
         files: The hash of each file in the key, by path.
         absent: The paths in the key that do not exist.
-        trees: The ``paths`` that are or may become directories, if the key leaves out their files.
         variant: The key's last digit. It lets a call keep several results, computed from different
             files or environment variables (`calls/variants.py`).
         has_unusable: Whether the call has missed although it has stored variants.
@@ -174,7 +173,6 @@ class Call:
     reaches_after: Sequence[Reach] = ()
     paths: Sequence[str] = ()
     absent: Sequence[str] = ()
-    trees: Sequence[str] = ()
     modules: frozenset[str] = frozenset()
     inputs: Mapping[str, bytes] = MappingProxyType({})
     files: Mapping[str, bytes] = MappingProxyType({})
@@ -218,7 +216,6 @@ class Call:
         whole.hashed = [hashed for call in calls for hashed in call.hashed]
         whole.paths = [path for call in calls for path in call.paths]
         whole.absent = [path for call in calls for path in call.absent]
-        whole.trees = [path for call in calls for path in call.trees]
         whole.files = {
             path: digest for call in reversed(calls) for path, digest in call.files.items()
         }
@@ -382,23 +379,27 @@ class DefaultKeys:
             others: Further values to search, such as the items of a batch.
         """
         code = getattr(innermost(self.function), "__code__", None)
-        paths = {path for reach in call.reaches for path in reach.paths | reach.directories}
+        packages = {path for reach in call.reaches for path in reach.directories}
         written = {text for reach in call.reaches for text in reach.strings}
         for package in written & sys.modules.keys():  # as in `importlib.resources.files("shop")`
-            paths.update(directories_of(package))
+            packages.update(directories_of(package))
         written.update(
             path for path in call.absent if "*" in path or path[:1] == "~"
         )  # readers expand
         values = (*others, *(argument.value for argument in call.arguments))
         given = {text for value in values for text in strings_in(value)}
         return Names(
+            codes=[function.__code__ for reach in call.reaches for function in reach.functions],
+            libraries={word for reach in call.reaches for word in reach.spoken},
             words={word for reach in call.reaches for word in reach.words},
             written=written,
             own=analyze(code).strings if code else (),
             arguments={argument.name: argument.value for argument in call.arguments},
             given=given,
-            paths=sorted({*paths, *call.paths}),
-            held={text for reach in call.reaches for text in reach.held},
+            given_paths=call.paths,
+            held_paths={path for reach in call.reaches for path in reach.paths},
+            packages=packages,
+            held={pair for reach in call.reaches for pair in reach.held},
         )
 
     def group(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
@@ -460,11 +461,9 @@ class DefaultKeys:
         inputs = dict(call.inputs)
         found = dict[str, bytes]()
         labels = Labels()
-        # A directory in a global is mostly a project's root, or the place of its output.
+        # Only a run can tell which files of a folder count, so those are in the trace.
         paths = {path: type(path) is DataPath for reach in call.reaches for path in reach.paths}
-        # Only a run can tell whether a directory is its input, or the place of its output.
-        is_reader = not (call.paths and self._current and self._current[0].may_write)
-        paths |= {path: is_reader or type(path) is DataPath for path in call.paths}
+        paths |= {path: type(path) is DataPath for path in call.paths}
         for outside in _outsides(call):
             for path in outside.paths():
                 paths[path] = True
@@ -485,7 +484,6 @@ class DefaultKeys:
             found |= held
         call.inputs = inputs
         call.files = found
-        call.trees = [path for path in call.paths if not paths[path] and path not in found]
         call.absent = [path for path in paths if path not in found and not os_path.isdir(path)]
         call.add_file_time(cpu_time() - began)
         return self._with_key(call)

@@ -37,7 +37,6 @@ from tiercluster.memoize.code.libraries import PYTHON
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.inputs import environment, files
 from tiercluster.memoize.inputs.files import Listing
-from tiercluster.memoize.inputs.named_files import NATIVE_SUFFIXES
 from tiercluster.memoize.inputs.traces import (
     MAX_KEPT_BYTES,
     ON_DISK,
@@ -61,7 +60,6 @@ MAX_DEPTH: Final = 8  # directory levels in a glob pattern, which may be an untr
 MAX_REPEATS: Final = 8  # how often a trace may list one file or listing, under different names
 
 _OF_PROCESS = secrets.token_bytes()  # the signing key if none can be kept on the disk
-_OF_ANY_DIRECTORY = frozenset(f"*{suffix}" for suffix in ("", *NATIVE_SUFFIXES))
 # Any trace may check the version of Python, which default keys reveal anyway.
 _OF_ANY_PICKLE = (Kind.PICKLED, PYTHON.encode())
 _OF_FILES = (Kind.FILE, Kind.OUTLINE)
@@ -276,7 +274,6 @@ class _Named:
     def __init__(self, default: DefaultKeys, call: Call, inputs: Sequence[Input]) -> None:
         self._surroundings = default.surroundings_of(call)
         self._inputs = inputs
-        self._trees = set(map(os_path.abspath, call.trees))
         self._names = default.names_of(call, ())
         asked = {
             os.fsdecode(recorded.name) for recorded in inputs if recorded.kind is Kind.VARIABLE
@@ -312,7 +309,7 @@ class _Named:
                 )
             case Kind.TREE:
                 path = self._path_of(recorded)
-                is_named = path in self._trees or bool(self._names.directory_above(path))
+                is_named = bool(self._names.directory_above(path))
                 is_allowed = is_named and self._allows_file(recorded)
                 return is_allowed and self._count(replace(recorded, pattern=b""))
             case Kind.LISTING:
@@ -432,7 +429,7 @@ class _Named:
 
     @cached_property
     def _patterns(self) -> set[str]:
-        found = {Listing.of(text, "").pattern for text in self._spellings} | _OF_ANY_DIRECTORY
+        found = {Listing.of(text, "").pattern for text in self._spellings} | {"*"}
         return {
             pattern
             for pattern in found

@@ -66,7 +66,7 @@ from tiercluster.memoize.hashing.fingerprints import (
 from tiercluster.memoize.hashing.models import is_model
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.inputs.depends_on import Outside
-from tiercluster.memoize.inputs.named_files import may_write, strings_in
+from tiercluster.memoize.inputs.named_files import held_strings, strings_in
 from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import SCRIPT, attributes, module_of, named_classes, package_of
 from tiercluster.values.shapes import library_name
@@ -421,7 +421,7 @@ class Reach:
         mentioned: The attributes that the code reads, and its strings.
         words: The attributes and globals that the code reads, and the fields of its classes.
         strings: The strings in the code and the variables, which may name files.
-        held: The ``strings`` that are in the variables.
+        held: The ``strings`` that are in the variables, as `held_strings` gives them.
         secrets: The credentials in the variables that the hashes leave out, by name.
         has_tensors: A variable holds a tensor or a module of PyTorch.
         omits_object: The option ``untracked`` has left out more than a number or a string.
@@ -460,7 +460,7 @@ class Reach:
     mentioned: set[str] = field(default_factory=set)
     words: set[str] = field(default_factory=set)
     strings: set[str] = field(default_factory=set)
-    held: set[str] = field(default_factory=set)
+    held: set[tuple[str, str]] = field(default_factory=set)
     secrets: dict[str, str] = field(default_factory=dict)
     has_tensors: bool = False
     omits_object: bool = False
@@ -542,11 +542,6 @@ class Reach:
                 untracked = options.untracked | analyze(function.__code__).assigned | {load.name}
                 tracking = Tracking(untracked, options.hash_by, function=options.function)
                 yield reach_of(function, tracking, checkout_of(function), beside=self).digest
-
-    @cached_property
-    def may_write(self) -> bool:
-        """Whether the code may write files."""
-        return may_write(self.words, self.strings)
 
     @cached_property
     def draws(self) -> Draws:
@@ -699,8 +694,9 @@ def _light_reach(origin: _Origin, outer: Reach, choice: Choice) -> Reach | None:
     digest = digest_of(selection.content())
     symbols = {reader.label: digest}
     strings = set(strings_in(texts) if texts else ())
+    held = {("", text) for text in strings}
     return Reach(
-        origin, symbols, symbols, digest, strings=strings, held=strings, guards=selection.guards
+        origin, symbols, symbols, digest, strings=strings, held=held, guards=selection.guards
     )
 
 
@@ -1031,8 +1027,8 @@ class _Walk:
             self._guards.expect(WeakGuards(renew).hold, value=True)
         else:
             _add_guards(self._guards, reading, getter, value, selection)
-        held = strings_in(value)
-        self._found.strings.update(held)
+        held = held_strings(name, value)
+        self._found.strings.update(text for _, text in held)
         self._found.held.update(held)
         self._found.secrets |= reading.secrets
         if reading.has_store and context.tracking.outside is None:

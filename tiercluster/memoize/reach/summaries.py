@@ -38,7 +38,7 @@ from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_users_p
 from tiercluster.memoize.hashing.columns import LEAVES, SCALARS
 from tiercluster.memoize.hashing.fingerprints import StandsFor, own_attribute
 from tiercluster.memoize.hashing.models import is_model
-from tiercluster.memoize.inputs.named_files import strings_in, uses_files
+from tiercluster.memoize.inputs.named_files import strings_in
 from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import attributes, module_of
 from tiercluster.values.shapes import library_name
@@ -285,7 +285,7 @@ class Summary:
         names = set[str]()
         known_strings = len(self.strings)
         outline = self._outline(function.__code__, function.__globals__, names)
-        if len(self.strings) > known_strings or uses_files(names):  # worth an exact analysis
+        if len(self.strings) > known_strings or _builds_paths(function, names):
             code = analyze(function.__code__)
             self.strings |= code.strings
             self.words |= code.words
@@ -459,3 +459,13 @@ def _modules_in(code: CodeType) -> Iterator[str]:
     while (at := operations.find(_IMPORT, at + 1)) > 0:
         high = operands[at - 1] if operations[at - 1] == dis.EXTENDED_ARG else 0
         yield code.co_names[256 * high + operands[at]]
+
+
+def _builds_paths(function: FunctionType, names: Collection[str]) -> bool:
+    """Return whether a function with these names may make a path of words without a suffix."""
+    if any(name in names for name in ("__file__", "path", "Path")):
+        return True
+    if any(issubclass(type(function.__globals__.get(name)), PurePath) for name in names):
+        return True
+    texts = (text for text in function.__code__.co_consts if type(text) is str)
+    return any(map(os_path.isdir, filter(str.isidentifier, texts)))
