@@ -196,6 +196,21 @@ def test_changes_cost_only_their_results(
     assert program.run() - program.changed == set()
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_disk_may_be_mounted_long_after_a_reboot(
+    server: Server, program: Program, restarts: bool
+) -> None:
+    server.stop("n1")
+    with unplugged(server):
+        server.restart("n1")
+        wait_until(lambda: not server.has_disk(), "the disk is out")
+        program.change()
+        if restarts:
+            server.stop("n1")
+    server.recover()
+    assert program.run() - program.changed == set()
+
+
 @each_fault
 def test_changes_and_a_kill_bring_nothing_back_and_the_loss_is_reported(
     server: Server, program: Program, fault: Fault

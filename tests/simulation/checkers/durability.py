@@ -11,8 +11,8 @@ complete and a disk that works. The value stops being durable there when
 - the node crashes within COMMIT_S of a map that gave it the slot, or that voids its ledger;
 - the node reaches a limit of its ledger, and counts that.
 
-A single server's clean stop makes up for a void ledger, and for a disk that is still out at the
-next start. It may give up an intact disk only after a crash, or if the disk fails between two runs.
+A single server's clean stop makes up for a void ledger, and for a disk that is out at the next
+start. It may give up an intact disk only after a crash.
 
 Even then, the value is only out of reach if a disk brings it back (`intact_disks`).
 
@@ -81,7 +81,7 @@ class _Node:
     maps: deque[tuple[float, int]] = field(default_factory=deque)
     committed_under: int = 0
     has_ended: bool = False  # the process that last held its slots
-    has_arrears: bool = False  # it has stopped cleanly without its disk
+    has_arrears: bool = False  # it has stopped cleanly
     lacks_ledger: bool = False  # this process has started from those, and has yet to commit
     not_persisted: int = 0
 
@@ -183,7 +183,7 @@ class Durability:
                 state.committed_under = 0
         elif not state.has_ended:
             (me,) = self._map.members
-            state.has_arrears = not node.disk.marker
+            state.has_arrears = True
             state.committed_under = max(self._first_valid(s, me) for s in self._slots.values())
         state.lacks_ledger = False
 

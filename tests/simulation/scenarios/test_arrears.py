@@ -9,11 +9,12 @@ import pytest
 from tests.simulation.checkers.ledger_checkers import judge_settled
 from tests.simulation.models.ledger_model import Ledger
 from tiercluster.node.failover.tier_failover import TierFailover
+from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.tiermap import LOST, Loss
 
 from .staged_absences import RESUMED_S, change, judge, names, reported, stock
-from .staged_cluster import LARGE, SMALL, Cluster, Make, restart_without_disks
+from .staged_cluster import LARGE, SMALL, START_WAIT_S, Cluster, Make, restart_without_disks
 
 pytestmark = pytest.mark.slow
 
@@ -238,3 +239,70 @@ def test_the_file_of_an_earlier_stop_does_not_shorten_the_wait(make: Make) -> No
     node.disk.is_mounted = True
     cluster.get_well()
     assert cluster.wrong() == []
+
+
+# --- the disk fails between two runs ------------------------------------------------------------
+
+
+def started_without_disk(make: Make, nodes: int) -> Cluster:
+    """Return a cluster that has stopped in good health, and now serves without its last disk."""
+    cluster = make(nodes, voters=1)
+    cluster.store("small", 12, SMALL)
+    cluster.store("large", 2, LARGE)
+    cluster.store("cheap", 6, SMALL, persist=False)
+    cluster.wait(2.0)
+    restart_without_disks(cluster, "stop", str(nodes))
+    cluster.wait(START_WAIT_S)
+    for number in range(6):
+        cluster.delete(f"small{number}")
+        cluster.delete(f"cheap{number}")
+    return cluster
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+@pytest.mark.parametrize("end", ["", "stop", "crash"])
+def test_a_disk_may_be_mounted_long_after_a_healthy_stop(make: Make, nodes: int, end: str) -> None:
+    cluster = started_without_disk(make, nodes)
+    if end:
+        restart_without_disks(cluster, end, "")
+    cluster.nodes[-1].disk.is_mounted = True
+    heal(cluster)
+    judge(cluster, may_miss=ANY if end == "crash" else ())
+    assert bool(reported(cluster)) == (end == "crash")
+
+
+@pytest.mark.parametrize("end", ["stop", "crash"])
+def test_an_unread_marker_brings_nothing_back_to_a_running_cluster(make: Make, end: str) -> None:
+    cluster = started_without_disk(make, 2)
+    node = cluster.nodes[-1]
+    getattr(node, end)()
+    while node.is_up:
+        cluster.wait(0.5)
+    node.disk.is_mounted = True
+    node.start()
+    heal(cluster)
+    judge(cluster, may_miss=ANY)
+
+
+def test_a_start_still_waits_for_a_disk_that_has_more_than_its_ledger(make: Make) -> None:
+    cluster = with_two_values(make)
+    cluster.store("cheap", 2, SMALL, persist=False)
+    restart_without_disks(cluster, "stop", "1")
+    cluster.wait(START_WAIT_S / 3)
+    cluster.nodes[0].disk.is_mounted = True
+    cluster.get_well()
+    assert cluster.wrong() == []
+
+
+def test_a_stop_just_after_a_hang_ends_before_docker_would_kill_it(make: Make) -> None:
+    cluster = with_two_values(make)
+    (node,) = cluster.nodes
+    node.settings = replace(node.settings, stop_grace_s=NodeSettings().stop_grace_s)
+    restart(cluster, "crash", heals=True)
+    assert cluster.wrong() == []
+    shutdown = node.core.engine.shutdown
+    node.disk.plan = FaultPlan("slow", 10_000)
+    node.stop()
+    cluster.wait(8.0)
+    assert node.arrears
+    assert (shutdown.closed.entries, shutdown.closed.lost) == (2, 0)

@@ -589,6 +589,9 @@ def _outage(random: Random) -> tuple[str, ...]:
     else:
         steps.insert(1, "wait")  # for a function to end
     emptying = ("stop", "start") if random.random() < 0.4 else ()  # of memory
+    if emptying and random.random() < 0.5:  # the disk fails between two runs
+        steps.remove("fail")
+        return ("stop", "fail", "start", *steps)
     return (*emptying, *steps)
 
 

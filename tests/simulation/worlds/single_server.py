@@ -12,6 +12,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from tests.harness.options import cluster_options
+from tests.simulation.checkers import internals
 from tests.simulation.checkers.durability import DURABLE_S
 from tests.simulation.checkers.excuses import AFTER_S
 from tests.simulation.checkers.misses import LOST
@@ -62,6 +63,8 @@ class SingleServer:
         self._api = Api(options, Space(b"costly"), Traced(self._loop))
         self._costly: dict[str, tuple[float, float]] = {}  # when each write began and ended
         self._began_at = 0.0
+        self._may_lack_index = False  # the disk has failed in the middle of a start
+        self._hangs_until = 0.0  # healing the disk does not end an operation that has begun
         for size in SIZES:
             self._scripts.start(world.clients[0], self._store(size))
         self._callers = Callers(world)
@@ -78,6 +81,7 @@ class SingleServer:
             self._judge_ledger()
         self._callers.stop()
         self._heal()
+        self._pass(max(0.0, self._hangs_until - self._loop.now))
 
     def finish(self) -> None:
         """Check all values, once the server is well again."""
@@ -103,6 +107,7 @@ class SingleServer:
 
     def _fail(self) -> None:
         disk = self._node.disk
+        self._may_lack_index |= self._node.is_up and not internals.has_slots(self._node)
         disk.plan = self._random.choice(FAULTS)
         disk.is_mounted = disk.plan is not None
         self._loop.note(self._node.name, f"has a disk that is sick: {disk.plan or 'not mounted'}")
@@ -110,6 +115,8 @@ class SingleServer:
 
     def _heal(self) -> None:
         self._excuses.look()
+        if plan := self._node.disk.plan:
+            self._hangs_until = self._loop.now + plan.delay_s
         self._node.disk.heal()
         self._node.disk.is_mounted = True
 
@@ -155,6 +162,8 @@ class SingleServer:
     def _judge_ledger(self) -> None:
         (member,) = self._excuses.map.members
         if self._plan.has_users or self._callers.may_change or not member.ledger_void_until:
+            return
+        if self._may_lack_index:  # then any key may have a row, so withdrawing a claim is a change
             return
         if not self._excuses.may_lose_any(*min(self._costly.values())):  # or it was given up
             raise Violation(UNCHANGED, f"the ledger is void up to map {member.ledger_void_until}")

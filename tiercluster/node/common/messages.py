@@ -252,6 +252,7 @@ class ArrearsFound:
 
     ledger_map: TierMap
     processes: tuple[str, ...]
+    has_marker: bool  # the disk has other entries too, which are lost if it opens after the join
 
 
 @dataclass(frozen=True, slots=True)
@@ -297,7 +298,7 @@ class StoreClosed:
     """A stop has saved ``entries`` entries for the next process, and failed to save ``lost``.
 
     The shell must save the encoded ``arrears``, if any. ``losses`` is the final `ShardTurn.lost`.
-    The other fields are those of `NodeSaved`.
+    ``has_marker`` says that the disk was closed cleanly. The other fields are those of `NodeSaved`.
     """
 
     entries: int
@@ -306,6 +307,7 @@ class StoreClosed:
     is_replicated: bool = False
     arrears: bytes = b""
     losses: tuple[tuple[Loss, int], ...] = ()
+    has_marker: bool = False
 
 
 @dataclass(frozen=True, slots=True)

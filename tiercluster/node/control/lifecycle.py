@@ -321,27 +321,36 @@ class Lifecycle:
     def _waits_for_missing_disk(self, now: float) -> bool:
         """Return whether to delay joining, because the cluster needs a disk that failed to open.
 
-        The disk may not be mounted yet. It gets as much time as a member that starts late, unless
-        its arrears keep it valid.
+        The disk may not be mounted yet.
         """
         # 1. All machines boot, and their nodes start a second before the disks are mounted.
         # 2. They join without their disks, and the cluster resumes.
         # 3. The disks open. Any key may have changed by now, so all their entries are given up.
         has_failed = self.cold is not None and self.cold.failure is not None
-        is_in_time = now < self._behind_at + self._settings.start_wait_s
-        is_missing = has_failed and not (self._runs_through_stop or self._ledger_of)
+        is_in_time = now < self._behind_at + self._disk_wait_s
+        is_missing = has_failed and not self._runs_through_stop
         return is_missing and is_in_time and _needs_disk_of(self._settings.id, self._map)
+
+    @property
+    def _disk_wait_s(self) -> float:
+        """How long a missing disk is awaited: without arrears, as long as a late member.
+
+        Arrears keep its ledger valid if this node joins before the others stop waiting for it.
+        """
+        if not (self.arrears and self._ledger_of):
+            return self._settings.start_wait_s
+        return self._settings.start_wait_s / 2 if self.arrears.has_marker else 0.0
 
     def _log_wait_for_disk(self, now: float) -> list[Action]:
         if now < self._log_at:
             return []
         self._log_at = now + LOG_EACH_S
-        left_s = self._behind_at + self._settings.start_wait_s - now
+        left_s = self._behind_at + self._disk_wait_s - now
         return [log("warning", "waits_for_disk", left_s=round(left_s))]
 
     def _log_missing_disk(self, now: float) -> list[Action]:
         """Log once that this node joins without its disk, which did not open in time."""
-        if self.cold is not None or self._ledger_of or self._has_given_up_cold:
+        if self.cold is not None or not self._disk_wait_s or self._has_given_up_cold:
             return []
         self._has_given_up_cold = True
         after_s = round(now - self._started_at, 1)
@@ -380,7 +389,7 @@ class Lifecycle:
         # The timeout is measured by the shard's turns: a silent shard may be unpacking the index.
         until = max(self._behind_at + timeout_s, self.awaits_cold_until)
         if self._ledger_of:
-            until = min(until, self._behind_at + ARREARS_WAIT_S)
+            until = min(until, self._behind_at + max(ARREARS_WAIT_S, self._disk_wait_s))
         knows_cold = self.cold is not None or (self._turned_at or now) > until
         # The shard of a process that runs on must first say what it has sealed.
         is_sealing = self._runs_through_stop and self._turn.version < self._map.stop.since

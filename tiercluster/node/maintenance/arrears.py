@@ -2,7 +2,8 @@
 
 They are saved beside Raft's log, with a new header and the ledger's index. The ledger and its
 arrears together are up to date, and are trusted by the same rules as a ledger after a crash. With
-the index, the next process can go on where this one ended, even while the disk is still out.
+the index, the next process can go on where this one ended, even while the disk is out. So a
+healthy stop saves arrears too: its disk may be missing at the next start.
 
 Arrears name the commits at which their ledger may be, and each later commit has a higher number. So
 they apply neither to an older copy of the ledger, nor once it has caught up.
@@ -41,6 +42,7 @@ class Arrears(NamedTuple):
         expiries: With ``gaps`` and ``deferred``, the uncommitted changes; see `LedgerTable`.
         unrecorded: The packed parts whose records on the disk may differ from ``ledger.parts``.
         unsaved: The number of persistent values that only memory had, and that are lost.
+        has_marker: The disk was closed cleanly, so it also has the entries outside the ledger.
     """
 
     ledger: FoundLedger
@@ -51,6 +53,7 @@ class Arrears(NamedTuple):
     deferred: Mapping[bytes, float | None]
     unrecorded: Sequence[bytes]
     unsaved: int
+    has_marker: bool = False
 
     @classmethod
     def of(

@@ -24,8 +24,8 @@ Where a disk is not valid, its rows are *suspended*. Those whose keys have not c
 later, if the slot's owner lacks entries (`replication/peering.py`). That is how the ledgers of
 replicas make up for an owner's disk that has not survived the crash.
 
-A stop whose disk takes no marker saves the ledger's *arrears* elsewhere (`arrears.py`). The next
-process starts from them as after a crash, with or without the disk.
+A stop also saves the ledger's *arrears* elsewhere (`arrears.py`). If the next process finds no
+marker of that stop, it starts from them as after a crash, with or without the disk.
 
 A running process that was declared stopped (`AwaitDisks`) also seals its store, and later resumes
 in the same way, from memory.
@@ -333,16 +333,18 @@ class Shutdown:
                 saved -= store.log.evict(min(outcome.oldest, store.log.end))
             has_marker = marker is not None and not isinstance(outcome, Failure)
             arrears = self._startup.arrears
-            if not has_marker and (new := self._arrears(now)):
-                arrears = new
-                saved = self._in_ledger
+            if new := self._arrears(now):
+                arrears = new._replace(has_marker=has_marker)
+                saved = saved if has_marker else self._in_ledger
             lost = max(0, held - saved)
             is_whole = has_marker and not lost
             complete_in = holding_in(index).complete_in if is_whole else 0
             is_replicated = is_whole and self._is_replicated
             encoded = arrears.encode() if arrears else b""
             losses = tuple(store.missing.lost.items())
-            self.closed = StoreClosed(saved, lost, complete_in, is_replicated, encoded, losses)
+            self.closed = StoreClosed(
+                saved, lost, complete_in, is_replicated, encoded, losses, has_marker
+            )
             self._phase = _Phase.OVER
             self._outbox.control(self.closed)
 
@@ -513,7 +515,7 @@ class Startup:
     Attributes:
         undecided: What the store found on disk, until `adopt_or_wipe` has decided.
         entries: The number of entries in ``undecided``.
-        arrears: What the last stop has saved in place of a commit, until that decision.
+        arrears: What the last stop has saved beside Raft's log, until that decision.
         in_memory: The slots and unreplicated changes of this process, if it kept running while the
             cluster was stopped.
     """
@@ -585,7 +587,8 @@ class Startup:
         self.arrears = Arrears.decode(encoded)
         self._opens_as += WITH_ARREARS
         ledger = self.arrears.ledger
-        self._outbox.control(ArrearsFound(holding_in(ledger.header).map, tuple(ledger.processes)))
+        then = holding_in(ledger.header).map
+        self._outbox.control(ArrearsFound(then, tuple(ledger.processes), self.arrears.has_marker))
 
     def begin(self) -> None:
         """Ask the cold process to open the store, keeping its contents."""
@@ -705,6 +708,11 @@ class Startup:
             ledger = self.arrears.amended(ledger)
         if not (ledger and self.arrears and self.arrears.belong_to(ledger)):
             self.arrears = None
+        elif answer.marker and process_of(answer.marker[0]) not in self.arrears.ledger.processes:
+            # A later process has run without this disk. Opening it has used up the outdated
+            # marker, so a second attempt finds only the ledger.
+            self.begin()
+            return
         self.state = DiskState.BARE if answer.marker is None else DiskState.SAVED
         self._reopen_at = inf
         self._found = ledger
@@ -1059,8 +1067,10 @@ class Startup:
         assert found is not None
         claim = holding_in(found.header).map if found.header else None
         self._ledger.adopt(found, claim, count, shift_s)
-        if self.arrears:
+        if self.arrears and self.has_crashed:
             self.arrears.apply(self._store)
+        elif self.arrears:  # the disk has missed nothing, and can load its index without a pause
+            self.arrears._replace(slots=(), expiries={}).apply(self._store)
 
     def _reject_ledger(self) -> None:
         """Discard the ledger that was found on disk, unless it has been taken into use.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import structlog
@@ -45,14 +46,17 @@ def save_arrears(settings: NodeSettings, closed: StoreClosed) -> StoreClosed:
         with suppress(OSError):  # old arrears only take space
             path.unlink()
         return closed
-    sealed = seal(MAGIC, closed.arrears)
+    write = partial(replace_file, path, seal(MAGIC, closed.arrears), mode=0o600)
     try:
-        reserve = largest_reserve(settings.node_data)
-        with_reserve(reserve, lambda: replace_file(path, sealed, mode=0o600))
+        if closed.has_marker:  # a mere precaution is not worth Raft's reserve
+            write()
+        else:
+            with_reserve(largest_reserve(settings.node_data), write)
     except OSError as error:
-        effect = "the values on the failed disk may be given up at the next start"
+        effect = "if the disk is out now or at the next start, its values may be given up"
         log.error("arrears_not_saved", error=str(error), effect=effect)
         with suppress(OSError):  # Raft needs the space
             path.with_suffix(".new").unlink()
-        return replace(closed, entries=0, lost=closed.lost + closed.entries)
+        if not closed.has_marker:
+            return replace(closed, entries=0, lost=closed.lost + closed.entries)
     return closed

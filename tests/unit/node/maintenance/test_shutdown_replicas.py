@@ -182,7 +182,7 @@ def test_a_stop_reports_whether_the_replicas_have_all_writes(is_confirmed: bool)
     world.step(StopServing(5.0))
     world.run(200)
     # Its replicas of other slots were never backfilled.
-    assert world.core.engine.shutdown.closed == StoreClosed(1, 0, 0, is_confirmed)
+    assert world.core.engine.shutdown.closed == StoreClosed(1, 0, 0, is_confirmed, has_marker=True)
 
 
 def test_a_node_that_has_handed_over_saves_the_slots_that_it_owned_and_replicated() -> None:

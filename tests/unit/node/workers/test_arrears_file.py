@@ -42,6 +42,11 @@ def test_entries_count_as_lost_if_the_file_cannot_be_written(tmp_path: Path) -> 
     assert (closed.entries, closed.lost) == (0, 8)
 
 
+def test_a_disk_that_was_closed_cleanly_loses_nothing_without_the_file(tmp_path: Path) -> None:
+    closed = StoreClosed(7, 0, arrears=b"index", has_marker=True)
+    assert save_arrears(NodeSettings(data=tmp_path / "missing"), closed) == closed
+
+
 @pytest.mark.parametrize("number", [0, 1])
 @pytest.mark.parametrize(("size", "is_saved"), [(2**16, True), (RESERVE_BYTES, False)])
 def test_a_full_disk_takes_the_arrears_that_fit_in_the_reserve_of_raft(

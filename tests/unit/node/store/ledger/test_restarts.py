@@ -43,7 +43,9 @@ def test_a_clean_stop_keeps_all_and_a_crash_after_it_the_persistent_ones(node: N
     node.set("last", b"6")
     version = node.core.view.version
     node.stop()
-    assert node.core.engine.shutdown.closed == StoreClosed(3, 0, version, is_replicated=True)
+    closed = node.core.engine.shutdown.closed
+    assert closed == StoreClosed(3, 0, version, True, closed.arrears, has_marker=True)
+    assert closed.arrears
     node.start(hangs=(ColdCommit,))
     assert node.get("volatile") == b"5"
     node.start()
