@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
+from tiercluster.node.control.rebalance import Rebalancer
 from tiercluster.node.peers.replication import peering
-from tiercluster.tiermap import Tier
+from tiercluster.node.peers.replication.backfill import Backfill
+from tiercluster.node.peers.replication.returns import Returns
+from tiercluster.tiermap import Tier, has_working_disk
 
 from .staged_absences import RESUMED_S, change, judge, operators_of, reported, stock
-from .staged_cluster import LARGE, Cluster, Make
+from .staged_cluster import LARGE, SMALL, Cluster, Make
 
 pytestmark = pytest.mark.slow
 
@@ -45,6 +50,34 @@ def test_a_disk_that_returns_after_a_join_has_lost_nothing(
     cluster.get_well()
     judge(cluster)
     assert not any(member.keeps_last_copies for member in cluster.consensus.state.map.members)
+
+
+@pytest.mark.parametrize("held_up", [(Returns, "tick"), (Backfill, "tick")], ids=["news", "copies"])
+def test_a_disk_that_returns_just_before_the_slots_move_has_lost_nothing(
+    make: Make, held_up: tuple[type, str]
+) -> None:
+    cluster = make(2, voters=1, late=1, absence="staged")
+    cluster.store("small", 12, SMALL)
+    cluster.wait(2.0)
+    cluster.crash("1")
+    cluster.wait(RESUMED_S)
+    cluster.fail_disks("1")
+    with patch.object(Rebalancer, "proposals", lambda *asked: []):
+        cluster.nodes[1].start()
+        cluster.wait(RESUMED_S)
+        cluster.heal_disks("1")
+        while not has_working_disk(cluster.consensus.state.map.members[0]):
+            cluster.wait(0.001)
+    # The report that the new member lacks entries again is still on its way.
+    with (
+        patch.object(*held_up, lambda *asked: None),
+        patch.object(Rebalancer, "_have_all", lambda *asked: True),
+    ):
+        cluster.wait(0.5)
+    assert len(cluster.consensus.state.map.serving) == 2
+    cluster.delete("small0")
+    cluster.get_well()
+    judge(cluster)
 
 
 def test_a_disk_that_is_drained_after_a_join_is_reported(

@@ -585,7 +585,7 @@ class ShardCore:
         progress = self._background.progress.steps
         self._heartbeats.progress = progress
         self._heartbeats.keeps_last_copies = self.engine.keeps_last_copies
-        passed_over = self.engine.store.completeness.passed_over
+        passed_over = self.engine.returns.has_passed_over
         self._heartbeats.has_suspended = bool(self.engine.store.ledger.suspended or passed_over)
         has_ledger = self.engine.store.ledger.is_used
         ledger_to_void = self.engine.ledger.version_to_void

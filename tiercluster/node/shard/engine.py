@@ -156,13 +156,13 @@ class ShardEngine:
             background=background,
             intake=intake,
         )
-        self._returns = Returns(view, store, self.replica_state, peers)
+        self.returns = Returns(view, store, self.replica_state, peers)
         self.visits = Visits(
             view=view,
             store=store,
             state=self.replica_state,
             sender=sender,
-            returns=self._returns,
+            returns=self.returns,
             peers=peers,
         )
         self.receiver = ReplicationReceiver(
@@ -358,7 +358,7 @@ class ShardEngine:
             self.store.set_slots(
                 tier_map.ring_version, replica_state.min_epochs, replica_state.epoch, owned
             )
-            self.visits.brought |= self._returns.use_map()
+            self.visits.brought |= self.returns.use_map()
         logs = self._peering.use_map(now)
         self.sender.use_map(tier_map, incarnation, replica_state.table, now, logs)
         # The uncommitted suffix: first drop what is hidden, then send what is left in the
@@ -373,7 +373,7 @@ class ShardEngine:
         self.peers.give_up(lambda node: node not in self.view.others_up, now)
         self.quotas.use_map()
         self.reconciler.use_map()
-        self._returns.tick(now)
+        self.returns.tick(now)
         self._headers.use_map(tier_map, replica_state.incarnation)
         self.ledger.tick(now)
 
@@ -411,7 +411,7 @@ class ShardEngine:
             case ReplicaVersions():
                 return self._checks.offer(args, version, origin, self.receiver.may_answer, now)
             case StartBackfill(has_more=True):
-                return self._returns.heard(args, version)
+                return self.returns.heard(args, version)
             case StartBackfill():
                 return self.receiver.start_backfill(args)
             case HasFetched():
@@ -553,7 +553,7 @@ class ShardEngine:
         self.receiver.tick(now)
         self.reconciler.tick(now)
         self._backfill.tick(now)
-        self._returns.tick(now)
+        self.returns.tick(now)
         self.visits.tick(now)
         self._versions.tick(now)
         self.sender.tick(now)

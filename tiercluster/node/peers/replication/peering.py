@@ -187,6 +187,8 @@ class Peering:
         is_known = self._is_one_change(old, new)
         stayed = _stayed(old, new)
         diskless = {member.id for member in new.serving if not has_working_disk(member)}
+        if old.old_ring:  # a disk may have returned too late for the move (`returns`)
+            diskless.update(node for node, has in self._sender.contact.has_suspended.items() if has)
         unsettled = self.unsettled()
         moved = []
         for slot, (was, nodes) in enumerate(zip(_holders_in(old), _holders_in(new), strict=True)):

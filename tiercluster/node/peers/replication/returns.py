@@ -47,11 +47,27 @@ class Returns:
         self._due = 0.0
         self._untold: set[int] = set()  # slots with entries that can be read, here or on a replica
         self._unanswered: list[tuple[int, ...]] = []  # the slots of each message under way
+        # The slots that were passed over in this rebalance. A notice may come too late for them:
+        # 1. B reports that it has all its slots, but lacks x, because our disk is out.
+        # 2. The disk returns, and we tell B. Before it has fetched x, its report ends the move.
+        self._moving: set[int] = set()
+
+    @property
+    def has_passed_over(self) -> bool:
+        """Whether slots could move to a node that lacks some of their entries."""
+        return bool(self._completeness.passed_over or self._moving)
 
     def use_map(self) -> set[int]:
+        """Return the slots that may have moved away without their rows, for `visits`."""
+        moved = self._moving.difference(self._store.directory.kept)
+        if not self._view.map.old_ring:
+            self._moving.clear()
+        return moved | self._leave_unreadable()
+
+    def _leave_unreadable(self) -> set[int]:
         """Count as lost the entries that are stuck in a failed tier when their slot moves away.
 
-        A node that still serves keeps the persistent ones. Return their slots, for `visits`.
+        A node that still serves keeps the persistent ones. Return their slots.
         """
         store = self._store
         slots = self._completeness.passed_over
@@ -68,6 +84,8 @@ class Returns:
 
     def tick(self, now: float) -> None:
         passed_over = self._completeness.passed_over
+        if passed_over and self._view.map.old_ring and self._store.has_entries_out:
+            self._moving |= passed_over
         if passed_over and self._has_all_back:
             self._untold |= passed_over.intersection(self._store.directory.kept)
             passed_over.clear()
