@@ -263,12 +263,18 @@ def started_without_disk(make: Make, nodes: int) -> Cluster:
 @pytest.mark.parametrize("end", ["", "stop", "crash"])
 def test_a_disk_may_be_mounted_long_after_a_healthy_stop(make: Make, nodes: int, end: str) -> None:
     cluster = started_without_disk(make, nodes)
+    if nodes > 1 and end == "stop":  # the other member keeps what is written meanwhile
+        cluster.store("small", 9, SMALL)
+        cluster.wait(1.0)
     if end:
         restart_without_disks(cluster, end, "")
     cluster.nodes[-1].disk.is_mounted = True
     heal(cluster)
-    judge(cluster, may_miss=ANY if end == "crash" else ())
-    assert bool(reported(cluster)) == (end == "crash")
+    if end == "crash":
+        judge(cluster, may_miss=ANY)
+    else:
+        assert cluster.wrong() == []
+    assert (Loss.UNACCOUNTED in reported(cluster)) == (end == "crash")
 
 
 @pytest.mark.parametrize("end", ["stop", "crash"])

@@ -7,6 +7,7 @@ from unittest.mock import ANY, patch
 import pytest
 
 from tests.simulation.checkers.intact_disks import IntactDisks, Reason
+from tiercluster.node.peers.replication.backfill import Backfill
 from tiercluster.tiermap import Loss
 
 from .staged_absences import (
@@ -99,6 +100,20 @@ def test_a_disk_that_opens_too_late_is_reported_unless_it_has_replicas(
         node.disk.is_mounted = True
     cluster.get_well()
     expect(cluster, is_lost=replicas == 1)
+
+
+def test_a_handover_that_a_stop_has_cut_short_hides_no_loss(make: Make) -> None:
+    cluster = make(2, voters=1)
+    cluster.fill()
+    with patch.object(Backfill, "tick"):
+        for node in cluster.named("21"):
+            node.stop()
+            cluster.wait(0.1)
+        cluster.wait(4.0)
+    cluster.nodes[0].start()
+    cluster.wait(RESUMED_S)
+    remove(cluster, "2")
+    expect(cluster, is_lost=True)
 
 
 @pytest.mark.parametrize("replicas", [1, 2])

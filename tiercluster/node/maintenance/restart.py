@@ -78,7 +78,7 @@ from tiercluster.node.store.tables.batches import FoundLedger
 from tiercluster.node.store.tables.part_table import SavedParts
 from tiercluster.node.store.tables.suspended import Baseline, Changes
 from tiercluster.node.store.tiers.entry import COLD, HOT
-from tiercluster.tiermap import Member, Tier, TierMap, process_of
+from tiercluster.tiermap import Loss, Member, Tier, TierMap, process_of
 
 from .arrears import WITH_ARREARS, Arrears
 from .drain import Evacuation, HotEvacuation, WarmEvacuation
@@ -790,7 +790,10 @@ class Startup:
         if self.undecided is None:
             return
         disk = _OpenedDisk(self.undecided)
-        match FATES[self.state, self._standing(me, disk)]:
+        standing = self._standing(me, disk)
+        if self.entries and self._view.map.copies == 1 and not me.is_placed:
+            self._count_uncopied(disk.holding, standing)
+        match FATES[self.state, standing]:
             case Fate.ADOPT:
                 self._resume(disk, now)
             case Fate.CHECK:
@@ -804,6 +807,12 @@ class Startup:
         self.state = DiskState.DECIDED
         self.undecided = self.arrears = None
         self.entries = 0
+
+    def _count_uncopied(self, holding: Holding, standing: Standing) -> None:
+        """Report the slots that a failed disk leaves to members which could never read its rows."""
+        kept = self._valid_slots(holding) if standing is Standing.CURRENT else frozenset()
+        if standing is not Standing.UNWANTED and (slots := holding.owned - kept):
+            self._store.missing.lost[Loss.UNACCOUNTED] += len(slots)
 
     def _resume_unopened(self, now: float) -> None:
         """Go on as if the disk had opened, and failed. Its probe checks that it has that ledger."""
@@ -967,7 +976,8 @@ class Startup:
         if self.has_crashed:
             # A whole replica that the header does not name was backfilled after the last commit. It
             # lacks nothing that the ledger has, so both may stay.
-            return frozenset(s for s in owned if not whole.intersection(were[s], are[s]))
+            alone = {s for s in owned if not whole.intersection(were[s], are[s])}
+            return owned & (alone | self._settled_slots())
         # Two replicas may differ by their owner's last writes, so only the first stands in for it.
         valid = owned.union(s for s in holding.slots if _first_in(were[s], whole) == node)
         if not self._is_unbroken(holding):
@@ -977,6 +987,16 @@ class Startup:
         crashed = {m.id for m in tier_map.members if m.disk_of and m.has_crashed}
         unsure = crashed.difference(self._view.previous.stop.replicated)
         return valid.union(s for s in holding.slots if unsure.isdisjoint(were[s][:1]))
+
+    def _settled_slots(self) -> set[int]:
+        """Return the slots in which the arrears show that the ledger and the replicas agree.
+
+        There the ledger must not give way: a replica that was filled during the outage lacks rows.
+        """
+        last = process_of(self._view.members[self._view.node].disk_of)
+        if self.arrears is None or last not in self.arrears.ledger.processes:
+            return set()
+        return set(range(SLOTS)).difference(header_in(self.arrears.ledger.header).unsettled)
 
     def _held_until(self, holding: Holding) -> int:
         """Return the last map version under which this node certainly held the saved slots.
@@ -1009,7 +1029,7 @@ class Startup:
         )
         version = self._held_until(holding)
         saved = {slot: min_epochs[slot] for slot in self._valid_slots(holding)}
-        store.missing.known.update(saved)
+        store.missing.known.update(saved.keys() - (holding.incomplete - holding.owned))
         state.resume(
             replace(holding.map, members=members, version=version), saved, holding.incomplete
         )
