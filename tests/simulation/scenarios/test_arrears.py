@@ -300,7 +300,7 @@ def test_a_start_still_waits_for_a_disk_that_has_more_than_its_ledger(make: Make
     assert cluster.wrong() == []
 
 
-def test_a_stop_just_after_a_hang_ends_before_docker_would_kill_it(make: Make) -> None:
+def test_a_stop_just_after_a_hang_counts_only_what_the_disk_lacks_as_lost(make: Make) -> None:
     cluster = with_two_values(make)
     (node,) = cluster.nodes
     node.settings = replace(node.settings, stop_grace_s=NodeSettings().stop_grace_s)
@@ -308,7 +308,9 @@ def test_a_stop_just_after_a_hang_ends_before_docker_would_kill_it(make: Make) -
     assert cluster.wrong() == []
     shutdown = node.core.engine.shutdown
     node.disk.plan = FaultPlan("slow", 10_000)
+    cluster.store("cheap", 1, SMALL, persist=False)
+    cluster.store("late", 1, SMALL)
     node.stop()
     cluster.wait(8.0)
     assert node.arrears
-    assert (shutdown.closed.entries, shutdown.closed.lost) == (2, 0)
+    assert (shutdown.closed.entries, shutdown.closed.lost) == (2, 2)

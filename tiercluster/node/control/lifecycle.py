@@ -646,7 +646,7 @@ class Lifecycle:
             )
         ]
         if lost:
-            effect = "those that no other node has are lost"
+            effect = "those that no other node has may be lost; some may be mere statistics"
             actions.append(log("warning", "entries_not_saved", entries=lost, effect=effect))
         return actions
 

@@ -67,6 +67,7 @@ from tiercluster.node.store.entries.block_writer import BlockWriter
 from tiercluster.node.store.entries.cold_queue import (
     SERVICE_DEADLINE_S,
     SLOWEST_BYTES_PER_S,
+    SYNC_S,
     ColdQueue,
     ColdResult,
 )
@@ -348,7 +349,9 @@ class Shutdown:
             self._phase = _Phase.OVER
             self._outbox.control(self.closed)
 
-        deadline_s = SERVICE_DEADLINE_S + len(index) / SLOWEST_BYTES_PER_S
+        # A disk that hangs is not awaited twice: `docker stop` kills the process after 10 s.
+        stalled_s = now - (self._deadline - self._grace_s)
+        deadline_s = max(SYNC_S, SERVICE_DEADLINE_S - stalled_s) + len(index) / SLOWEST_BYTES_PER_S
         self._queue.submit(lambda token: ColdClose(token, marker, index), closed, now, deadline_s)
 
     def _arrears(self, now: float) -> Arrears | None:

@@ -11,7 +11,7 @@ import pytest
 from tests.unit.node.shard_world import World, fill, key, noise, only, settings
 from tiercluster.cluster.protocol.messages import DeletePrefix, MovePart, Touch, Via
 from tiercluster.cluster.protocol.routing import SLOTS
-from tiercluster.node.common.cold_messages import ColdOpen
+from tiercluster.node.common.cold_messages import ColdOpen, ColdProbe
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.messages import ColdAwaited, Probed, StoreClosed, TierTripped
 from tiercluster.node.maintenance import restart
@@ -293,6 +293,16 @@ def test_a_large_index_gets_the_time_to_be_written(monkeypatch: pytest.MonkeyPat
     assert not world.shard.shutdown.is_over
     world.release_cold()
     assert (world.shard.shutdown.is_over, unsaved(world)) == (True, 0)
+
+
+def test_a_stop_on_a_hung_disk_ends_before_docker_would_kill_it() -> None:
+    world = only(Tier.COLD)
+    fill(world, 10)
+    world.hold_cold = True
+    world.shard.cold_queue.submit(ColdProbe, lambda *outcome: None, world.now, 60.0)
+    world.shard.begin_stop(world.now, 5.0)
+    world.tick(0.05, 160)
+    assert world.shard.shutdown.is_over
 
 
 def test_a_stop_whose_store_fails_to_close_says_that_nothing_is_saved() -> None:
