@@ -99,6 +99,11 @@ CALM_S = 0.15  # between ticks otherwise
 # If the control loop pauses for longer than this, the excess does not count toward timeouts.
 LONG_TURN_S = 2 * CALM_S
 REST_S = 2.0  # on a healthy node, ticks skip most checks for this long, or until an event
+REMEDIES = {  # of the counters whose growth is logged
+    "dropped_too_large": "increase --cold, or reduce --shards",
+    "rows_damaged": "check the disk; values that no other node has are lost",
+    "parts_lost": "check the disk; large values that no other node has are lost",
+}
 
 
 class Coordinator:
@@ -283,7 +288,7 @@ class Coordinator:
             case ArrearsFound():
                 self._lifecycle.arrears = event
             case ShardStats():
-                self._log_oversized(event)
+                self._log_dropped(event)
                 self._stats = event
                 self._tiers.stats(event, now)
                 self._slow.measured(event.paces, self._lifecycle.incarnation, now)
@@ -373,16 +378,15 @@ class Coordinator:
         if is_next or is_asked or new.raft_voters != before.raft_voters:
             self._actions.append(UseVoters(state, is_ours))
 
-    def _log_oversized(self, stats: ShardStats) -> None:
-        """Warn the operator that entries are being dropped as too large.
+    def _log_dropped(self, stats: ShardStats) -> None:
+        """Warn the operator that entries are being dropped as too large, or as damaged.
 
         To spare the log, warn at the first entry, and then each time that their number doubles.
         """
-        before = dict(self._stats.counters if self._stats else ()).get("dropped_too_large", 0)
-        count = dict(stats.counters).get("dropped_too_large", 0)
-        if count.bit_length() > before.bit_length():
-            remedy = "increase --cold, or reduce --shards"
-            self._log("warning", "dropped_too_large", entries=count, remedy=remedy)
+        before = dict(self._stats.counters if self._stats else ())
+        for name, count in stats.counters:
+            if name in REMEDIES and count.bit_length() > before.get(name, 0).bit_length():
+                self._log("warning", name, entries=count, remedy=REMEDIES[name])
 
     def _log_last_copies(self) -> None:
         """Warn the operator if this node is told to stop while it has the only copies of values.

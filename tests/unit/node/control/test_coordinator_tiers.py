@@ -291,8 +291,9 @@ def test_each_operator_whose_probe_is_never_answered_gets_a_timeout() -> None:
     }
 
 
-def test_entries_that_were_too_large_are_logged_whenever_their_number_has_doubled() -> None:
+@pytest.mark.parametrize("name", ["dropped_too_large", "rows_damaged", "parts_lost"])
+def test_dropped_entries_are_logged_whenever_their_number_has_doubled(name: str) -> None:
     world, tiers = World(), (TierStats(0, 0, 1, 0, 0, ""),) * 3
     for count in (0, 1, 1, 2, 3, 9):
-        world.tell(ShardStats(tiers, (("dropped_too_large", count),), ("closed",) * 3))
-    assert [line["entries"] for line in world.logged("dropped_too_large")] == [1, 2, 9]
+        world.tell(ShardStats(tiers, ((name, count),), ("closed",) * 3))
+    assert [line["entries"] for line in world.logged(name)] == [1, 2, 9]
