@@ -7,13 +7,16 @@ import sqlite3
 from contextlib import closing
 from pathlib import Path
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
 import tiercluster
 from tiercluster import Client
+from tiercluster.embedded import entries
 from tiercluster.embedded.database import PAGE_BYTES
 from tiercluster.embedded.entries import warn_of_miss
+from tiercluster.errors import Unavailable
 
 from .places import store_of
 
@@ -133,6 +136,18 @@ def test_a_damaged_value_is_one_miss(
         assert cache.add("key", "new")
         assert cache.get("key") == "new"
     assert caplog.messages == [MISS]
+
+
+def test_a_damaged_value_that_cannot_be_removed_is_a_miss_too(place: Path) -> None:
+    with tiercluster.local(place) as cache:
+        cache.set("key", b"987654321")
+    flip_a_bit(place, b"987654321")
+    with tiercluster.local(place, on_error="raise") as cache:
+        with patch.object(entries, "remove_damaged", side_effect=Unavailable("busy")) as remove:
+            assert cache.get("key") is None
+        remove.assert_called()
+        assert cache.get("key") is None
+        assert cache.add("key", "new")
 
 
 def test_a_damaged_counter_begins_anew(place: Path) -> None:

@@ -173,9 +173,10 @@ def remove(ctx: click.Context, id_: str, force: bool, timeout: float, as_json: b
 
 def _hand_over_votes(admin: AdminLike, leaving: list[Member], timeout: float) -> None:
     """Give these members' votes to others, or else refuse their removal."""
-    for node in [member.id for member in leaving if member.votes]:
-        if loss := kept_by_stopped(leaving):  # the cluster would refuse only after the vote moved
-            raise Stop(Code.REFUSED, f"{loss}; to give them up, add --force")
+    voters = [member.id for member in leaving if member.votes]
+    if voters and (loss := kept_by_stopped(leaving)):  # the cluster would refuse that too late
+        raise Stop(Code.REFUSED, f"{loss}; to give them up, add --force")
+    for node in voters:
         if not voter.hand_over_vote(admin, node, timeout):
             text = f"{node} is a voter and would still count toward the quorum"
             raise Stop(Code.REFUSED, f"{text}: {new_voter_for(admin.hello(), node)}")

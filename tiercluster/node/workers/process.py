@@ -57,7 +57,7 @@ from tiercluster.tiermap import (
 )
 from tiercluster.tiermap.raft import ConsensusEvent, lock_directory
 
-from .arrears_file import read_arrears
+from . import arrears_file
 from .control import ControlWorker
 from .etcd_gateway import EtcdPlace, Gateway, load_secrets
 from .inbox import Inbox
@@ -383,9 +383,11 @@ def _examine(data: Path) -> DataFound:
 
 def _read_arrears(data: Path) -> bytes:
     try:
-        return read_arrears(data)
+        return arrears_file.read_arrears(data)
     except OSError as error:
-        text = f"cannot read {data / 'arrears'}: {error.strerror}; repair or delete that file"
+        text = (
+            f"cannot read {data / arrears_file.NAME}: {error.strerror}; repair or delete that file"
+        )
         raise StartError(text) from error
 
 
