@@ -7,17 +7,15 @@ import os
 import sys
 import tempfile
 import uuid
-from functools import update_wrapper
 
 import pytest
 from hypothesis import HealthCheck, settings
 
 from tests.harness import seeds
-from tiercluster.memoize.inputs import doubles
+from tests.harness.doubles import hide_doubles
 from tiercluster.platforms.portable import system
 
-# These tests stand for real programs, whose results do not depend on what a test has patched.
-doubles.in_place = update_wrapper(lambda: set[str](), doubles.in_place)
+hide_doubles()
 
 # Only a soak tries new examples, so that a merge repeats the tested run.
 settings.register_profile(
