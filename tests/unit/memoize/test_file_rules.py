@@ -191,6 +191,7 @@ def create(*names: str, text: str = "1") -> None:
         "at = Path('models/best')\n (at / 'config.json').read_text(), unseen(at)",
         "at = Path('models/best')\n (at / 'score.xyz').write_text('1'), unseen(at)",
         "unseen(Path('models/best') / f'{chr(119)}.xyz'), (DATA / f'{id(n)}.xyz').write_text('')",
+        "unseen(Path('models') / f'{chr(0)}.xyz')",
         "lib.has('zyx.w/tseb/sledom'[::-1])",
     ],
 )
@@ -239,6 +240,12 @@ def test_a_folder_that_a_memo_has_loaded_counts_for_later_calls(
     app.f(1), app.f(2)
     create("data/a1.csv")
     assert (bool(app.f.explain(1)), bool(app.f.explain(2)), caplog.messages) == (False, False, [])
+
+
+def test_calls_can_write_the_same_names_into_folders_of_their_own(project: Project) -> None:
+    app = defined(project, "(at := DATA / f'run{n}').mkdir(), (at / 'score.json').write_text('1')")
+    app.f(1), app.f(2)
+    assert app.f.explain(1)
 
 
 def test_tools_and_logs_in_a_named_folder_do_not_count(project: Project) -> None:

@@ -17,7 +17,7 @@ import stat
 import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import cached_property
-from itertools import chain, filterfalse, islice
+from itertools import chain, dropwhile, filterfalse, islice
 from typing import Any, Final, NamedTuple
 
 from tiercluster.common.file_stamps import TICK_NS, stamp_of
@@ -251,6 +251,8 @@ class FileRules:
     def _add_template(self, listings: Sequence[Listing]) -> None:
         """Add what an f-string may name, given its glob in each place."""
         picked = {listing: self._picked_by(listing) for listing in filter(self._can_list, listings)}
+        if not any(picked.values()) and not any(any(listing.scan()) for listing in picked):
+            self._add_nested(picked)
         for listing, picks in picked.items():
             # The working directory is only the place of last resort.
             has_picked = picks or (listing.directory == "." and any(picked.values()))
@@ -262,6 +264,17 @@ class FileRules:
                 self.listings.setdefault(listing, listing.names())
             self._add_group(listing, names)
             self._add_folders_among(listing, names)
+
+    def _add_nested(self, templates: Iterable[Listing]) -> None:
+        """Add what ``DATA / f"{name}.csv"`` may mean if that name has directories in it."""
+        for directory, pattern in templates:
+            is_picked = pattern in self._picked_kinds.get(self.path_of(directory), ())
+            if pattern == kind_of(pattern) and not is_picked and is_specific(directory):
+                folder = Folder(directory, self._watch.leaves_out)
+                if not folder.is_too_large:
+                    self._add_kind(folder, Listing(directory, pattern))
+                elif pattern in folder.kinds():
+                    self.too_large.add(directory)
 
     def _add_folder(self, name: str) -> None:
         path = self.path_of(name)
@@ -405,18 +418,22 @@ class FileRules:
         names = (read.name for read in self._read.values() if read.status)
         return list(filter(os_path.isfile, chain(names, self._keyed.values())))
 
-    def _chosen(self, *names: Iterable[str]) -> list[str]:
+    def _chosen(self, names: Iterable[str]) -> list[str]:
         """Leave out fixed names such as ``labels.csv``, which say nothing about other files."""
-        return list(filterfalse(self._names.is_fixed, chain(*names)))
+        return list(filterfalse(self._names.is_fixed, names))
 
     @cached_property
     def _picked_kinds(self) -> dict[str, set[str]]:
         """By a folder's path, the kinds of files that the run has picked from it."""
         found: dict[str, set[str]] = {}
         written = (seen.name for seen in self._written.values())
-        for name in (*self._opened, *self._chosen(self.named, written)):
-            for above in upwards(os_path.dirname(self._watch.absolute(name))):
-                found.setdefault(self._real[above], set()).add(kind_of(name))
+        opened = set(self._opened)
+        for name in (*opened, *self.named, *written):
+            steps = upwards(self._watch.absolute(name))
+            # ``out/run7/model.pt`` is a fixed name in ``run7``, but a choice in ``out``.
+            chosen = steps if name in opened else dropwhile(self._names.is_fixed, steps)
+            for step in chosen:
+                found.setdefault(self._real[os_path.dirname(step)], set()).add(kind_of(name))
         return found
 
     def _is_picked_output(self, name: str) -> bool:

@@ -210,8 +210,8 @@ class Names:
         return _last(path) in self._names_in_code
 
     def is_fixed(self, path: str) -> bool:
-        """Return whether the code or a global has this file's name, and no argument has."""
-        return self.is_in_code(path) and _last(path) not in self._given_names
+        """Return whether the code or a global has a path's last segment, and no argument has."""
+        return _last(path) in self._fixed_names
 
     def is_argument(self, path: str) -> bool:
         """Return whether a path is a `Path` in the arguments, or a string argument of its own."""
@@ -226,6 +226,10 @@ class Names:
     def _given_stems(self) -> set[str]:
         texts = filterfalse(os_path.isdir, sorted(self.given)[:MAX_SEARCHED])
         return {os_path.splitext(_last(text))[0] for text in texts} - {""}
+
+    @cached_property
+    def _fixed_names(self) -> set[str]:
+        return {name for text in self.written for name in text.split("/")} - self._given_names
 
     @cached_property
     def _given_names(self) -> set[str]:
