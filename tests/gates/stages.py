@@ -201,6 +201,7 @@ WEEKLY = [
             "integration/contrib/test_directories.py::test_langchain",
             "integration/contrib/test_langchain.py",
             "compatibility/stack/",
+            "unit/memoize/test_bookkeeping.py::test_real",
             "unit/memoize/test_models.py::test_a_sentence_transformer",
             "unit/memoize/test_reach.py::test_streamlit_sessions",
             "unit/values/test_libraries.py::test_lazy_data",

@@ -571,6 +571,7 @@ def library_name(kind: type) -> str | None:
     return f"{library}.{kind.__name__}" if is_known else None
 
 
+@lru_cache(MAX_CLASSES)
 def library_shape(kind: type) -> Shape:
     """Return the functions that store and rebuild a supported class of a library such as numpy."""
     return _shapes_in(_library_of(kind))[kind]

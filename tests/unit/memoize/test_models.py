@@ -1,5 +1,7 @@
 """A model of PyTorch counts by its weights and settings, as a global and as an argument."""
 
+import cProfile
+
 import pytest
 
 from tests.harness.process import python_output
@@ -90,3 +92,11 @@ def test_a_result_from_under_no_grad_or_autocast_is_no_hit_outside(project, call
         assert app.f(given).dtype is app.f(given).dtype is torch.float32
     assert len(app.RUNS) == 2
     assert app.f(given).requires_grad
+
+
+def test_a_layer_is_checked_in_few_steps():
+    nn = pytest.importorskip("torch").nn
+    fingerprint(model := nn.Sequential(*(nn.Linear(2, 2) for _ in range(30))))
+    with cProfile.Profile() as profile:
+        fingerprint(model)
+    assert sum(entry.callcount for entry in profile.getstats()) / len(model) < 450

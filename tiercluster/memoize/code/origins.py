@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from tiercluster.platforms.paths import POSIX_NAMES, os_path, slashed
 from tiercluster.values.classes import (
+    MAX_CLASSES,
     SCRIPT,
     SCRIPTS,
     class_named,
@@ -76,16 +77,22 @@ def is_users(thing: FunctionType | type | ModuleType) -> bool:
 
     Of a library's code, only the name is hashed.
     """
-    if issubclass(type(thing), ModuleType):  # first: `isinstance` would load a lazy module
+    kind: type = type(thing)  # `isinstance` would load a lazy module
+    if issubclass(kind, type):
+        return _is_users_class(thing)
+    if issubclass(kind, ModuleType):
         return _is_users_module(globals_in(thing))
     if isinstance(thing, FunctionType):
         # Not ``__module__``, which `functools.wraps` overwrites with the wrapped function's.
         return _is_users_module(thing.__globals__)
-    if not isinstance(thing, type):
-        return _is_users_module(vars(thing))
-    if module_of(native_base(thing)) == module_of(thing):  # of an extension
+    return _is_users_class(thing) if isinstance(thing, type) else _is_users_module(vars(thing))
+
+
+@lru_cache(MAX_CLASSES)
+def _is_users_class(kind: type) -> bool:
+    if module_of(native_base(kind)) == module_of(kind):  # of an extension
         return False
-    if not isinstance(name := module_of(thing), str):  # a property, in the proxies of wrapt
+    if not isinstance(name := module_of(kind), str):  # a property, in the proxies of wrapt
         return False
     return _is_users_module(globals_in(sys.modules.get(name)) or {"__name__": name})
 
@@ -166,6 +173,7 @@ def adopt_package(function: Any) -> None:
     is_standard = _package_of(known) in (*sys.stdlib_module_names, "tiercluster")
     if frame is not None and not is_standard and not _is_users_module(known):
         _adopted.add(_package_of(known))
+        _is_users_class.cache_clear()
 
 
 def module_name(namespace: Mapping[str, Any]) -> str:

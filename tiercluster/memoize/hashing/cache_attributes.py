@@ -21,6 +21,8 @@ from tiercluster.memoize.code.bytecode import ITEM, Access, Use, analyze
 from tiercluster.memoize.code.origins import is_users
 from tiercluster.values.classes import MAX_CLASSES
 
+from .bookkeeping import is_bookkeeping
+
 MAX_WRAPPERS: Final = 8  # decorators around a method that are looked through
 
 _CACHE_NAME = re.compile(r"(?:^|_)(?:cache[ds]?|memos?|memoized)(?:_|$)")
@@ -38,7 +40,7 @@ class Role(Enum):
     LAZY = auto()  # ``if self._model is None: self._model = load()``
     MEMO = auto()  # ``if key not in self._found: self._found[key] = ...``, or named like a cache
     NOTE = auto()  # what a library adds to a finished object, such as the time of its last use
-    SCRATCH = auto()  # its hash, or what a library's context manager will restore
+    SCRATCH = auto()  # its hash, a library's `bookkeeping`, or what its ``__exit__`` will restore
 
 
 class _Write(Enum):
@@ -124,6 +126,9 @@ def _is_behind_compiled_property(kind: type, name: str) -> bool:
 
 
 def _is_scratch(kind: type, name: str) -> bool:
+    if is_bookkeeping(kind, name):  # but the user's subclass may give it a meaning
+        own = (code for base in filter(is_users, kind.__mro__) for code in _methods_of(base))
+        return not any(name in analyze(code).mentioned for code in own)
     if _is_assigned_in(kind, "__hash__", name):  # it differs among processes
         return True
     if is_users(kind) or not _is_assigned_in(kind, "__enter__", name):

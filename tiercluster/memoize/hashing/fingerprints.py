@@ -29,8 +29,8 @@ from contextlib import suppress
 from dataclasses import is_dataclass
 from enum import Enum, Flag, auto
 from functools import cache, lru_cache, partial
-from itertools import chain, compress, count, islice, repeat
-from operator import contains, is_, length_hint, ne
+from itertools import chain, compress, count, filterfalse, islice, repeat
+from operator import contains, length_hint, ne
 from pathlib import Path, PurePath, PureWindowsPath
 from types import (
     BuiltinFunctionType,
@@ -290,6 +290,8 @@ class _Graph:
         self.waiting: deque[tuple[Any, _Context]] = deque()
         self.current: Any = None  # the one that was taken from ``waiting``
         self.classes: dict[int, tuple[list[Any], type]] = {}
+        self.singletons: dict[type, dict[int, tuple[str, Any]]] = {}
+        self.mere_texts: set[str] = set()  # they name no file, like the version in each tree
         self.objects = 0
         self.users_objects: list[tuple[str, list[Any], list[Any]]] = []  # see `Fingerprint.objects`
         self.cached: list[_Cached] = []
@@ -444,9 +446,6 @@ class Description:
             return value
         if kind.__hash__ is None and self._context is _OUTSIDE:
             self._graph.mutables.append(value)
-        if kind is OrderedDict and not (value or vars(value) or self._hash_by):
-            self._note_empty(value)  # each module of PyTorch has a dozen
-            return ["empty OrderedDict"]
         if kind in SCALARS or (kind in _INLINE and _is_small(value)):
             return self._tolerantly(value, levels)
         graph = self._graph
@@ -511,9 +510,6 @@ class Description:
         """Return whether to skip a part that cannot be hashed, instead of raising the error."""
         return self._context.holder is Holder.WRAPPER
 
-    def _note_empty(self, container: Any) -> None:
-        """Let a subclass observe an empty container that is not described further."""
-
     def _note_volatile(self) -> None:
         """Tell a subclass that the value can change while it holds the same objects."""
 
@@ -559,17 +555,19 @@ class Description:
     def _with_texts_read(self, items: Collection[Any]) -> Collection[Any]:
         if self._context.holder is Holder.LIBRARY:
             self._note_references(texts_in(items))
-        if self._context.holder is Holder.WRAPPER:  # a decorator often generates a random name
+        elif self._context.holder is Holder.WRAPPER:  # a decorator often generates a random name
             return [_UUID.sub("", item) if type(item) is str else item for item in items]
         return items
 
     def _note_references(self, texts: Sequence[str]) -> None:
-        for text in texts:
+        for text in filterfalse(self._graph.mere_texts.__contains__, texts):
             if "$" in text and (variables := variables_in(text)):
                 self._graph.variables += [pair for pair in variables if pair[1] is not None]
                 self._note_volatile()
             elif path := path_in(text):
                 self.paths.append(path)
+            else:
+                self._graph.mere_texts.add(text)
         if texts and len(self.paths) > MAX_PATHS:
             raise TooLarge(f"it names more than {MAX_PATHS:,} files")
 
@@ -676,7 +674,7 @@ class Description:
         """
         kind: Any = type(group[0])
         outer = self._context
-        if levels <= 0 or nesting.may_recur(group) or _is_disguised(group[0]):
+        if levels <= 0 or nesting.may_recur(group) or _is_disguised(kind):
             return None
         if CONSTANTS and self.trusts_constants and has_constant(group):
             return None
@@ -743,13 +741,13 @@ class Description:
         self._graph.objects += 1
         if not (special := roles(kind, tuple(held))):
             return held
-        state = {}
-        for name, attribute in held.items():
-            role = _role_with(kind, special.get(name, Role.STATE), attribute)
-            if role is Role.STATE or (role is not Role.SCRATCH and self._keeps_caches_inline()):
-                state[name] = attribute
-            elif role is not Role.SCRATCH:
-                self._put_aside(name, role, attribute)
+        state = dict(held)
+        for name, guess in special.items():
+            role = _role_with(kind, guess, held[name])
+            if role is Role.SCRATCH:
+                del state[name]
+            elif role is not Role.STATE and not self._keeps_caches_inline():
+                self._put_aside(name, role, state.pop(name))
         return state
 
     def _keeps_caches_inline(self) -> bool:
@@ -829,7 +827,8 @@ class Description:
         if name == "numpy.ndarray" and value.dtype.kind == "O" and not value.dtype.metadata:
             cells = columns.digest_of_cells(value, partial(self._exactly, hash_by={}))
             return [name, value.shape, value.flags.fnc, cells]
-        shape = library_shape(type(value))
+        kind: type = type(value)
+        shape = library_shape(kind)
         split = shape.key or shape.components
         try:
             components = list(split(value))
@@ -849,7 +848,7 @@ class Description:
 
     def _code(self, value: Any, levels: int) -> list[Any] | None:
         """Describe a function, class or module; None for anything else."""
-        kind = type(value)  # `isinstance` would ask a proxy
+        kind: Any = type(value)  # `isinstance` would ask a proxy
         if issubclass(kind, type):
             return ["class", *self._class(value)]
         if issubclass(kind, ModuleType):
@@ -858,7 +857,7 @@ class Description:
             return ["module", self._defined(value, name) if is_users(value) else name]
         if kind is CodeType:
             return ["code", analyze(value).digest]
-        if not callable(value) or _is_disguised(value):
+        if not callable(value) or _is_disguised(kind):
             return None
         if issubclass(kind, StandsFor):
             name = f"{module_of(value)}.{getattr(value, '__qualname__', '')}"
@@ -923,24 +922,25 @@ class Description:
         if is_users(kind):
             note_copy(kind)  # the result may contain any class that the call reaches
             return [self._defined(kind, name)]
-        is_made = class_named(f"{module_of(kind)}:{kind.__qualname__}") is not kind
-        if is_made and (is_dataclass(kind) or module_of(kind) in ("abc", "types")):
+        may_be_made = is_dataclass(kind) or module_of(kind) in ("abc", "types")
+        if may_be_made and class_named(f"{module_of(kind)}:{kind.__qualname__}") is not kind:
             return [self._defined(kind, name)]  # the standard library has made it for the user
         self._note_module(package_of(kind))
         return [name, kind.__qualname__]
 
     def _object(self, value: Any, levels: int) -> Any:
-        kind = type(value)
+        kind: Any = type(value)
         if (
             module_of(kind) in (*_TYPING, "types")
             and (structure := type_structure(value)) is not value
         ):
             return ["hint", self.of(structure, levels)]
         # Flask's ``current_user`` looks alike for all users.
-        if _is_disguised(value) or value.__class__ is not kind:
+        if _is_disguised(kind) or value.__class__ is not kind:
             raise TypeError(f"a {kind.__qualname__} is only a proxy for another object")
         if kind.__name__ == "memmap" and kind is class_named("numpy:memmap"):
-            return self._described(value.view(kind.__base__), levels)  # as joblib passes arrays
+            array = value.view(type(value).__base__)  # joblib passes arrays as such maps
+            return self._described(array, levels)
         if module_of(kind) == "pandas.core.frame" and issubclass(kind, tuple):  # of ``itertuples``
             return ["row", kind.__name__, self.of(value._asdict(), levels)]
         if isinstance(value, PurePath):
@@ -973,7 +973,7 @@ class Description:
             raise self._handles[id(value)][0]
         if self._context.owner is None and is_inert(kind) and not is_users(kind):
             return ["inert"]
-        if self._context.holder is not Holder.USER and (name := singleton_name(value)):
+        if self._context.holder is not Holder.USER and (name := self._singleton_name(value)):
             return ["imported", name]
         if is_compared_by_identity(kind) and value is not self._graph.current:
             return self._graph.number(value, self._context)
@@ -986,6 +986,15 @@ class Description:
         # A pickle says how the object is made. Its class may have no name, like a zone of pytz.
         is_named = state.is_direct or is_users(kind)
         return ["object", self._class(kind) if is_named else self.any_class(kind), described, hint]
+
+    def _singleton_name(self, value: Any) -> str | None:
+        """Return the name of a library's module-level object, such as ``polars.col``, or None."""
+        kind = type(value)
+        singletons = self._graph.singletons
+        if kind not in singletons:
+            singletons[kind] = _singletons(kind)
+        found = singletons[kind].get(id(value))
+        return found[0] if found else None
 
     def _client(self, client: Any, levels: int) -> list[Any]:
         settings = self._settings(client)
@@ -1065,7 +1074,7 @@ class Description:
                 held = self._without_secrets(held)
             self.paths += state.paths
             described = self._each(held.values(), levels)
-            names = self._each(held, levels)
+            names = list(held) if _are_few_words(held) else self._each(held, levels)
             if context is _OUTSIDE:
                 self._graph.users_objects.append((owner, names, described))
             return [names, described, self._each(state.rest, levels)]
@@ -1079,6 +1088,12 @@ def _has_rule(hash_by: HashBy, kinds: Iterable[type]) -> bool:
         return any(map(issubclass, set(kinds) - _BUILT_IN, repeat(tuple(hash_by))))
     except TypeError:  # a protocol with attributes can test only instances
         return True
+
+
+def _are_few_words(names: Collection[Any]) -> bool:
+    """Return whether the names of an object's attributes need no description, as most do not."""
+    is_text = set(map(type, names)) == {str}
+    return is_text and len(names) < MIN_ROWS and "".join(names).isidentifier()
 
 
 def _has_any(dicts: Iterable[Mapping[Any, Any]], key: str) -> bool:
@@ -1106,7 +1121,7 @@ def _outline(value: Any, levels: int) -> Any:
     kind: type = type(value)
     if kind in LEAVES:
         return value
-    if not levels or callable(value) or _is_disguised(value):
+    if not levels or callable(value) or _is_disguised(kind):
         return kind.__name__
     items = value if kind in (tuple, list) else attributes(value).values()
     return [kind.__name__, *(_outline(item, levels - 1) for item in islice(items, MAX_INLINE))]
@@ -1156,9 +1171,9 @@ def _imported_name(value: Any) -> str | None:
     if kind is BuiltinFunctionType and value in NATIVE_TESTS:
         return f"genericpath.{NATIVE_TESTS[value]}"  # as on other systems
     name = own_attribute(value, "__qualname__", own_attribute(value, "__name__"))
-    homes = ("numpy", "scipy.special") if kind.__name__ == "ufunc" else (module_of(value),)
     if not isinstance(name, str):
         return None
+    homes = ("numpy", "scipy.special") if kind.__name__ == "ufunc" else (module_of(value),)
     for home in homes:
         found: Any = (module := sys.modules.get(home))
         for attribute in str(name).split("."):
@@ -1215,13 +1230,14 @@ def own_attribute(value: Any, name: str, default: Any = None) -> Any:
         return default
 
 
-def _is_disguised(value: Any) -> bool:
-    """Return whether a value is a proxy that reports another object's class as its own.
+@lru_cache(MAX_CLASSES)
+def _is_disguised(kind: type) -> bool:
+    """Return whether a class's objects are proxies that report another class as their own.
 
     Even `isinstance` would make a lazy proxy load its target. wrapt's wrappers are exempt, since
     they are never lazy.
     """
-    bases = type(value).__mro__[:-1]
+    bases = kind.__mro__[:-1]
     if not any("__class__" in vars(base) for base in bases):
         return False
     return not any(base.__name__ in _OF_WRAPT for base in bases)
@@ -1243,19 +1259,15 @@ def _is_sentinel(kind: type) -> bool:
     return is_compared_by_identity(kind) and not has_behavior
 
 
-def singleton_name(value: Any) -> str | None:
-    """Return the name of a library's module-level object, such as ``polars.col``, or None."""
-    kind: type = type(value)
-    if not is_compared_by_identity(kind) or is_users(kind) or module_of(kind) == "builtins":
-        return None
-    known = globals_in(sys.modules.get(module_of(kind))).copy()
-    if not any(map(is_, known.values(), repeat(value))):
-        return None
+def _singletons(kind: type) -> dict[int, tuple[str, Any]]:
+    """Return the objects of a library's class that its module holds, with their names, by id."""
+    module = module_of(kind)
+    if not is_compared_by_identity(kind) or is_users(kind) or module == "builtins":
+        return {}
     if is_proxy(kind):  # such as the flags of Abseil, which the user defines
-        return None
-    return next(
-        f"{module_of(kind)}.{name}" for name, candidate in known.items() if candidate is value
-    )
+        return {}
+    known = reversed(globals_in(sys.modules.get(module)).copy().items())
+    return {id(value): (f"{module}.{name}", value) for name, value in known if type(value) is kind}
 
 
 def _known_parts(value: Any) -> tuple[Any, ...] | None:

@@ -1,8 +1,7 @@
 """Objects whose pickle changes with use, or hides what they depend on: the exceptions to `states`.
 
-Mostly they count by all their attributes, except those that are listed here as changing with use.
-So what a later version of a library adds can cost a miss, but never gives a wrong result. Only a
-type that many programs pass gets a place here.
+Only a type that many programs pass gets a place here. If leaving out some attributes is enough,
+they belong in `bookkeeping` instead.
 """
 
 from __future__ import annotations
@@ -13,13 +12,15 @@ import json
 import os
 import re
 import sys
+import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from copy import copy
-from functools import lru_cache
+from functools import cache, lru_cache
 from importlib import import_module
+from itertools import filterfalse
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.platforms.paths import os_path
@@ -34,18 +35,23 @@ from tiercluster.values.classes import (
 )
 from tiercluster.values.digests import digest, remembered
 
+from .bookkeeping import COLLECTING_HOOKS, lineage
+from .cache_attributes import names_in_library
 from .references import DataPath
 from .states import State
 
+MAX_WORDS: Final = 2**17  # of spaCy's vocabularies, whose usual flags are remembered
+
 _MODULE = "torch.nn.modules.module:Module"
-_SENTENCE_NOTES = (
-    *("model_card_data", "_model_card_vars", "_model_card_text"),
-    *("_prompt_length_mapping", "_method_signature_cache", "_chat_template_suffix_cache"),
+_TOKENIZER_SOURCES = (
+    *("_vocab", "_merges"),
+    *("vocab_file", "merges_file", "normalizer_file", "tokenizer_file"),
 )
-# ``encode`` turns off ``training`` on these, which never read it. That of their layers counts.
-_WITHOUT_MODE = ("SentenceTransformer", "Transformer", "Pooling", "Normalize")
-_TOKENIZER_SOURCES = ("_vocab", "_merges", "vocab_file", "merges_file", "tokenizer_file")
+_WORD_FLAGS = range(64)  # spaCy numbers the other attributes of a word from there on
 _IMAGE_HANDLES = ("fp", "_fp", "png", "map", "_decoder", "_im", "_exif")
+# In Protocol Buffers, as ONNX writes it: the length of the name of a file with further weights.
+_WEIGHTS_FILE = re.compile(rb"\n\x08location\x12([\x80-\xff]?[\x00-\x7f])")
+_IMPORTED_AT = time.time()
 # In MessagePack, as Polars writes it: the start of a pickle, and a path with its length.
 _PICKLE = re.compile(rb"\x80[\x04\x05]\x95|\xcc\x80[\x04\x05]\xcc\x95")
 _SOURCE = re.compile(rb"\x81\xa5inner(?:([\xa0-\xbf])|\xd9(.)|\xda(..))", re.S)
@@ -60,6 +66,7 @@ class _Unloaded(NamedTuple):
 
 
 _unloaded: dict[int, _Unloaded] = {}  # by the image's id, for as long as that lives
+_onnx_models = weakref.WeakKeyDictionary[Any, bytes]()  # their hashes, by the native session
 
 
 def is_model(kind: type) -> bool:
@@ -67,6 +74,7 @@ def is_model(kind: type) -> bool:
     return _reader(kind) is not None
 
 
+@lru_cache(MAX_CLASSES)
 def is_module(kind: type) -> bool:
     """Return whether a class derives from PyTorch's ``Module``."""
     return "torch" in sys.modules and derives_from(kind, _MODULE)
@@ -99,10 +107,9 @@ def model_state(value: Any) -> State | None:
 
 @lru_cache(MAX_CLASSES)
 def _reader(kind: type) -> Callable[[Any], State] | None:
-    names = (f"{package_of(base)}.{base.__name__}" for base in kind.__mro__)
     if package_of(kind) == "streamlit" and derives_from(kind, "collections.abc:Mapping"):
         return _session
-    return next((_READERS[name] for name in names if name in _READERS), None)
+    return next((_READERS[name] for name in lineage(kind) if name in _READERS), None)
 
 
 def _without(held: dict[str, Any], *names: str) -> dict[str, Any]:
@@ -110,19 +117,40 @@ def _without(held: dict[str, Any], *names: str) -> dict[str, Any]:
 
 
 def _module(module: Any) -> State:
-    if not module_of(type(module)).startswith("sentence_transformers."):
-        return State(_without(attributes(module)))
-    twin = with_attributes(type(module), attributes(module))
+    """Return the attributes of a module of PyTorch, without its many empty tables of hooks."""
+    held = attributes(module)
+    if hooks := held.get("_forward_hooks"):
+        held["_forward_hooks"] = {
+            key: hook for key, hook in hooks.items() if module_of(hook) not in COLLECTING_HOOKS
+        }
+    names = held.keys() - filterfalse(held.get, _tables_of_module())
+    return State({name: held[name] for name in sorted(names)})
+
+
+@cache
+def _tables_of_module() -> list[str]:
+    bare = sys.modules["torch"].nn.Module()
+    return [name for name, table in vars(bare).items() if isinstance(table, dict | set)]
+
+
+def _sentence_model(model: Any) -> State:
+    twin = with_attributes(type(model), attributes(model))
     getattr(twin, "similarity_fn_name", None)  # its first use sets some attributes
-    held = attributes(twin)
-    if type(module).__name__ in _WITHOUT_MODE:
-        del held["training"]
-    return State(_without(held, *_SENTENCE_NOTES))
+    return _module(twin)
+
+
+def _dense(dense: Any) -> State:
+    """Return the state of a sentence transformer's ``Dense``, without its mode, which use sets."""
+    layers = dict(dense._modules)
+    for name, layer in layers.items():
+        if lineage(type(layer))[0] in ("torch.Linear", "torch.Tanh", "torch.Identity"):
+            layers[name] = with_attributes(type(layer), _without(attributes(layer), "training"))
+    return State(_module(dense).held | {"_modules": layers})
 
 
 def _tokenizer(tokenizer: Any) -> State:
     """Return a tokenizer's state without truncation and padding, which each call sets anew."""
-    held = _without(attributes(tokenizer), "deprecation_warnings")
+    held = _without(attributes(tokenizer))
     if not derives_from(type(held.get("_tokenizer")), "tokenizers:Tokenizer"):
         return State(held)
     text = held["_tokenizer"].to_str().encode()
@@ -178,6 +206,81 @@ def _session(mapping: Any) -> State:
     """Return the items of a Streamlit session proxy, sorted because their order is unstable."""
     read = mapping.get_all if hasattr(type(mapping), "get_all") else mapping.__getitem__
     return State({}, tuple((name, read(name)) for name in sorted(mapping)))
+
+
+# --- spaCy ----------------------------------------------------------------------------------------
+
+
+def _vocabulary(vocab: Any) -> State:
+    """Return a vocabulary's rules and vectors, without the words that it has merely come across.
+
+    A word counts if its flags do not follow from the rules, as after ``is_stop = True``.
+    """
+    getters = vocab.lex_attr_getters
+    rules = {rule for rule in getters.items() if rule[0] in _WORD_FLAGS}
+    fixed = frozenset(rule for rule in rules if package_of(rule[1]) == "spacy")
+    others = rules - fixed  # such as the `partial` that holds the stop words
+    edited = sorted(
+        (word.text, word.flags)
+        for word in vocab
+        if word.flags != _remembered_flags(word.text, fixed) | _flags(word.text, others)
+    )
+    return State({}, (getters, edited, vocab.vectors, vocab.lookups, vocab.get_noun_chunks))
+
+
+def _flags(text: str, rules: Iterable[tuple[int, Callable[[str], bool]]]) -> int:
+    return sum(1 << flag for flag, applies in rules if applies(text))
+
+
+_remembered_flags = lru_cache(MAX_WORDS)(_flags)
+
+
+def _word_vectors(vectors: Any) -> State:
+    settings = vectors.to_bytes(exclude=["strings", "vectors"])
+    return State(attributes(vectors), (settings, vectors.data))
+
+
+def _parser_moves(moves: Any) -> State:
+    return State(attributes(moves), (moves.to_bytes(exclude=["strings"]),))
+
+
+# --- ONNX Runtime ---------------------------------------------------------------------------------
+
+
+def _onnx_session(session: Any) -> State:
+    """Return a session's model, providers and options, and what the program has added to it."""
+    if session._sess not in _onnx_models:
+        _onnx_models[session._sess] = digest(_onnx_model(session))
+    kind: type = type(session)
+    added = _without(attributes(session), *names_in_library(kind))
+    level = int(session.get_session_options().graph_optimization_level)
+    providers = session.get_providers(), session.get_provider_options()
+    return State(added, (_onnx_models[session._sess], level, *providers))
+
+
+def _onnx_model(session: Any) -> Iterator[bytes]:
+    """Yield the hashes of a session's model, and of the files of weights that the model names."""
+    path = Path(session._model_path or "")
+    model = session._model_bytes or path.read_bytes()
+    yield digest([model]) if session._model_bytes else _as_loaded(path)
+    for name in sorted(set(map(_weights_file, _WEIGHTS_FILE.finditer(model)))):
+        yield _as_loaded(path.parent / name)
+
+
+def _weights_file(found: re.Match[bytes]) -> str:
+    size = sum((byte & 0x7F) << 7 * at for at, byte in enumerate(found[1]))
+    return os.fsdecode(found.string[found.end() : found.end() + size])
+
+
+def _as_loaded(path: Path) -> bytes:
+    """Hash a file that native code has loaded at an unknown time.
+
+    If the file was written while this process ran, another version may have been loaded. The result
+    is then random, so that no other session shares it.
+    """
+    with path.open("rb") as file:
+        content = digest(iter(file.read1, b""))
+    return content if path.stat().st_mtime < _IMPORTED_AT else os.urandom(len(content))
 
 
 # --- Polars ---------------------------------------------------------------------------------------
@@ -283,6 +386,13 @@ def _file_content(file: Any) -> bytes:
 
 _READERS: dict[str, Callable[[Any], State]] = {
     "torch.Module": _module,
+    "sentence_transformers.SentenceTransformer": _sentence_model,
+    "sentence_transformers.SparseEncoder": _sentence_model,
+    "sentence_transformers.Dense": _dense,
+    "spacy.Vocab": _vocabulary,
+    "spacy.Vectors": _word_vectors,
+    "spacy.TransitionSystem": _parser_moves,
+    "onnxruntime.InferenceSession": _onnx_session,
     "transformers.PreTrainedTokenizerBase": _tokenizer,
     "tokenizers.Tokenizer": _bare_tokenizer,
     "sklearn.KDTree": _tree,

@@ -47,8 +47,6 @@ _FORWARDING = ("__class__", "__getattr__", "__setattr__")
 _RECORD_PACKAGES = frozenset(("builtins", "abc", "collections", "types", "typing"))
 _RECORD_NATIVES = (object, tuple, dict, defaultdict, OrderedDict, SimpleNamespace)
 _CODE = (FunctionType, MethodType, partial)
-# An address in the vectorizers of scikit-learn, and what a sparse matrix has noted about itself.
-_NOTES = ("_stop_words_id", "_has_sorted_indices", "_has_canonical_format")
 
 
 class State(NamedTuple):
@@ -120,23 +118,25 @@ def is_compared_by_identity(kind: Any) -> bool:
 
 def is_proxy(kind: type) -> bool:
     """Return whether a library's class forwards to outside state, such as the current request."""
-    if is_standard(kind) or is_users(kind):
-        return False
+    return _forwards(kind) and not (is_standard(kind) or is_users(kind))
+
+
+@lru_cache(MAX_CLASSES)
+def _forwards(kind: type) -> bool:
     held = {name for base in kind.__mro__[:-1] for name in _FORWARDING if name in vars(base)}
     forwards = "__class__" in held or held >= {"__getattr__", "__setattr__"}
     return forwards or kind.__name__.endswith("Proxy")
 
 
+@lru_cache(MAX_CLASSES)
 def is_standard(kind: type) -> bool:
     """Return whether a class is from the standard library."""
     return package_of(kind) in sys.stdlib_module_names
 
 
 def without_notes(held: dict[str, Any]) -> dict[str, Any]:
-    """Remove bookkeeping attributes that cannot affect a result. This may modify the dict."""
-    for name in _NOTES:
-        held.pop(name, None)
-    if "__wrapped__" in held:  # `functools.wraps` has copied the docstring and so on
+    """Leave out the docstring and other notes that `functools.wraps` has copied to an object."""
+    if "__wrapped__" in held:
         return {name: value for name, value in held.items() if name not in WRAPPER_ASSIGNMENTS}
     return held
 
@@ -214,13 +214,21 @@ def _reduced(value: Any) -> State:
         return State(_attributes(value), is_direct=True)
     if state is None and items is None and pairs is None:
         _check_no_handle(value)
-    is_named = type(state) is dict and all(type(name) is str for name in state)
-    kept: Any = state if is_named else {}
+    kept, unnamed = _split(state, value)
     if type(kept.get("__dict__")) is dict:  # as in the state of a pydantic model
         kept = kept | {"__dict__": _without_private_caches(theirs, kept["__dict__"])}
-    rest = make, arguments, None if is_named else state, list(items or ()), list(pairs or ())
+    rest = make, arguments, unnamed, list(items or ()), list(pairs or ())
     omitted = _omitted(value, kept)
     return State(without_notes(kept | omitted), rest, omitted=omitted.keys())
+
+
+def _split(state: Any, value: Any) -> tuple[dict[str, Any], Any]:
+    """Separate the named attributes in the state of an object's pickle from the remainder."""
+    if type(state) is dict and all(type(name) is str for name in state):
+        return state, None
+    if type(state) is tuple and state and type(value).__dictoffset__ and state[-1] is vars(value):
+        return state[-1], state[:-1]  # Cython puts the attributes behind the native fields
+    return {}, state
 
 
 def _without_private_caches(kind: type, held: dict[str, Any]) -> dict[str, Any]:

@@ -14,7 +14,7 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection
 from datetime import timezone
 from enum import Enum
-from functools import partial
+from functools import lru_cache, partial
 from itertools import chain, repeat
 from operator import call, is_
 from types import (
@@ -46,11 +46,10 @@ from tiercluster.memoize.hashing.fingerprints import (
     TooLarge,
     is_inert,
     own_attribute,
-    singleton_name,
 )
 from tiercluster.memoize.hashing.states import State, is_proxy, is_record, is_standard
 from tiercluster.platforms.paths import slashed, spellings_of
-from tiercluster.values.classes import module_of, native_base, package_of
+from tiercluster.values.classes import MAX_CLASSES, module_of, native_base, package_of
 from tiercluster.values.shapes import library_name
 
 MISSING: Final = object()  # the value of a variable that is not assigned
@@ -343,10 +342,6 @@ class Reading(Description):
         self.unseen = self.unseen or str(error).partition("\n")[0] or type(error).__name__
         return not self._is_strict
 
-    def _note_empty(self, container: Any) -> None:
-        if not self.is_volatile:
-            self._guard_container(container)
-
     def _note_volatile(self) -> None:
         self.is_volatile = True
 
@@ -404,7 +399,7 @@ class Reading(Description):
         is_client = issubclass(kind, StandsFor) and not self._is_strict
         if is_client or (self._context.owner is None and _is_inert(value)):
             return ["inert", is_users(kind) and self.any_class(kind)]
-        if name := "os.environ" if value is os.environ else singleton_name(value):
+        if name := "os.environ" if value is os.environ else self._singleton_name(value):
             return ["imported", name]
         is_guarded = issubclass(kind, Enum | os.PathLike | StandsFor) and not is_users(kind)
         is_guarded = is_guarded or self.is_volatile or self._guard_attributes(value)
@@ -475,5 +470,10 @@ def _is_inert(value: Any) -> bool:
         return True
     if kind in (io.TextIOWrapper, io.BufferedWriter):
         return not value.closed and not value.readable()
+    return is_inert(kind) or _is_signal(kind)
+
+
+@lru_cache(MAX_CLASSES)
+def _is_signal(kind: type) -> bool:
     names = (f"{module_of(base)}.{base.__name__}" for base in kind.__mro__)
-    return is_inert(kind) or any(map(_SIGNALS.fullmatch, names))
+    return any(map(_SIGNALS.fullmatch, names))

@@ -24,7 +24,7 @@ from numpy.lib.format import descr_to_dtype, dtype_to_descr
 from tiercluster.values.allowed import exactly
 from tiercluster.values.classes import WouldBeLost
 from tiercluster.values.columns import Columns
-from tiercluster.values.digests import digest, remembered
+from tiercluster.values.digests import MIN_REMEMBERED_BYTES, digest, remembered
 from tiercluster.values.sections import ALIGNMENT, Buffer, Section
 from tiercluster.values.shapes import Shape
 
@@ -139,7 +139,9 @@ def array_key(array: Any) -> list[Any]:
     if dtype.hasobject:
         content = [array[name] for name in dtype.names] if dtype.names else array.tolist()
     else:
-        content = remembered(partial(memory, array), partial(_digest, array), array.nbytes)
+        # Fields are copied and hashed one by one, which is slow however small they are.
+        size_bytes = MIN_REMEMBERED_BYTES if dtype.names else array.nbytes
+        content = remembered(partial(memory, array), partial(_digest, array), size_bytes)
     metadata = dtype.metadata or None  # numpy 1 gives a copied datetime64 an empty one
     return [_dtype_name(dtype), metadata, array.flags.fnc, content, *array.shape, *_notes(dtype)]
 
@@ -175,6 +177,8 @@ def _slabs(array: Any) -> Iterator[Buffer]:
 
 def _dtype_name(dtype: Any) -> str:
     """Return a name that distinguishes dtypes as `repr` does, but is faster to compute."""
+    if common := _INLINE_DTYPES.get(id(dtype)):
+        return str(common)
     if dtype.names is None:
         return str(dtype.str) if dtype.kind in "biufcmMSU" and dtype.isbuiltin < 2 else repr(dtype)
     fields = [(name, _dtype_name(kind), *rest) for name, (kind, *rest) in dtype.fields.items()]
@@ -186,7 +190,8 @@ def _notes(dtype: Any) -> Iterator[Any]:
     for name in dtype.names or ():
         field = dtype[name].base
         yield field.metadata or None
-        yield from _notes(field)
+        if field.names:
+            yield from _notes(field)
 
 
 # --- dtypes ---------------------------------------------------------------------------------------

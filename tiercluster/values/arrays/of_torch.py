@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from contextlib import suppress
 from functools import partial
+from itertools import chain
 from typing import Any, Final
 
 import numpy
@@ -32,7 +33,7 @@ def _state(tensor: Any) -> list[Any]:
     _check_plain(tensor)
     bare = _toggled(tensor.detach(), tensor.is_conj(), tensor.is_neg())
     order = _order(bare)
-    dense = bare.permute(order).cpu().contiguous()
+    dense = bare.cpu() if bare.is_contiguous() else bare.permute(order).cpu().contiguous()
     # Not ``numpy()``, after which the caller's tensor could never be resized.
     data = numpy.from_dlpack(dense.as_strided([dense.numel()], [1]).view(torch.uint8))
     flags = tensor.is_conj(), tensor.is_neg(), tensor.requires_grad
@@ -67,9 +68,10 @@ def _toggled(tensor: Any, is_conj: bool, is_neg: bool) -> Any:
 
 def _order(tensor: Any) -> list[int]:
     """Return the dimensions in memory order, as for ``channels_last``; 0, 1, ... if not dense."""
+    if tensor.is_contiguous():
+        return list(range(tensor.ndim))
     order = sorted(range(tensor.ndim), key=tensor.stride, reverse=True)
-    is_permuted = not tensor.is_contiguous() and tensor.permute(order).is_contiguous()
-    return order if is_permuted else sorted(order)
+    return order if tensor.permute(order).is_contiguous() else sorted(order)
 
 
 def _key(tensor: Any) -> list[Any]:
@@ -79,7 +81,7 @@ def _key(tensor: Any) -> list[Any]:
     """
     dtype, shape, order, data, *rest = _state(tensor)
     layout = f"{dtype} {tensor.device} {_integers(shape)} {order}"
-    return [layout, *array_key(data), *rest, vars(tensor) or None]
+    return [layout, *array_key(data), *rest, *chain.from_iterable(vars(tensor).items())]
 
 
 def _check_device(tensor: Any) -> None:
