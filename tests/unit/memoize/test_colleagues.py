@@ -114,6 +114,14 @@ DB.close()
         assert run(folder / "train.py")["result"] == name
 
 
+def test_colleagues_share_results_that_use_a_constant_with_a_path(run: Run, tmp_path: Path) -> None:
+    text = TRAIN.format(read="len(FILES)").replace(
+        "@dataclass", "from tiercluster import constant\nFILES = constant([NAME])\n@dataclass"
+    )
+    scripts = [write(tmp_path / home, {"train.py": text}) / "train.py" for home in ("ada", "bob")]
+    assert [run(script)["hit"] for script in scripts] == [False, True]
+
+
 def test_a_detour_to_the_checkout_does_not_count_unless_it_follows_a_link(tmp_path: Path) -> None:
     write(tmp_path, {"books/old/a": ""})
     (tmp_path / "link").symlink_to(tmp_path / "books/old")

@@ -188,8 +188,11 @@ def home_of(function: Any) -> Home:
     This tells apart programs that are all called ``__main__``. A notebook's location is its working
     directory. For a function of an imported module, the `Home` is empty.
     """
-    if not (script := script_of(function)):
-        return Home()
+    script = script_of(function)
+    return _home_with(script) if script else Home()
+
+
+def _home_with(script: Mapping[str, Any]) -> Home:
     file = file_of(script)
     path = os_path.abspath(file or "")
     return home_at(path, os_path.dirname(path) if file else path)
@@ -213,7 +216,7 @@ def checkout_of(function: Any) -> str:
 def checkout_with(known: Mapping[str, Any]) -> str:
     """Return the root directory of the project of the module or script with these globals."""
     if (name := module_name(known)) == SCRIPT:
-        return home_at(os_path.abspath(file_of(known) or "")).checkout
+        return _home_with(known).checkout
     file = known.get("__file__")
     return _checkout(name, str(file)) if file else ""
 
