@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -64,7 +65,6 @@ assert first == second
 SPARK = "check(lambda function, x: spark.sparkContext.parallelize([x]).map(function).collect()[0])"
 JOBLIB = "check(lambda function, x: joblib.Parallel(2)([joblib.delayed(function)(x)])[0])"
 SCRIPTS = {
-    "torch": ("pytorch.md", ""),
     "distributed": ("dask.md", CLASSES + DASK),
     "ray": ("ray.md", CLASSES + RAY),
     "pyspark": ("spark.md", CLASSES + SPARK),
@@ -76,6 +76,33 @@ def test_the_script_of_a_guide_does_what_it_says(library: str, tmp_path: Path) -
     page, checks = SCRIPTS[library]
     code = python_of(DOCS / page) + checks
     run_isolated(library, code, tmp_path, nodes=int("from_env" in code))
+
+
+def test_the_dataset_of_the_pytorch_guide_is_computed_once(tmp_path: Path) -> None:
+    run_isolated("torch", asserting(blocks_of(DOCS / "pytorch.md")[1].code), tmp_path)
+
+
+BEFORE_MODEL = """
+import logging.handlers, os
+os.environ.update(HF_HUB_CACHE={models!r}, HF_HUB_OFFLINE="1")
+logging.getLogger("tiercluster").addHandler(log := logging.handlers.BufferingHandler(100))
+"""
+AFTER_MODEL = """
+assert cache.functions()[0].hits == {hits}
+assert not log.buffer, [record.getMessage() for record in log.buffer]
+"""
+
+
+@pytest.mark.parametrize("page", ["pytorch.md", "language-models.md"])
+def test_the_model_of_a_guide_hits_in_the_next_run(page: str, tmp_path: Path) -> None:
+    hub = pytest.importorskip("huggingface_hub")
+    code = asserting(blocks_of(DOCS / page)[0].code)
+    (name,) = re.findall(r'NAME = "(.+)"', code)
+    # The script itself has no network.
+    hub.snapshot_download(name, allow_patterns=["*.json", "*.txt", "model.safetensors"])
+    start = BEFORE_MODEL.format(models=hub.constants.HF_HUB_CACHE)
+    for hits in (0, 1):
+        run_isolated("transformers", start + code + AFTER_MODEL.format(hits=hits), tmp_path)
 
 
 def test_the_workers_of_joblib_use_the_classes_of_the_script(tmp_path: Path) -> None:
