@@ -14,7 +14,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 PROGRAM = """
-import copy, copyreg, http.cookiejar, json, signal, subprocess, sys, threading
+import copy, copyreg, http.cookiejar, json, signal, subprocess, sys, threading, typing
 from concurrent.futures import ThreadPoolExecutor
 
 def namespaces():
@@ -89,6 +89,11 @@ def test_a_miss_changes_what_the_page_lists_and_a_hit_nothing(tmp_path: Path) ->
     assert miss == {"before": [], "after": [], "hooks": ["sys.addaudithook"]}
     assert output_of(PROGRAM, tmp_path) == {"before": [], "after": [], "hooks": []}
     assert {re.sub(r"\d+$", "UID", path.name) for path in tmp_path.glob("*/*")} <= listed("Files")
+
+
+def test_an_unwatched_miss_changes_nothing(tmp_path: Path) -> None:
+    miss = output_of(PROGRAM.replace("ignore=", "watch=False, ignore="), tmp_path)
+    assert miss == {"before": [], "during": [], "after": [], "hooks": []}
 
 
 def test_the_page_lists_the_threads_of_the_client() -> None:

@@ -346,6 +346,7 @@ class AsyncClient(Handle[AsyncConnection]):
         hash_by: HashBy | None = None,
         depends_on: Sequence[Dependency] = (),
         untracked: Sequence[str] = (),
+        watch: bool = True,
         version: Version = None,
         serializer: SerializerName | Serializer | None = None,
         previews: bool = True,
@@ -375,6 +376,7 @@ class AsyncClient(Handle[AsyncConnection]):
             hash_by=hash_by,
             depends_on=depends_on,
             untracked=untracked,
+            watch=watch,
             serializer=serializer,
             previews=previews,
         )

@@ -633,6 +633,7 @@ class Client(Handle[Connection]):
         hash_by: HashBy | None = None,
         depends_on: Sequence[Dependency] = (),
         untracked: Sequence[str] = (),
+        watch: bool = True,
         version: Version = None,
         serializer: SerializerName | Serializer | None = None,
         previews: bool = True,
@@ -664,6 +665,9 @@ class Client(Handle[Connection]):
             untracked: Names of globals, helpers, closure variables, files and environment
                 variables that are no inputs. ``"utils.*"`` is a whole module, ``"logs/"`` a
                 directory, and ``"*"`` is all of these.
+            watch: Whether to find out which files and environment variables a run uses. With False,
+                no hook or wrapper is installed, and those count only as a ``Path`` or in
+                ``depends_on``. A call from a function that watches is watched all the same.
             version: Part of every key. Change it when something that the key cannot see changes
                 the results.
             serializer: Replaces the client's serializer for this function's results.
@@ -695,6 +699,7 @@ class Client(Handle[Connection]):
             hash_by=hash_by,
             depends_on=depends_on,
             untracked=untracked,
+            watch=watch,
             serializer=serializer,
             previews=previews,
         )

@@ -150,6 +150,15 @@ def test_a_wrapper_that_was_imported_during_a_miss_stands_for_the_original(
     )
 
 
+def test_a_named_file_counts_if_a_native_test_has_missed_it(project: Project) -> None:
+    """On Windows, ``from os.path import exists`` gives a function that no wrapper sees."""
+    for number, path in enumerate(("n", "os.path.join('data', '1.csv')", "'data/2.csv'")):
+        app = defined(project, f"return exists({path}, 0)", above="exists = os.access")
+        assert not app.f("data/0.csv" if path == "n" else 1)
+        Path(f"data/{number}.csv").touch()
+        assert app.f("data/0.csv" if path == "n" else 1)
+
+
 # --- the patches of others ------------------------------------------------------------------------
 
 

@@ -54,7 +54,7 @@ from .cached_calls import (
 from .payoff import NOTICED_S
 from .results import Computed, Load
 from .rows import Row, Unsplittable
-from .runs import Run, UnwatchedRun, own_turn, run_of
+from .runs import CustomKeyRun, Run, own_turn, run_of
 from .single_flight import Fate, Outcome, Turn
 
 MAX_BATCH_SIZE: Final = 10_000
@@ -548,7 +548,7 @@ def _global_names(function: Any) -> set[str]:
 
 
 def _traces(
-    run: Run | UnwatchedRun, whole: Call, result: Any, items: list[Any]
+    run: Run | CustomKeyRun, whole: Call, result: Any, items: list[Any]
 ) -> Procedure[list[bytes]]:
     """Return each item's packed trace, or an empty list if the function changed an argument.
 

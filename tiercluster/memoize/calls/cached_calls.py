@@ -71,7 +71,7 @@ from .costly_misses import CostlyMisses
 from .explanations import Explainer
 from .payoff import NOTICED_S
 from .results import Computed, Load, Results
-from .runs import Run, UnwatchedRun, completed, own_turn, run_of
+from .runs import CustomKeyRun, Run, completed, own_turn, run_of
 from .single_flight import (
     RENEWED_LOCK,
     Fate,
@@ -114,6 +114,7 @@ class CommonOptions(TypedDict, total=False):
     hash_by: HashBy | None
     depends_on: Sequence[Dependency]
     untracked: Sequence[str]
+    watch: bool
     version: Version
     serializer: SerializerName | Serializer | None
     previews: bool
@@ -182,6 +183,7 @@ class Caching:
     # The script's project, determined at decoration because a worker may lack its directories.
     home: Home | None = None
     batching: Batching | None = None
+    watch: bool = True
 
     def allows(self, value: Any) -> bool:
         """Whether the ``cache_none`` and ``unless`` options allow this result to be cached."""
@@ -231,6 +233,7 @@ class CachedCalls:
             home=caching.home,
             serializer=serializer,
             has_ttl=caching.ttl is not DEFAULT and self._ttl_s is not None,
+            watch=caching.watch,
         )
         api = api_for_results(api, self._keys.caveats)
         trust = Trust(api, self._keys)
@@ -779,7 +782,7 @@ class CallLoader:
             yield from decorated.misses.note_run([call], cost_s)
         return Computed(value, after, metadata._replace(cost_s=cost_s, busy_s=busy_s, trace=trace))
 
-    def _after(self, run: Run | UnwatchedRun) -> Procedure[Call]:
+    def _after(self, run: Run | CustomKeyRun) -> Procedure[Call]:
         try:
             return (yield from run.after())
         except ImportedLate as late:

@@ -17,7 +17,15 @@ from tiercluster.memoize.hashing.clients import receiving_cookies
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.inputs import environment, patches
 from tiercluster.memoize.inputs.recording import Recording
-from tiercluster.memoize.inputs.traces import MAX_CAVEATS, MAX_KEPT, Input, Kind, Root, Trace
+from tiercluster.memoize.inputs.traces import (
+    MAX_CAVEATS,
+    MAX_KEPT,
+    Input,
+    Kind,
+    Root,
+    Surroundings,
+    Trace,
+)
 from tiercluster.memoize.inputs.watching import Reader, Watch, settings_read_by
 from tiercluster.memoize.keys.default_keys import Call, DefaultKeys, ImportedLate, listed
 from tiercluster.memoize.keys.function_keys import FunctionKeys
@@ -34,14 +42,14 @@ _SEED_IT = "Pass the function a seed, and make a generator from that"
 _packed = lru_cache(MAX_KEPT)(Trace.packed)  # for traces without inputs, which are small and recur
 
 
-def run_of(keys: FunctionKeys, call: Call) -> Run | UnwatchedRun:
+def run_of(keys: FunctionKeys, call: Call) -> Run | CustomKeyRun:
     """Begin a run. Call the function right afterwards, by the run's ``compute``."""
     if isinstance(keys.scheme, DefaultKeys):
         return Run(keys, keys.scheme, call)
-    return UnwatchedRun(call)
+    return CustomKeyRun(call)
 
 
-class UnwatchedRun:
+class CustomKeyRun:
     """A run under a custom key, which is taken to describe all of its inputs."""
 
     def __init__(self, call: Call) -> None:
@@ -79,12 +87,14 @@ class Run:
         leaves_out = partial(_leaves_out, default, default.paths_left_out(call), self._untracked)
         self._watch = Watch(leaves_out)
         for name in call.paths:
-            if name not in call.files:
+            if call.is_watched and name not in call.files:
                 self._watch.note_argument(name)
 
     def compute(self, step: Compute) -> Procedure[Any]:
         """Have the user's function called, and return its result."""
         with receiving_cookies(self._default.scope.function):
+            if not self._call.is_watched:
+                return (yield step)
             return (yield from patches.running(self._watch, step))
 
     # --- the key --------------------------------------------------------------------------------
@@ -163,14 +173,17 @@ class Run:
         """
         default = self._default
         self._caveats += self._findings(default, after)
-        self._note_earlier_settings(after)
-        names = default.names_of(after, (*items, *self._settings()))
         surroundings = default.surroundings_of(after)
-        self._watch.has_workers = self._workers.have_existed()
-        recording = Recording(self._watch, names, surroundings, after.files)
-        inputs: list[tuple[Input, ...]] = yield FileWork(partial(recording.inputs, result, items))
-        self._caveats += default.check_memos(after, recording.guessed(), recording.seen())
-        self._caveats += recording.caveats
+        inputs: list[tuple[Input, ...]] = [()] * max(len(items), 1)
+        secrets: dict[str, str] = {}
+        if self._call.is_watched:
+            recording = self._recording(after, items, surroundings)
+            inputs = yield FileWork(partial(recording.inputs, result, items))
+            secrets = recording.secrets()
+            self._caveats += default.check_memos(after, recording.guessed(), recording.seen())
+            self._caveats += recording.caveats
+        else:
+            self._caveats += default.check_memos(after, {})
         self._keys.caveats.add(*self._caveats)
         caveats = tuple(dict.fromkeys(self._caveats))[:MAX_CAVEATS]
         options = [
@@ -179,7 +192,7 @@ class Run:
         ]
         place = default.surroundings.place() if any(inputs) else b""
         inherited = list(self._watch.advisories)
-        if advisories := self._keys.advisories.of_run(after, recording.secrets(), inherited):
+        if advisories := self._keys.advisories.of_run(after, secrets, inherited):
             self._keys.advisories.pass_on(advisories)
         packed = {}
         for distinct in dict.fromkeys(inputs):  # the items of a batch mostly have the same
@@ -187,6 +200,14 @@ class Run:
             trace = Trace((*distinct, *options), caveats, place if distinct else b"", advisories)
             packed[distinct] = _packed(trace) if advisories and not distinct else trace.packed()
         return [packed[of_item] for of_item in inputs]
+
+    def _recording(
+        self, after: Call, items: Sequence[Any], surroundings: Surroundings
+    ) -> Recording:
+        self._note_earlier_settings(after)
+        names = self._default.names_of(after, (*items, *self._settings()))
+        self._watch.has_workers = self._workers.have_existed()
+        return Recording(self._watch, names, surroundings, after.files)
 
     def _note_earlier_settings(self, call: Call) -> None:
         """Record the environment variables that libraries read in earlier runs of this code.

@@ -55,7 +55,7 @@ from tiercluster.memoize.inputs import environment, files
 from tiercluster.memoize.inputs.depends_on import Dependency, Outside
 from tiercluster.memoize.inputs.named_files import Names, strings_in
 from tiercluster.memoize.inputs.traces import Surroundings
-from tiercluster.memoize.inputs.watching import Watch
+from tiercluster.memoize.inputs.watching import Watch, is_watched
 from tiercluster.memoize.reach.choices import Choices, Chosen
 from tiercluster.memoize.reach.imports import import_ahead
 from tiercluster.memoize.reach.loads import Load
@@ -148,6 +148,7 @@ class Call:
         paths: The file paths found in the arguments.
         modules: The modules that define the objects in the arguments. Set after the run.
         has_tensors: Whether the arguments hold PyTorch tensors.
+        is_watched: Whether a run records the files and environment variables that it uses.
         files: The hash of each file in the key, by path.
         absent: The paths in the key that do not exist.
         variant: The key's last digit. It lets a call keep several results, computed from different
@@ -161,6 +162,7 @@ class Call:
 
     group = version = ""
     has_tensors = False
+    is_watched = True
     variant = 0
     has_unusable = False
     check_s = 0.0
@@ -297,6 +299,7 @@ class DefaultKeys:
         options: Mapping[str, bytes],
         caveats: Caveats,
         checkout: str = "",
+        watch: bool = True,
     ) -> None:
         self.function = function
         self._name = name
@@ -304,6 +307,7 @@ class DefaultKeys:
         self._tracking = tracking._replace(function=name)
         self.scope = Scope(name, tracking.untracked)
         self.options = options
+        self._watches = watch
         self._parameters = Parameters(function, tracking.ignored)
         self._checkout = checkout or checkout_of(function)
         inner = innermost(function)
@@ -444,6 +448,10 @@ class DefaultKeys:
             inputs.update(named for text in texts for named in reach.named_by(text))
         if call.reaches_tensors:
             inputs[_TORCH_MODE] = digest_of(torch_mode())
+        # A caller that watches must learn what this call reads, and only a watched result tells.
+        if not (self._watches or is_watched()):
+            call.is_watched = False
+            inputs["option watch"] = digest_of("off")
         call.check_s = cpu_time() - began
         call.checked_at = monotonic()
         if not call.looks_outside:
@@ -461,9 +469,9 @@ class DefaultKeys:
         inputs = dict(call.inputs)
         found = dict[str, bytes]()
         labels = Labels()
-        # Only a run can tell which files of a folder count, so those are in the trace.
+        # Only a watched run can tell which files of a folder count, so those are in the trace.
         paths = {path: type(path) is DataPath for reach in call.reaches for path in reach.paths}
-        paths |= {path: type(path) is DataPath for path in call.paths}
+        paths |= {path: type(path) is DataPath or not call.is_watched for path in call.paths}
         for outside in _outsides(call):
             for path in outside.paths():
                 paths[path] = True
@@ -635,6 +643,7 @@ class DefaultKeys:
             if type(item) not in LEAVES:
                 call.hashed = [[(argument, found)]]
             if description.definitions or description.paths or description.has_tensors:
+                call.is_watched = shared.is_watched
                 self._add_item_inputs(call, description, walked, mode)
             call.inputs = {**shared.inputs, **call.inputs}
             self.calls.add(ref(call, forget))

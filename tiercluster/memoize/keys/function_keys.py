@@ -76,6 +76,7 @@ class FunctionKeys:
         home: Home | None = None,
         serializer: str = "",
         has_ttl: bool = False,
+        watch: bool = True,
     ) -> None:
         """Check the decorator's options, and choose the kind of key.
 
@@ -88,15 +89,20 @@ class FunctionKeys:
             home: The location of the function's script, from `home_of`.
             serializer: The serializer's name, if the function has its own.
             has_ttl: Whether the decorator sets a TTL.
+            watch: The option of `Client.cached`.
 
         Raises:
-            TypeError: The key, a tag or the version has the wrong type.
+            TypeError: An option has the wrong type.
             ValueError: A template or tag is invalid, or options conflict.
         """
         if not (key is None or isinstance(key, str) or callable(key)):
             raise TypeError(f"key must be a template, a function or None, not {key!r}")
         if not (version is None or type(version) in (int, str)):
             raise TypeError(f"version must be an integer or a string, not {version!r}")
+        if type(watch) is not bool:
+            raise TypeError(
+                f"watch must be True or False, not {watch!r}; name files in depends_on="
+            )
         if key is not None and any(tracking):
             raise ValueError(
                 "key= replaces the default key, so it cannot be combined with ignore=, hash_by=, "
@@ -128,6 +134,7 @@ class FunctionKeys:
                 tracking=tracking,
                 options=options,
                 caveats=self.caveats,
+                watch=watch,
                 checkout=checkout,
             )
         else:
