@@ -24,6 +24,7 @@ from tests.harness.projects import Project
 from tiercluster import Client
 from tiercluster.memoize.inputs import patches
 from tiercluster.memoize.inputs.watching import MAX_SPAWNERS, is_watched
+from tiercluster.platforms.paths import NATIVE_TESTS
 
 from .data_files import defined, home
 
@@ -150,8 +151,11 @@ def test_a_wrapper_that_was_imported_during_a_miss_stands_for_the_original(
     )
 
 
-def test_a_named_file_counts_if_a_native_test_has_missed_it(project: Project) -> None:
+def test_a_named_file_counts_if_a_native_test_has_missed_it(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """On Windows, ``from os.path import exists`` gives a function that no wrapper sees."""
+    monkeypatch.setitem(NATIVE_TESTS, os.access, "exists")
     for number, path in enumerate(("n", "os.path.join('data', '1.csv')", "'data/2.csv'")):
         app = defined(project, f"return exists({path}, 0)", above="exists = os.access")
         assert not app.f("data/0.csv" if path == "n" else 1)

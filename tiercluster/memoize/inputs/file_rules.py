@@ -25,7 +25,7 @@ from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.file_names import file_names_in
 from tiercluster.memoize.code.origins import is_in_library
 from tiercluster.platforms.files import open_for_writing
-from tiercluster.platforms.paths import SHARED_TEMP, is_remote, os_path
+from tiercluster.platforms.paths import NATIVE_TESTS, SHARED_TEMP, is_remote, os_path
 
 from . import files, named_files
 from .files import ABSENT, EMPTY, Listing, upwards
@@ -199,6 +199,8 @@ class FileRules:
             yield from filter(self._watch.commands.__contains__, self._missing.values())
         if self._survives_failed_read or not files.EXISTENCE_TESTS.isdisjoint(names.words):
             yield from filter(names.is_in_code, self._missing.values())
+        if any(test in names.words for test in NATIVE_TESTS.values()):
+            yield from self._missing.values()  # no wrapper sees ``from os.path import exists``
         if self._survives_failed_read:
             # Beside the name of an existing file, the others mostly are outputs of later steps.
             if all(map(names.is_in_code, self.named)):
