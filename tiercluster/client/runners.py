@@ -97,8 +97,8 @@ class Runner:
         try:
             _check_stack()
         except RecursionError:
-            self._check_run("it was called near the recursion limit")
             with suppress(RecursionError):
+                self._check_run("it was called near the recursion limit")
                 self.calls.caveats.add(TOO_DEEP)
                 self.calls.caveats.log()
             return None
