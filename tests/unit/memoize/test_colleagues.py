@@ -92,6 +92,7 @@ def test_housekeeping_keeps_the_results(
         ("untracked=['DB']", 'DB.execute("SELECT * FROM t").fetchone()[0]'),
         ("ignore=['db']", 'db.execute("SELECT * FROM t").fetchone()[0]'),
         ("", 'subprocess.check_output("pwd", text=True)[-6:-1]'),
+        ("", 'run("pwd", text=True, stdout=-1).stdout[-6:-1]'),
     ],
 )
 def test_copies_of_a_script_get_their_own_results(
@@ -99,6 +100,7 @@ def test_copies_of_a_script_get_their_own_results(
 ) -> None:
     text = f"""
 import os, sqlite3, subprocess
+from subprocess import run
 from pathlib import Path
 HERE = Path(__file__).parent
 DB = sqlite3.connect(":memory:")
@@ -120,6 +122,23 @@ def test_colleagues_share_results_that_use_a_constant_with_a_path(run: Run, tmp_
     )
     scripts = [write(tmp_path / home, {"train.py": text}) / "train.py" for home in ("ada", "bob")]
     assert [run(script)["hit"] for script in scripts] == [False, True]
+
+
+@pytest.mark.parametrize(
+    ("options", "read"),
+    [("", "sys.maxsize, os.name"), ("", "platform.system()"), ("ignore=['verbose']", "1")],
+)
+def test_the_location_does_not_count_without_need(
+    options: str, read: str, run: Run, tmp_path: Path
+) -> None:
+    text = f"""
+import os, platform, sys
+@cache.cached({options})
+def load(verbose=False): return {read}
+"""
+    write(tmp_path, {"study/train.py": text, "app/train.py": text})
+    run(tmp_path / "study/train.py")["load"]()
+    assert run(tmp_path / "app/train.py")["load"].explain()
 
 
 def test_a_detour_to_the_checkout_does_not_count_unless_it_follows_a_link(tmp_path: Path) -> None:

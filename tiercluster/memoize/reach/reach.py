@@ -11,6 +11,7 @@ guards fails. See docs/decisions/0063-what-a-function-reads.md.
 
 from __future__ import annotations
 
+import inspect
 import os
 import sys
 from collections import Counter, defaultdict, deque
@@ -134,9 +135,11 @@ _UNNOTICED = "will not notice changes of {}"
 _ROOT = "the callable"
 _MODULE_NOTES = ("__name__", "__file__", "__package__", "__spec__", "__builtins__")
 # Words by which code finds its own folder, takes the name of a folder, or runs a program.
-_FINDS_FOLDER = frozenset(("__file__", "sys", "inspect", "cwd", "getcwd", "parent", "dirname"))
+_FINDS_FOLDER = frozenset(
+    ("__file__", "sys.path", "sys.argv", "inspect", "cwd", "getcwd", "parent", "dirname")
+)
 _TAKES_NAME = frozenset(("name", "stem", "parts", "basename", "sep"))
-_RUNS_PROGRAM = frozenset(("subprocess", "Popen", "check_output", "popen", "system", "getoutput"))
+_RUNS_PROGRAM = frozenset(("subprocess", "os.popen", "os.system", "posix.system", "nt.system"))
 
 _Place = tuple[Hashable, str]  # of a variable: its owner's id, with any routes; and its name
 
@@ -366,6 +369,19 @@ def reach_of(
     )
 
 
+def _may_ignore_object(origin: _Origin) -> bool:
+    """Return whether ``ignore`` leaves out more than flags and numbers, judging by the defaults."""
+    ignored = origin.tracking.ignored
+    if ignored and type(origin.root) is FunctionType:
+        parameters = inspect.signature(origin.root, follow_wrapped=False).parameters.values()
+        ignored -= {
+            parameter.name
+            for parameter in parameters
+            if type(parameter.default) in (bool, int, float)
+        }
+    return bool(ignored)
+
+
 def store_caveat(label: str, name: str) -> Caveat:
     """Return the warning about a variable or argument that holds a client of a data store."""
     remedy = "List a function that returns the version of that data in depends_on="
@@ -503,17 +519,20 @@ class Reach:
         outer = self.origin.chosen[0] if self.origin.chosen else self
         modules = (function.__globals__ for function in outer.functions)
         files = {file_of(known) or checkout for known in modules if module_name(known) == SCRIPT}
+        if not files:
+            return {}
+        words = self.words.union(*map(library_words, {*outer.functions, *self.functions}))
         places = sorted(portable(file, checkout) for file in files)
-        finds_folder = self.words & _FINDS_FOLDER
-        takes_name = self.words & _TAKES_NAME and (finds_folder or checkout[:-1] in self.paths)
-        omits = self.omits_object or self.origin.tracking.ignored
+        finds_folder = words & _FINDS_FOLDER
+        takes_name = words & _TAKES_NAME and (finds_folder or checkout[:-1] in self.paths)
+        omits = self.omits_object or _may_ignore_object(self.origin)
         if any(variable.is_partly_seen for variable in self.variables.values()):
             counted = sorted(files)
-        elif takes_name or omits or self.words & _RUNS_PROGRAM:
+        elif takes_name or omits or words & _RUNS_PROGRAM:
             counted = [os_path.basename(checkout[:-1]), *places]
         else:
             counted = places if finds_folder else []
-        return {"location of the script": digest_of(counted)} if files and counted else {}
+        return {"location of the script": digest_of(counted)} if counted else {}
 
     @cached_property
     def named(self) -> dict[str, type]:
