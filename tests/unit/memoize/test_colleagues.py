@@ -18,9 +18,11 @@ from tests.harness.projects import Project
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
 from tiercluster.cli.main import cli
+from tiercluster.client.setup import api_of, runner_of
 from tiercluster.memoize.calls import single_flight
 from tiercluster.memoize.calls.variants import MAX_VARIANTS
 from tiercluster.memoize.catalog import versions
+from tiercluster.memoize.catalog.pruning import Pruning
 from tiercluster.memoize.code.origins import portable
 from tiercluster.memoize.code.projects import home_at
 
@@ -310,6 +312,38 @@ def test_a_worker_without_the_checkout_derives_the_same_key(run: Run, tmp_path: 
     shutil.rmtree(tmp_path / "ada")
     home_at.cache_clear()
     assert pickle.loads(sent).key_for(1) == key
+
+
+@pytest.mark.parametrize("cache", ["local"], indirect=True)
+@pytest.mark.parametrize("verb", ["clear", "invalidate", "refresh", "prune"])
+def test_a_script_leaves_the_results_of_its_namesake_in_another_folder(
+    verb: str, run: Run, tmp_path: Path
+) -> None:
+    def load(folder: str, body: str, year: int = 1) -> Any:
+        text = f"YEAR = {year}\n@cache.cached\ndef load(): return {body}\nload()"
+        return run(write(tmp_path / folder, {"main.py": text}) / "main.py")["load"]
+
+    other, moved, earlier = load("shop", "1"), load("draft", "2"), load("study", "3")
+    copy, own = load("copy", "YEAR", year=2), load("study", "YEAR")
+    shutil.rmtree(tmp_path / "draft")
+    getattr(own, verb)()
+    assert [bool(one.explain()) for one in (other, moved, earlier)] == [True, False, False]
+    assert other.key_for() in [result.key for result in other.results()]
+    assert bool(own.explain()) == (verb in ("refresh", "prune"))
+    assert bool(copy.explain()) == (verb == "prune"), "a change of YEAR must find no old result"
+
+
+@pytest.mark.parametrize("cache", ["local"], indirect=True)
+def test_the_last_version_of_each_namesake_outlasts_a_prune_of_all(
+    cache: Client, run: Run, tmp_path: Path
+) -> None:
+    loads = []
+    for number, folder in enumerate(("shop", "shop", "study")):
+        text = f"@cache.cached\ndef load(): return {number}\nload()"
+        loads.append(run(write(tmp_path / folder, {"main.py": text}) / "main.py")["load"])
+    prefix = loads[0].key_for().partition("{")[0]
+    runner_of(cache)(Pruning(api_of(cache), prefix).run(0, is_dry=False))
+    assert [bool(load.explain()) for load in loads] == [False, True, True]
 
 
 def prune(served: ServedCluster, cache: Client) -> str:

@@ -69,6 +69,7 @@ from . import claims
 from .claims import Claim
 from .costly_misses import CostlyMisses
 from .explanations import Explainer
+from .namesakes import delete_own
 from .payoff import NOTICED_S
 from .results import Computed, Load, Results
 from .runs import CustomKeyRun, Run, completed, own_turn, run_of
@@ -590,6 +591,9 @@ class CachedCalls:
             return False
 
     def _delete_group(self, group: str, kept: Key = "") -> Procedure[bool]:
+        count = yield from delete_own(self._api, self._keys.scheme, self._catalog, group, kept)
+        if count is not None:
+            return count > 0
         deleted = yield from self._api.or_miss(scans.delete_group(self._api, group, kept), [])
         yield from self._catalog.invalidate(deleted)
         return bool(deleted)
@@ -623,14 +627,16 @@ class CachedCalls:
     def prune(self, older_than: Duration, *, is_dry: bool) -> Procedure[int]:
         unused_s = period("older_than", older_than)
         yield from self._hits.report(self._api.options.timeout)
-        pruning = Pruning(self._api, self._keys.prefix)
+        pruning = Pruning(self._api, self._keys.prefix, folder=self._keys.folder)
         count = yield from pruning.run(unused_s, is_dry=is_dry, current=self._keys.scheme.version())
         self._catalog.forget_version()
         return count
 
     def clear(self) -> Procedure[None]:
-        yield from self._clear_results()
-        yield from self._catalog.clear()
+        prefix = self._keys.prefix + "{"
+        if (yield from delete_own(self._api, self._keys.scheme, self._catalog, prefix)) is None:
+            yield from self._clear_results()
+            yield from self._catalog.clear()
 
     def _clear_results(self) -> Procedure[int]:
         """Invalidate the results and claims for all arguments, and no other keys.

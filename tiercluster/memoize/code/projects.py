@@ -25,10 +25,12 @@ class Home(NamedTuple):
     Attributes:
         name: The script's file name, or the name of the notebook's directory.
         checkout: The directory of its project, or else its own, with a final slash.
+        folder: Its own directory.
     """
 
     name: str = ""
     checkout: str = ""
+    folder: str = ""
 
 
 @lru_cache(MAX_HOMES)
@@ -36,7 +38,7 @@ def home_at(path: str, directory: str) -> Home:
     """Locate a script or a notebook's directory. ``directory`` stands in for a missing project."""
     above = [folder for folder in (Path(directory), *Path(directory).parents) if folder.name]
     folders = [folder for folder in above if is_project(folder, path)] or above
-    return Home(os_path.basename(path), f"{slashed(folders[0])}/" if folders else "")
+    return Home(os_path.basename(path), f"{slashed(folders[0])}/" if folders else "", directory)
 
 
 def is_project(folder: str | Path, code: str) -> bool:

@@ -57,6 +57,7 @@ class FunctionKeys:
     Attributes:
         name: The function's module and qualified name.
         prefix: The start of all its default keys, in all versions. `clear` deletes by it.
+        folder: The directory of the script or notebook that defines the function, if one does.
         caveats: Collects and shows the warnings about caching this function.
         scheme: Derives the keys.
         advisories: Reports changes of the libraries and secrets that the function uses.
@@ -111,7 +112,7 @@ class FunctionKeys:
         named = function if hasattr(function, "__qualname__") else innermost(function)
         named = named if hasattr(named, "__qualname__") else type(named)
         self.name = f"{module_of(named)}.{named.__qualname__}"
-        script, checkout = home or Home()
+        script, checkout, self.folder = home or Home()
         self.prefix = _prefix(self.name, function, script)
         options = {VERSION_LABEL: digest_of(version), "option serializer": digest_of(serializer)}
         # A result from before these were added would never expire, or be out of the tags' reach.
