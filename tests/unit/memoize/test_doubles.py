@@ -91,5 +91,6 @@ def test_the_search_for_patches_is_not_repeated(monkeypatch: pytest.MonkeyPatch)
 def test_a_program_gets_no_result_of_its_tests(runner: str, tmp_path: Path) -> None:
     (tmp_path / "app.py").write_text(PROGRAM)
     subprocess.run([sys.executable, "-m", runner, "app.py"], cwd=tmp_path, check=True)
-    real = [sys.executable, "-c", "import app; assert app.ask() == '61'"]
+    (tmp_path / "time_machine.py").touch()  # a library may import such a tool in any program
+    real = [sys.executable, "-c", "import app, time_machine; assert app.ask() == '61'"]
     subprocess.run(real, cwd=tmp_path, check=True)

@@ -16,8 +16,6 @@ from tiercluster.memoize.code.origins import globals_in
 from tiercluster.values.classes import class_named, package_of
 
 ANY: Final = "a test"  # stands for the doubles that cannot be listed, such as plain assignments
-# These make their patches without `unittest.mock`, and only tests import them.
-_FAKERS = frozenset(("freezegun", "httpretty", "pyfakefs", "requests_mock", "time_machine"))
 
 _searches: dict[str, tuple[int, list[ref[Any]]]] = {}  # see `_instances`
 
@@ -31,7 +29,7 @@ def in_place() -> set[str]:
     attributes += [name for owner, name, _ in changes if not _is_of_pytest(owner)]
     runs_unittest = globals_in(sys.modules.get("unittest.signals")).get("_results")
     names = {f"a patch of {attribute}" for attribute in attributes}
-    return names | {ANY} if monkeys or runs_unittest or sys.modules.keys() & _FAKERS else names
+    return names | {ANY} if monkeys or runs_unittest else names
 
 
 def _is_of_pytest(owner: object) -> bool:
