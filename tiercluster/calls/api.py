@@ -1041,7 +1041,7 @@ class Api:
             return (yield from procedure)
         except SerializationError as error:
             if on_unreadable is None:
-                self.swallowed.note(error, "recomputed")
+                self.swallowed.note(error, "treated as a miss")
             else:
                 on_unreadable(error)
         except TierclusterError as error:
@@ -1068,7 +1068,7 @@ class Api:
         if not self.options.computes or isinstance(error, NEVER_A_MISS):
             return False
         self.gate.note(error)
-        self.swallowed.note(error, "the value was computed")
+        self.swallowed.note(error, "treated as a miss")
         return True
 
     def swallows(self, error: TierclusterError) -> bool:

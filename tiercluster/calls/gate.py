@@ -143,7 +143,7 @@ class Gate:
             if was_shut or not self.is_shut:
                 return
             self._reason = f"the cache cannot be used: {error}"
-        what = "the cache cannot be used, so cached functions run without it for now"
+        what = "the cache cannot be used, so all calls of cached functions miss for now"
         _log.warning("%s", abridged(f"{what}. {public_name(error)}: {error}"))
         self.recover_soon()
 

@@ -118,3 +118,11 @@ def test_an_outage_runs_nothing(on_error: Any) -> None:
 def test_a_miss_takes_no_lock(cache: Client) -> None:
     with patch("tiercluster.calls.holds.Hold.acquire", paid):
         assert_refused("never computed", cache.cached(lock=True)(paid))
+
+
+def test_no_warning_claims_a_run(cache: Client, caplog: pytest.LogCaptureFixture) -> None:
+    assert_refused("no key", cache.cached(lambda item: paid()), object())
+    assert not caplog.messages
+    with Client("127.0.0.1:1", timeout=0.05) as absent:
+        assert_refused("cannot be used", absent.cached(paid))
+    assert "cached functions miss for now" in caplog.text

@@ -66,7 +66,7 @@ QUICK_SHARE: Final = 0.1
 _OPTIONS = tuple(BatchedOptions.__annotations__)
 # The names by which code gets numbers that no seed determines.
 _CHANCE = frozenset(("urandom", "uuid4", "secrets", "SystemRandom"))
-_WHOLE = "so the call ran whole and without the cache"
+_WHOLE = "so the call is neither split nor cached"
 
 
 class _Lookup(NamedTuple):
@@ -131,7 +131,7 @@ def calls_of(
     calls = (BatchedCalls if caching.batching else CachedCalls)(api, function, caching, hits)
     if not is_generator(function):
         return calls
-    calls.caveats.add(Caveat("is a generator, and runs without the cache", remedy="Return a list"))
+    calls.caveats.add(Caveat("is a generator, and cannot be cached", remedy="Return a list"))
     calls.caveats.log()
     uncached = UncachedCalls(function, "it is a generator")
     uncached.tracking = calls.tracking  # cached callers still inherit its ``depends_on``

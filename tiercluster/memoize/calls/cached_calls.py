@@ -368,6 +368,8 @@ class CachedCalls:
         """
         if switches.is_strict():
             raise error
+        if not switches.allows_runs():  # the refusal gives the reason
+            return
         self.caveats.add(Caveat("runs without the cache: {}", why_uncached(error)))
         brief = error.brief if isinstance(error, NoKey) else "its files have no key"
         yield from self._api.gate.guarded(self._catalog.note_uncached(brief))
@@ -384,7 +386,7 @@ class CachedCalls:
         try:
             return (yield from derivation)
         except NoValidator as error:
-            consequence = "it ran without the cache; try passing the content"
+            consequence = "the call cannot be cached; try passing the content"
             self._api.swallowed.note(error, consequence, self._keys.name)
         except SerializationError as error:
             yield from self._go_without_key(error)

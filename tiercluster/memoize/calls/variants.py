@@ -165,7 +165,7 @@ class Variants:
         return Choice(self._scheme.in_variant(call, vacancy))
 
     def _warn(self, error: SerializationError) -> None:
-        self._api.swallowed.note(error, "recomputed", self._name)
+        self._api.swallowed.note(error, "treated as a miss", self._name)
 
 
 def _vacancy(taken: Mapping[int, Stored], here: bytes) -> int:
