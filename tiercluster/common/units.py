@@ -25,7 +25,7 @@ _BY_LOWER = {name.lower(): size for name, size in UNITS.items()}
 # "2G" is binary, as in joblib, Docker and SLURM. "2Gi" is how Kubernetes writes the same size.
 _BY_LOWER |= {letter + end: _BY_LOWER[f"{letter}ib"] for letter in "kmgt" for end in ("", "i")}
 SECONDS = {"ms": 0.001, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
-_TIME = re.compile(rf"(.*[0-9.])\s*({'|'.join(SECONDS)})")
+_TIME = re.compile(rf"([0-9.]+)\s*({'|'.join(SECONDS)})(?![a-z])")
 _SIZE = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*([A-Za-z]*)", re.ASCII)
 
 
@@ -67,11 +67,10 @@ def size_argument(name: str, size: int | str) -> int:
 
 
 def parse_seconds(text: str) -> float:
-    """Convert ``10m`` to seconds; a bare number is seconds. ValueError lists the valid units."""
-    match = _TIME.fullmatch(text.strip())
-    number, unit = match.groups() if match else (text, "s")
+    """Convert ``1h30m`` to seconds; a bare number is seconds. ValueError lists the valid units."""
+    terms = [] if _TIME.sub("", text).strip() else _TIME.findall(text)
     try:
-        return float(number) * SECONDS[unit]
+        return sum(float(number) * SECONDS[unit] for number, unit in terms or [(text, "s")])
     except ValueError:
         units = ", ".join(SECONDS)
         raise ValueError(

@@ -58,6 +58,8 @@ def test_sizes_are_printed_short(size: int, text: str) -> None:
         ("500ms", 0.5),
         ("10m", 600),
         ("1.5 h", 5400),
+        ("1h30m", 5400),
+        ("1min 500ms", 60.5),
         ("7d", 604_800),
         ("1e3", 1000),
         ("inf", math.inf),
@@ -67,7 +69,7 @@ def test_times_are_parsed(text: str, seconds: float) -> None:
     assert parse_seconds(text) == seconds
 
 
-@pytest.mark.parametrize("text", ["", "m", "10 weeks", "1h30m", "1,5h"])
+@pytest.mark.parametrize("text", ["", "m", "10 weeks", "1h30", "-1h30m", "1M", "1,5h"])
 def test_an_invalid_time_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="expected a number of seconds"):
         parse_seconds(text)
