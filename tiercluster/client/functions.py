@@ -147,6 +147,7 @@ class _Cached(Tracked):
     # outer decorator. That wrapper may be pickled by value, with all its attributes.
     __slots__ = ("_bound_args", "_run", "_verb")
     __wrapped__: Callable[..., Any]
+    __name__: str
     __qualname__: str
     __made_of__: Callable[[], tuple[Any, Any, Caching]]  # fingerprints skip dunder attributes
 

@@ -19,7 +19,7 @@ TIMEOUT_S = 10.0  # a call may wait for other processes, on a machine that is bu
 def local(
     directory: str | os.PathLike[str] | None = None,
     *,
-    size: int | str | None = None,
+    size: float | str | None = None,
     **options: Unpack[LocalOptions],
 ) -> Client:
     """Return a client for a cache in a directory of this machine.
@@ -57,7 +57,7 @@ def local(
 def async_local(
     directory: str | os.PathLike[str] | None = None,
     *,
-    size: int | str | None = None,
+    size: float | str | None = None,
     **options: Unpack[LocalOptions],
 ) -> AsyncClient:
     """Return an `AsyncClient` for a cache on this machine. See `local` for the arguments.

@@ -49,7 +49,7 @@ def check_tier_size(size: int) -> int:
     return size
 
 
-def size_argument(name: str, size: int | str) -> int:
+def size_argument(name: str, size: float | str) -> int:
     """Convert a size argument, a number or a string such as ``"1GiB"``, to bytes.
 
     Raises:

@@ -76,7 +76,7 @@ class EmbeddedStore(Store):
         self._size = Size(size_bytes) if size_bytes else None
 
     @classmethod
-    def of(cls, directory: str | os.PathLike[str] | None, size: int | str | None = None) -> Self:
+    def of(cls, directory: str | os.PathLike[str] | None, size: float | str | None = None) -> Self:
         """Create a store from the arguments of `tiercluster.local`, without opening it.
 
         Raises:

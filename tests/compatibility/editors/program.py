@@ -174,3 +174,7 @@ def options():
     cache.batched(lock=True)  # wrong
     async_cache.cached(tll=5)  # wrong
     async_cache.batched(tll=5)  # wrong
+
+
+assert_type(square.__name__, str)
+tiercluster.local(size=2e9)
