@@ -13,7 +13,7 @@ from tiercluster.node.peers.replication.returns import Returns
 from tiercluster.tiermap import Tier, has_working_disk
 
 from .staged_absences import RESUMED_S, change, judge, operators_of, reported, stock
-from .staged_cluster import LARGE, SMALL, Cluster, Make
+from .staged_cluster import LARGE, SMALL, START_WAIT_S, Cluster, Make, restart_without_disks
 
 pytestmark = pytest.mark.slow
 
@@ -50,6 +50,34 @@ def test_a_disk_that_returns_after_a_join_has_lost_nothing(
     cluster.get_well()
     judge(cluster)
     assert not any(member.keeps_last_copies for member in cluster.consensus.state.map.members)
+
+
+@pytest.mark.parametrize("how", ["stop", "crash"])
+@pytest.mark.parametrize("away", ["", "1"], ids=["mounted", "late"])
+def test_rows_whose_slots_have_moved_are_not_forgotten_in_a_restart(
+    make: Make, away: str, how: str
+) -> None:
+    cluster = make(2, voters=1, late=1, absence="staged")
+    cluster.store("small", 24, SMALL)
+    cluster.wait(1.0)
+    cluster.crash("1")
+    cluster.wait(RESUMED_S)
+    disk = cluster.nodes[0].disk
+    disk.is_mounted = False
+    cluster.wait(4.0)
+    cluster.nodes[1].start()
+    cluster.wait(RESUMED_S)
+    for number in range(6):
+        cluster.delete(f"small{number}")
+    restart_without_disks(cluster, how, "")
+    disk.is_mounted = not away
+    cluster.wait(START_WAIT_S)
+    for number in range(6, 12):
+        cluster.delete(f"small{number}")
+    disk.is_mounted = True
+    cluster.get_well()
+    judge(cluster, may_miss=("",) if how == "crash" else ())
+    assert bool(reported(cluster)) == (how == "crash")
 
 
 @pytest.mark.parametrize("held_up", [(Returns, "tick"), (Backfill, "tick")], ids=["news", "copies"])

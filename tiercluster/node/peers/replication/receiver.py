@@ -216,7 +216,8 @@ class ReplicationReceiver:
         is_expected = me is not None and _expects_slots(me) and not self._view.is_of_predecessor
         others = {slot for slot in store.unchecked if min_epochs[slot] == NOBODYS}
         # A log of changes may cover any absence, so suspended rows wait without a deadline.
-        if is_expected:
+        # That includes those which were still waiting for a visit when the cluster stopped.
+        if is_expected or self._view.previous.is_stopped:
             self._visits.brought.update(store.ledger.suspended)
         waiting = others if is_expected and not is_late else others & self._visits.brought
         store.forget_packed(others - waiting)
