@@ -10,7 +10,7 @@ import pytest
 from tests.harness.projects import Project
 from tiercluster.memoize.code import origins
 from tiercluster.memoize.inputs import files, folders
-from tiercluster.memoize.inputs.named_files import MAX_CLIMB, MAX_PLACES
+from tiercluster.memoize.inputs.named_files import MAX_CLIMB, MAX_PLACES, strings_in
 from tiercluster.memoize.reach import packages
 
 from .data_files import defined, home, write
@@ -205,7 +205,7 @@ def test_a_named_or_listed_file_counts_whoever_reads_it(project: Project, body: 
 
 
 @pytest.mark.parametrize("spelling", [str, Path])
-@pytest.mark.parametrize("use", ["Path(at, name).read_text()", "unseen(at, name)"])
+@pytest.mark.parametrize("use", ["unseen(at, Path(at, name).read_text())", "unseen(at, name)"])
 def test_the_others_of_a_kind_do_not_count_once_one_is_picked(
     project: Project, spelling: type, use: str
 ) -> None:
@@ -230,6 +230,89 @@ def test_a_look_at_one_listed_file_is_no_pick_if_there_are_workers(
         app.f(has_workers)
     create("many/2.xyz", text="2")
     assert bool(app.f.explain(has_workers)) is not has_workers
+
+
+SETTINGS = """
+import multiprocessing
+from argparse import Namespace
+class Model:
+    def __init__(self, at): self.at = at
+    def __call__(self): unseen(self.at)
+"""
+
+
+@pytest.mark.parametrize(
+    ("body", "given"),
+    [
+        ("unseen(n)", "'masks/*.xyz'"),
+        ("unseen(n)", "{'files': 'masks/**/*.xyz'}"),
+        ("unseen('masks/a_?.xyz')", "0"),
+        ("os.system('echo masks/*.xyz;')", "0"),
+        ("unseen('masks/a_' + str(n + 1) + '.xyz')", "0"),
+        ("unseen(n + '_1.xyz')", "'masks/a'"),
+        ("unseen(n.with_suffix('.xyz'))", "Path('masks/a_1.jpg')"),
+        ("unseen(n.with_name('a_1.xyz'))", "Path('masks/a_1.jpg')"),
+        ("unseen(n.replace('photos', 'masks').replace('.jpg', '_1.xyz'))", "'photos/a.jpg'"),
+        ("unseen((Path('masks') / n).with_suffix('.xyz'))", "'a_1.jpg'"),
+        ("unseen(os.path.join('masks', n[:3] + chr(46)))", "'a_1.jpg'"),
+        ("unseen({'./masks': n, './photos': n})", "0"),
+        ("n()", "Model('masks')"),
+        ("n()", "functools.partial(unseen, at='masks')"),
+        ("unseen(n)", "[('photos/a.jpg', 0)] * 1000 + [('masks/a_1.xyz', 1)]"),
+        ("unseen(n)", "Namespace(at='masks')"),
+        ("unseen(n.mode, '{0.where}'.format(n))", "Namespace(mode='fast', where='masks')"),
+        ("unseen(n.mode, **vars(n))", "Namespace(mode='fast', at='masks')"),
+        ("Path(f'masks/{chr(98)}.xyz').read_text(), multiprocessing.Process()", "0"),
+        ("Path(n, 'zyx.b'[::-1]).read_text(), multiprocessing.Process()", "'masks'"),
+    ],
+)
+def test_a_name_counts_however_it_is_built_or_held(project: Project, body: str, given: str) -> None:
+    create("photos/a.jpg", "masks/a_1.jpg", "masks/a_1.xyz", "masks/b.xyz")
+    app = defined(project, body, above=f"{UNSEEN}{SETTINGS}GIVEN = {given}")
+    app.f(app.GIVEN)
+    assert app.f.explain(app.GIVEN)
+    create("masks/a_1.xyz", text="2")
+    assert app.f.explain(app.GIVEN).changed == ("file masks/a_1.xyz",)
+
+
+@pytest.mark.parametrize(
+    ("body", "given"),
+    [
+        ("unseen(DATA / n)", "'a1.csv'"),
+        ("unseen(f'{DATA}/{n}')", "'a1.csv'"),
+        ("unseen(os.path.join(DATA, n))", "'parts'"),
+        ("unseen(os.path.join(DATA, n, '0.parquet'))", "'parts'"),
+        ("unseen(n.at + 'a1.csv')", "Namespace(at='data/')"),
+        ("unseen(n.rows)", "Namespace(rows='data/a1.csv', out='data', to='data/later.json')"),
+        ("unseen(n)", "['data/a1.csv'] * 1000 + [[[[[[['data/later.json']]]]]]]"),  # too deep
+        ("unseen({'data': n}, 'data' in n)", "'data/a1.csv'"),
+        ("unseen(n)", "['data/a1.csv', '**/*.json', '*/*', 'data/*/../*.json']"),
+    ],
+)
+def test_the_output_of_a_later_step_beside_an_input_does_not_count(
+    project: Project, body: str, given: str
+) -> None:
+    create("data/later.json")
+    app = defined(project, body, above=f"{UNSEEN}{SETTINGS}GIVEN = {given}")
+    app.f(app.GIVEN)
+    create("data/later.json", text="2")
+    assert app.f.explain(app.GIVEN)
+    write(2)
+    assert not app.f.explain(app.GIVEN)
+
+
+@pytest.mark.slow
+def test_the_names_in_a_data_loader_are_found() -> None:
+    data = pytest.importorskip("torch.utils.data")
+    loader = data.DataLoader(data.Subset([Path("data/parts")], [0]))
+    assert "parts" in [Path(text).name for text in strings_in(loader)]
+
+
+def test_a_sweep_can_name_its_outputs_after_a_float(project: Project) -> None:
+    body = "time.sleep(0.02), polars.DataFrame().write_csv(f'{DATA}/{n}' + '.csv')"
+    app = defined(project, body, above="import time")
+    app.f(0.1), app.f(0.2)
+    assert app.f.explain(0.1)
 
 
 def test_a_folder_that_a_memo_has_loaded_counts_for_later_calls(

@@ -115,6 +115,8 @@ def test_a_stranger_may_ask_about_what_the_call_names(person: Person) -> None:
         (lambda name: [one.read_text() for one in Path(name).rglob("*.csv")], "."),
         (lambda name: [one.read_text() for one in Path("data").glob(f"{name}*.csv")], "a"),
         (lambda command: os.system(command), "test -s ../personal/a.csv"),
+        (lambda pattern: None, "data/*.csv"),
+        (lambda name: Path(name.replace("data/a", "../own")).read_text(), "data/a.csv"),
         (lambda name: Path(os.environ[name], "flag").exists(), "MODEL"),
         (lambda name: ZoneInfo.no_cache(name).key, "Europe/Berlin"),
     ],

@@ -45,6 +45,7 @@ _COLLECTORS = ("BUILD_LIST", "BUILD_TUPLE", "BUILD_MAP", "BUILD_CONST_KEY_MAP")
 _APPEND_MODES = ("a", "ab", "at")
 _DELETES = ("DELETE_FAST", "DELETE_DEREF")
 _FRAME_READERS = ("locals", "vars")
+_END_OF_NAME = re.compile(r"([._-][\w.-]+)?\.\w+")  # ``.csv``, ``_mask.png``
 _LONGEST_SELECTOR = 4  # instructions, for ``.get(key, default)``
 
 
@@ -407,9 +408,12 @@ def _attributes(steps: Sequence[Step]) -> Iterator[str]:
             yield step.argument
 
 
+def unassigned_parameters(code: CodeType, steps: Sequence[Step]) -> set[str]:
+    return set(parameters_of(code)) - {step.argument for step in steps if step.name in _STORES}
+
+
 def _strings(code: CodeType, steps: Sequence[Step]) -> Iterator[str]:
-    parameters = set(parameters_of(code))
-    parameters.difference_update(step.argument for step in steps if step.name in _STORES)
+    parameters = unassigned_parameters(code, steps)
     pieces = set[int]()  # of f-strings
     for at, step in reversed(list(enumerate(steps))):
         if step.name == "LOAD_CONST" and at not in pieces:
@@ -417,17 +421,45 @@ def _strings(code: CodeType, steps: Sequence[Step]) -> Iterator[str]:
             values = step.argument if is_many else (step.argument,)
             yield from (value for value in values if type(value) is str)
         elif step.name == "BUILD_STRING":
-            spans = list(spans_of(steps, at))[::-1]
+            spans = list(spans_of(steps, at, step.argument))[::-1]
             pieces.update(start for start, end in spans if end - start == 1)
             yield "".join(_piece(steps[start:end], parameters) for start, end in spans)
+        elif step[:2] == ("BINARY_OP", "+"):
+            yield from _summed_name(steps, at, parameters)
 
 
-def spans_of(steps: Sequence[Step], at: int) -> Iterator[tuple[int, int]]:
-    """Yield the range of instructions for each piece of an f-string, last piece first.
+def _summed_name(steps: Sequence[Step], at: int, parameters: Collection[str]) -> Iterator[str]:
+    """Yield ``"part_" + str(n) + ".csv"`` as an f-string, if more than its suffix is known."""
+    ending = steps[at - 1].argument
+    if type(ending) is not str or not _END_OF_NAME.fullmatch(ending):
+        return
+    text = ""
+    first = at
+    while steps[at][:2] == ("BINARY_OP", "+"):
+        (second, _), (first, _) = spans_of(steps, at, 2)
+        text = _term(steps[second:at], parameters) + text
+        at = second - 1
+    text = _term(steps[first : at + 1], parameters) + text
+    if re.search(r"\w", re.sub(r"\{.*?\}", "", text).rpartition(".")[0]):
+        yield text
 
-    The instruction ``at`` builds the string. Each piece has added one value to the stack.
+
+def _term(steps: Sequence[Step], parameters: Collection[str]) -> str:
+    """Return one term of a sum of strings as template text, like `_piece`."""
+    match [step[:2] for step in steps if step.name != "PRECALL"]:
+        case [("LOAD_CONST", str(text))]:
+            return text
+        case [(_, name)] | [(_, "str"), (_, name), ("CALL", 1)] if name in parameters:
+            return f"{{{PARAMETER}{name}:}}"
+    return "{}"
+
+
+def spans_of(steps: Sequence[Step], at: int, count: int) -> Iterator[tuple[int, int]]:
+    """Yield the range of instructions for each operand of the instruction ``at``, last first.
+
+    Each operand, such as a piece of an f-string, has added one value to the stack.
     """
-    for _ in range(steps[at].argument):
+    for _ in range(count):
         end = at
         added = 0
         while added < 1 and at:

@@ -227,11 +227,12 @@ class FileRules:
     def _add_named(self) -> None:
         words = sorted(self._watch.commands)
         commands = [word for word in words if not (files.is_of_system(word) or is_in_library(word))]
-        self.named = [*self._names.files(), *filter(os_path.isfile, commands)]
+        self.named += self._names.files(has_workers=self._watch.has_workers)
+        self.named += filter(os_path.isfile, commands)
         for name in self.named:
             if self._add(File(name)):
                 self._add_side_files(File(name))
-        for pattern, listings in self._names.globs():
+        for pattern, listings in self._names.globs(commands):
             if not any("/".join(listing).endswith(pattern) for listing in self._users_listings):
                 self._add_glob(listings)  # one that Python has expanded falls under rule 3
         for listings in self._names.templates():
@@ -420,6 +421,13 @@ class FileRules:
         names = (read.name for read in self._read.values() if read.status)
         return list(filter(os_path.isfile, chain(names, self._keyed.values())))
 
+    @cached_property
+    def _opened_picks(self) -> list[str]:
+        """The opened files, except those that may be mere samples of what workers have read."""
+        if self._watch.has_workers:
+            return list(filter(self._names.has_argument_in, self._opened))
+        return self._opened
+
     def _chosen(self, names: Iterable[str]) -> list[str]:
         """Leave out fixed names such as ``labels.csv``, which say nothing about other files."""
         return list(filterfalse(self._names.is_fixed, names))
@@ -429,7 +437,7 @@ class FileRules:
         """By a folder's path, the kinds of files that the run has picked from it."""
         found: dict[str, set[str]] = {}
         written = (seen.name for seen in self._written.values())
-        opened = set(self._opened)
+        opened = set(self._opened_picks)
         for name in (*opened, *self.named, *written):
             steps = upwards(self._watch.absolute(name))
             # ``out/run7/model.pt`` is a fixed name in ``run7``, but a choice in ``out``.
@@ -445,7 +453,7 @@ class FileRules:
 
     def _picked_by(self, template: Listing) -> list[str]:
         """Return the matches of an f-string that the run has picked, or has picked files from."""
-        used = (*self._opened, *(seen.name for seen in self._written.values()))
+        used = (*self._opened_picks, *(seen.name for seen in self._written.values()))
         if picked := self._chosen(template.matches_among(used)):
             return picked
         named = self._chosen(template.matches_among((*self.named, *self._names.places[1:])))

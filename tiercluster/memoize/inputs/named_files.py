@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import chain, filterfalse, islice, product
 from pathlib import PurePath
 from types import CodeType
@@ -22,25 +22,30 @@ from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.bytecode import PARAMETER, analyze
 from tiercluster.memoize.code.file_names import MAX_NAME_CHARS, may_name_file
 from tiercluster.memoize.code.origins import is_users
-from tiercluster.memoize.code.path_uses import never_whole
+from tiercluster.memoize.code.path_uses import never_whole, replacements_in
 from tiercluster.platforms.paths import SHARED_TEMP, is_remote, os_path, slashed
 from tiercluster.values.classes import attributes
 
-from .files import MAX_FILES, Listing
+from .files import MAX_FILES, Listing, holds_software, is_searchable
 from .folders import candidates, kind_of
 
 MAX_SEARCHED: Final = 1000  # items of a value that may be names, and places that may be directories
 MAX_PLACES: Final = 100  # directories in which each name is sought
 MAX_CLIMB: Final = 4  # directories above and below a path in which a name is sought
+MAX_NESTING: Final = 6  # containers around a name in a value of over `MAX_SEARCHED` items
 # If a helper's f-string matches more files, the call's arguments are filled in to narrow it.
 MAX_GUESSED: Final = 100
 # With these, code gets the absolute path of its working directory.
 OF_DIRECTORY: Final = frozenset(("cwd", "getcwd", "abspath", "realpath", "resolve", "absolute"))
 
 _NAMELESS = (float, int, bool, type(None))
+_NAMESPACES = ("Namespace", "SimpleNamespace")
 _OF_PARENT = frozenset(("parent", "parents", "dirname"))
+# With these, code may read an attribute without spelling its name.
+_REFLECTION = frozenset(("vars", "getattr", "__dict__", "asdict", "astuple", "dict", "model_dump"))
 _WORD = lazy_pattern(r"\w[\w-]*")
 _SUFFIX = lazy_pattern(r"(\.\w{1,11}){1,2}")
+_BASE_NAME = lazy_pattern(r"[\w.-]*\.[A-Za-z]\w*")
 _QUOTED = lazy_pattern(r"""['"]([^'"\n]{1,255})['"]""")  # as a file in a query
 _VARIABLE = lazy_pattern(r"\b[A-Z][A-Z0-9_]{1,63}\b")
 _FIELD = lazy_pattern(rf"\{{(?:{PARAMETER}(\w+):)?([^{{}}]*)\}}|%\d*[sd]")
@@ -71,7 +76,8 @@ def _held_by(value: Any) -> Iterable[Any]:
     kind = type(value)
     if issubclass(kind, dict):
         keys = list(islice(dict.keys(value), MAX_SEARCHED))
-        names = [key for key in keys if "." in (key if type(key) is str else text_of(key))]
+        texts = [key if type(key) is str else text_of(key) for key in keys]
+        names = [text for text in texts if "." in text or "/" in text]
         return chain(dict.values(value), names)
     if issubclass(kind, list):
         return list.__iter__(value)
@@ -79,8 +85,10 @@ def _held_by(value: Any) -> Iterable[Any]:
         return tuple.__iter__(value)
     if kind in (set, frozenset):
         return list(islice(value, MAX_SEARCHED))
+    if kind is partial:
+        return value.args, value.keywords
     has_attributes = kind.__dictoffset__ or "__slots__" in vars(kind)
-    if has_attributes and not callable(value) and _is_record(kind):
+    if has_attributes and _is_record(kind):
         return attributes(value).values()
     return ()
 
@@ -93,13 +101,22 @@ def text_of(value: Any) -> str:
 
 
 def _is_record(kind: type) -> bool:
-    return kind.__name__ in ("Namespace", "SimpleNamespace") or is_users(kind)
+    """Return whether the attributes of such an object hold what the user has put there."""
+    if kind.__name__ in _NAMESPACES or is_users(kind):
+        return not issubclass(kind, type)
+    return any(str(base.__module__).startswith("torch.utils.data.") for base in kind.__mro__)
+
+
+def _is_own_record(value: Any) -> bool:
+    """Return whether a value is a record, and inherits no methods that might read its files."""
+    kind = type(value)
+    return kind.__name__ in _NAMESPACES or all(map(is_users, kind.__mro__[:-1]))
 
 
 def held_strings(name: str, value: Any) -> set[tuple[str, str]]:
     """Return the strings in a variable, each after the variable or attribute that it is, if any."""
     holders = {name: value}
-    if type(value).__dictoffset__ and not callable(value) and _is_record(type(value)):
+    if type(value).__dictoffset__ and _is_record(type(value)):
         holders.update(islice(attributes(value).items(), MAX_SEARCHED))
     direct = {(holder, text) for holder, item in holders.items() if (text := text_of(item))}
     others = set(strings_in(value)) - {text for _, text in direct}
@@ -114,9 +131,8 @@ class Names:
         codes: The user's code that the call may run.
         words: The attributes and globals that this code uses.
         libraries: The names that it uses, with libraries under their own names.
-        written: The strings in the code and its variables. Only these may be patterns, since the
-            visitors of a web application may choose the arguments.
-        own: The strings in the code of the cached function itself.
+        written: The strings in the code and its variables.
+        own_code: The code of the cached function itself.
         held: The `held_strings` of the variables.
         arguments: The call's arguments, by name.
         given: The strings in the arguments and in the environment variables that it has read.
@@ -129,7 +145,7 @@ class Names:
     words: Collection[str]
     libraries: Collection[str]
     written: set[str]
-    own: Collection[str]
+    own_code: CodeType | None
     held: Collection[tuple[str, str]]
     arguments: Mapping[str, Any]
     given: set[str]
@@ -139,7 +155,7 @@ class Names:
 
     def __post_init__(self) -> None:
         self.written = with_quoted(self.written)
-        self.own = with_quoted(self.own)
+        self.own = with_quoted(analyze(self.own_code).strings if self.own_code else ())
         # A visitor may have chosen the host.
         self.given = set(filterfalse(is_remote, with_quoted(self.given)))
         self.texts = self.written | self.given
@@ -147,8 +163,17 @@ class Names:
 
     # --- what the call names --------------------------------------------------------------------
 
-    def files(self) -> Iterator[str]:
-        """Yield the existing files that are named in full."""
+    def files(self, *, has_workers: bool) -> Iterator[str]:
+        """Yield the existing files that are named in full, or after a file in the arguments."""
+        spelled = [name for name in self._spelled_files() if _last(name) not in self._unused]
+        yield from spelled
+        yield from self._named_after([name for name in spelled if _last(name) in self._given_names])
+        for value in self.arguments.values():
+            # Without workers, a data set is mostly passed to get one of its many items.
+            if has_workers or type(value) in (list, tuple):
+                yield from _files_in_large(value)
+
+    def _spelled_files(self) -> Iterator[str]:
         words = filter(_WORD().fullmatch, chain(self._plain_arguments, self.written))
         names = {*self._whole_names, *words}  # a name need not have a suffix
         for place in self.places[:MAX_PLACES]:
@@ -158,8 +183,23 @@ class Names:
             for name in self._whole_names:
                 if not any(map(os_path.isfile, self._in_places(name))):
                     yield from filter(os_path.isfile, self._further_out(name))
-        for value in self.arguments.values():
-            yield from _files_in_long_list(value)
+
+    def _named_after(self, names: Sequence[str]) -> list[str]:
+        """Return the files that code may get from these, as by ``with_suffix`` or ``replace``."""
+        if not names:
+            return []
+        found = set[str]()
+        for ending in filter(_BASE_NAME().fullmatch, self.written):
+            if ending[0] in "._-":
+                found.update(os_path.splitext(name)[0] + ending for name in names)
+            else:
+                found.update(_inside(place, ending) for place in set(map(os_path.dirname, names)))
+        for pairs, name in product(filter(None, map(replacements_in, self.codes)), names):
+            chained = name
+            for old, new in pairs:
+                chained = chained.replace(old, new)[:MAX_NAME_CHARS]
+                found.update((chained, name.replace(old, new)))
+        return sorted(filter(os_path.isfile, filterfalse(is_remote, found.difference(names))))
 
     def missing(self, is_wanted: Callable[[str], bool]) -> list[str]:
         """Return the paths at which the wanted names might appear that were found nowhere."""
@@ -170,11 +210,18 @@ class Names:
         """Return the directories that are named by themselves, and not as the start of a path."""
         return [name for name in self._directories if _last(name) not in self._never_whole]
 
-    def globs(self) -> Iterator[tuple[str, list[Listing]]]:
-        """Yield each pattern such as ``data/*.csv``, with its form in each place."""
+    def globs(self, commands: Iterable[str]) -> Iterator[tuple[str, list[Listing]]]:
+        """Yield each pattern such as ``data/*.csv``, with its form in each place.
+
+        Args:
+            commands: The arguments of the programs that the run has started.
+        """
         for text in self._templates:
             if "*" in text and "{}" not in text:
                 yield text, self._listings(text)
+        for text in sorted(filter(glob.has_magic, {*self._whole_names, *commands})):
+            if may_name_file(text):
+                yield text, list(filter(_is_modest_glob, self._listings(text)))
 
     def templates(self) -> Iterator[list[Listing]]:
         """Yield each name with unknown parts, like ``f"{n}.csv"``, as a glob in each place."""
@@ -225,7 +272,8 @@ class Names:
     @cached_property
     def _given_stems(self) -> set[str]:
         texts = filterfalse(os_path.isdir, sorted(self.given)[:MAX_SEARCHED])
-        return {os_path.splitext(_last(text))[0] for text in texts} - {""}
+        numbers = [str(value) for value in self.arguments.values() if type(value) is float]
+        return {*numbers, *(os_path.splitext(_last(text))[0] for text in texts)} - {""}
 
     @cached_property
     def _fixed_names(self) -> set[str]:
@@ -292,11 +340,38 @@ class Names:
     @cached_property
     def _never_whole(self) -> set[str]:
         """The last segments of the strings that the code uses only as keys, or to begin paths."""
-        symbols = never_whole(self.codes)
+        symbols = never_whole(self.codes, self.own_code, frozenset(self._naming_parameters()))
         sources = {(repr(text), text) for code in self.codes for text in analyze(code).strings}
-        sources.update(self.held, *(held_strings(*pair) for pair in self.arguments.items()))
-        whole = {_last(text) for symbol, text in sources if symbol not in symbols}
+        sources.update(self.held, self._in_arguments)
+        whole = {_last(text) for symbol, text in sources if symbol not in symbols} - self._unused
         return {*(_last(text) for _, text in sources), *map(_last, self.packages)} - whole
+
+    def _naming_parameters(self) -> Iterator[str]:
+        """Yield the parameters whose argument names a file or folder in a named directory."""
+        for parameter, value in self.arguments.items():
+            text = text_of(value)
+            is_name = may_name_file(text) or _WORD().fullmatch(text)
+            if is_name and any(map(os_path.exists, self._in_places(text)[1:])):
+                yield parameter
+
+    @cached_property
+    def _in_arguments(self) -> set[tuple[str, str]]:
+        return {held for pair in self.arguments.items() for held in held_strings(*pair)}
+
+    @cached_property
+    def _unused(self) -> set[str]:
+        """The last segments of the arguments' attributes that the code never reads.
+
+        Settings such as ``args.output_dir`` are passed to all steps, but serve only a later one.
+        """
+        records = [attributes(value) for value in self.arguments.values() if _is_own_record(value)]
+        if not records or not _REFLECTION.isdisjoint(self.words):
+            return set()
+        spoken = {*self.words, *self.arguments, *_WORD().findall(" ".join(self.written))}
+        # Code that reads none of an object's attributes is handing it to a library, which may.
+        unread = {name for held in records if spoken & held.keys() for name in held} - spoken
+        used = {_last(text) for holder, text in self._in_arguments if holder not in unread}
+        return {_last(text) for _, text in self._in_arguments} - used - self._names_in_code
 
     @cached_property
     def uses_home(self) -> bool:
@@ -381,6 +456,7 @@ class Names:
             *self.texts,
             *self.paths,
             *self._with_suffixes(),
+            *self._named_after(sorted(filter(may_name_file, self.given))),
             *filled,
             *(
                 _FIELD().sub(how, template)
@@ -402,12 +478,40 @@ def is_specific(directory: str) -> bool:
     return not (holds_home or os_path.exists(f"{start}pyproject.toml"))
 
 
-def _files_in_long_list(value: Any) -> Iterable[str]:
-    """Return the files in a list of more than `MAX_SEARCHED` items, if its first item is one."""
-    is_long = type(value) in (list, tuple) and len(value) >= MAX_SEARCHED
-    if not is_long or is_remote(first := text_of(value[0])) or not os_path.isfile(first):
-        return ()
-    return filter(os_path.isfile, filterfalse(is_remote, map(text_of, value[:MAX_FILES])))
+def _is_modest_glob(listing: Listing) -> bool:
+    """Return whether a pattern matches something, and reaches no further than a folder's name does.
+
+    The visitors of a web application may choose the arguments, and any text may have a ``*``.
+    """
+    directory, pattern = listing
+    if "/." in f"/{pattern}" or pattern.count("**") > 1 or " " in pattern:
+        return False
+    if directory == ".":
+        return "/" not in pattern and any(listing.scan())
+    is_data = is_specific(directory) and not holds_software(f"{os_path.realpath(directory)}/")
+    is_too_large = is_data and "**" in pattern and not is_searchable(directory)  # which warns
+    return is_too_large or (is_data and any(listing.scan()))
+
+
+def _files_in_large(value: Any) -> list[str]:
+    """Return the files in a value that is too large for `strings_in`, if it begins with some."""
+    items = _depth_first(value, MAX_NESTING)
+    first = list(islice(items, MAX_SEARCHED))
+    if len(first) < MAX_SEARCHED or not (found := _files_among(first)):
+        return []
+    return found + _files_among(islice(items, MAX_FILES))
+
+
+def _depth_first(value: Any, depth: int) -> Iterator[Any]:
+    yield value
+    if depth and type(value) is not str and type(value) not in _NAMELESS:
+        for item in _held_by(value):
+            yield from _depth_first(item, depth - 1)
+
+
+def _files_among(items: Iterable[Any]) -> list[str]:
+    names = filter(may_name_file, list(map(text_of, items)))
+    return list(filter(os_path.isfile, filterfalse(is_remote, names)))
 
 
 def _inside(place: str, name: str) -> str:

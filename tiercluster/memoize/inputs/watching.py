@@ -8,6 +8,7 @@ Native code and other processes open files unseen; `named_files` finds those.
 from __future__ import annotations
 
 import os
+import re
 import stat
 import sys
 import threading
@@ -503,7 +504,7 @@ def _on_popen(frame: FrameType, executable: object, arguments: Any, *options: ob
     if _reader_at(frame):  # even a library: Sentry, for one, wraps `Popen`
         listed = arguments if isinstance(arguments, list | tuple) else [arguments]
         texts = [slashed(os.fsdecode(argument)) for argument in listed]
-        words = [word.strip("'\"") for text in texts for word in text.replace("=", " ").split()]
+        words = [word for text in texts for word in re.findall(r"""[^\s=<>|;'"]+""", text)]
         for watch in _watches():
             if len(watch.commands) < MAX_WATCHED:
                 watch.commands.update(texts, words)

@@ -397,7 +397,7 @@ class DefaultKeys:
             libraries={word for reach in call.reaches for word in reach.spoken},
             words={word for reach in call.reaches for word in reach.words},
             written=written,
-            own=analyze(code).strings if code else (),
+            own_code=code,
             arguments={argument.name: argument.value for argument in call.arguments},
             given=given,
             given_paths=call.paths,
