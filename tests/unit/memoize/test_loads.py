@@ -143,3 +143,69 @@ def test_a_model_that_stays_loaded_after_a_change_of_its_inputs_warns(
     exec(f"FILE.write_text('old'); f(); {step}", vars(app))  # noqa: S102
     assert app.f() == answer
     assert ["reset M" in text for text in caplog.messages] == [True] * (answer == "a")
+
+
+EMBEDDER = """
+class Model:
+    def __init__(self, name): self.name = name
+class Embedder:
+    def __init__(self, name): self.name, self.model, self._is_loaded = name, None, False
+    @cache.cached
+    def embed(self, x):
+        RUNS.append(x)
+        {}
+        return self._answer()
+    def _answer(self): return getattr(self.model, "name", None)
+    {}
+"""
+ASSIGN = "self.model = Model(self.name)"
+GUARDED = f"if self.model is None: {ASSIGN}"
+LOAD = f"def load(self): {ASSIGN}"
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("attribute", [".model", "._model"])
+@pytest.mark.parametrize(
+    ("start", "methods"),
+    [
+        ("if not self._is_loaded: self.load()", f"{LOAD}; self._is_loaded = True"),
+        ("if self.model is None: self.load()", LOAD),
+        ("self.load(); self.model.name", f"def load(self):\n        {GUARDED}"),
+        (f"{GUARDED}; self.model.limit = 8", "def unload(self): self.model = None"),
+    ],
+)
+def test_a_method_may_load_a_model_into_self(
+    project: Project, caplog: Log, attribute: str, start: str, methods: str
+) -> None:
+    source = program(EMBEDDER.format(start, methods).replace(".model", attribute), "pass")
+    for name, runs in (("a", [1, 2]), ("a", []), ("b", [1, 2])):
+        app = project.load(source)
+        embedder = app.Embedder(name)
+        assert list(map(embedder.embed, (1, 2, 1))) == [name] * 3
+        assert (app.RUNS, caplog.messages) == (runs, [])
+    setattr(embedder, attribute[1:], app.Model("assigned"))
+    assert embedder.embed(1) == "assigned"
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    ("start", "methods"),
+    [
+        (GUARDED, "def predict(self): return self.model.name"),
+        (GUARDED, "def predict(self): return self._answer()"),
+        (f"{GUARDED}\n        self.model.limit = x", ""),
+        ("if self.model is None: self.model = Model(x)", ""),
+        ("if self.model is None: self.model = [self.name]", ""),
+        ("self.load()", LOAD),
+        ("if x: self.load()", LOAD),
+        ("if self.model is None: self.load(x)", "def load(self, x): self.model = Model(x)"),
+    ],
+)
+def test_an_assignment_to_self_that_other_code_may_need_is_repeated(
+    project: Project, caplog: Log, start: str, methods: str
+) -> None:
+    app = project.load(program(EMBEDDER.format(start, methods), "pass"))
+    for embedder in (app.Embedder("a"), app.Embedder("a")):
+        embedder.embed(1)
+        assert embedder.model is not None
+    assert "has changed its argument 'self'" in caplog.text

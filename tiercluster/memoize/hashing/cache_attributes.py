@@ -47,9 +47,14 @@ class _Write(Enum):
     """The kind of one write to an attribute, as seen in a method's bytecode."""
 
     LOAD = auto()  # fills a missing attribute, using nothing but the object itself
+    RELOAD = auto()  # the same without a check, which the method's caller may have made
     REMEMBER = auto()  # stores a missing item, which the method also reads
     RESET = auto()  # assigns None or another empty value
     CHANGE = auto()
+
+
+_LOADS = frozenset((_Write.LOAD, _Write.RELOAD))
+_CHANGES = frozenset((_Write.RELOAD, _Write.CHANGE))
 
 
 @lru_cache(MAX_CLASSES)
@@ -66,17 +71,19 @@ def roles(kind: type, names: tuple[str, ...]) -> Mapping[str, Role]:
 
 def _role(kind: type, name: str) -> Role:
     if _is_cached_property(inspect.getattr_static(kind, name, None)):
-        return Role.STATE if _Write.CHANGE in _writes(kind, name) else Role.PROPERTY
+        return Role.STATE if _writes(kind, name) & _CHANGES else Role.PROPERTY
     if _is_scratch(kind, name):
         return Role.SCRATCH
     if _CACHE_NAME.search(name):
         return Role.MEMO
+    if is_users(kind) and _is_loaded_by_each_reader(kind, name):
+        return Role.LAZY
     if not name.startswith("_"):  # the program may read it without filling it
         return Role.STATE
     writes = _writes(kind, name) - {_Write.RESET}
     if writes == {_Write.LOAD} or _is_behind_compiled_property(kind, name):
         return Role.LAZY
-    if writes and _Write.CHANGE not in writes:
+    if writes and not writes & _CHANGES:
         return Role.MEMO
     return Role.NOTE if not is_users(kind) and _is_afterthought(kind, name) else Role.STATE
 
@@ -127,8 +134,7 @@ def _is_behind_compiled_property(kind: type, name: str) -> bool:
 
 def _is_scratch(kind: type, name: str) -> bool:
     if is_bookkeeping(kind, name):  # but the user's subclass may give it a meaning
-        own = (code for base in filter(is_users, kind.__mro__) for code in _methods_of(base))
-        return not any(name in analyze(code).mentioned for code in own)
+        return not any(name in analyze(code).mentioned for code in _own_methods(kind))
     if _is_assigned_in(kind, "__hash__", name):  # it differs among processes
         return True
     if is_users(kind) or not _is_assigned_in(kind, "__enter__", name):
@@ -153,6 +159,46 @@ def _is_afterthought(kind: type, name: str) -> bool:
     )
 
 
+def _is_loaded_by_each_reader(kind: type, name: str) -> bool:
+    """Return whether each public method that needs an attribute loads it if it is missing.
+
+    Only then can a hit skip the load: ``predict`` must find the model that ``fit`` has assigned.
+    """
+    methods = [code for code in _own_methods(kind) if code.co_name not in _CONSTRUCTORS]
+    users = [code for code in methods if name in code.co_names and code.co_argcount]
+    writes = {code: set(_writes_in(code, name, is_own=True)) for code in users}
+    loaders = [code for code in users if writes[code] & _LOADS]
+    if not loaders or _writes(kind, name) - _LOADS - {_Write.RESET}:
+        return False
+    checkers = [code for code in loaders if _Write.LOAD in writes[code]]
+    checkers += [code for code in methods for other in loaders if _calls_if_missing(code, other)]
+    readers = _with_callers([code for code in users if not writes[code]], methods)
+    unprepared = readers - _with_callers(checkers, methods)
+    return bool(checkers) and all(re.match("_[^_]", code.co_name) for code in unprepared)
+
+
+def _calls_if_missing(code: CodeType, loader: CodeType) -> bool:
+    """Return whether a method has the form ``if self.model is None: self.load()``."""
+    checks = {*_LOOKUPS, *analyze(loader).assigned}
+    seen = set[str]()
+    for step, is_certain in analyze(code).course:
+        if isinstance(step, Use):
+            if step.path == (loader.co_name,):
+                return not is_certain and bool(seen & checks)
+            seen.update((step.name, *step.path))
+    return False
+
+
+def _with_callers(codes: Sequence[CodeType], methods: Sequence[CodeType]) -> set[CodeType]:
+    """Return some methods of a class, and all ``methods`` that call them, also indirectly."""
+    found = list(codes)
+    for called in found:  # the loop appends to the list
+        for code in set(methods).difference(found):
+            if any(use.path[:1] == (called.co_name,) for use in analyze(code).uses):
+                found.append(code)
+    return set(found)
+
+
 # --- the code of a class --------------------------------------------------------------------------
 
 
@@ -160,6 +206,10 @@ def _is_afterthought(kind: type, name: str) -> bool:
 def _methods_of(kind: type) -> Sequence[CodeType]:
     """Return the code of the methods that a class defines itself, without inherited ones."""
     return [code for member in list(vars(kind).values()) for code in _codes(member, MAX_WRAPPERS)]
+
+
+def _own_methods(kind: type) -> list[CodeType]:
+    return [code for base in filter(is_users, kind.__mro__) for code in _methods_of(base)]
 
 
 def _codes(member: Any, levels: int) -> Iterator[CodeType]:
@@ -209,11 +259,10 @@ def _writes_in(code: CodeType, name: str, is_own: bool) -> Iterator[_Write]:
         if use.access is Access.WRITE and use.path[1:2] in ((), (ITEM,)):
             test_at = None if is_certain else _test_before(uses, at)
             yield _write_at(code, uses, at, test_at, is_own)
-        elif (
-            use.access is not Access.WRITE
-            and len(use.path) > 1
-            and _MUTATOR.fullmatch(use.path[-1])
-        ):
+        elif use.access is Access.WRITE:  # such as ``self._model.limit = limit``
+            if is_own and _reads_arguments(code, uses[:at], uses[at - 1 : at]):
+                yield _Write.CHANGE
+        elif len(use.path) > 1 and _MUTATOR.fullmatch(use.path[-1]):
             yield _Write.CHANGE
 
 
@@ -248,7 +297,10 @@ def _write_at(
     """
     name, *rest = uses[at].path
     if test_at is None:
-        return _Write.RESET if not rest and _is_reset(code, name) else _Write.CHANGE
+        if not rest and _is_reset(code, name):
+            return _Write.RESET
+        may_load = is_own and not rest and not _reads_arguments(code, (), uses)
+        return _Write.RELOAD if may_load else _Write.CHANGE
     if not rest:
         is_fed = _reads_arguments(code, uses[:test_at] if is_own else (), uses[test_at:at])
         return _Write.CHANGE if is_fed else _Write.LOAD

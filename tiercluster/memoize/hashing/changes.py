@@ -20,7 +20,20 @@ MAX_FILLS: Final = 100_000  # that a process remembers; an older one counts in k
 MAX_COUNTERS: Final = 3  # that a warning names
 USE_CONSTANT: Final = "If the change affects no result, wrap the object in tiercluster.constant()"
 
-_fills: Recent[bytes, bytes] = Recent(MAX_FILLS)  # the digest of each, by its place
+
+class Fill(NamedTuple):
+    """A cache entry that a cached function was seen to make.
+
+    Attributes:
+        placeholder: The hash of the value that it has replaced, like the False of ``_is_loaded``.
+            Keys have that in its place. Empty if there was no entry.
+    """
+
+    digest: bytes
+    placeholder: bytes
+
+
+_fills: Recent[bytes, Fill] = Recent(MAX_FILLS)  # by their places
 
 
 class Entry(NamedTuple):
@@ -88,9 +101,10 @@ def _changed_counters(before: Fingerprint, after: Fingerprint) -> list[str]:
     return []
 
 
-def is_fill(place: bytes, entry: Entry) -> bool:
-    """Return whether a cached function was seen to put this entry into an object's cache."""
-    return _fills.get(place) == entry.digest
+def fill_of(place: bytes, entry: Entry) -> Fill | None:
+    """Return the record that a cached function has put this entry into a cache, if it has."""
+    fill = _fills.get(place)
+    return fill if fill and fill.digest == entry.digest else None
 
 
 def is_changed(before: Fingerprint, after: Fingerprint, assigned: Collection[str]) -> bool:
@@ -124,7 +138,8 @@ def note_fills(before: Fingerprint, after: Fingerprint) -> None:
     """
     for place, entry in _differing(before, after).items():
         if entry.role is Role.NOTE or _fills.get(place) is None:
-            _fills.put(place, entry.digest)
+            replaced = before.entries.get(place) if entry.role is Role.LAZY else None
+            _fills.put(place, Fill(entry.digest, replaced.digest if replaced else b""))
 
 
 def adopt_fills(before: Fingerprint, after: Fingerprint) -> bool:
@@ -132,7 +147,7 @@ def adopt_fills(before: Fingerprint, after: Fingerprint) -> bool:
     if is_changed(before, after, ()) or not (filled := _differing(before, after)):
         return False
     note_fills(before, after)
-    return all(is_fill(place, entry) for place, entry in filled.items())
+    return all(fill_of(place, entry) for place, entry in filled.items())
 
 
 def _differing(before: Fingerprint, after: Fingerprint) -> dict[bytes, Entry]:

@@ -71,7 +71,7 @@ from tiercluster.values.shapes import library_name, library_shape, registered_sh
 
 from . import columns
 from .cache_attributes import Role, is_written, roles
-from .changes import Entry, Fingerprint, Position, is_fill
+from .changes import Entry, Fingerprint, Position, fill_of
 from .clients import Settings, holds_headers, may_be_client, reads_store
 from .columns import LEAVES, MIN_ROWS, SCALARS, Column
 from .constants import CONSTANTS, Constant, has_constant
@@ -584,6 +584,7 @@ class Description:
         self.paths += inner.paths
         self.secrets |= inner.secrets
         self.has_tensors |= inner.has_tensors
+        self.has_store |= inner.has_store
 
     def _exactly(self, value: Any, hash_by: HashBy) -> bytes:
         if type(value) is list and len(value) < MIN_ROWS and LEAVES.issuperset(map(type, value)):
@@ -743,7 +744,7 @@ class Description:
             return held
         state = dict(held)
         for name, guess in special.items():
-            role = _role_with(kind, guess, held[name])
+            role = _role_with(kind, name, guess, held[name])
             if role is Role.SCRATCH:
                 del state[name]
             elif role is not Role.STATE and not self._keeps_caches_inline():
@@ -774,10 +775,12 @@ class Description:
             place = digest_of([settled, *cached.place[:2], key])
             entries[place] = Entry(cached.place[1], cached.role, found.settled)
             entries.update(found.entries)
-            if not is_fill(place, entries[place]):
+            if not (fill := fill_of(place, entries[place])):
                 counted.append([place, found.digest])
                 refusal = refusal or found.refusal
                 self._adopt(inner)
+            elif fill.placeholder:
+                counted.append([place, fill.placeholder])
         offsets = [position.offset for position in graph.positions]
         caches = counted and [counted, graph.repeats]
         extras: list[Any] = [caches, self._shared(), graph.variables, offsets]
@@ -1066,10 +1069,10 @@ class Description:
                     for n, attribute in held.items()
                     if n not in state.omitted or _is_plain(attribute)
                 }
-            held = self._without_caches(value, held)
             owner = type(value).__name__
             if untracked := self.scope.untracked:
                 held = {name: held[name] for name in held if f"{owner}.{name}" not in untracked}
+            held = self._without_caches(value, held)
             if any(map(may_hold_secret, held)):
                 held = self._without_secrets(held)
             self.paths += state.paths
@@ -1127,12 +1130,15 @@ def _outline(value: Any, levels: int) -> Any:
     return [kind.__name__, *(_outline(item, levels - 1) for item in islice(items, MAX_INLINE))]
 
 
-def _role_with(kind: type, role: Role, value: Any) -> Role:
+def _role_with(kind: type, name: str, role: Role, value: Any) -> Role:
     """Decide whether an attribute is ordinary state or a kind of cache, given its present value.
 
     ``role`` is the first guess, which was made from the class ``kind`` without seeing the value.
     """
     held: type = type(value)
+    is_public = role is Role.LAZY and value is not None and not name.startswith("_")
+    if is_public and (is_standard(held) or library_name(held) or is_dataclass(held)):
+        return Role.STATE  # unlike a model, such data is often a result that the caller reads
     if role is Role.NOTE:
         return role if held in (bool, int, float) else Role.STATE
     if role is Role.PROPERTY and not is_users(held) and _is_of_package(kind, package_of(held)):
