@@ -210,3 +210,16 @@ def test_the_advice_for_an_object_that_changes_with_use_keeps_it_in_the_key(
     caplog.clear()
     answers = [run(f"tiercluster.constant(Tagger({model!r}))") for model in "aab"]
     assert (answers, caplog.messages) == ([("a", 1), ("a", 0), ("b", 1)], [])
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("name", ["x", "dice"])
+@pytest.mark.parametrize("made", ["random.Random(1)", "numpy.random.default_rng(1)"])
+def test_the_advice_for_a_generator_object_is_a_seed(
+    project: Project, caplog: Log, name: str, made: str
+) -> None:
+    app = project.load(program(f"import numpy, random\ndice = {made}", f"return {name}.random()"))
+    app.f(app.dice if name == "x" else 0)
+    (warning,) = caplog.messages
+    assert "a seed" in warning
+    assert "constant" not in warning

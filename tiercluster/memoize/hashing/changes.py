@@ -14,11 +14,18 @@ from typing import Any, Final, NamedTuple
 from tiercluster.common.recent import Recent
 from tiercluster.memoize.code.bytecode import digest_of
 
+from .bookkeeping import lineage
 from .cache_attributes import Role
 
 MAX_FILLS: Final = 100_000  # that a process remembers; an older one counts in keys again
 MAX_COUNTERS: Final = 3  # that a warning names
-USE_CONSTANT: Final = "If the change affects no result, wrap the object in tiercluster.constant()"
+USE_CONSTANT: Final = (
+    "If nothing depends on that change, and nothing else ever changes the object, wrap it in "
+    "tiercluster.constant()"
+)
+
+_PASS_SEED = "If it draws random numbers, pass it a seed, and make the generator from that"
+_GENERATORS = {"random.Random", "numpy.Generator", "numpy.RandomState", "torch.Generator"}
 
 
 class Fill(NamedTuple):
@@ -64,6 +71,7 @@ class Fingerprint(NamedTuple):
         secrets: The credentials that ``digest`` leaves out, by name.
         objects: The class name, attribute names and attribute descriptions of each object of the
             user's classes. They only serve to name a changed attribute in a warning.
+        kinds: The classes of its parts that are compared by identity, also only for warnings.
     """
 
     digest: bytes
@@ -73,12 +81,18 @@ class Fingerprint(NamedTuple):
     refusal: str = ""
     secrets: Mapping[str, str] = MappingProxyType({})
     objects: Sequence[tuple[str, list[Any], list[Any]]] = ()
+    kinds: Collection[type] = ()
 
 
 def advice_for_change(before: Fingerprint, after: Fingerprint) -> str:
-    """Return how to accept that an object changes with use, while it stays part of the key."""
+    """Return what to do about an object that changes with use, and must stay part of the key."""
+    classes = {name for kind in before.kinds for name in lineage(kind)}
+    if classes & _GENERATORS:  # as a constant, it would repeat its draws
+        return _PASS_SEED
     if 0 < len(counters := _changed_counters(before, after)) <= MAX_COUNTERS:
         return f"If it only counts or times calls, pass untracked={counters}"
+    if "torch.Module" in classes:
+        return f"Call a model's eval() and to() beforehand. {USE_CONSTANT}"
     return USE_CONSTANT
 
 

@@ -794,6 +794,7 @@ class Description:
             refusal,
             self.secrets,
             objects=graph.users_objects,
+            kinds=set(map(type, graph.numbered)),
         )
 
     def _in_cache(self, cached: _Cached, enclosing: Sequence[_Graph]) -> tuple[bytes, Fingerprint]:

@@ -83,7 +83,7 @@ _TORCH_MODE = "no_grad or autocast of PyTorch"
 _NONE: Mapping[str, bytes] = MappingProxyType({})
 _CHANGES = "has changed its argument {}, which a hit would not do, so its result is not stored"
 _UNSEEDED = "seeds a random generator with {}, which is None, so all hits return the same draw"
-_RETURN_IT = "Change a copy and return that, or pass a seed instead of a generator"
+_RETURN_IT = "Change a copy and return that"
 _INNER_ARGUMENTS = Caveat(
     "calls a cached function whose depends_on= takes arguments, and will not notice what that does",
     remedy="Give it a depends_on= of its own",
