@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.harness.projects import Project
+from tiercluster.common.recent import Recent
+from tiercluster.memoize.hashing import changes
 from tiercluster.memoize.reach.loads import MAX_LOADED
 
 from .programs import program
@@ -86,6 +88,11 @@ def lazy(name):
 get = lazy(NAME)""",
 }
 SECOND = "\n@cache.cached\ndef g(x):\n RUNS.append(x)\n return get(x)[0]"
+
+
+@pytest.fixture(autouse=True)
+def no_fills(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(changes, "_fills", Recent(9))
 
 
 @pytest.mark.slow_after_first
@@ -209,3 +216,35 @@ def test_an_assignment_to_self_that_other_code_may_need_is_repeated(
         embedder.embed(1)
         assert embedder.model is not None
     assert "has changed its argument 'self'" in caplog.text
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    ("step", "is_outdated"),
+    [
+        ("NAME = 'b'", True),
+        ("FILE.write_text('b')", True),
+        ("NAME = 'b'; one.model = None", False),
+        ("NAME = 'a '; one = Embedder('')", False),
+        ("PROMPT = 'b'", False),
+    ],
+)
+def test_a_model_that_stays_in_self_after_a_change_of_its_inputs_warns(
+    project: Project, tmp_path: Path, caplog: Log, step: str, is_outdated: bool
+) -> None:
+    load = LOAD.replace("self.name", "NAME.strip() + FILE.read_text()")
+    source = EMBEDDER.format("if PROMPT and self.model is None: self.load()", load)
+    app = project.load(program(f"NAME = PROMPT = 'a'{source}one = Embedder('')", "pass"))
+    app.FILE = tmp_path / "weights"
+    exec(f"FILE.write_text('old'); one.embed(1); {step}; one.embed(2)", vars(app))  # noqa: S102
+    assert ["reset model" in text for text in caplog.messages] == [True] * is_outdated
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("call", ["get()", "get(x)", "get(x=x), get()", "[*map(get, [x])]"])
+def test_a_loader_may_have_a_default_that_no_call_replaces(
+    project: Project, caplog: Log, call: str
+) -> None:
+    loader = GLOBAL.replace("(x)", "(x='a')").replace("NAME", "x")
+    project.load(program(loader, f"return {call}")).f()
+    assert ("changes the global app.M" in caplog.text) == (call != "get()")

@@ -8,6 +8,7 @@ process whose hits leave the cache empty finds the same results.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
@@ -28,7 +29,8 @@ _PASS_SEED = "If it draws random numbers, pass it a seed, and make the generator
 _GENERATORS = {"random.Random", "numpy.Generator", "numpy.RandomState", "torch.Generator"}
 
 
-class Fill(NamedTuple):
+@dataclass(frozen=True, eq=False)
+class Fill:
     """A cache entry that a cached function was seen to make.
 
     Attributes:
@@ -36,6 +38,7 @@ class Fill(NamedTuple):
             Keys have that in its place. Empty if there was no entry.
     """
 
+    name: str
     digest: bytes
     placeholder: bytes
 
@@ -121,6 +124,15 @@ def fill_of(place: bytes, entry: Entry) -> Fill | None:
     return fill if fill and fill.digest == entry.digest else None
 
 
+def loads_in(found: Fingerprint) -> list[Fill]:
+    """Return the attributes in a value that cached functions have loaded on first use."""
+    return [
+        fill
+        for place, entry in found.entries.items()
+        if entry.role in (Role.LAZY, Role.PROPERTY) and (fill := fill_of(place, entry))
+    ]
+
+
 def is_changed(before: Fingerprint, after: Fingerprint, assigned: Collection[str]) -> bool:
     """Return whether a run has changed a value, apart from filling the value's caches.
 
@@ -151,9 +163,9 @@ def note_fills(before: Fingerprint, after: Fingerprint) -> None:
     different entry, the entry does not follow from the object's state, and stays in keys.
     """
     for place, entry in _differing(before, after).items():
-        if entry.role is Role.NOTE or _fills.get(place) is None:
+        if entry.role is Role.NOTE or _fills.get(place) is None or fill_of(place, entry):
             replaced = before.entries.get(place) if entry.role is Role.LAZY else None
-            _fills.put(place, Fill(entry.digest, replaced.digest if replaced else b""))
+            _fills.put(place, Fill(entry.name, entry.digest, replaced.digest if replaced else b""))
 
 
 def adopt_fills(before: Fingerprint, after: Fingerprint) -> bool:

@@ -41,14 +41,16 @@ from tiercluster.memoize.code.origins import (
 )
 from tiercluster.memoize.hashing.changes import (
     USE_CONSTANT,
+    Fill,
     Fingerprint,
     advice_for_change,
     is_changed,
+    loads_in,
     note_fills,
 )
 from tiercluster.memoize.hashing.columns import LEAVES
 from tiercluster.memoize.hashing.constants import release_unused
-from tiercluster.memoize.hashing.fingerprints import Description, HashBy, Labels, Scope
+from tiercluster.memoize.hashing.fingerprints import MEMO, Description, HashBy, Labels, Scope
 from tiercluster.memoize.hashing.models import torch_mode
 from tiercluster.memoize.hashing.references import DataPath
 from tiercluster.memoize.inputs import environment, files
@@ -58,7 +60,6 @@ from tiercluster.memoize.inputs.traces import Surroundings
 from tiercluster.memoize.inputs.watching import Watch, is_watched
 from tiercluster.memoize.reach.choices import Choices, Chosen
 from tiercluster.memoize.reach.imports import import_ahead
-from tiercluster.memoize.reach.loads import Load
 from tiercluster.memoize.reach.reach import (
     INTROSPECTED,
     Reach,
@@ -147,6 +148,7 @@ class Call:
             batch, each item has a list of its own.
         paths: The file paths found in the arguments.
         modules: The modules that define the objects in the arguments. Set after the run.
+        loads: What was loaded on first use into the arguments. Set after the run.
         has_tensors: Whether the arguments hold PyTorch tensors.
         is_watched: Whether a run records the files and environment variables that it uses.
         files: The hash of each file in the key, by path.
@@ -175,6 +177,7 @@ class Call:
     reaches_after: Sequence[Reach] = ()
     paths: Sequence[str] = ()
     absent: Sequence[str] = ()
+    loads: Sequence[Fill] = ()
     modules: frozenset[str] = frozenset()
     inputs: Mapping[str, bytes] = MappingProxyType({})
     files: Mapping[str, bytes] = MappingProxyType({})
@@ -883,10 +886,10 @@ class DefaultKeys:
         shared = [
             pair for pair in call.inputs.items() if pair[0].startswith(("environment ", "URL "))
         ]
-        reaches = *call.reaches, *(reach for reach in call.reaches_after if reach.loads)
-        for memo, digest in (pair for reach in reaches for pair in reach.memos.items()):
+        for memo, digest in _memos_of(call):
             known = _memo_inputs.get(memo)
-            is_filled = known is not None if type(memo) is Load else memo.cache_info().currsize
+            is_helper = type(memo) is MEMO
+            is_filled = memo.cache_info().currsize if is_helper else known is not None
             since = "its first call" if known is None and is_filled else ""
             if known is None or not is_filled:
                 known = _memo_inputs[memo] = Recent(files.MAX_FILES)
@@ -925,6 +928,7 @@ class DefaultKeys:
             raise ChangedArgument(f"it has changed its argument {listed([*map(repr, changed)])}")
         for _, before, after in pairs:
             note_fills(before, after)
+        call.loads = [fill for _, _, after in pairs for fill in loads_in(after)]
 
     def _hashed_again(
         self, call: Call, hashed: _Hashed
@@ -1020,8 +1024,18 @@ class DefaultKeys:
                 yield Caveat(what, f"{start}.{path}", "List it in depends_on=", name)
 
 
+def _memos_of(call: Call) -> Iterator[tuple[Any, bytes]]:
+    """Yield what a call may have loaded earlier, each with the hash of the code that loads it."""
+    for reach in (*call.reaches, *(reach for reach in call.reaches_after if reach.loads)):
+        yield from reach.memos.items()
+    for fill in call.loads:
+        classes = (reach for reach in call.reaches if reach.origin.is_argument)
+        if digests := {digest for reach in classes for digest in reach.loaders_of(fill.name)}:
+            yield fill, digest_of(sorted(digests))
+
+
 def _outdated_memo(memo: Any, since: str) -> Caveat:
-    if type(memo) is Load:
+    if type(memo) is not MEMO:
         name = memo.name
         reset = f"reset {name}"
     else:

@@ -15,10 +15,11 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import pairwise
 from types import CodeType, FunctionType, SimpleNamespace
 from typing import Any, Final, NamedTuple
 
-from tiercluster.memoize.code.bytecode import ITEM, Access, Use, analyze, statements_of
+from tiercluster.memoize.code.bytecode import ITEM, Access, Use, analyze, statements_of, steps_of
 from tiercluster.memoize.code.origins import is_users
 from tiercluster.memoize.hashing.columns import LEAVES
 from tiercluster.values.classes import attributes
@@ -106,6 +107,11 @@ def loads_between(
     return loads if all(load.loaders for load in loads) else []
 
 
+def may_load(method: FunctionType, name: str) -> bool:
+    """Return whether a method assigns an attribute, or is its `cached_property`."""
+    return name == method.__name__ or name in analyze(method.__code__).assigned
+
+
 def _load_of(name: str, content: Content, functions: Sequence[FunctionType]) -> Load:
     """Find the functions that load a name. There are none if any stores its arguments there."""
     loaders = [function for function in functions if function is content.loader]
@@ -114,7 +120,8 @@ def _load_of(name: str, content: Content, functions: Sequence[FunctionType]) -> 
         if name not in (*code.co_names, *code.co_freevars, *code.co_varnames):
             continue
         writes = [write for write in _writes_in(code) if write.name == name]
-        if any(write.is_from_arguments for write in writes):
+        is_fed = any(write.is_from_arguments for write in writes)
+        if is_fed and not _gets_no_arguments(function, functions):
             if code.co_name != "__init__":
                 return Load(name, ())
         elif writes and any(_looks_first(caller.__code__, code) for caller in functions):
@@ -122,11 +129,28 @@ def _load_of(name: str, content: Content, functions: Sequence[FunctionType]) -> 
     return Load(name, loaders)
 
 
+def _gets_no_arguments(loader: FunctionType, functions: Sequence[FunctionType]) -> bool:
+    """Return whether ``functions`` call a loader, and always leave it to its defaults."""
+    codes = (function.__code__ for function in functions)
+    bare = [is_bare for code in codes for is_bare in _are_bare_calls(code, loader.__name__)]
+    return bool(loader.__defaults__ and bare) and all(bare)
+
+
+def _are_bare_calls(code: CodeType, name: str) -> Iterator[bool]:
+    """Yield for each mention of a name whether it is a call without arguments."""
+    steps = (step for step in steps_of(code) if step.name != "PRECALL")
+    for step, following in pairwise(steps):
+        if type(step.argument) is CodeType:
+            yield from _are_bare_calls(step.argument, name)
+        elif step.argument == name:
+            yield (following.name, following.argument) == ("CALL", 0)
+
+
 def _looks_first(code: CodeType, writer: CodeType) -> bool:
     """Return whether code reads something before ``writer``, which it is or calls, writes it."""
     if code is not writer and writer.co_name not in analyze(code).words:
         return False
-    written = {write.name for write in _writes_in(writer) if not write.is_from_arguments}
+    written = {write.name for write in _writes_in(writer)}
     for statement in statements_of(code):
         for use in statement.uses:
             words = use.name, *use.path

@@ -74,7 +74,7 @@ from tiercluster.values.shapes import library_name
 
 from .draws import Draws, draws_in
 from .imports import absolute_name, closure_of, first_unimported, may_prepare, source_files
-from .loads import Content, Load, contents_of, loads_between
+from .loads import Content, Load, contents_of, loads_between, may_load
 from .members import (
     annotations_of,
     declared_fields,
@@ -494,6 +494,7 @@ class Reach:
     summarized: set[str] = field(default_factory=set)
     guards: Guards = field(default_factory=Guards)
     widened_guards: Guards = field(default_factory=Guards)
+    _loaders: dict[str, set[bytes]] = field(default_factory=dict)
 
     def is_current(self) -> bool:
         """Return whether the code and the variables are still as the walk has found them."""
@@ -551,6 +552,14 @@ class Reach:
             with suppress(UnknownVariable):
                 found[load] = digest_of(sorted(self._digests_of_loaders(load)))
         return found
+
+    def loaders_of(self, name: str) -> Collection[bytes]:
+        """Return the hashes of the methods that may load an attribute, with what they reach."""
+        if name not in self._loaders:
+            load = Load(name, [method for method in self.functions if may_load(method, name)])
+            with suppress(UnknownVariable):
+                self._loaders[name] = set(self._digests_of_loaders(load))
+        return self._loaders.get(name, ())
 
     def _digests_of_loaders(self, load: Load) -> Iterator[bytes]:
         """Yield the hash of each loader's reach, without the variables that it loads."""
