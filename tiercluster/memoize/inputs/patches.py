@@ -18,11 +18,9 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from functools import cache, partial
 from operator import itemgetter
 from typing import Any, Final
-from weakref import ref
 
 from tiercluster.common.patching import Patch
 from tiercluster.common.threads import fork_lock
@@ -31,31 +29,19 @@ from tiercluster.platforms.portable import system
 from tiercluster.store.steps import Compute, Procedure
 
 from . import watching
-from .watching import (
-    Reader,
-    Watch,
-    _deferring_bugs,
-    _in_context,
-    _innermost,
-    _of_threads,
-    _reader_at,
-    _run_job,
-    _running,
-    _watches,
-)
+from .watching import RUNNING, Watch
 
 
 def running(watch: Watch, step: Compute) -> Procedure[Any]:
     """Have the user's function called while ``watch`` records, and return its result."""
-    outer = _in_context.get()
     try:
         try:
             _begin(watch)
             result = yield step
         finally:
-            _end(watch, outer)
+            _end(watch)
     except BaseException:
-        _end(watch, outer)  # a KeyboardInterrupt may have cut the first attempt short
+        _end(watch)  # a KeyboardInterrupt may have cut the first attempt short
         raise
     if watch.bug is not None:
         raise watch.bug
@@ -63,25 +49,22 @@ def running(watch: Watch, step: Compute) -> Procedure[Any]:
 
 
 def _begin(watch: Watch) -> None:
-    _in_context.set((watch, *_watches()))
     with fork_lock():
         _add_audit_hook()
-        if _running:
+        if RUNNING:
             _note_undone_patches()
-        _running.add(watch)
+        watching.begin(watch)
         for patch in PATCHES:
             patch.apply()
 
 
-def _end(watch: Watch, outer: tuple[Watch, ...]) -> None:
+def _end(watch: Watch) -> None:
     with fork_lock():
-        if watch in _running:
+        if watch in RUNNING:
             _note_undone_patches()
-            _running.discard(watch)
-        if not _running:
+        watching.end(watch)
+        if not RUNNING:
             _remove_patches()
-    if watch in _in_context.get():  # an abandoned task is closed in another context
-        _in_context.set(outer)
 
 
 def _remove_patches() -> None:
@@ -91,28 +74,27 @@ def _remove_patches() -> None:
 
 def _note_undone_patches() -> None:
     for patch in filter(Patch.is_undone, PATCHES):
-        for watch in list(_running):
+        for watch in list(RUNNING):
             watch.blinded_by = f"another patch of {patch} ended"
 
 
 def _end_inherited_runs() -> None:
     """Stop watching in the child of a fork, where the runs of the parent may never end."""
-    while _running:
-        _running.pop().blinded_by = "the process forked"
+    for watch in list(RUNNING):
+        watch.blinded_by = "the process forked"
+        watching.end(watch)
     _remove_patches()
 
 
 @cache
 def _add_audit_hook() -> None:
-    runs = _running
+    runs = RUNNING
     handlers = watching.HANDLERS
     is_finalizing = sys.is_finalizing
 
     def audit(event: str, arguments: tuple[Any, ...]) -> None:
-        if runs and event in handlers and not is_finalizing() and _watches():
-            # An error here would fail the user's own call. A path may be a descriptor, or invalid.
-            with _deferring_bugs(), suppress(TypeError, ValueError, OSError):
-                handlers[event](sys._getframe(1), *arguments)
+        if runs and event in handlers and not is_finalizing():
+            watching.on_event(event, arguments)
 
     sys.addaudithook(audit)
 
@@ -135,21 +117,15 @@ class _WatchedLookup:
         self._is_finalizing = sys.is_finalizing
 
     def __call__(self, path: Any, *args: Any, **options: Any) -> Any:
+        if self._is_finalizing():
+            return self._look_up(path, *args, **options)
         try:
             found = self._look_up(path, *args, **options)
         except (FileNotFoundError, NotADirectoryError):
-            self._note(path, options, found=None)
+            watching.on_lookup(path, options.get("dir_fd"), found=None)
             raise
-        self._note(path, options, found or None)  # `os.access` returns False
+        watching.on_lookup(path, options.get("dir_fd"), found or None)  # `os.access` returns False
         return found
-
-    def _note(self, path: Any, options: dict[str, Any], found: object) -> None:
-        if not self._is_finalizing() and _innermost() and (frame := sys._getframe(1).f_back):
-            try:
-                watching.on_lookup(frame, path, options.get("dir_fd"), found)
-            except Exception:  # as for audits, but without the cost of a context for each call
-                with _deferring_bugs(), suppress(TypeError, ValueError, OSError):
-                    raise
 
     def __eq__(self, other: object) -> bool:
         return other is self or bool(self._look_up == other)
@@ -170,18 +146,8 @@ def _watching_variable(get: Callable[[Any, str], str]) -> Callable[[Any, str], s
     is_finalizing = sys.is_finalizing
 
     def __getitem__(environ: Any, name: str) -> str:
-        if not is_finalizing() and type(name) is str and (watch := _innermost()):
-            settled = watch.settled.get(name, 0)
-            if settled < Reader.USER and (caller := sys._getframe().f_back):
-                try:
-                    if reader := _reader_at(caller, settled):
-                        value = None
-                        with suppress(KeyError):
-                            value = get(environ, name)
-                        watch.settled[name] = watching.on_variable(caller, name, value, reader)
-                except Exception:  # entering the context for each read would double its cost
-                    with _deferring_bugs():
-                        raise
+        if not is_finalizing() and type(name) is str:
+            watching.on_variable(get, environ, name)
         return get(environ, name)
 
     return __getitem__
@@ -191,31 +157,16 @@ def _watching_copy(iterate: Callable[[Any], Iterator[Any]]) -> Callable[[Any], I
     is_finalizing = sys.is_finalizing
 
     def __iter__(environ: Any) -> Iterator[Any]:
-        if not is_finalizing() and _watches():
-            with _deferring_bugs():
-                if reader := _reader_at(sys._getframe().f_back):
-                    for watch in _watches():
-                        watch.note_iteration(iterate(environ), reader)
+        if not is_finalizing():
+            watching.on_iteration(iterate(environ))
         return iterate(environ)
 
     return __iter__
 
 
 def _watching_thread(start: Callable[[Any], None]) -> Callable[[Any], None]:
-    """Wrap `Thread.start` so that a new thread inherits the active watches.
-
-    A `Watch` records the files and variables that one running cached function uses.
-
-    A pool's thread does not, since it may go on to work for other runs. Each of its jobs carries
-    its own watches.
-    """
-
     def watched(thread: threading.Thread) -> None:
-        if watches := tuple(_watches()):
-            starter = sys._getframe().f_back
-            if not starter or starter.f_globals.get("__name__") != ThreadPoolExecutor.__module__:
-                with _deferring_bugs():
-                    _of_threads[thread] = tuple(map(ref, watches))
+        watching.on_thread(thread)
         start(thread)
 
     return watched
@@ -223,9 +174,7 @@ def _watching_thread(start: Callable[[Any], None]) -> Callable[[Any], None]:
 
 def _watching_job(submit: Callable[..., Any]) -> Callable[..., Any]:
     def watched(pool: Any, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if watches := tuple(_watches()):
-            fn = partial(_run_job, watches, fn)
-        return submit(pool, fn, *args, **kwargs)
+        return submit(pool, watching.as_job(fn), *args, **kwargs)
 
     return watched
 

@@ -1,6 +1,7 @@
 """Watches a running function for the files, directories and environment variables that it uses.
 
-The audit hook and the wrappers in `patches` call the handlers here.
+`patches` tells this module when runs `begin` and `end`. Its audit hook and its wrappers call the
+``on_...`` functions, in any thread. They must call them directly, since those count frames.
 
 Native code and other processes open files unseen; `named_files` finds those.
 """
@@ -17,7 +18,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from enum import IntEnum
-from functools import lru_cache
+from functools import lru_cache, partial
 from operator import attrgetter
 from types import CodeType, FrameType, FunctionType
 from typing import Any, Final, Literal, NamedTuple
@@ -45,6 +46,7 @@ MAX_WATCHED: Final = files.MAX_FILES  # things of each kind that are noted for o
 # What these open is no data: modules, source lines for tracebacks, and the client's credentials.
 _MACHINERY = ("<frozen importlib", "/importlib/metadata/", "/linecache.py", "/zmq/auth/")
 _EVENT_LOOP = "/asyncio/events.py"  # the frames above this one say nothing about a task
+_THREAD_POOLS = "concurrent.futures.thread"
 _LOOKUPS = ("get", "__contains__")  # mapping methods that read one variable, never for a copy
 _GLOBS = ("glob", "rglob", "_iglob", "select_wildcard", "select_recursive_step")
 _RESOLVERS = ("realpath", "resolve")  # these give the same path whether or not a file is there
@@ -130,6 +132,7 @@ class Watch:
         advisories: The libraries and secrets of the cached results that the run has used.
         is_incomplete: There were more than `MAX_WATCHED` things of one kind.
         blinded_by: The event after which some inputs went unseen; empty if there was none.
+        outer: The watches that were in its context when the run began.
         bug: An unexpected error in a hook, which `patches.running` raises at its end.
     """
 
@@ -160,6 +163,7 @@ class Watch:
         self.advisories: dict[Any, None] = {}
         self.is_incomplete = False
         self.blinded_by = ""
+        self.outer: tuple[Watch, ...] = ()
         self.bug: Exception | None = None
         self._copier = Reader.LIBRARY
 
@@ -260,16 +264,49 @@ class Watch:
 
 MAX_SPAWNERS: Final = 16  # greenlets between a cached function and one that works for it
 
-_running: set[Watch] = set()  # in all threads
+RUNNING: Final[set[Watch]] = set()  # in all threads; only `begin` and `end` change it
 _in_context: ContextVar[tuple[Watch, ...]] = ContextVar("tiercluster_watches", default=())
 _of_threads: WeakKeyDictionary[object, tuple[ref[Watch], ...]] = WeakKeyDictionary()
 
 
+def begin(watch: Watch) -> None:
+    """Record for ``watch`` what this thread or task does from now on."""
+    watch.outer = _in_context.get()
+    _in_context.set((watch, *_watches()))
+    RUNNING.add(watch)
+
+
+def end(watch: Watch) -> None:
+    """Undo as much of `begin` as has happened. A second call does nothing."""
+    RUNNING.discard(watch)
+    if watch in _in_context.get():  # an abandoned task is closed in another context
+        _in_context.set(watch.outer)
+    watch.outer = ()
+
+
+def on_thread(thread: threading.Thread) -> None:
+    """Let a thread that is being started work for the runs that start it.
+
+    A pool's thread does not, since it may go on to work for other runs. See `as_job`.
+    """
+    if watches := _watches():
+        starter = sys._getframe(1).f_back
+        if not starter or starter.f_globals.get("__name__") != _THREAD_POOLS:
+            with _deferring_bugs():
+                _of_threads[thread] = tuple(map(ref, watches))
+
+
+def as_job(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a function that works for the current runs, in whichever thread it is called."""
+    watches = tuple(_watches())
+    return partial(_run_job, watches, function) if watches else function
+
+
 def _watches() -> list[Watch]:
-    if not _running:
+    if not RUNNING:
         return []
     found = _in_context.get() or _of_thread() or _of_greenlet()
-    return [watch for watch in found if watch and watch in _running]
+    return [watch for watch in found if watch and watch in RUNNING]
 
 
 def _of_thread() -> Sequence[Watch | None]:
@@ -294,9 +331,9 @@ def _of_greenlet() -> Sequence[Watch]:
 
 def _innermost() -> Watch | None:
     """Return the input recorder of the innermost cached function that is running, if any."""
-    if (found := _in_context.get()) and found[0] in _running:
+    if (found := _in_context.get()) and found[0] in RUNNING:
         return found[0]
-    return next(iter(_watches()), None) if _running else None
+    return next(iter(_watches()), None) if RUNNING else None
 
 
 def is_watched() -> bool:
@@ -552,11 +589,28 @@ HANDLERS: dict[str, Callable[..., None]] = {
 }
 
 
+def on_event(event: str, arguments: tuple[Any, ...]) -> None:
+    """Record an audit event that is in `HANDLERS`."""
+    if _watches():
+        # An error here would fail the user's own call. A path may be a descriptor, or invalid.
+        with _deferring_bugs(), suppress(TypeError, ValueError, OSError):
+            HANDLERS[event](sys._getframe(2), *arguments)
+
+
 # --- what raises no event -------------------------------------------------------------------------
 
 
-def on_lookup(frame: FrameType, path: Any, descriptor: int | None, found: object) -> None:
+def on_lookup(path: Any, descriptor: int | None, found: object) -> None:
     """Record a call of `os.stat`, `os.lstat` or `os.access`. ``found`` is its result, or None."""
+    if _innermost() and (frame := sys._getframe(1).f_back):
+        try:
+            _note_lookup(frame, path, descriptor, found)
+        except Exception:  # as in `on_event`, but without the cost of a context for each call
+            with _deferring_bugs(), suppress(TypeError, ValueError, OSError):
+                raise
+
+
+def _note_lookup(frame: FrameType, path: Any, descriptor: int | None, found: object) -> None:
     is_link = stat.S_ISLNK(getattr(found, "st_mode", 0))
     if not found:
         _on_absent(frame, os.fsdecode(path), descriptor)
@@ -635,7 +689,34 @@ def _remember_setting(frame: FrameType | None, name: str) -> None:
                 _settings.put(reader, frozenset((name, *(_settings.get(reader) or ()))))
 
 
-def on_variable(caller: FrameType, name: str, value: str | None, reader: Reader) -> int:
+def on_iteration(names: Iterable[str]) -> None:
+    """Record an iteration over the environment, which has these names."""
+    if watches := _watches():
+        with _deferring_bugs():
+            if reader := _reader_at(sys._getframe(1).f_back):
+                names = list(names)
+                for watch in watches:
+                    watch.note_iteration(names, reader)
+
+
+def on_variable(get: Callable[[Any, str], str], environ: Any, name: str) -> None:
+    """Record the reading of an environment variable, whose value is ``get(environ, name)``."""
+    if not (watch := _innermost()):
+        return
+    settled = watch.settled.get(name, 0)
+    if settled < Reader.USER and (caller := sys._getframe(1).f_back):
+        try:
+            if reader := _reader_at(caller, settled):
+                value = None
+                with suppress(KeyError):
+                    value = get(environ, name)
+                watch.settled[name] = _note_variable(caller, name, value, reader)
+        except Exception:  # entering the context for each read would double its cost
+            with _deferring_bugs():
+                raise
+
+
+def _note_variable(caller: FrameType, name: str, value: str | None, reader: Reader) -> int:
     """Record a read of an environment variable for all running cached functions.
 
     Return the smallest `Reader` value that those have recorded for the variable, or 0 if any
