@@ -10,10 +10,12 @@ import functools
 import inspect
 import sys
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from dataclasses import replace
 from types import MethodType
 from typing import (
     Any,
+    ClassVar,
     Concatenate,
     Generic,
     Never,
@@ -41,7 +43,7 @@ from tiercluster.memoize.code.origins import (
 from tiercluster.memoize.keys.arguments import is_generator, require_class, signature_of
 from tiercluster.memoize.reach.reach import Tracked, Tracking
 from tiercluster.store.steps import Compute
-from tiercluster.values.classes import SCRIPT, module_of
+from tiercluster.values.classes import SCRIPT, derives_from, module_of
 from tiercluster.values.keys import Key
 
 from .runners import Runner
@@ -177,14 +179,19 @@ class _Cached(Tracked):
             call.__signature__ = inspect.signature(lambda *args, **kwargs: None)
 
     def __set_name__(self, owner: type, name: str) -> None:
-        """Record the name and origin of a script's class that has this cached method.
-
-        Worker processes get such a class pickled by value, and need that label to derive the same
-        cache keys. `__getstate__` would be too late: a class is pickled before its methods.
-        """
+        """Prepare the class in whose body this cached method is defined."""
         path = f"{owner.__qualname__}.{name}"
-        is_written_there = getattr(self, "__qualname__", "") == path and "<locals>" not in path
-        if is_written_there and module_of(owner) == SCRIPT:
+        if getattr(self, "__qualname__", "") != path:
+            return
+        # pydantic takes all but plain functions for data. It would refuse a public method, and
+        # remove a private one from the class, so that the method of a base class runs instead.
+        if derives_from(owner, "pydantic.main:BaseModel"):
+            setattr(owner, name, self)  # older versions have removed it already
+            with suppress(NameError):  # since Python 3.14, this evaluates forward references
+                owner.__annotations__.setdefault(name, ClassVar)
+        # Workers get a script's class pickled by value, and need its label to derive the same keys.
+        # `__getstate__` would be too late: a class is pickled before its methods.
+        if module_of(owner) == SCRIPT and "<locals>" not in path:
             with bugs.decorating(self._run.calls.caveats):
                 label_script_class(owner)
 

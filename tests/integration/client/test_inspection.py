@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import inspect
 from functools import partial
+from pathlib import Path
 from typing import Any
 
+import pydantic
 import pytest
 
-from tiercluster import AsyncClient, CachedFunction, Client
+from tiercluster import AsyncClient, CachedFunction, Client, local
 
 
 def plain(x: int, y: int = 1, *, z: int = 2) -> int:
@@ -34,6 +36,27 @@ def test_a_cached_partial_or_bound_method_is_no_function() -> None:
     for other in (cache.cached(partial(plain, 1)), cache.cached(plain).__get__(1)):
         assert not inspect.isfunction(other)
         assert cache.cached(other).key_for()
+
+
+class Tool(pydantic.BaseModel):
+    factor: int
+
+    def _run(self, x: int) -> Any:
+        """Subclasses override this, as in LangChain."""
+
+
+@pytest.mark.parametrize("name", ["run", "_run"])
+def test_a_cached_method_of_a_pydantic_model_stays_a_method(name: str, tmp_path: Path) -> None:
+    if name == "run":
+        pytest.importorskip("pydantic", "2.14", "it refuses the method before the class exists")
+    with local(tmp_path, timeout=60) as cache:
+        method = cache.cached(lambda self, x: self.factor * x)
+        method.__qualname__ = f"Multiplier.{name}"
+        kind: Any = type("Multiplier", (Tool,), {name: method, "__module__": __name__})
+        assert [getattr(kind(factor=factor), name)(5) for factor in (2, 3)] == [10, 15]
+        assert getattr(kind(factor=2), name).explain(5)
+        assert kind(factor=2).model_dump() == {"factor": 2}
+        assert name not in Tool.__annotations__
 
 
 def test_cloudpickle_does_not_take_a_cached_function_apart() -> None:
