@@ -65,6 +65,21 @@ def compiled():
 cached = tiercluster.local("results", timeout=60).cached(compiled)
 print([[cached(), compiled()] for os.environ["WORD"] in ("a", "ab")])
 """
+COMPILED = """
+import json, tiercluster, torch
+
+torch.manual_seed(0)
+model = torch.compile(torch.nn.Linear(1, 1), backend="eager", fullgraph=True)
+
+@tiercluster.local("results", timeout=60).cached
+def predict():
+    return model(torch.ones(1)).item()
+
+is_stored = bool(predict.explain())
+predict()
+model.bias.data.add_(1)
+print(json.dumps([is_stored, bool(predict.explain())]))
+"""
 
 
 def listed(heading: str) -> set[str]:
@@ -107,3 +122,10 @@ def test_the_page_lists_the_threads_of_the_client() -> None:
 def test_torch_compiles_a_whole_graph_during_and_after_a_miss(tmp_path: Path) -> None:
     pytest.importorskip("torch")
     assert output_of(COMPILING, tmp_path) == [[1, 1], [2, 2]]
+
+
+@pytest.mark.slow
+def test_the_call_in_which_torch_compiles_a_model_hits_in_the_next_run(tmp_path: Path) -> None:
+    pytest.importorskip("torch")
+    assert output_of(COMPILED, tmp_path) == [False, False]
+    assert output_of(COMPILED, tmp_path) == [True, False]

@@ -32,7 +32,9 @@ BOOKKEEPING: Final[Mapping[str, tuple[str, ...]]] = {
     "sklearn": ("_stop_words_id",),  # an address
     "spacy.Language": ("_path",),  # where it was loaded from
     "spacy.Lemmatizer": ("cache", "_validated"),
+    "torch.ConvertFrameBox": ("error_on_graph_break",),  # set by each compilation, for its errors
     "torch.Module": ("_is_hf_initialized",),
+    "torch.OptimizedModule": ("_torchdynamo_wrapper_id",),  # an address
     "transformers.GenerationConfig": ("_original_object_hash",),  # salted in each process
     "transformers.Pipeline": ("call_count",),
     "transformers.PreTrainedModel": (

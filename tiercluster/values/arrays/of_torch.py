@@ -81,7 +81,9 @@ def _key(tensor: Any) -> list[Any]:
     """
     dtype, shape, order, data, *rest = _state(tensor)
     layout = f"{dtype} {tensor.device} {_integers(shape)} {order}"
-    return [layout, *array_key(data), *rest, *chain.from_iterable(vars(tensor).items())]
+    added = vars(tensor).copy()
+    added.pop("_dynamo_static_input_type", None)  # `torch.compile` marks weights at their first use
+    return [layout, *array_key(data), *rest, *chain.from_iterable(added.items())]
 
 
 def _check_device(tensor: Any) -> None:
