@@ -126,10 +126,11 @@ def test_a_call_with_a_locked_input_is_not_cached(windows: Path, tmp_path: Path)
     assert output.endswith("\n2\n")
 
 
-def check_out(folder: Path, script: str, newline: str) -> None:
+def check_out(folder: Path, project: str, newline: str) -> None:
     (folder / "data" / "old").mkdir(parents=True)
     (folder / "steps").mkdir()
-    (folder / f"{script}.py").write_text((HERE / "job.py").read_text(), newline=newline)
+    (folder / "pyproject.toml").write_text(f'[project]\nname = "{project}"\n', newline=newline)
+    (folder / "job.py").write_text((HERE / "job.py").read_text(), newline=newline)
     (folder / "steps" / "text.py").write_text(HELPER, "utf-8", newline=newline)
     (folder / "data" / "old" / "sales.csv").write_text("amount\n1\n")
     (folder / "data" / "sales.csv").write_text("amount\n2\n")
@@ -141,13 +142,13 @@ def test_two_systems_hit_each_others_results(
 ) -> None:
     def job(system: str) -> str:
         python = windows if system == "windows" else sys.executable
-        return run(python, f"{first}.py", cwd=tmp_path / system / "shop", **server)
+        return run(python, "job.py", cwd=tmp_path / system, **server)
 
-    check_out(tmp_path / "linux/shop", first, "\n")
-    check_out(tmp_path / "windows/shop", first, "\r\n")
+    check_out(tmp_path / "linux", first, "\n")
+    check_out(tmp_path / "windows", first, "\r\n")
     results, runs = re.subn(r"ran \w+\n", "", job(first))
     assert runs == 8
     assert job(second) == results
-    (tmp_path / second / "shop" / "data" / "sales.csv").write_text("amount\n3\n")
+    (tmp_path / second / "data" / "sales.csv").write_text("amount\n3\n")
     readers = ["from_path_in_global", "from_text_in_global", "from_path", "from_path"]
     assert re.findall(r"ran (\w+)", job(second)) == readers

@@ -1,4 +1,4 @@
-"""Scripts and notebooks share results across checkouts, and keep them through housekeeping."""
+"""Scripts and notebooks share results across checkouts, but not across projects or Pythons."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ import os
 import pickle
 import runpy
 import shutil
-from collections.abc import Callable
+import subprocess
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -16,15 +17,14 @@ from click.testing import CliRunner
 
 from tests.harness.projects import Project
 from tests.harness.served_cluster import ServedCluster
-from tiercluster import Client
+from tiercluster import Client, local
 from tiercluster.cli.main import cli
-from tiercluster.client.setup import api_of, runner_of
-from tiercluster.memoize.calls import single_flight
+from tiercluster.memoize.calls import former_homes, single_flight
 from tiercluster.memoize.calls.variants import MAX_VARIANTS
 from tiercluster.memoize.catalog import versions
-from tiercluster.memoize.catalog.pruning import Pruning
 from tiercluster.memoize.code.origins import portable
 from tiercluster.memoize.code.projects import home_at
+from tiercluster.store.local_directory import LocalDirectory
 
 Patch = pytest.MonkeyPatch
 Run = Callable[[Path], dict[str, Any]]
@@ -58,100 +58,72 @@ def origin(url: str) -> dict[str, str]:
     return {".git/config": f'[core]\n\tbare = false\n[remote "origin"]\n\turl = {url}\n'}
 
 
+def name_in(folder: Path) -> str:
+    return home_at(str(folder / "jobs/train.py")).name
+
+
 @pytest.fixture
 def run(cache: Client) -> Run:
     return lambda script: runpy.run_path(str(script), {"cache": cache}, "__main__")
 
 
-# --- the location of a script ---------------------------------------------------------------------
+# --- the name of a project ------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("script", "text"),
-    [("train.py", BY_GLOBAL), ("jobs/train.py", TRAIN.format(read='Path("data.csv").read_text()'))],
-    ids=["at the top", "in a folder"],
-)
-def test_housekeeping_keeps_the_results(
-    script: str, text: str, run: Run, tmp_path: Path, monkeypatch: Patch
-) -> None:
-    folder = write(tmp_path / "draft", {script: text, "data.csv": "1"})
-    monkeypatch.chdir(folder)
-    run(folder / script)
-    for files in ({".git/index": ""}, origin("git@host:study"), NAMED):
-        home_at.cache_clear()
-        assert run(write(folder, files) / script)["hit"]
-    assert run(folder.rename(tmp_path / "final") / script)["hit"]
-
-
-@pytest.mark.parametrize("project", [{}, NAMED], ids=["alone", "in one project"])
-@pytest.mark.parametrize(
-    ("options", "read"),
+    ("files", "name"),
     [
-        ("", "HERE.name"),
-        ("", "os.path.basename(os.getcwd())"),
-        ("", 'Path(__file__).with_name("data.csv").read_text()'),
-        ("", 'DB.execute("SELECT * FROM t").fetchone()[0]'),
-        ("untracked=['DB']", 'DB.execute("SELECT * FROM t").fetchone()[0]'),
-        ("ignore=['db']", 'db.execute("SELECT * FROM t").fetchone()[0]'),
-        ("", 'subprocess.check_output("pwd", text=True)[-6:-1]'),
-        ("", 'run("pwd", text=True, stdout=-1).stdout[-6:-1]'),
+        (NAMED, "shop"),
+        (NAMED | origin("git@host:team/other.git"), "shop"),
+        ({"pyproject.toml": '[tool.poetry]\nname = "shop"\n'}, "shop"),
+        (origin("git@host:shop.git"), "shop"),
+        (origin("https://me:secret@host/fork/Shop/"), "shop"),
+        (origin("/srv/shop.git") | {"jobs/pyproject.toml": "[tool.ruff]\n"}, "shop"),
+        ({"pyproject.toml": "[not toml"}, "folder"),
+        ({"pyproject.toml": "project = 1"}, "folder"),
+        ({"setup.py": ""}, "folder"),
     ],
 )
-def test_copies_of_a_script_get_their_own_results(
-    options: str, read: str, project: dict[str, str], run: Run, tmp_path: Path, monkeypatch: Patch
+def test_a_script_is_known_by_its_project_and_its_path_there(
+    files: dict[str, str], name: str, tmp_path: Path
 ) -> None:
-    text = f"""
-import os, sqlite3, subprocess
-from subprocess import run
-from pathlib import Path
-HERE = Path(__file__).parent
-DB = sqlite3.connect(":memory:")
-DB.execute("CREATE TABLE t AS SELECT ?", [HERE.name])
-@cache.cached({options})
-def load(db): return {read}
-result = load({"DB" if "ignore" in options else None})
-DB.close()
-"""
-    for name in ("north", "south"):
-        folder = write(write(tmp_path, project) / name, {"train.py": text, "data.csv": name})
-        monkeypatch.chdir(folder)
-        assert run(folder / "train.py")["result"] == name
+    assert name_in(write(tmp_path / "folder", files)) == f"{name}/jobs/train.py"
 
 
-def test_colleagues_share_results_that_use_a_constant_with_a_path(run: Run, tmp_path: Path) -> None:
-    text = TRAIN.format(read="len(FILES)").replace(
-        "@dataclass", "from tiercluster import constant\nFILES = constant([NAME])\n@dataclass"
-    )
-    scripts = [write(tmp_path / home, {"train.py": text}) / "train.py" for home in ("ada", "bob")]
-    assert [run(script)["hit"] for script in scripts] == [False, True]
+def test_a_script_outside_any_project_is_known_by_its_whole_path(tmp_path: Path) -> None:
+    assert home_at(f"{tmp_path}/train.py")[:2] == (f"{tmp_path}/train.py", "")
 
 
-@pytest.mark.parametrize(
-    ("options", "read"),
-    [("", "sys.maxsize, os.name"), ("", "platform.system()"), ("ignore=['verbose']", "1")],
-)
-def test_the_location_does_not_count_without_need(
-    options: str, read: str, run: Run, tmp_path: Path
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
+def test_a_repository_without_an_origin_has_one_name_in_its_clones_worktrees_and_copies(
+    tmp_path: Path,
 ) -> None:
-    text = f"""
-import os, platform, sys
-@cache.cached({options})
-def load(verbose=False): return {read}
-"""
-    write(tmp_path, {"study/train.py": text, "app/train.py": text})
-    run(tmp_path / "study/train.py")["load"]()
-    assert run(tmp_path / "app/train.py")["load"].explain()
+    def git(words: str) -> None:
+        user = "-c user.name=a -c user.email=a@b -c commit.gpgsign=false"
+        subprocess.run(f"git {user} {words}".split(), cwd=tmp_path, check=True)
+
+    for place in ("a", "b"):
+        git(f"init -q {place}/shop")
+        git(f"-C {place}/shop commit -q --allow-empty -m {place}")
+    git("clone -q a/shop clone")
+    git("clone -q -o upstream clone second")
+    git("-C a/shop commit -q --allow-empty -m later")
+    git("-C a/shop worktree add -q ../../tree")
+    shutil.copytree(tmp_path / "a/shop", tmp_path / "copy")
+    (name,) = {name_in(tmp_path / one) for one in ("a/shop", "clone", "second", "tree", "copy")}
+    assert name != name_in(tmp_path / "b/shop")
 
 
-def test_a_detour_to_the_checkout_does_not_count_unless_it_follows_a_link(tmp_path: Path) -> None:
-    write(tmp_path, {"books/old/a": ""})
-    (tmp_path / "link").symlink_to(tmp_path / "books/old")
+def test_no_program_is_run_to_name_a_repository(tmp_path: Path, monkeypatch: Patch) -> None:
+    monkeypatch.delattr(subprocess, "Popen")
+    log = f"{'0' * 40} {'1' * 40} Ada <a@b> 1 +0000\tcommit (initial): a\n"
+    assert name_in(write(tmp_path, {".git/logs/HEAD": log})) == "111111111111/jobs/train.py"
 
-    def is_direct(way: str, checkout: str = f"{tmp_path}/") -> bool:
-        return portable(f"{tmp_path}/{way}/a", checkout) == portable(f"{checkout}a", checkout)
 
-    assert [*map(is_direct, ("books/..", "books/old/../..", "link/.."))] == [True, True, False]
-    assert is_direct("books/../lib", f"{tmp_path}/lib/")
+def test_repositories_without_a_log_are_not_known_by_their_folders_name(tmp_path: Path) -> None:
+    folders = [write(tmp_path / one / "shop", {".git/packed-refs": one}) for one in "ab"]
+    assert name_in(folders[0]) != name_in(folders[1])
 
 
 @pytest.mark.parametrize("files", [NAMED, origin("git@host:shop.git")])
@@ -170,8 +142,101 @@ def test_a_project_of_another_user_counts_only_for_their_scripts(
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "lstat", of_stranger)
-        home = home_at(str(script), str(script.parent))
-    assert home.checkout == f"{tmp_path if owns_script else script.parent}/"
+        name = name_in(tmp_path)
+    assert name == ("shop/jobs/train.py" if owns_script else str(script))
+
+
+# --- housekeeping ---------------------------------------------------------------------------------
+
+JOB = """
+from pathlib import Path
+from uuid import uuid4
+ROOT = Path(__file__).parent.parent
+@cache.{decorator}
+def draw(items):
+    return [(ROOT / "data.csv").read_text() + uuid4().hex for _ in items]
+"""
+CHORES = (
+    {".git/HEAD": ""},
+    {".git/index": ""},
+    {".git/logs/HEAD": "000 111 Ada"},
+    origin("git@host:sales"),
+    NAMED,
+)
+After = Callable[..., Any]
+
+
+@pytest.fixture(params=["cached", "batched"])
+def after(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[After]:
+    """Write files into a project, and return its script's function as a new process has it."""
+
+    def define(files: dict[str, str], folder: str = "study") -> Any:
+        home_at.cache_clear()
+        former_homes.former_homes.cache_clear()
+        job = {"jobs/job.py": JOB.format(decorator=request.param), "data.csv": "1"}
+        script = write(tmp_path / folder, job | files) / "jobs/job.py"
+        return runpy.run_path(str(script), {"cache": cache}, "__main__")["draw"]
+
+    with local(tmp_path / "cache", timeout=60) as cache:
+        yield define
+
+
+def test_housekeeping_keeps_the_results(after: After, monkeypatch: Patch) -> None:
+    drawn = [after(files)([n]) for n, files in enumerate(({}, *CHORES))]
+    monkeypatch.setenv("TIERCLUSTER_CACHED", "only")
+    draw = after({})
+    assert [draw([n]) for n in range(len(drawn))] == drawn
+    assert draw.explain([0])
+    assert len(draw.results()) == len(drawn)
+    assert not after({"data.csv": "2"}).explain([0])
+
+
+@pytest.mark.parametrize("verb", ["clear", "invalidate", "refresh", "switch"])
+def test_deletions_reach_results_from_before_housekeeping(
+    verb: str, after: After, monkeypatch: Patch
+) -> None:
+    before = after({})
+    before([1])
+    draw = after(NAMED)
+    if verb == "clear":
+        draw.clear()
+    elif verb == "switch":
+        monkeypatch.setenv("TIERCLUSTER_CACHED", "refresh")
+        draw([1])
+    else:
+        assert getattr(draw, verb)([1])
+    assert not before.results()
+
+
+def test_another_checkout_shares_and_invalidates_after_housekeeping(after: After) -> None:
+    old = after({})([1])
+    assert after(NAMED)([2]) == after(NAMED, "clone")([2])
+    after({}, "clone").invalidate([1])
+    assert after({})([1]) != old
+
+
+def test_another_project_at_the_same_path_gets_its_own_results(after: After) -> None:
+    assert after(origin("git@host:north"))([1]) != after(origin("git@host:south"))([1])
+
+
+def test_a_renamed_copy_leaves_the_results_of_its_template(after: After) -> None:
+    theirs = after(origin("git@host:template"), "template")([1])
+    after(origin("git@host:template"))([2])
+    assert after(NAMED)([1]) != theirs
+    after({}).clear()
+    assert after({}, "template")([1]) == theirs
+
+
+@pytest.mark.parametrize("fault", ["full", "torn", "linked"])
+def test_an_unfit_list_of_scripts_begins_anew(fault: str, tmp_path: Path) -> None:
+    directory = LocalDirectory(tmp_path)
+    directory.prepare()
+    file = directory.path / "scripts"
+    file.write_bytes(bytes({"full": 16 * former_homes.MAX_ROWS, "torn": 7, "linked": 16}[fault]))
+    if fault == "linked":
+        os.link(file, tmp_path / "outside")
+    assert former_homes.former_homes(directory, home_at(f"{tmp_path}/job.py")) == []
+    assert file.stat().st_size == 16
 
 
 # --- results --------------------------------------------------------------------------------------
@@ -292,7 +357,72 @@ def test_the_refresh_switch_leaves_no_older_result_in_another_slot(
     assert len(load.results()) == 1
 
 
-def test_a_notebook_is_known_by_the_name_of_its_directory(
+@pytest.mark.parametrize("project", [{}, NAMED], ids=["alone", "in one project"])
+@pytest.mark.parametrize(
+    ("options", "read"),
+    [
+        ("", "HERE.name"),
+        ("", "os.path.basename(os.getcwd())"),
+        ("", 'Path(__file__).with_name("data.csv").read_text()'),
+        ("", 'DB.execute("SELECT * FROM t").fetchone()[0]'),
+        ("untracked=['DB']", 'DB.execute("SELECT * FROM t").fetchone()[0]'),
+        ("ignore=['db']", 'db.execute("SELECT * FROM t").fetchone()[0]'),
+        ("", 'subprocess.check_output("pwd", text=True)[-6:-1]'),
+        ("", 'run("pwd", text=True, stdout=-1).stdout[-6:-1]'),
+    ],
+)
+def test_copies_of_a_script_get_their_own_results(
+    options: str, read: str, project: dict[str, str], run: Run, tmp_path: Path, monkeypatch: Patch
+) -> None:
+    text = f"""
+import os, sqlite3, subprocess
+from subprocess import run
+from pathlib import Path
+HERE = Path(__file__).parent
+DB = sqlite3.connect(":memory:")
+DB.execute("CREATE TABLE t AS SELECT ?", [HERE.name])
+@cache.cached({options})
+def load(db): return {read}
+result = load({"DB" if "ignore" in options else None})
+DB.close()
+"""
+    for name in ("north", "south"):
+        folder = write(write(tmp_path, project) / name, {"train.py": text, "data.csv": name})
+        monkeypatch.chdir(folder)
+        assert run(folder / "train.py")["result"] == name
+
+
+def test_colleagues_share_results_that_use_a_constant_with_a_path(run: Run, tmp_path: Path) -> None:
+    text = TRAIN.format(read="len(FILES)").replace(
+        "@dataclass", "from tiercluster import constant\nFILES = constant([NAME])\n@dataclass"
+    )
+    scripts = [
+        write(tmp_path / home, NAMED | {"train.py": text}) / "train.py" for home in ("ada", "bob")
+    ]
+    assert [run(script)["hit"] for script in scripts] == [False, True]
+
+
+def test_a_detour_to_the_checkout_does_not_count_unless_it_follows_a_link(tmp_path: Path) -> None:
+    write(tmp_path, {"books/old/a": ""})
+    (tmp_path / "link").symlink_to(tmp_path / "books/old")
+
+    def is_direct(way: str, checkout: str = f"{tmp_path}/") -> bool:
+        return portable(f"{tmp_path}/{way}/a", checkout) == portable(f"{checkout}a", checkout)
+
+    assert [*map(is_direct, ("books/..", "books/old/../..", "link/.."))] == [True, True, False]
+    assert is_direct("books/../lib", f"{tmp_path}/lib/")
+
+
+def test_any_number_of_experiment_folders_keep_their_results(run: Run, tmp_path: Path) -> None:
+    scripts = [
+        write(tmp_path / str(n), {"train.py": BY_GLOBAL, "data.csv": str(n)}) / "train.py"
+        for n in range(MAX_VARIANTS + 1)
+    ]
+    assert not any(run(script)["hit"] for script in scripts)
+    assert all(run(script)["hit"] for script in scripts)
+
+
+def test_a_notebook_is_known_by_its_directory_in_the_project(
     cache: Client, tmp_path: Path, monkeypatch: Patch
 ) -> None:
     def hits_in(folder: str) -> bool:
@@ -314,45 +444,13 @@ def test_a_worker_without_the_checkout_derives_the_same_key(run: Run, tmp_path: 
     assert pickle.loads(sent).key_for(1) == key
 
 
-@pytest.mark.parametrize("cache", ["local"], indirect=True)
-@pytest.mark.parametrize("verb", ["clear", "invalidate", "refresh", "prune"])
-def test_a_script_leaves_the_results_of_its_namesake_in_another_folder(
-    verb: str, run: Run, tmp_path: Path
-) -> None:
-    def load(folder: str, body: str, year: int = 1) -> Any:
-        text = f"YEAR = {year}\n@cache.cached\ndef load(): return {body}\nload()"
-        return run(write(tmp_path / folder, {"main.py": text}) / "main.py")["load"]
-
-    other, moved, earlier = load("shop", "1"), load("draft", "2"), load("study", "3")
-    copy, own = load("copy", "YEAR", year=2), load("study", "YEAR")
-    shutil.rmtree(tmp_path / "draft")
-    getattr(own, verb)()
-    assert [bool(one.explain()) for one in (other, moved, earlier)] == [True, False, False]
-    assert other.key_for() in [result.key for result in other.results()]
-    assert bool(own.explain()) == (verb in ("refresh", "prune"))
-    assert bool(copy.explain()) == (verb == "prune"), "a change of YEAR must find no old result"
-
-
-@pytest.mark.parametrize("cache", ["local"], indirect=True)
-def test_the_last_version_of_each_namesake_outlasts_a_prune_of_all(
-    cache: Client, run: Run, tmp_path: Path
-) -> None:
-    loads = []
-    for number, folder in enumerate(("shop", "shop", "study")):
-        text = f"@cache.cached\ndef load(): return {number}\nload()"
-        loads.append(run(write(tmp_path / folder, {"main.py": text}) / "main.py")["load"])
-    prefix = loads[0].key_for().partition("{")[0]
-    runner_of(cache)(Pruning(api_of(cache), prefix).run(0, is_dry=False))
-    assert [bool(load.explain()) for load in loads] == [False, True, True]
-
-
 def prune(served: ServedCluster, cache: Client) -> str:
     words = ["functions", "--prune", "--cluster", served.address, "--namespace", cache.namespace]
     return CliRunner().invoke(cli, [*words, "--older-than", "0"]).output.split()[-1]
 
 
 @pytest.mark.slow
-def test_scripts_of_other_names_neither_share_nor_prune_their_results(
+def test_two_projects_neither_share_nor_prune_the_results_of_their_scripts(
     run: Run, served: ServedCluster, cache: Client, tmp_path: Path
 ) -> None:
     found = []
@@ -361,8 +459,8 @@ def test_scripts_of_other_names_neither_share_nor_prune_their_results(
         ("b", BY_GLOBAL),
         ("c", BY_GLOBAL.replace("()\n", "()*2\n")),
     ):
-        files = {f"{name}.py": text, "data.csv": "1"}
-        found.append(run(write(tmp_path / name / "project", files) / f"{name}.py"))
+        files = origin(f"git@host:{name}") | {"train.py": text, "data.csv": "1"}
+        found.append(run(write(tmp_path / name / "project", files) / "train.py"))
     assert [one["hit"] for one in found] == [False] * 3
     assert [prune(served, cache), found[-1]["load"].prune(older_than=0)] == ["0", 0]
 

@@ -169,8 +169,7 @@ MAKERS: dict[str, Callable[[int], Any]] = {
     "constant": lambda n: defined(f"def f(x): return x * {n}"),
     "inner code": lambda n: defined(f"def f(x): return lambda: {n}"),
     "default": lambda n: defined("def f(x=n): return x", n=n),
-    "script's name": lambda n: defined("def f(): return 1", __file__=f"/run{n}.py"),
-    "script's path": lambda n: defined("def f(): return __file__", __file__=f"/{n}/run.py"),
+    "script's path": lambda n: defined("def f(): return 1", __file__=f"/{n}/run.py"),
     "script's constant": lambda n: defined("def f(): return [N for _ in 'x']", N=n),
     "script's function": lambda n: defined(f"def g(): return f(), {n}\ndef f(): return g()"),
     "script's function with a lock": lambda n: defined(

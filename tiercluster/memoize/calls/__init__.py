@@ -6,7 +6,7 @@ runs            one run of the function, and the checks after it
 results, claims storing a result, unless an invalidation has come since the run began
 single_flight   computing a missing value once while other callers wait; also `get_or_set`
 variants        several results of one call, for colleagues and branches that differ
-namesakes       invalidating without harm to an equally named script of another project
+former_homes    the names under which a script has stored results before
 stepping_aside  running uncached where the checks cost more than a run, as `payoff` decides
 explanations    why a call misses; `costly_misses` says so unasked
 autoreload      following the reloads of IPython

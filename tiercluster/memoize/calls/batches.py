@@ -28,7 +28,7 @@ from tiercluster.memoize import switches
 from tiercluster.memoize.bugs import nothing, shielded, unshielded
 from tiercluster.memoize.catalog.hits import Hits
 from tiercluster.memoize.catalog.reports import Explanation
-from tiercluster.memoize.caveats import Caveat
+from tiercluster.memoize.caveats import Caveat, Caveats
 from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.origins import innermost
 from tiercluster.memoize.hashing.models import torch_mode
@@ -142,9 +142,14 @@ class BatchedCalls(CachedCalls):
     """The operations of a function under `Client.batched`."""
 
     def __init__(
-        self, api: Api, function: Callable[..., Any], caching: Caching, hits: Hits | None = None
+        self,
+        api: Api,
+        function: Callable[..., Any],
+        caching: Caching,
+        hits: Hits | None = None,
+        caveats: Caveats | None = None,
     ) -> None:
-        super().__init__(api, function, caching, hits)
+        super().__init__(api, function, caching, hits, caveats)
         assert caching.batching is not None
         self._batch_size, self._shows_progress, split, shared = caching.batching
         self._parameters = BatchParameters(function, self._keys.name, split, shared)
@@ -174,6 +179,10 @@ class BatchedCalls(CachedCalls):
         return (yield from self._results(given, mode))
 
     def invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
+        # The items may be an iterator, and each former home needs them again.
+        return super().invalidate(*self._parameters.given(args, kwargs).whole())
+
+    def _invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
         """Delete the results of all items, and return whether there were any.
 
         The items are handled separately, so that one without a key does not stop the others.
@@ -182,7 +191,7 @@ class BatchedCalls(CachedCalls):
         was_there = False
         if not isinstance(default := self._keys.scheme, DefaultKeys):
             for arguments in given.each():
-                was_there |= yield from super().invalidate(*arguments)
+                was_there |= yield from super()._invalidate(*arguments)
             return was_there
         for group in (yield from self._if_checkable(self._groups(default, given))) or ():
             was_there |= yield from self._delete_group(group)
@@ -210,6 +219,9 @@ class BatchedCalls(CachedCalls):
         hits = []
         for call in calls:
             hits.append((yield from self._explainer.hit_of(call)))
+        for former in (yield from self._former_to_read()):
+            for at, call in enumerate((yield from former._derived(given))[1]):
+                hits[at] = hits[at] or (yield from former._explainer.hit_of(call))
         missing = [at for at, hit in enumerate(hits) if hit is None]
         if not missing:
             return self._explainer.said_of_hits(
@@ -311,11 +323,28 @@ class BatchedCalls(CachedCalls):
         found = dict[Key, Row]()
         if mode == switches.ON:
             found = yield from self._read(distinct, began)
+            if len(found) < len(distinct):
+                yield from self._if_checkable(self._add_former_rows(found, given, keys))
             if not found:
                 self._count_miss(shared)
             if len(found) < len(distinct):
                 yield from self._log_miss(next(call for call in calls if call.key not in found))
+        else:
+            for former in self._former:
+                yield from former.invalidate(*given.whole())
         return _Lookup(keys, found, shared)
+
+    def _add_former_rows(
+        self, found: dict[Key, Row], given: Given, keys: Sequence[Key]
+    ) -> Procedure[None]:
+        """Add to ``found`` the missing rows that are stored under the script's former homes."""
+        for former in (yield from self._former_to_read()):
+            began = monotonic()
+            if missing := {key: at for at, key in enumerate(keys) if key not in found}:
+                _, calls = yield from former._derived(given.at([*missing.values()]))
+                stored = yield from former._read(calls, began)
+                pairs = zip(missing, calls, strict=True)
+                found |= {key: stored[call.key] for key, call in pairs if call.key in stored}
 
     def _by_item(self, given: Given, mode: str) -> Procedure[Any]:
         began = monotonic()

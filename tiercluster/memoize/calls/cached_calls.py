@@ -14,13 +14,13 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
 from itertools import compress
 from math import inf
-from typing import Any, NamedTuple, NoReturn, TypedDict, TypeVar
+from typing import Any, NamedTuple, NoReturn, Self, TypedDict, TypeVar
 
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api, Fetch
@@ -69,7 +69,7 @@ from . import claims
 from .claims import Claim
 from .costly_misses import CostlyMisses
 from .explanations import Explainer
-from .namesakes import delete_own
+from .former_homes import former_homes
 from .payoff import NOTICED_S
 from .results import Computed, Load, Results
 from .runs import CustomKeyRun, Run, completed, own_turn, run_of
@@ -211,9 +211,15 @@ class CachedCalls:
     """
 
     def __init__(
-        self, api: Api, function: Callable[..., Any], caching: Caching, hits: Hits | None = None
+        self,
+        api: Api,
+        function: Callable[..., Any],
+        caching: Caching,
+        hits: Hits | None = None,
+        caveats: Caveats | None = None,
     ) -> None:
         """Check the options, so that a mistake raises at decoration and not in the first call."""
+        self._client_api = api
         api = api if caching.serializer is None else api.with_serializer(caching.serializer)
         self._function = function
         self._caching = caching
@@ -235,6 +241,7 @@ class CachedCalls:
             serializer=serializer,
             has_ttl=caching.ttl is not DEFAULT and self._ttl_s is not None,
             watch=caching.watch,
+            caveats=caveats,
         )
         api = api_for_results(api, self._keys.caveats)
         trust = Trust(api, self._keys)
@@ -285,6 +292,29 @@ class CachedCalls:
             ASYNC: any(map(inspect.iscoroutinefunction, functions)),
         }
         return next(filter(reasons.get, reasons), "")
+
+    @cached_property
+    def _former(self) -> list[Self]:
+        """This function under each of its script's `former_homes`, only for reads and deletes."""
+        home = self._caching.home
+        directory = self._api.store.directory
+        if not (home and home.path and directory and self._caching.key is None):
+            return []
+        cachings = (replace(self._caching, home=one) for one in former_homes(directory, home))
+        return [
+            type(self)(self._client_api, self._function, caching, self._hits, self.caveats)
+            for caching in cachings
+        ]
+
+    def _former_to_read(self) -> Procedure[list[Self]]:
+        """Return those of `_former` that have any result, and so are worth deriving a key."""
+        found = []
+        for former in self._former:
+            scan = scans.all_keys(self._api, former._keys.prefix + "{", 1)
+            # With ``stale``, a result may be due, and would never be renewed there.
+            if not self._stale_s and (yield from self._api.or_recompute(scan)):
+                found.append(former)
+        return found
 
     def key_for(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Key:
         return self._keys.key(args, kwargs)
@@ -392,7 +422,7 @@ class CachedCalls:
             yield from self._go_without_key(error)
         return None
 
-    def _derived_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Call]:
+    def _derived_call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Procedure[Call]:
         return (yield from completed(self._keys, self._keys.scheme.call(args, kwargs)))
 
     def _cached(self, call: Call, began: float) -> Procedure[Any]:
@@ -447,11 +477,24 @@ class CachedCalls:
                 self._hits.note(self._catalog.start, call.version, monotonic() - began, chosen.key)
                 return found.value
             call = chosen
+        for former in (yield from self._former_to_read()):
+            if found := (yield from self._if_checkable(former._stored(call, began))):
+                yield from claims.withdraw([claim])
+                return found.value
         yield from self._log_miss(call)
         loader = self._loader(call, claim if claim.is_own else None)
         # A holder that may not run would fail, and so make all waiting callers compute.
         lock = self._lock if self._lock and switches.allows_runs() else None
         return self._counted(loader, began, (yield from load_missing(loader, lock, deadline)))
+
+    def _stored(self, like: Call, began: float) -> Procedure[Just | None]:
+        """Read the result for the arguments of another call, without claiming its key."""
+        call = yield from self._derived_call(like.args, like.kwargs)
+        call = yield from self._with_imports(call)
+        ((call, found),) = yield from self._variants.choose([call], always=True)
+        if found:
+            self._hits.note(self._catalog.start, call.version, monotonic() - began, call.key)
+        return found
 
     def _with_imports(self, call: Call) -> Procedure[Call]:
         return _with_imports(self._keys, self._catalog, call)
@@ -545,6 +588,8 @@ class CachedCalls:
         may_move = call.group and (call.looks_outside or call.awaited_modules)
         if deletes_group or may_move:
             yield from self._delete_group(call.group, call.key)
+        for former in self._former:
+            yield from former.invalidate(tuple(call.args), dict(call.kwargs))
         outcome = yield from self._loader(call, mode=switches.REFRESH).load(Turn())
         yield from self._delete_unreplaced([call], [outcome])
         if may_move and outcome.fate is not Fate.STORED:
@@ -584,6 +629,12 @@ class CachedCalls:
 
     def invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
         """Delete the results of all versions for these arguments; True if there was one."""
+        was_there = yield from self._invalidate(args, kwargs)
+        for former in self._former:
+            was_there |= yield from former.invalidate(args, kwargs)
+        return was_there
+
+    def _invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
         try:
             if group := self._keys.scheme.group(args, kwargs):
                 return (yield from self._delete_group(group))
@@ -593,9 +644,6 @@ class CachedCalls:
             return False
 
     def _delete_group(self, group: str, kept: Key = "") -> Procedure[bool]:
-        count = yield from delete_own(self._api, self._keys.scheme, self._catalog, group, kept)
-        if count is not None:
-            return count > 0
         deleted = yield from self._api.or_miss(scans.delete_group(self._api, group, kept), [])
         yield from self._catalog.invalidate(deleted)
         return bool(deleted)
@@ -613,7 +661,11 @@ class CachedCalls:
             call = yield from self._with_imports((yield from self._derived_call(args, kwargs)))
         except (NoValidator, SerializationError) as error:
             return self._explainer.said("bypassed", why_uncached(error))
-        return (yield from self._explainer.explain(call))
+        if not (told := (yield from self._explainer.explain(call))):
+            for former in (yield from self._former_to_read()):
+                if hit := (yield from former.explain(args, kwargs)):
+                    return hit
+        return told
 
     def _why_bypassed(self) -> str:
         mode = switches.mode_of_block() or switches.mode()
@@ -622,23 +674,26 @@ class CachedCalls:
         return self._referee.times() if self._referee.is_aside() else ""
 
     def results(self) -> Procedure[list[CachedResult]]:
-        return Table(
-            RESULT_HEADINGS, (yield from self._catalog.results(self._keys.scheme.version()))
-        )
+        found = yield from self._catalog.results(self._keys.scheme.version())
+        for former in self._former:
+            found += yield from former.results()
+        return Table(RESULT_HEADINGS, found)
 
     def prune(self, older_than: Duration, *, is_dry: bool) -> Procedure[int]:
         unused_s = period("older_than", older_than)
         yield from self._hits.report(self._api.options.timeout)
-        pruning = Pruning(self._api, self._keys.prefix, folder=self._keys.folder)
+        pruning = Pruning(self._api, self._keys.prefix)
         count = yield from pruning.run(unused_s, is_dry=is_dry, current=self._keys.scheme.version())
         self._catalog.forget_version()
+        for former in self._former:
+            count += yield from former.prune(older_than, is_dry=is_dry)
         return count
 
     def clear(self) -> Procedure[None]:
-        prefix = self._keys.prefix + "{"
-        if (yield from delete_own(self._api, self._keys.scheme, self._catalog, prefix)) is None:
-            yield from self._clear_results()
-            yield from self._catalog.clear()
+        yield from self._clear_results()
+        yield from self._catalog.clear()
+        for former in self._former:
+            yield from former.clear()
 
     def _clear_results(self) -> Procedure[int]:
         """Invalidate the results and claims for all arguments, and no other keys.

@@ -76,7 +76,7 @@ class Explainer:
         self._trust = trust
         self._api = api
         self._keys = keys
-        self.catalog = Catalog(api, keys.prefix, keys.folder)
+        self.catalog = Catalog(api, keys.prefix)
         self._recent: deque[Record] = deque(maxlen=MAX_COMPARED)  # saves a scan at each miss
         self._unstored = Recent[Key, str](MAX_COMPARED)  # why each result was not stored
 

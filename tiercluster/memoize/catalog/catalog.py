@@ -21,7 +21,6 @@ See docs/decisions/0065-the-catalog.md.
 
 from __future__ import annotations
 
-import os
 import re
 import time
 from collections import defaultdict, deque
@@ -40,7 +39,6 @@ from tiercluster.common.clock import monotonic
 from tiercluster.common.codec import Size
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize.code.bytecode import digest_of
-from tiercluster.platforms.paths import is_remote, os_path
 from tiercluster.store.key_slots import slot_of, tag_in_slot
 from tiercluster.store.operations import (
     Attachment,
@@ -119,7 +117,6 @@ class Symbols:
     """The short hashes of the code and globals in one version of a function, by label."""
 
     digests: Digests
-    folder: bytes = b""  # see `Catalog.folder`
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,12 +154,9 @@ class Catalog:
 
     Attributes:
         start: The common prefix of the keys of these catalog entries.
-        folder: The directory of the function's script, but only in a local cache. In a cluster,
-            another directory is more likely a colleague's checkout than another project.
     """
 
-    def __init__(self, api: Api, prefix: str, folder: str = "") -> None:
-        self.folder = folder if folder and api.store.directory else ""
+    def __init__(self, api: Api, prefix: str) -> None:
         self._api = api
         self._own = api_for(api, CATALOG)
         self._prefix = prefix
@@ -192,7 +186,7 @@ class Catalog:
             return
         self._added = record.version, now + REWRITE_S
         key = self._version_key(record.version)
-        data = packed(Symbols(shortened(symbols), os.fsencode(self.folder)))
+        data = packed(Symbols(shortened(symbols)))
         kind = bytes((RAW | flags & ~ENCODING,))
         ttl_s = _extended(record.ttl_s, record.kept_s + REWRITE_S)
         write = OnceStoreOp(Mode.ADD, (key,), (data,), kind, ttl_s)
@@ -359,25 +353,6 @@ class Catalog:
     def symbols(self, version: str) -> Procedure[Digests | None]:
         (symbols,) = (yield from read_entries([self._version_key(version)], _symbols)).values()
         return symbols.digests if symbols else None
-
-    def of_namesakes(self, versions: Iterable[str]) -> Procedure[dict[str, Symbols]]:
-        """Return those versions that an equally named script in another directory has stored."""
-        if self._api.store.directory is None:
-            return {}
-        keys = {self._version_key(version): version for version in versions}
-        entries = yield from read_entries([*keys], _symbols)
-        return {
-            keys[key]: entry
-            for key, entry in entries.items()
-            if entry and self._is_elsewhere(entry)
-        }
-
-    def _is_elsewhere(self, symbols: Symbols) -> bool:
-        with suppress(ValueError):  # an archive may hold any bytes
-            folder = os.fsdecode(symbols.folder)
-            if not is_remote(folder) and os_path.isdir(folder):  # else the script has moved
-                return not self.folder or os_path.realpath(folder) != os_path.realpath(self.folder)
-        return False
 
     def results(self, *known: str, on_keys: OnKeys = ignore_keys) -> Procedure[list[CachedResult]]:
         """Return the stored results, newest first.

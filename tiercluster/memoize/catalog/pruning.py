@@ -32,17 +32,14 @@ _VERSION = re.compile(rb"(?:\{[0-9a-f]{32}\}:(\w{16}):[0-9a-f]{32}|:[tv](\w{16})
 class Pruning:
     """Deletes one cached function's results from code versions that are no longer used.
 
-    The function's default keys begin with ``prefix``. ``folder`` is that of the caller's script.
+    The function's default keys begin with ``prefix``.
     """
 
-    def __init__(
-        self, api: Api, prefix: str, on_keys: OnKeys = ignore_keys, folder: str = ""
-    ) -> None:
+    def __init__(self, api: Api, prefix: str, on_keys: OnKeys = ignore_keys) -> None:
         self._api = api
         self._own = api_for(api, CATALOG)
         self._prefix = prefix
-        self._catalog = Catalog(api, prefix, folder)
-        self._start = self._catalog.start
+        self._start = Catalog(api, prefix).start
         self._on_keys = on_keys
 
     def run(self, unused_s: float, *, is_dry: bool, current: str | None = None) -> Procedure[int]:
@@ -51,8 +48,8 @@ class Pruning:
         Args:
             unused_s: For how long a version must have been unused.
             is_dry: Only count.
-            current: The caller's version, which stays, as do all of another Python or another
-                script. By default, the last version of each Python and script stays.
+            current: The caller's version, which stays, as do all of another Python. By default,
+                the last version that each Python has used stays.
 
         Raises:
             Unavailable: An outage hides some entries, which may show that a version is in use.
@@ -61,13 +58,8 @@ class Pruning:
         yield from self._api.store.check_listable()
         uses = yield from self._last_uses(since)
         ordered = sorted(uses, key=uses.__getitem__) if current is None else [current]
-        others = yield from self._catalog.of_namesakes(uses.keys() - {current})
-
-        def lineage(version: str) -> tuple[str, bytes]:
-            return python_of(version), others[version].folder if version in others else b""
-
-        kept = {lineage(version): version for version in ordered}
-        earlier = (version for version in uses if kept.get(lineage(version), version) != version)
+        kept = {python_of(version): version for version in ordered}
+        earlier = (version for version in uses if kept.get(python_of(version), version) != version)
         unused = {version for version in earlier if uses[version] <= since}
         count = yield from self._delete(self._api, self._prefix + "{", unused, is_dry=is_dry)
         if not is_dry:
@@ -85,9 +77,9 @@ class Pruning:
         while not scan.is_done:
             page = yield from scan.encoded_keys()
             self._on_keys(len(page))
-            keys = [key for key in page if (version := version_in(key)) and uses[version] <= since]
+            keys = [key for key in page if (version := _version_in(key)) and uses[version] <= since]
             for key, used_at in (yield from read_entries(keys, _time_in)).items():
-                version = version_in(key)
+                version = _version_in(key)
                 uses[version] = max(uses[version], used_at)
         return uses
 
@@ -101,7 +93,7 @@ class Pruning:
         while versions and not scan.is_done:
             page = yield from scan.encoded_keys()
             self._on_keys(len(page))
-            keys = [key for key in page if version_in(key) in versions]
+            keys = [key for key in page if _version_in(key) in versions]
             if is_dry:
                 count += len(keys)
             elif keys:
@@ -110,7 +102,7 @@ class Pruning:
         return count
 
 
-def version_in(encoded_key: bytes) -> str:
+def _version_in(encoded_key: bytes) -> str:
     """Return the version in the key of a result or of an entry of the catalog; empty if none."""
     found = _VERSION.search(encoded_key)
     return (found[1] or found[2]).decode() if found else ""

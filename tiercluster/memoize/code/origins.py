@@ -193,9 +193,7 @@ def home_of(function: Any) -> Home:
 
 
 def _home_with(script: Mapping[str, Any]) -> Home:
-    file = file_of(script)
-    path = os_path.abspath(file or "")
-    return home_at(path, os_path.dirname(path) if file else path)
+    return home_at(os_path.abspath(file_of(script) or ""))
 
 
 def script_of(function: Any) -> Mapping[str, Any]:

@@ -345,7 +345,7 @@ class DefaultKeys:
 
     def symbols(self, call: Call) -> dict[str, bytes]:
         """Return the hash of each function, global and option in a call's code version, by name."""
-        return {**self.options, **call.reaches[0].symbols, **call.reaches[0].location}
+        return {**self.options, **call.reaches[0].symbols}
 
     def surroundings_of(self, call: Call) -> Surroundings:
         """Return the object that checks whether the recorded inputs of this call have changed.

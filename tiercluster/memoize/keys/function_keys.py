@@ -27,6 +27,7 @@ from tiercluster.memoize.code.origins import innermost
 from tiercluster.memoize.code.projects import Home
 from tiercluster.memoize.inputs.traces import ANYWHERE, Surroundings
 from tiercluster.memoize.reach.reach import Tracking, fingerprint
+from tiercluster.platforms.paths import os_path
 from tiercluster.store.globs import escaped
 from tiercluster.store.selectors import KeyPattern
 from tiercluster.values.classes import module_of
@@ -57,7 +58,6 @@ class FunctionKeys:
     Attributes:
         name: The function's module and qualified name.
         prefix: The start of all its default keys, in all versions. `clear` deletes by it.
-        folder: The directory of the script or notebook that defines the function, if one does.
         caveats: Collects and shows the warnings about caching this function.
         scheme: Derives the keys.
         advisories: Reports changes of the libraries and secrets that the function uses.
@@ -78,6 +78,7 @@ class FunctionKeys:
         serializer: str = "",
         has_ttl: bool = False,
         watch: bool = True,
+        caveats: Caveats | None = None,
     ) -> None:
         """Check the decorator's options, and choose the kind of key.
 
@@ -91,6 +92,7 @@ class FunctionKeys:
             serializer: The serializer's name, if the function has its own.
             has_ttl: Whether the decorator sets a TTL.
             watch: The option of `Client.cached`.
+            caveats: The collector of the function's warnings, if it already has one.
 
         Raises:
             TypeError: An option has the wrong type.
@@ -112,14 +114,14 @@ class FunctionKeys:
         named = function if hasattr(function, "__qualname__") else innermost(function)
         named = named if hasattr(named, "__qualname__") else type(named)
         self.name = f"{module_of(named)}.{named.__qualname__}"
-        script, checkout, self.folder = home or Home()
+        script, checkout, _ = home or Home()
         self.prefix = _prefix(self.name, function, script)
         options = {VERSION_LABEL: digest_of(version), "option serializer": digest_of(serializer)}
         # A result from before these were added would never expire, or be out of the tags' reach.
         options["option ttl"] = digest_of(has_ttl)
         options["option tags"] = digest_of(sorted(map(str, unshielded(checked_tags, tags))))
         code = getattr(innermost(function), "__code__", None)  # equal after each compilation
-        self.caveats = Caveats(self.name, (self.name, code, code and code.co_filename))
+        self.caveats = caveats or Caveats(self.name, (self.name, code, code and code.co_filename))
         self._inner_signature = signature_of(function, follow_wrapped=True)
         self._function = function
         self._tags = checked_tags(tags)
@@ -281,7 +283,7 @@ def _prefix(name: str, function: Callable[..., Any], home: str) -> str:
     code = getattr(innermost(function), "__code__", None)
     body = analyze(code).digest if code and name.endswith("<lambda>") else None
     if home or body:
-        place = re.sub(r"[^\w.-]", "_", home)
+        place = re.sub(r"[^\w.-]", "_", os_path.basename(home))
         name += f"@{place}{'-' if place else ''}{digest_of([home, body]).hex()[:12]}"
     return re.sub(r"[{}:]", "_", name) + ":"
 

@@ -11,7 +11,6 @@ guards fails. See docs/decisions/0063-what-a-function-reads.md.
 
 from __future__ import annotations
 
-import inspect
 import os
 import sys
 from collections import Counter, defaultdict, deque
@@ -134,12 +133,6 @@ INTROSPECTED: Final = {
 _UNNOTICED = "will not notice changes of {}"
 _ROOT = "the callable"
 _MODULE_NOTES = ("__name__", "__file__", "__package__", "__spec__", "__builtins__")
-# Words by which code finds its own folder, takes the name of a folder, or runs a program.
-_FINDS_FOLDER = frozenset(
-    ("__file__", "sys.path", "sys.argv", "inspect", "cwd", "getcwd", "parent", "dirname")
-)
-_TAKES_NAME = frozenset(("name", "stem", "parts", "basename", "sep"))
-_RUNS_PROGRAM = frozenset(("subprocess", "os.popen", "os.system", "posix.system", "nt.system"))
 
 _Place = tuple[Hashable, str]  # of a variable: its owner's id, with any routes; and its name
 
@@ -249,7 +242,6 @@ class _Variable(NamedTuple):
     fingerprint: Fingerprint
     summary: Summary | None = None
     contents: Mapping[str, Content] = {}
-    is_partly_seen: bool = False
 
 
 class _Context(NamedTuple):
@@ -369,19 +361,6 @@ def reach_of(
     )
 
 
-def _may_ignore_object(origin: _Origin) -> bool:
-    """Return whether ``ignore`` leaves out more than flags and numbers, judging by the defaults."""
-    ignored = origin.tracking.ignored
-    if ignored and type(origin.root) is FunctionType:
-        parameters = inspect.signature(origin.root, follow_wrapped=False).parameters.values()
-        ignored -= {
-            parameter.name
-            for parameter in parameters
-            if type(parameter.default) in (bool, int, float)
-        }
-    return bool(ignored)
-
-
 def store_caveat(label: str, name: str) -> Caveat:
     """Return the warning about a variable or argument that holds a client of a data store."""
     remedy = "List a function that returns the version of that data in depends_on="
@@ -422,7 +401,7 @@ class Reach:
     Attributes:
         symbols: The fingerprint of each definition and variable, by label.
         counted: The symbols, with equal copies counted once.
-        digest: The hash of ``counted`` and of `location`.
+        digest: The hash of ``counted``.
         classes: The label of each class, by its id.
         kinds: Those classes, in the order in which they were reached.
         paths: The paths in the variables.
@@ -440,7 +419,6 @@ class Reach:
         held: The ``strings`` that are in the variables, as `held_strings` gives them.
         secrets: The credentials in the variables that the hashes leave out, by name.
         has_tensors: A variable holds a tensor or a module of PyTorch.
-        omits_object: The option ``untracked`` has left out more than a number or a string.
         functions: The user's functions that were reached.
         variables: The variables that were read, by label.
         spans: Where the guards of each variable begin and end.
@@ -479,7 +457,6 @@ class Reach:
     held: set[tuple[str, str]] = field(default_factory=set)
     secrets: dict[str, str] = field(default_factory=dict)
     has_tensors: bool = False
-    omits_object: bool = False
     functions: list[FunctionType] = field(default_factory=list)
     variables: dict[str, _Variable] = field(default_factory=dict)
     spans: dict[str, tuple[list[int], list[int]]] = field(default_factory=dict)
@@ -508,32 +485,6 @@ class Reach:
         """Return a new reach that also covers these definitions, and these variables in whole."""
         widening = _Widening(self.symbols, definitions, whole)
         return _reach_from(self.origin._replace(widening=widening))
-
-    @cached_property
-    def location(self) -> dict[str, bytes]:
-        """A symbol for as much of a script's location as its results may depend on.
-
-        Mostly there is none, and all copies of a script share results, as those of a module do.
-        But equal code may have a connection to another database, or read its own folder's name.
-        """
-        checkout = self.origin.checkout
-        outer = self.origin.chosen[0] if self.origin.chosen else self
-        modules = (function.__globals__ for function in outer.functions)
-        files = {file_of(known) or checkout for known in modules if module_name(known) == SCRIPT}
-        if not files:
-            return {}
-        words = self.words.union(*map(library_words, {*outer.functions, *self.functions}))
-        places = sorted(portable(file, checkout) for file in files)
-        finds_folder = words & _FINDS_FOLDER
-        takes_name = words & _TAKES_NAME and (finds_folder or checkout[:-1] in self.paths)
-        omits = self.omits_object or _may_ignore_object(self.origin)
-        if any(variable.is_partly_seen for variable in self.variables.values()):
-            counted = sorted(files)
-        elif takes_name or omits or words & _RUNS_PROGRAM:
-            counted = [os_path.basename(checkout[:-1]), *places]
-        else:
-            counted = places if finds_folder else []
-        return {"location of the script": digest_of(counted)} if counted else {}
 
     @cached_property
     def named(self) -> dict[str, type]:
@@ -702,7 +653,7 @@ def _derive(origin: _Origin, reverted: frozenset[_Place]) -> Reach:
         return _derive(origin._replace(large=origin.large | {error.package}), reverted)
     merged = _merged_symbols(origin, reverted) if walk.has_met_copies else None
     reach.counted = merged or reach.symbols
-    reach.digest = digest_of(sorted({**reach.counted, **reach.location}.items()))
+    reach.digest = digest_of(sorted(reach.counted.items()))
     return reach
 
 
@@ -1072,9 +1023,7 @@ class _Walk:
         is_mutable = reading.is_volatile or not reading.guards.is_empty
         contents = {} if selection else contents_of(value)
         found = reading.definitions, reading.paths, reading.has_tensors
-        variable = _Variable(place, id(value), digest, *found, is_mutable, whole)
-        is_partly_seen = bool(reading.unseen) and context.unknown is Unknown.WARN
-        return variable._replace(contents=contents, is_partly_seen=is_partly_seen)
+        return _Variable(place, id(value), digest, *found, is_mutable, whole, contents=contents)
 
     def _before_own_change(self, label: str, variable: _Variable, context: _Context) -> _Variable:
         change = _own_changes.get(variable.place)
@@ -1175,11 +1124,7 @@ class _Walk:
             self._scripts.add(id(known))
         if use.name in ("__file__", "__package__") and (file := file_of(known)):
             self._found.directories.add(os_path.dirname(file))
-        if use.name in _MODULE_NOTES:
-            return None
-        if _is_untracked(context, name, getter()):
-            # None counts as an object, since a connection may replace it at first use.
-            self._found.omits_object |= type(getter()) not in (str, int, float, bool)
+        if use.name in _MODULE_NOTES or _is_untracked(context, name, getter()):
             return None
         self._warn_of_lookup(known, getter(), use)
         if use.name not in known and use.name not in self._found.assigned:  # mostly a built-in
@@ -1307,7 +1252,7 @@ class _Walk:
         return [
             code.digest,
             self._guards.attribute(function, "__name__"),  # pandas names a column after it
-            script and os_path.basename(script),
+            portable(script, self._origin.checkout) if script else None,
             list(self._closure(label, function, code.uses, context)),
             [self._global(known, use, context) for use in code.uses if use.is_global],
             [list(self._imported(function, statement, code, context)) for statement in imports],
