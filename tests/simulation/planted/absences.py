@@ -48,7 +48,7 @@ ABSENCE_BUGS: dict[str, Bug] = {
         _forgets_one_delete, 7, STALE, *COPIES, CURRENT
     ),
     "a full log of changes claims to be complete": _absent(
-        set_to(SlotLog, "trim", _trim_silently), 2, ABSENT, max_changes=1
+        set_to(SlotLog, "trim", _trim_silently), 17, ABSENT, max_changes=1
     ),
     "no suspended row is restored": _absent(
         set_to(Peering, "_restore", lambda self, slots: None), 7, LOST, COMPLETE

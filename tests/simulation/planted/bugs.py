@@ -188,7 +188,7 @@ BUGS: dict[str, Bug] = (
             lags=0.3,
         ),
         "a lease too long": Bug(
-            wrapped(ServingLease, "_recompute", _longer_lease), 45, only(NO_LEASE, OWNER)
+            wrapped(ServingLease, "_recompute", _longer_lease), 52, only(NO_LEASE, OWNER)
         ),
         "grants to the reported": Bug(
             wrapped(Heartbeats, "answer_ping", _grants_all),

@@ -180,7 +180,7 @@ CHECK_BUGS: dict[str, Bug] = {
     ),
     "answers that do not wait, by what is read": Bug(
         NO_WAIT,
-        36,
+        52,
         only(STALE),
         ("cut", "one_way", "kill", "flap"),
         every_s=0.5,

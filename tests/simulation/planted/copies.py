@@ -114,7 +114,7 @@ COPY_BUGS: dict[str, Bug] = {
     ),
     "copies taken from who owns no more": Bug(
         wrapped(ReplicationReceiver, "_refusal", _from_anybody),
-        27,
+        80,
         only(OLDER),
         ("crash", "kill", "past"),
         every_s=1.0,
@@ -161,7 +161,7 @@ COPY_BUGS: dict[str, Bug] = {
         replicas=3,
     ),
     "maps passed over are no gap": _skipping_maps(
-        wrapped(ReplicaState, "_compare", _knows_of_no_gap), 5
+        wrapped(ReplicaState, "_compare", _knows_of_no_gap), 15
     ),
     "no map says that it displaces": Bug(
         set_to(machine.dispatch, "_may_displace", lambda before, after: False),

@@ -141,7 +141,7 @@ LARGE_BUGS = {
             set_to(Room, "make", lambda *asked: PartState.READY),
             set_to(Room, "tick", lambda self, now: None),
         ),
-        8,
+        16,
         FITS,
     ),
 }

@@ -129,6 +129,7 @@ LEDGER_BUGS = {
         CURRENT,
         3,
         "slots_return",
+        replicas=1,  # a change would wait for the ledger of a node that stays a replica
     ),
     "an outage does not void the ledger": _bug(
         wrapped(LedgerWriter, "_is_void", _void_at_once), 0, CURRENT, 1, "cold_dies"
