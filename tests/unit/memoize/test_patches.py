@@ -223,3 +223,22 @@ def test_a_greenlet_works_for_the_run_that_has_spawned_it(run: Any) -> None:
     assert (request.get(), bystander.get()) == (True, False)
     assert not run(lambda: below(MAX_SPAWNERS + 1, is_watched))
     gevent.get_hub().destroy()
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+@pytest.mark.slow
+def test_the_file_of_a_program_counts_although_gevent_starts_it() -> None:
+    pytest.importorskip("gevent")
+    # In a process of its own, since gevent takes over the waiting for all children.
+    Path("job.py").write_text("""
+import gevent.subprocess, pathlib, tiercluster
+
+@tiercluster.local("results", timeout=60).cached
+def read():
+    return gevent.subprocess.check_output("cat notes.txt", shell=True, text=True)
+
+for text in ("old", "newer"):
+    pathlib.Path("notes.txt").write_text(text)
+    print(read(), bool(read.explain()))
+""")
+    assert subprocess.check_output([sys.executable, "job.py"]) == b"old True\nnewer True\n"

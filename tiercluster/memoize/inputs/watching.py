@@ -20,6 +20,7 @@ from contextvars import ContextVar
 from enum import IntEnum
 from functools import lru_cache, partial
 from operator import attrgetter
+from traceback import walk_stack
 from types import CodeType, FrameType, FunctionType
 from typing import Any, Final, Literal, NamedTuple
 from urllib.parse import unquote, urlsplit
@@ -547,6 +548,13 @@ def _on_popen(frame: FrameType, executable: object, arguments: Any, *options: ob
                 watch.commands.update(texts, words)
 
 
+def _on_fork(frame: FrameType) -> None:
+    """Record a program that is started by gevent's copy of `Popen`, which raises no other event."""
+    for caller, _ in walk_stack(frame):
+        if caller.f_code.co_qualname == "Popen._execute_child":
+            _on_popen(frame, None, caller.f_locals.get("args", ()))
+
+
 def _on_system(frame: FrameType, command: Any) -> None:
     _on_popen(frame, None, command)
 
@@ -581,6 +589,7 @@ HANDLERS: dict[str, Callable[..., None]] = {
     "pathlib.Path.glob": _on_path_glob,
     "pathlib.Path.rglob": _on_path_rglob,
     "subprocess.Popen": _on_popen,
+    "os.fork": _on_fork,
     "os.system": _on_system,
     "os.putenv": _on_putenv,
     "os.unsetenv": _on_putenv,
