@@ -9,8 +9,9 @@ import pytest
 
 from tests.harness.projects import Project
 from tiercluster.memoize.code import origins
-from tiercluster.memoize.inputs import files, folders
-from tiercluster.memoize.inputs.named_files import MAX_CLIMB, MAX_PLACES, strings_in
+from tiercluster.memoize.inputs import files, folders, held_names
+from tiercluster.memoize.inputs.held_names import strings_in
+from tiercluster.memoize.inputs.named_files import MAX_CLIMB, MAX_PLACES
 from tiercluster.memoize.reach import packages
 
 from .data_files import defined, home, write
@@ -223,18 +224,21 @@ def test_a_look_at_one_listed_file_is_no_pick_if_there_are_workers(
     project: Project, has_workers: bool
 ) -> None:
     create("many/1.xyz", "many/2.xyz")
-    body = "Path(min(glob.glob('many/*'))).read_text(), n and multiprocessing.Process()"
+    body = "Path(max(glob.glob('many/*'))).read_text(), n and multiprocessing.Process()"
     app = defined(project, body, above="import multiprocessing")
     with Patch.context() as patch:
         patch.setattr("multiprocessing.process._children", set())  # those of other tests
         app.f(has_workers)
-    create("many/2.xyz", text="2")
+    create("many/1.xyz", text="2")
     assert bool(app.f.explain(has_workers)) is not has_workers
 
 
 SETTINGS = """
 import multiprocessing
+import configparser, pandas, pyarrow
 from argparse import Namespace
+INI = configparser.ConfigParser()
+INI.read_dict({'photos': {'at': 'masks'}})
 class Model:
     def __init__(self, at): self.at = at
     def __call__(self): unseen(self.at)
@@ -256,6 +260,17 @@ class Model:
         ("unseen((Path('masks') / n).with_suffix('.xyz'))", "'a_1.jpg'"),
         ("unseen(os.path.join('masks', n[:3] + chr(46)))", "'a_1.jpg'"),
         ("unseen({'./masks': n, './photos': n})", "0"),
+        ("unseen(n)", "pandas.DataFrame({'n': 1, 'at': ['masks/a_1.xyz'] * 99})"),
+        ("unseen(n)", "pandas.Series({'n': 1, 'at': './masks'})"),
+        ("unseen(n)", "polars.DataFrame({'at': [None, 'masks/a_1.xyz']})"),
+        ("unseen(n)", "pyarrow.table({'at': ['masks/a_1.xyz']})"),
+        ("unseen(n)", "numpy.array([['a', 'masks/a_1.xyz']])"),
+        ("unseen(n)", "INI"),
+        ("unseen(ALL)", "0; ALL = Model(['text'] * 1000 + ['masks/a_1.xyz'])"),
+        ("unseen(f'mask{chr(115)}')", "0"),
+        ("unseen('duckdb:///masks/a_1.xyz?mode=ro')", "0"),
+        ("unseen(n, Path(n, 'b.xyz').read_text())", "'masks'"),
+        ("unseen('masks'), Path(f'masks/sum_{n}.xyz').write_text('')", "7"),
         ("n()", "Model('masks')"),
         ("n()", "functools.partial(unseen, at='masks')"),
         ("unseen(n)", "[('photos/a.jpg', 0)] * 1000 + [('masks/a_1.xyz', 1)]"),
@@ -299,6 +314,36 @@ def test_the_output_of_a_later_step_beside_an_input_does_not_count(
     assert app.f.explain(app.GIVEN)
     write(2)
     assert not app.f.explain(app.GIVEN)
+
+
+def test_a_look_at_the_first_listed_file_is_no_pick(project: Project) -> None:
+    create("many/a.xyz", "many/b.xyz")
+    app = defined(project, "Path(min(glob.glob('many/*'))).read_text()")
+    app.f()
+    create("many/b.xyz", text="2")
+    assert app.f.explain().changed == ("file many/b.xyz",)
+
+
+def test_the_others_in_a_table_do_not_count_once_one_is_opened(project: Project) -> None:
+    names = [f"many/{n % 3}/{n}.xyz" for n in range(70)]
+    create(*names)
+    app = defined(project, "Path(ALL.take(n)).read_text()", above=f"ALL = numpy.array({names})")
+    app.f(0)
+    create(*names, text="2")
+    assert app.f.explain(0).changed == ("file many/0/0.xyz",)
+
+
+@pytest.mark.parametrize(
+    ("value", "count"),
+    [(["text"] * 10**4, held_names.SAMPLES), ([["text"] * 60] * 60, 97), (["name"] * 60, 50)],
+    ids=["a sample", "no names", "too many names"],
+)
+def test_a_search_for_names_is_limited(monkeypatch: Patch, value: object, count: int) -> None:
+    monkeypatch.setattr(held_names, "MAX_FRUITLESS", 100)
+    monkeypatch.setattr(held_names, "MAX_FILES", 50)
+    tried: list[str] = []
+    held_names.Search(lambda text: tried.append(text) or {text} - {"text"}, bool).add([value])
+    assert len(tried) == count
 
 
 @pytest.mark.slow

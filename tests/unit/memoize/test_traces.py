@@ -29,7 +29,8 @@ from tiercluster import AsyncClient, Client
 from tiercluster.common.recent import Recent
 from tiercluster.memoize import caveats
 from tiercluster.memoize.inputs import file_rules, files, named_files, traces, watching
-from tiercluster.memoize.inputs.named_files import MAX_GUESSED, MAX_SEARCHED, strings_in
+from tiercluster.memoize.inputs.held_names import MAX_SEARCHED, strings_in
+from tiercluster.memoize.inputs.named_files import MAX_GUESSED
 from tiercluster.values.serialization import (
     ENVELOPE,
     MANIFEST,

@@ -25,12 +25,13 @@ from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.file_names import file_names_in
 from tiercluster.memoize.code.origins import is_in_library
 from tiercluster.platforms.files import open_for_writing
-from tiercluster.platforms.paths import NATIVE_TESTS, SHARED_TEMP, is_remote, os_path
+from tiercluster.platforms.paths import NATIVE_TESTS, SHARED_TEMP, is_remote, os_path, slashed
 
 from . import files, named_files
 from .files import ABSENT, EMPTY, Listing, upwards
 from .folders import Folder, kind_of
-from .named_files import Names, is_specific, strings_in
+from .held_names import Search, strings_in
+from .named_files import Names, is_specific
 from .private_names import Secrets, has_usual_name, is_clearly_path
 from .traces import Kind
 from .watching import Read, Reader, Watch
@@ -126,7 +127,9 @@ class FileRules:
         """Return whether no rule has considered a file or folder."""
         path = self.path_of(name)
         is_passed_over = kind_of(name) in self._picked_kinds.get(os_path.dirname(path), ())
-        is_used = path in self._picked_kinds or path in self._written_directories
+        is_used = (
+            self._watch.absolute(name) in self._opened_or_above or path in self._written_directories
+        )
         return self._counts(path) and not (is_passed_over or is_used or self._is_output(path))
 
     # --- rule 1: what the run opens or looks for ------------------------------------------------
@@ -227,7 +230,7 @@ class FileRules:
     def _add_named(self) -> None:
         words = sorted(self._watch.commands)
         commands = [word for word in words if not (files.is_of_system(word) or is_in_library(word))]
-        self.named += self._names.files(has_workers=self._watch.has_workers)
+        self.named += self._names.files()
         self.named += filter(os_path.isfile, commands)
         for name in self.named:
             if self._add(File(name)):
@@ -241,6 +244,25 @@ class FileRules:
             self._add_folder(os_path.normpath(name))
         for name, kinds in sorted(self._watch.folders):
             self._add_tree(name, kinds.split())
+        for value in (*self._names.passed, *self._names.reached):
+            if type(value) not in (str, int, float):
+                self._add_held(value)
+
+    def _add_held(self, value: Any) -> None:
+        """Add what a table, a long list or a library's object names."""
+        # Without another argument to choose by, one opened file is only a look at the data.
+        may_pick = any(other is not value for other in self._names.passed)
+        search = Search(self._names.locate, self._has_unpicked_kind if may_pick else bool)
+        search.add([value])
+        if len(search.found) >= files.MAX_FILES:
+            self._watch.is_incomplete = True
+        new = sorted(
+            {name for text, name in search.found if slashed(text) not in self._names.texts}
+        )
+        names = [name for name in new if not self._is_software(self._watch.absolute(name))]
+        self._add_group(None, names)
+        for name in filter(is_specific, filter(os_path.isdir, names)):
+            self._add_folder(name)
 
     def _add_glob(self, listings: Iterable[Listing]) -> None:
         """Add all that matches a pattern which a library expands."""
@@ -288,8 +310,11 @@ class FileRules:
             self.too_large.add(name)
             return
         is_given = self._names.is_argument(name) or name in self._watch.commands
-        picked = self._picked_kinds.get(path, set())
-        others = folder.kinds() - picked - (set() if is_given else _SOURCES)
+        picked = self._picked_kinds.get(path, {})
+        for kind, picks in picked.items():
+            if all(self._is_output(self.path_of(pick)) for pick in picks):
+                self._add_beside_outputs(folder, Listing(name, kind), picks)
+        others = folder.kinds() - picked.keys() - (set() if is_given else _SOURCES)
         kinds = [kind for kind in sorted(others) if self._add_kind(folder, Listing(name, kind))]
         if is_given and not picked and len(kinds) == len(others):
             self._add_tree(name, ())  # nothing tells which kinds the run would read
@@ -304,7 +329,16 @@ class FileRules:
         names = group.joined(folder.names(group.pattern))
         own = list(filter(self._is_picked_output, names))
         self._add_group(group, own or names)
+        if own:
+            self._add_beside_outputs(folder, group, own)
         return bool(names) and not own
+
+    def _add_beside_outputs(self, folder: Folder, group: Listing, outputs: Iterable[str]) -> None:
+        """Add a folder's files of one kind, except those that look like other calls' outputs."""
+        start = self.path_of(group.directory)
+        inner = (os_path.relpath(self.path_of(name), start) for name in outputs)
+        shapes = {(name.count("/"), self._names.shape_of(name)) for name in inner}
+        self._add_group(group, group.joined(folder.names(group.pattern, but=shapes)))
 
     def _add_tree(self, name: str, kinds: Sequence[str]) -> None:
         """Make a new file in a folder count, if it has one of these kinds, or if none is given."""
@@ -423,27 +457,47 @@ class FileRules:
 
     @cached_property
     def _opened_picks(self) -> list[str]:
-        """The opened files, except those that may be mere samples of what workers have read."""
+        """The opened files, except those that may be mere samples of what others have read."""
         if self._watch.has_workers:
             return list(filter(self._names.has_argument_in, self._opened))
-        return self._opened
+        return [name for name in self._opened if self._watch.absolute(name) not in self._samples]
+
+    @cached_property
+    def _samples(self) -> set[str]:
+        """The first file of each listing, if the run has opened no other, as for a header."""
+        found = set[str]()
+        for listing, (names, _) in self._listed.items():
+            paths = list(map(self._watch.absolute, listing.joined(names[:1])))
+            is_opened = not self._opened_or_above.isdisjoint(paths)
+            if is_opened and len(self._used_among(listing.joined(names))) == 1:
+                found.update(filterfalse(self._names.has_argument_in, paths))
+        return set() if "0" in self._names.given else found  # an index has chosen the first
+
+    def _has_unpicked_kind(self, names: Sequence[str]) -> bool:
+        """Return False if Python has opened a file of each of these kinds in their folder."""
+        above = (set(upwards(os_path.dirname(self._watch.absolute(name)))) for name in names)
+        shared = max(set.intersection(*above), default="/")
+        picked = self._picked_kinds.get(self._real[shared], {})
+        opened = {kind for kind, picks in picked.items() if self.path_of(picks[0]) in self._read}
+        return not (opened and opened.issuperset(map(kind_of, filter(os_path.isfile, names))))
 
     def _chosen(self, names: Iterable[str]) -> list[str]:
         """Leave out fixed names such as ``labels.csv``, which say nothing about other files."""
         return list(filterfalse(self._names.is_fixed, names))
 
     @cached_property
-    def _picked_kinds(self) -> dict[str, set[str]]:
-        """By a folder's path, the kinds of files that the run has picked from it."""
-        found: dict[str, set[str]] = {}
+    def _picked_kinds(self) -> dict[str, dict[str, list[str]]]:
+        """The files that the run has picked, by a folder's path and by kind; opened ones first."""
+        found: dict[str, dict[str, list[str]]] = {}
         written = (seen.name for seen in self._written.values())
-        opened = set(self._opened_picks)
-        for name in (*opened, *self.named, *written):
+        opened = set(filter(self._names.is_choice, self._opened_picks))
+        for name in (*self._opened_picks, *self.named, *written):
             steps = upwards(self._watch.absolute(name))
             # ``out/run7/model.pt`` is a fixed name in ``run7``, but a choice in ``out``.
             chosen = steps if name in opened else dropwhile(self._names.is_fixed, steps)
             for step in chosen:
-                found.setdefault(self._real[os_path.dirname(step)], set()).add(kind_of(name))
+                kinds = found.setdefault(self._real[os_path.dirname(step)], {})
+                kinds.setdefault(kind_of(name), []).append(name)
         return found
 
     def _is_picked_output(self, name: str) -> bool:
@@ -462,13 +516,17 @@ class FileRules:
 
     def _unless_picked(self, listing: Listing, names: Sequence[str]) -> list[str]:
         """Return the listed names that were picked, and all of each kind of which none was."""
-        used = {name for name in names if self._watch.absolute(name) in self._opened_or_above}
+        used = self._used_among(names)
+        picks = (name for name in used if self._watch.absolute(name) not in self._samples)
         # A run may look at the first file itself, and have its workers read them all.
         has_helpers = self._watch.has_workers or self._watch.commands
-        kinds = set() if has_helpers else set(map(kind_of, self._chosen(used)))
+        kinds = set() if has_helpers else set(map(kind_of, self._chosen(picks)))
         if listing.pattern.endswith("*") and not is_specific(listing.directory):
             kinds |= _SOURCES
         return [name for name in names if name in used or kind_of(name) not in kinds]
+
+    def _used_among(self, names: Iterable[str]) -> set[str]:
+        return {name for name in names if self._watch.absolute(name) in self._opened_or_above}
 
     @cached_property
     def _opened_or_above(self) -> set[str]:

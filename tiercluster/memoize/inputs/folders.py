@@ -6,6 +6,7 @@ unchanged, so a call that picks one file of many thousands does not pay for the 
 
 from __future__ import annotations
 
+import fnmatch
 import os
 import re
 from collections.abc import Callable, Collection
@@ -96,6 +97,11 @@ def candidates(directory: str, names: Collection[str]) -> Collection[str]:
     return [name for name in names if "/" in name or not name.isascii() or name.lower() in known]
 
 
+def _without(names: list[str], depth: int, shapes: Collection[tuple[int, str]]) -> set[str]:
+    matches = (fnmatch.filter(names, shape) for at, shape in shapes if at == depth)
+    return set(names).difference(*matches)
+
+
 class Folder:
     """The files below a directory, without hidden ones, caches and virtual environments.
 
@@ -127,12 +133,17 @@ class Folder:
     def kinds(self) -> set[str]:
         return {kind for entries in self._below.values() for kind in entries.by_kind}
 
-    def names(self, kind: str) -> list[str]:
-        """Return the relative paths of the files of one kind, in order."""
+    def names(self, kind: str, but: Collection[tuple[int, str]] = ()) -> list[str]:
+        """Return the relative paths of the files of one kind, in order.
+
+        Args:
+            kind: The kind.
+            but: The files to leave out, as a depth below the folder and a glob for the base name.
+        """
         return sorted(
             inner + name
             for inner, entries in self._below.items()
-            for name in entries.by_kind.get(kind, ())
+            for name in _without(entries.by_kind.get(kind, []), inner.count("/"), but)
             if not self._leaves_out(self._start + inner + name)
         )
 

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import cached_property
 from itertools import chain, filterfalse, islice, product
 from pathlib import PurePath
 from types import CodeType
@@ -21,106 +21,33 @@ from typing import Any, Final
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.memoize.code.bytecode import PARAMETER, analyze
 from tiercluster.memoize.code.file_names import MAX_NAME_CHARS, may_name_file
-from tiercluster.memoize.code.origins import is_users
 from tiercluster.memoize.code.path_uses import never_whole, replacements_in
 from tiercluster.platforms.paths import SHARED_TEMP, is_remote, os_path, slashed
 from tiercluster.values.classes import attributes
 
-from .files import MAX_FILES, Listing, holds_software, is_searchable
+from .files import Listing, fits, holds_software, is_searchable
 from .folders import candidates, kind_of
+from .held_names import MAX_SEARCHED, held_strings, is_own_record, text_of
 
-MAX_SEARCHED: Final = 1000  # items of a value that may be names, and places that may be directories
 MAX_PLACES: Final = 100  # directories in which each name is sought
 MAX_CLIMB: Final = 4  # directories above and below a path in which a name is sought
-MAX_NESTING: Final = 6  # containers around a name in a value of over `MAX_SEARCHED` items
 # If a helper's f-string matches more files, the call's arguments are filled in to narrow it.
 MAX_GUESSED: Final = 100
 # With these, code gets the absolute path of its working directory.
 OF_DIRECTORY: Final = frozenset(("cwd", "getcwd", "abspath", "realpath", "resolve", "absolute"))
 
-_NAMELESS = (float, int, bool, type(None))
-_NAMESPACES = ("Namespace", "SimpleNamespace")
 _OF_PARENT = frozenset(("parent", "parents", "dirname"))
 # With these, code may read an attribute without spelling its name.
 _REFLECTION = frozenset(("vars", "getattr", "__dict__", "asdict", "astuple", "dict", "model_dump"))
 _WORD = lazy_pattern(r"\w[\w-]*")
+# Without a suffix, as in ``f"fold{n}"``, only folders are sought. ``f"{n}ms"`` is too vague.
+_BUILT_WORD = lazy_pattern(r"\w[\w-]{2,}(\{\}[\w-]*)+|\{\}[_-]\w{3,}")
+_DATABASE_URL = lazy_pattern(r"[\w+]+:///([^?]+).*")  # an absolute path has a fourth slash
 _SUFFIX = lazy_pattern(r"(\.\w{1,11}){1,2}")
 _BASE_NAME = lazy_pattern(r"[\w.-]*\.[A-Za-z]\w*")
 _QUOTED = lazy_pattern(r"""['"]([^'"\n]{1,255})['"]""")  # as a file in a query
 _VARIABLE = lazy_pattern(r"\b[A-Z][A-Z0-9_]{1,63}\b")
 _FIELD = lazy_pattern(rf"\{{(?:{PARAMETER}(\w+):)?([^{{}}]*)\}}|%\d*[sd]")
-
-
-def strings_in(value: Any) -> list[str]:
-    """Return the strings and paths in a value, such as a list or a configuration object.
-
-    The search ends after `MAX_SEARCHED` items. A lone integer is returned as text, since it may be
-    part of a file's name.
-    """
-    if type(value) is str:  # it may be a directory, or a part of a name
-        return [value]
-    if type(value) is int and abs(value) < 2**64:
-        return [str(value)]
-    found = [value]
-    for item in found:  # the list grows during the loop
-        if len(found) >= MAX_SEARCHED:
-            break
-        if type(item) is not str and type(item) not in _NAMELESS:
-            found += islice(_held_by(item), MAX_SEARCHED - len(found))
-    texts = [text_of(item) for item in found if type(item) not in _NAMELESS]
-    return [text for text in texts if 0 < len(text) <= MAX_NAME_CHARS]
-
-
-def _held_by(value: Any) -> Iterable[Any]:
-    """Return the members of a container or record, without running any code of a subclass."""
-    kind = type(value)
-    if issubclass(kind, dict):
-        keys = list(islice(dict.keys(value), MAX_SEARCHED))
-        texts = [key if type(key) is str else text_of(key) for key in keys]
-        names = [text for text in texts if "." in text or "/" in text]
-        return chain(dict.values(value), names)
-    if issubclass(kind, list):
-        return list.__iter__(value)
-    if issubclass(kind, tuple):
-        return tuple.__iter__(value)
-    if kind in (set, frozenset):
-        return list(islice(value, MAX_SEARCHED))
-    if kind is partial:
-        return value.args, value.keywords
-    has_attributes = kind.__dictoffset__ or "__slots__" in vars(kind)
-    if has_attributes and _is_record(kind):
-        return attributes(value).values()
-    return ()
-
-
-def text_of(value: Any) -> str:
-    """Return the text of a string or a path; empty for any other value."""
-    if issubclass(type(value), str):
-        return str.__str__(value)
-    return str(value) if issubclass(type(value), PurePath) else ""
-
-
-def _is_record(kind: type) -> bool:
-    """Return whether the attributes of such an object hold what the user has put there."""
-    if kind.__name__ in _NAMESPACES or is_users(kind):
-        return not issubclass(kind, type)
-    return any(str(base.__module__).startswith("torch.utils.data.") for base in kind.__mro__)
-
-
-def _is_own_record(value: Any) -> bool:
-    """Return whether a value is a record, and inherits no methods that might read its files."""
-    kind = type(value)
-    return kind.__name__ in _NAMESPACES or all(map(is_users, kind.__mro__[:-1]))
-
-
-def held_strings(name: str, value: Any) -> set[tuple[str, str]]:
-    """Return the strings in a variable, each after the variable or attribute that it is, if any."""
-    holders = {name: value}
-    if type(value).__dictoffset__ and _is_record(type(value)):
-        holders.update(islice(attributes(value).items(), MAX_SEARCHED))
-    direct = {(holder, text) for holder, item in holders.items() if (text := text_of(item))}
-    others = set(strings_in(value)) - {text for _, text in direct}
-    return direct | {("", text) for text in others}
 
 
 @dataclass
@@ -135,7 +62,9 @@ class Names:
         own_code: The code of the cached function itself.
         held: The `held_strings` of the variables.
         arguments: The call's arguments, by name.
-        given: The strings in the arguments and in the environment variables that it has read.
+        passed: The arguments, the items of a batch, and the environment's values that it has read.
+        reached: The values of the variables.
+        given: The strings in ``passed``.
         given_paths: The `Path` objects in the arguments.
         held_paths: The `Path` objects in the variables.
         packages: The directories that the code gets from ``__file__`` or from a package's name.
@@ -148,6 +77,8 @@ class Names:
     own_code: CodeType | None
     held: Collection[tuple[str, str]]
     arguments: Mapping[str, Any]
+    passed: Sequence[Any]
+    reached: Sequence[Any]
     given: set[str]
     given_paths: Collection[str]
     held_paths: Collection[str]
@@ -163,15 +94,19 @@ class Names:
 
     # --- what the call names --------------------------------------------------------------------
 
-    def files(self, *, has_workers: bool) -> Iterator[str]:
+    def files(self) -> Iterator[str]:
         """Yield the existing files that are named in full, or after a file in the arguments."""
         spelled = [name for name in self._spelled_files() if _last(name) not in self._unused]
         yield from spelled
         yield from self._named_after([name for name in spelled if _last(name) in self._given_names])
-        for value in self.arguments.values():
-            # Without workers, a data set is mostly passed to get one of its many items.
-            if has_workers or type(value) in (list, tuple):
-                yield from _files_in_large(value)
+
+    def locate(self, text: str) -> list[str]:
+        """Return the existing files and folders that a text in the form of a path names."""
+        if not may_name_file(text) or is_remote(name := _as_path(text)):
+            return []
+        if "/" in name and os_path.exists(name):
+            return [os_path.normpath(name)]
+        return list(filter(os_path.exists, self._in_places(name)))
 
     def _spelled_files(self) -> Iterator[str]:
         words = filter(_WORD().fullmatch, chain(self._plain_arguments, self.written))
@@ -259,6 +194,20 @@ class Names:
     def is_fixed(self, path: str) -> bool:
         """Return whether the code or a global has a path's last segment, and no argument has."""
         return _last(path) in self._fixed_names
+
+    def is_choice(self, path: str) -> bool:
+        """Return whether a path's last segment is not fixed, or is one of a global's several."""
+        return not self.is_fixed(path) or _last(path) in self._members
+
+    def shape_of(self, path: str) -> str:
+        """Return a glob for the base names that other calls would give to this output."""
+        shapes = (_as_glob(_last(_FIELD().sub("{}", text))) for text in sorted(self.written))
+        fitting = (shape for shape in shapes if "*" in shape and fits(_last(path), shape))
+        return max((kind_of(path), *fitting), key=len)
+
+    @cached_property
+    def _members(self) -> set[str]:
+        return {_last(text) for holder, text in self.held if not holder}
 
     def is_argument(self, path: str) -> bool:
         """Return whether a path is a `Path` in the arguments, or a string argument of its own."""
@@ -364,7 +313,7 @@ class Names:
 
         Settings such as ``args.output_dir`` are passed to all steps, but serve only a later one.
         """
-        records = [attributes(value) for value in self.arguments.values() if _is_own_record(value)]
+        records = [attributes(value) for value in self.arguments.values() if is_own_record(value)]
         if not records or not _REFLECTION.isdisjoint(self.words):
             return set()
         spoken = {*self.words, *self.arguments, *_WORD().findall(" ".join(self.written))}
@@ -420,6 +369,7 @@ class Names:
             if text not in self.own:  # a helper's parameter may differ from the argument
                 forms.append(_FIELD().sub("{}", text))
             found.update(filter(_may_be_built_name, forms))
+            found.update(f"{form}/" for form in forms if _BUILT_WORD().fullmatch(form))
         # An unknown start is one of the places.
         return sorted(filter(_WORD().search, {text.removeprefix("{}/") for text in found}))
 
@@ -493,27 +443,6 @@ def _is_modest_glob(listing: Listing) -> bool:
     return is_too_large or (is_data and any(listing.scan()))
 
 
-def _files_in_large(value: Any) -> list[str]:
-    """Return the files in a value that is too large for `strings_in`, if it begins with some."""
-    items = _depth_first(value, MAX_NESTING)
-    first = list(islice(items, MAX_SEARCHED))
-    if len(first) < MAX_SEARCHED or not (found := _files_among(first)):
-        return []
-    return found + _files_among(islice(items, MAX_FILES))
-
-
-def _depth_first(value: Any, depth: int) -> Iterator[Any]:
-    yield value
-    if depth and type(value) is not str and type(value) not in _NAMELESS:
-        for item in _held_by(value):
-            yield from _depth_first(item, depth - 1)
-
-
-def _files_among(items: Iterable[Any]) -> list[str]:
-    names = filter(may_name_file, list(map(text_of, items)))
-    return list(filter(os_path.isfile, filterfalse(is_remote, names)))
-
-
 def _inside(place: str, name: str) -> str:
     return os_path.normpath(f"{place}/{name}" if place else expanded(name))
 
@@ -545,4 +474,9 @@ def with_quoted(texts: Collection[str]) -> set[str]:
     """Return the texts as possible paths, plus the quoted strings in them, as in an SQL query."""
     found = {text for text in texts if len(text) <= MAX_NAME_CHARS}
     found.update(*(_QUOTED().findall(text[: 64 * MAX_NAME_CHARS]) for text in texts))
-    return {slashed(text.removeprefix("file://")) for text in found if "\0" not in text}
+    return {_as_path(text) for text in found if "\0" not in text}
+
+
+def _as_path(text: str) -> str:
+    url = ":///" in text and _DATABASE_URL().fullmatch(text.removeprefix("file://"))
+    return slashed(url[1] if url else text.removeprefix("file://"))

@@ -16,7 +16,8 @@ from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.platforms.paths import os_path
 
 from . import environment
-from .named_files import MAX_SEARCHED, Names, expanded, text_of
+from .held_names import MAX_SEARCHED, text_of
+from .named_files import Names, expanded
 
 MIN_SECRET_CHARS: Final = 8  # a shorter secret may be a part of a name by chance
 

@@ -21,7 +21,8 @@ from tiercluster.platforms.paths import is_remote, os_path
 from . import environment, files
 from .file_rules import File, FileRules
 from .files import ABSENT, Listing
-from .named_files import MAX_SEARCHED, OF_DIRECTORY, Names, is_specific, strings_in
+from .held_names import MAX_SEARCHED, strings_in
+from .named_files import OF_DIRECTORY, Names, is_specific
 from .traces import HASHED, STATE_BYTES, Input, Kind, Root, Surroundings, settings_digest
 from .watching import Reader, Watch
 

@@ -38,7 +38,7 @@ from . import doubles, environment, files, watching
 from .depends_on import NoValidator
 from .files import Listing
 from .folders import Folder
-from .named_files import strings_in
+from .held_names import strings_in
 from .watching import Reader
 
 STATE_BYTES: Final = 8

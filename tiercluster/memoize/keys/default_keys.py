@@ -55,7 +55,8 @@ from tiercluster.memoize.hashing.models import torch_mode
 from tiercluster.memoize.hashing.references import DataPath
 from tiercluster.memoize.inputs import environment, files
 from tiercluster.memoize.inputs.depends_on import Dependency, Outside
-from tiercluster.memoize.inputs.named_files import Names, strings_in
+from tiercluster.memoize.inputs.held_names import strings_in
+from tiercluster.memoize.inputs.named_files import Names
 from tiercluster.memoize.inputs.traces import Surroundings
 from tiercluster.memoize.inputs.watching import Watch, is_watched
 from tiercluster.memoize.reach.choices import Choices, Chosen
@@ -402,6 +403,8 @@ class DefaultKeys:
             written=written,
             own_code=code,
             arguments={argument.name: argument.value for argument in call.arguments},
+            passed=values,
+            reached=[getter() for reach in call.reaches for getter in reach.getters],
             given=given,
             given_paths=call.paths,
             held_paths={path for reach in call.reaches for path in reach.paths},

@@ -66,7 +66,7 @@ from tiercluster.memoize.hashing.fingerprints import (
 from tiercluster.memoize.hashing.models import is_model
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.memoize.inputs.depends_on import Outside
-from tiercluster.memoize.inputs.named_files import held_strings, strings_in
+from tiercluster.memoize.inputs.held_names import held_strings, strings_in
 from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import SCRIPT, attributes, module_of, named_classes, package_of
 from tiercluster.values.shapes import library_name
@@ -417,6 +417,7 @@ class Reach:
         words: The attributes and globals that the code reads, and the fields of its classes.
         strings: The strings in the code and the variables, which may name files.
         held: The ``strings`` that are in the variables, as `held_strings` gives them.
+        getters: Functions that return what is read of each variable, which may name more files.
         secrets: The credentials in the variables that the hashes leave out, by name.
         has_tensors: A variable holds a tensor or a module of PyTorch.
         functions: The user's functions that were reached.
@@ -455,6 +456,7 @@ class Reach:
     words: set[str] = field(default_factory=set)
     strings: set[str] = field(default_factory=set)
     held: set[tuple[str, str]] = field(default_factory=set)
+    getters: list[Callable[[], Any]] = field(default_factory=list)
     secrets: dict[str, str] = field(default_factory=dict)
     has_tensors: bool = False
     functions: list[FunctionType] = field(default_factory=list)
@@ -677,6 +679,14 @@ def _light_reach(origin: _Origin, outer: Reach, choice: Choice) -> Reach | None:
     return Reach(
         origin, symbols, symbols, digest, strings=strings, held=held, guards=selection.guards
     )
+
+
+def _getter_of(selection: Selection, reading: Reading) -> Callable[[], Any]:
+    """Return a function that gives the selected values, and keeps no array or constant alive."""
+    again = selection.again
+    if reading.is_volatile or reading.has_constant:
+        return lambda: again().values
+    return selection.values.copy
 
 
 def _merged_symbols(origin: _Origin, reverted: frozenset[_Place]) -> dict[str, bytes] | None:
@@ -1009,6 +1019,7 @@ class _Walk:
         held = held_strings(name, value)
         self._found.strings.update(text for _, text in held)
         self._found.held.update(held)
+        self._found.getters.append(_getter_of(selection, reading) if selection else getter)
         self._found.secrets |= reading.secrets
         if reading.has_store and context.tracking.outside is None:
             self._found.warnings.append(store_caveat(label, name))

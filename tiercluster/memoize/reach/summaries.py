@@ -38,7 +38,7 @@ from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_users_p
 from tiercluster.memoize.hashing.columns import LEAVES, SCALARS
 from tiercluster.memoize.hashing.fingerprints import StandsFor, own_attribute
 from tiercluster.memoize.hashing.models import is_model
-from tiercluster.memoize.inputs.named_files import strings_in
+from tiercluster.memoize.inputs.held_names import strings_in
 from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import attributes, module_of
 from tiercluster.values.shapes import library_name
