@@ -235,8 +235,9 @@ class FileRules:
         for name in self.named:
             if self._add(File(name)):
                 self._add_side_files(File(name))
+        listed = ["/".join(key) for key, seen in self._listed.items() if seen.reader is Reader.USER]
         for pattern, listings in self._names.globs(commands):
-            if not any("/".join(listing).endswith(pattern) for listing in self._users_listings):
+            if not any(text.endswith(pattern) for text in listed):
                 self._add_glob(listings)  # one that Python has expanded falls under rule 3
         for listings in self._names.templates():
             self._add_template(listings)
@@ -379,10 +380,6 @@ class FileRules:
             self._add_group(listing, names)
             unlisted = (name for name in names if Listing(name, "*") not in self._listed)
             self._add_folders_among(listing, unlisted)
-
-    @cached_property
-    def _users_listings(self) -> list[Listing]:
-        return [listing for listing, seen in self._listed.items() if seen.reader is Reader.USER]
 
     def listed_names(self) -> Iterator[str]:
         for listing, found in self.listings.items():

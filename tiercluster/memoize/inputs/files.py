@@ -69,14 +69,6 @@ def contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
         SerializationError: The directory holds more than `MAX_FILES`.
         NoValidator: The path is a pipe or a device, or a file cannot be hashed.
     """
-    others, regular = _walk(path, with_directories=with_directories)
-    return others | hashes(regular)
-
-
-def _walk(
-    path: str, *, with_directories: bool
-) -> tuple[dict[str, bytes], dict[str, os.stat_result]]:
-    """Return the states of the directories and unreadable paths, and the status of each file."""
     found: dict[str, bytes] = {}
     regular: dict[str, os.stat_result] = {}
     waiting = [path]
@@ -108,7 +100,7 @@ def _walk(
                 f"{path} holds more than {MAX_FILES} files; give depends_on= "
                 "a file that changes with them"
             )
-    return found, regular
+    return found | hashes(regular)
 
 
 def _is_stream(status: os.stat_result) -> bool:

@@ -155,12 +155,7 @@ class Folder:
         return self._paths() ^ now._paths()
 
     def _paths(self) -> set[str]:
-        return {
-            self._start + inner + name
-            for inner, entries in self._below.items()
-            for names in entries.by_kind.values()
-            for name in names
-        }
+        return {self._start + name for kind in self.kinds() for name in self.names(kind)}
 
     def state(self, kinds: Collection[str]) -> bytes | None:
         """Hash the names of the files of these kinds, or else of all. None if too many."""

@@ -170,11 +170,8 @@ class Recording:
             if not self._names.is_in_code(file.name):
                 for name in _names_of_file(file):
                     by_name[name].add(path)
-        owned = []
-        if by_name:
-            owned = [
-                {path for name in _names_of_item(item) for path in by_name[name]} for item in items
-            ]
+        names = map(_names_of_item, items if by_name else ())
+        owned = [{path for name in own for path in by_name[name]} for own in names]
         if not (owned and all(owned)):
             return [sorted(self._files)] * len(items)
         named = set[str]().union(*owned)
