@@ -108,7 +108,7 @@ def _delete_selected(api: Api, selector: bytes, on_keys: OnKeys) -> Procedure[in
     try:
         yield from api.store.delete_selected(selector, note_deleted)
     except TierclusterError as error:
-        api.unconfirmed.add_pending_sweep(error, (selector, None), _sweep_of(api, selector))
+        api.unconfirmed.add_pending_sweep(error, (selector, None), sweep_of(api, selector))
         raise
     return total
 
@@ -132,9 +132,10 @@ def delete_group(api: Api, group: str, kept: Key = "") -> Procedure[list[str]]:
     try:
         return (yield from with_deadline(api.end_of_call(), delete()))
     except TierclusterError as error:
-        api.unconfirmed.add_pending_group(error, start, _sweep_of(api, start))
+        api.unconfirmed.add_pending_group(error, start, sweep_of(api, start))
         raise
 
 
-def _sweep_of(api: Api, selector: bytes) -> Sweep:
+def sweep_of(api: Api, selector: bytes) -> Sweep:
+    """Describe a failed delete of the selected keys, so that it can be retried."""
     return Sweep(partial(selects, selector), partial(api.store.delete_selected, selector, None))

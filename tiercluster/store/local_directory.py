@@ -2,7 +2,6 @@
 
     DIRECTORY/tiercluster-UID/    only its user may enter
         store/, ...  the cache of `tiercluster.local` (`embedded/directory.py`)
-        scripts      the names that its scripts have had (`memoize/calls/former_homes.py`)
         copies/      the `disk_cache` of clients, if they name this DIRECTORY
 
 Another user may be able to rename DIRECTORY or its entries, and so put another directory at this

@@ -7,7 +7,7 @@ import pickle
 import runpy
 import shutil
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -17,14 +17,16 @@ from click.testing import CliRunner
 
 from tests.harness.projects import Project
 from tests.harness.served_cluster import ServedCluster
-from tiercluster import Client, local
+from tiercluster import Client
 from tiercluster.cli.main import cli
+from tiercluster.client.setup import api_of, runner_of
+from tiercluster.errors import Unavailable
 from tiercluster.memoize.calls import former_homes, single_flight
 from tiercluster.memoize.calls.variants import MAX_VARIANTS
 from tiercluster.memoize.catalog import versions
+from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.code.origins import portable
 from tiercluster.memoize.code.projects import home_at
-from tiercluster.store.local_directory import LocalDirectory
 
 Patch = pytest.MonkeyPatch
 Run = Callable[[Path], dict[str, Any]]
@@ -164,23 +166,24 @@ CHORES = (
     NAMED,
 )
 After = Callable[..., Any]
+in_both_stores = pytest.mark.parametrize("cache", ["cluster", "local"], indirect=True)
 
 
 @pytest.fixture(params=["cached", "batched"])
-def after(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[After]:
+def after(request: pytest.FixtureRequest, cache: Client, tmp_path: Path) -> After:
     """Write files into a project, and return its script's function as a new process has it."""
 
-    def define(files: dict[str, str], folder: str = "study") -> Any:
+    def define(files: dict[str, str], folder: str = "study", cache: Client = cache) -> Any:
         home_at.cache_clear()
-        former_homes.former_homes.cache_clear()
+        former_homes.other_homes.cache_clear()
         job = {"jobs/job.py": JOB.format(decorator=request.param), "data.csv": "1"}
         script = write(tmp_path / folder, job | files) / "jobs/job.py"
         return runpy.run_path(str(script), {"cache": cache}, "__main__")["draw"]
 
-    with local(tmp_path / "cache", timeout=60) as cache:
-        yield define
+    return define
 
 
+@in_both_stores
 def test_housekeeping_keeps_the_results(after: After, monkeypatch: Patch) -> None:
     drawn = [after(files)([n]) for n, files in enumerate(({}, *CHORES))]
     monkeypatch.setenv("TIERCLUSTER_CACHED", "only")
@@ -191,6 +194,7 @@ def test_housekeeping_keeps_the_results(after: After, monkeypatch: Patch) -> Non
     assert not after({"data.csv": "2"}).explain([0])
 
 
+@in_both_stores
 @pytest.mark.parametrize("verb", ["clear", "invalidate", "refresh", "switch"])
 def test_deletions_reach_results_from_before_housekeeping(
     verb: str, after: After, monkeypatch: Patch
@@ -227,16 +231,70 @@ def test_a_renamed_copy_leaves_the_results_of_its_template(after: After) -> None
     assert after({}, "template")([1]) == theirs
 
 
-@pytest.mark.parametrize("fault", ["full", "torn", "linked"])
-def test_an_unfit_list_of_scripts_begins_anew(fault: str, tmp_path: Path) -> None:
-    directory = LocalDirectory(tmp_path)
-    directory.prepare()
-    file = directory.path / "scripts"
-    file.write_bytes(bytes({"full": 16 * former_homes.MAX_ROWS, "torn": 7, "linked": 16}[fault]))
-    if fault == "linked":
-        os.link(file, tmp_path / "outside")
-    assert former_homes.former_homes(directory, home_at(f"{tmp_path}/job.py")) == []
-    assert file.stat().st_size == 16
+@in_both_stores
+@pytest.mark.parametrize("verb", ["clear", "invalidate", "command"])
+def test_a_running_process_notices_the_deletions_of_another_checkout(
+    verb: str, after: After, cache: Client
+) -> None:
+    old = after({})([1])
+    draw = after(NAMED)
+    assert draw([1]) == old
+    theirs = after(NAMED, "clone")
+    if verb == "clear":
+        theirs.clear()
+    elif verb == "invalidate":
+        theirs.invalidate([1])
+    else:
+        theirs([2])
+        prefix = theirs.results()[0].key.partition("{")[0]
+        runner_of(cache)(Catalog(api_of(cache), prefix).clear_results())
+    assert draw([1]) != old
+
+
+def test_an_invalidation_counts_for_a_checkout_that_gets_the_name_later(after: After) -> None:
+    old = after({})([1])
+    after(NAMED, "clone").invalidate([1])
+    after({})([2])
+    assert after(NAMED)([1]) != old
+
+
+def test_own_deletions_and_the_misses_of_others_keep_earlier_results(after: After) -> None:
+    draw = after({})
+    draw([1])
+    draw.clear()
+    old = draw([1])
+    after(NAMED).invalidate([2])
+    after(NAMED, "clone")([3])
+    assert after({})([1]) == old
+
+
+def test_the_same_path_on_another_machine_is_another_copy(after: After, monkeypatch: Patch) -> None:
+    theirs = after({})([1])
+    monkeypatch.setattr(former_homes, "host_name", lambda: "another")
+    assert after(NAMED)([1]) != theirs
+
+
+def test_only_the_first_miss_looks_for_earlier_names(after: After, monkeypatch: Patch) -> None:
+    draw = after(NAMED)
+    draw([1])
+    monkeypatch.setattr(former_homes, "read_entries", lambda *_: pytest.fail("a further request"))
+    assert draw([2]) == after({})([2])
+
+
+def test_an_invalidation_that_cannot_learn_the_earlier_names_ends_their_use(
+    after: After, served: ServedCluster, monkeypatch: Patch
+) -> None:
+    def fail(*arguments: object) -> None:
+        raise Unavailable("an outage")
+
+    with Client(served.address, timeout=60, on_error="miss") as cache:
+        old = after({}, cache=cache)([1])
+        draw = after(NAMED, cache=cache)
+        assert draw([1]) == old
+        with monkeypatch.context() as patch:
+            patch.setattr(former_homes, "read_entries", fail)
+            draw.invalidate([1])
+        assert draw([1]) != old
 
 
 # --- results --------------------------------------------------------------------------------------

@@ -219,7 +219,7 @@ class BatchedCalls(CachedCalls):
         hits = []
         for call in calls:
             hits.append((yield from self._explainer.hit_of(call)))
-        for former in (yield from self._former_to_read()):
+        for former in (yield from self._former_to_read(self._homes.current())):
             for at, call in enumerate((yield from former._derived(given))[1]):
                 hits[at] = hits[at] or (yield from former._explainer.hit_of(call))
         missing = [at for at, hit in enumerate(hits) if hit is None]
@@ -330,7 +330,7 @@ class BatchedCalls(CachedCalls):
             if len(found) < len(distinct):
                 yield from self._log_miss(next(call for call in calls if call.key not in found))
         else:
-            for former in self._former:
+            for former in (yield from self._at(self._homes.before_invalidation())):
                 yield from former.invalidate(*given.whole())
         return _Lookup(keys, found, shared)
 
@@ -338,7 +338,7 @@ class BatchedCalls(CachedCalls):
         self, found: dict[Key, Row], given: Given, keys: Sequence[Key]
     ) -> Procedure[None]:
         """Add to ``found`` the missing rows that are stored under the script's former homes."""
-        for former in (yield from self._former_to_read()):
+        for former in (yield from self._former_to_read(self._homes.after_miss())):
             began = monotonic()
             if missing := {key: at for at, key in enumerate(keys) if key not in found}:
                 _, calls = yield from former._derived(given.at([*missing.values()]))

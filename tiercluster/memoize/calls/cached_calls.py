@@ -17,7 +17,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import cached_property, partial
+from functools import partial
 from itertools import compress
 from math import inf
 from typing import Any, NamedTuple, NoReturn, Self, TypedDict, TypeVar
@@ -69,7 +69,7 @@ from . import claims
 from .claims import Claim
 from .costly_misses import CostlyMisses
 from .explanations import Explainer
-from .former_homes import former_homes
+from .former_homes import FormerHomes
 from .payoff import NOTICED_S
 from .results import Computed, Load, Results
 from .runs import CustomKeyRun, Run, completed, own_turn, run_of
@@ -253,6 +253,9 @@ class CachedCalls:
         self._hits = hits or Hits()
         self._catalog = self._explainer.catalog
         self.caveats = self._keys.caveats
+        home = caching.home if caching.key is None else None
+        self._homes = FormerHomes(api, self._keys, self._catalog, home or Home())
+        self._former: dict[Home, Self] = {}
         kept_for = self._kept_for()
         options = self._catalog.start, kept_for, caching.key is None, *self.tracking.hash_by
         self._payoff = payoff_of(innermost(function), *options)
@@ -293,28 +296,20 @@ class CachedCalls:
         }
         return next(filter(reasons.get, reasons), "")
 
-    @cached_property
-    def _former(self) -> list[Self]:
-        """This function under each of its script's `former_homes`, only for reads and deletes."""
-        home = self._caching.home
-        directory = self._api.store.directory
-        if not (home and home.path and directory and self._caching.key is None):
-            return []
-        cachings = (replace(self._caching, home=one) for one in former_homes(directory, home))
-        return [
-            type(self)(self._client_api, self._function, caching, self._hits, self.caveats)
-            for caching in cachings
-        ]
+    def _at(self, search: Procedure[list[Home]]) -> Procedure[list[Self]]:
+        """Return this function under each former home that is found, only for reads and deletes."""
+        homes = yield from search
+        for home in homes:
+            if home not in self._former:
+                caching = replace(self._caching, home=home)
+                self._former[home] = type(self)(
+                    self._client_api, self._function, caching, self._hits, self.caveats
+                )
+        return [self._former[home] for home in homes]
 
-    def _former_to_read(self) -> Procedure[list[Self]]:
-        """Return those of `_former` that have any result, and so are worth deriving a key."""
-        found = []
-        for former in self._former:
-            scan = scans.all_keys(self._api, former._keys.prefix + "{", 1)
-            # With ``stale``, a result may be due, and would never be renewed there.
-            if not self._stale_s and (yield from self._api.or_recompute(scan)):
-                found.append(former)
-        return found
+    def _former_to_read(self, search: Procedure[list[Home]]) -> Procedure[list[Self]]:
+        # With ``stale``, a result may be due, and would never be renewed there.
+        return [] if self._stale_s else (yield from self._at(search))
 
     def key_for(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Key:
         return self._keys.key(args, kwargs)
@@ -477,7 +472,7 @@ class CachedCalls:
                 self._hits.note(self._catalog.start, call.version, monotonic() - began, chosen.key)
                 return found.value
             call = chosen
-        for former in (yield from self._former_to_read()):
+        for former in (yield from self._former_to_read(self._homes.after_miss())):
             if found := (yield from self._if_checkable(former._stored(call, began))):
                 yield from claims.withdraw([claim])
                 return found.value
@@ -588,7 +583,7 @@ class CachedCalls:
         may_move = call.group and (call.looks_outside or call.awaited_modules)
         if deletes_group or may_move:
             yield from self._delete_group(call.group, call.key)
-        for former in self._former:
+        for former in (yield from self._at(self._homes.before_invalidation())):
             yield from former.invalidate(tuple(call.args), dict(call.kwargs))
         outcome = yield from self._loader(call, mode=switches.REFRESH).load(Turn())
         yield from self._delete_unreplaced([call], [outcome])
@@ -630,7 +625,7 @@ class CachedCalls:
     def invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
         """Delete the results of all versions for these arguments; True if there was one."""
         was_there = yield from self._invalidate(args, kwargs)
-        for former in self._former:
+        for former in (yield from self._at(self._homes.before_invalidation())):
             was_there |= yield from former.invalidate(args, kwargs)
         return was_there
 
@@ -662,7 +657,7 @@ class CachedCalls:
         except (NoValidator, SerializationError) as error:
             return self._explainer.said("bypassed", why_uncached(error))
         if not (told := (yield from self._explainer.explain(call))):
-            for former in (yield from self._former_to_read()):
+            for former in (yield from self._former_to_read(self._homes.current())):
                 if hit := (yield from former.explain(args, kwargs)):
                     return hit
         return told
@@ -675,7 +670,7 @@ class CachedCalls:
 
     def results(self) -> Procedure[list[CachedResult]]:
         found = yield from self._catalog.results(self._keys.scheme.version())
-        for former in self._former:
+        for former in (yield from self._at(self._homes.current())):
             found += yield from former.results()
         return Table(RESULT_HEADINGS, found)
 
@@ -685,15 +680,17 @@ class CachedCalls:
         pruning = Pruning(self._api, self._keys.prefix)
         count = yield from pruning.run(unused_s, is_dry=is_dry, current=self._keys.scheme.version())
         self._catalog.forget_version()
-        for former in self._former:
+        for former in (yield from self._at(self._homes.current())):
             count += yield from former.prune(older_than, is_dry=is_dry)
         return count
 
     def clear(self) -> Procedure[None]:
-        yield from self._clear_results()
-        yield from self._catalog.clear()
-        for former in self._former:
-            yield from former.clear()
+        with self._homes.revoking_on_failure():
+            yield from self._clear_results()
+            yield from self._catalog.clear()
+            for former in (yield from self._at(self._homes.revoke_others())):
+                yield from former.clear()
+        self._homes.after_clear()
 
     def _clear_results(self) -> Procedure[int]:
         """Invalidate the results and claims for all arguments, and no other keys.

@@ -1,69 +1,156 @@
-"""The names under which a local cache knew a script before its project got the present one.
+"""The names under which a script has stored results before its project got the present one.
 
 ``git init``, the first commit, a remote and a pyproject.toml each give a script another `Home`, and
-so other keys. The cache's file ``scripts`` has a row for each path and each name that it has had.
+so other keys. Two kinds of catalog entries say which earlier keys a function may still use:
+
+    permit   a random token for one copy of the script: a path on a machine
+    owner    for one name, the token of the only copy that has missed under it, or `_SHARED`
+
+A copy uses a former name while the two are equal, so a lost entry only costs a miss. An
+invalidation cannot know the former names of other copies, and deletes their permits instead.
 See docs/decisions/0087-colleagues-and-laptops.md.
 """
 
 from __future__ import annotations
 
 import os
-from contextlib import closing, suppress
-from functools import lru_cache
-from pathlib import Path
-from struct import Struct
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import cached_property, lru_cache
 
-from tiercluster.common.files import OpenFile
-from tiercluster.errors import Unavailable
+from tiercluster.calls import scans
+from tiercluster.calls.api import Api
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import TierclusterError
+from tiercluster.memoize.catalog.catalog import MAX_WRITE_S, USE_KEPT_S, Catalog, read_entries
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.projects import MAX_HOMES, Home, possible_homes
-from tiercluster.platforms.portable import system
+from tiercluster.memoize.keys.function_keys import FunctionKeys
+from tiercluster.platforms.machines import host_name
+from tiercluster.store.operations import DeleteOp, Mode, OnceStoreOp, StoreOp
+from tiercluster.store.selectors import Selection
+from tiercluster.store.steps import Procedure, with_deadline
+from tiercluster.values.serialization import COST, PERSISTENT, RAW, TOKEN_BYTES
 
-if TYPE_CHECKING:
-    from tiercluster.store.local_directory import LocalDirectory
+_SHARED = b"shared"  # the other copy may belong to another project, such as a template
+_FLAGS = bytes((RAW | COST | PERSISTENT,))  # to last as long as the costliest result
 
-MAX_ROWS: Final = 4096  # then the file begins anew
+_Entries = dict[bytes, bytes | None]
 
-_ROW = Struct("8s8s")  # the hashes of a path and of a name
-_FLAGS = os.O_RDWR | os.O_CREAT | os.O_APPEND | system.O_NOFOLLOW | system.O_NONBLOCK
+
+class FormerHomes:
+    """Finds the former homes of one function. It has none if ``home`` has no path."""
+
+    def __init__(self, api: Api, keys: FunctionKeys, catalog: Catalog, home: Home) -> None:
+        self._api = api
+        self._keys = keys
+        self._catalog = catalog
+        self._home = home
+        self._may_have_any = True
+
+    def after_miss(self) -> Procedure[list[Home]]:
+        """Note that this copy uses the present name, and return the homes to read.
+
+        Once there are none, later misses make no request.
+        """
+        if not (self._home.path and self._may_have_any):
+            return []
+        try:
+            entries = yield from self._entries()
+        except TierclusterError:
+            return []
+        with suppress(TierclusterError):  # such as for read-only credentials
+            yield from with_deadline(monotonic() + MAX_WRITE_S, self._note_use(entries))
+        homes = self._owned(entries)
+        self._may_have_any = bool(homes)
+        return homes
+
+    def current(self) -> Procedure[list[Home]]:
+        """Return the homes that this copy may use, without writing anything."""
+        return self._owned((yield from self._entries())) if self._has_project else []
+
+    def before_invalidation(self) -> Procedure[list[Home]]:
+        """Do `revoke_others`, and handle a failure as the client's ``on_error`` says."""
+        return self._api.or_miss(self.revoke_others(), [])
+
+    def revoke_others(self) -> Procedure[list[Home]]:
+        """Delete the permits of other copies. Return the homes that the caller must invalidate."""
+        if not self._has_project:
+            return []
+        api = self._api
+        with self.revoking_on_failure():
+            entries = yield from self._entries()
+            # An entry that a failed tier hides must not come back after the invalidation.
+            if missing := [key for key, data in entries.items() if data is None]:
+                yield DeleteOp(missing)
+            others = Selection(self._catalog.permits, spared=self._copy).encode()
+            yield from with_deadline(api.end_of_call(), api.store.delete_selected(others, None))
+        return self._owned(entries)
+
+    @contextmanager
+    def revoking_on_failure(self) -> Iterator[None]:
+        """Queue a delete of all permits if the block fails, since earlier results may remain."""
+        try:
+            yield
+        except TierclusterError as error:
+            if self._has_project:
+                permits = self._catalog.permits
+                sweep = scans.sweep_of(self._api, permits)
+                self._api.unconfirmed.add_pending_group(error, permits, sweep)
+            raise
+
+    def after_clear(self) -> None:
+        """Have the next miss note its use again, since the present name has no owner now."""
+        self._may_have_any = True
+
+    @property
+    def _has_project(self) -> bool:
+        """Whether any copy can have had a name before the present one."""
+        return bool(self._home.path and self._home.checkout)
+
+    @cached_property
+    def _copy(self) -> str:
+        machine = "" if self._api.store.directory else host_name()
+        return digest_of(os.fsencode(f"{machine}:{self._home.path}")).hex()[:16]
+
+    @property
+    def _permit_key(self) -> bytes:
+        return self._catalog.permits + self._copy.encode()
+
+    @cached_property
+    def _owner_keys(self) -> dict[Home, bytes]:
+        homes = other_homes(self._home) if self._has_project else []
+        return {home: Catalog(self._api, self._keys.prefix_at(home)).owner_key for home in homes}
+
+    def _entries(self) -> Procedure[_Entries]:
+        return _read([self._permit_key, self._catalog.owner_key, *self._owner_keys.values()])
+
+    def _owned(self, entries: _Entries) -> list[Home]:
+        token = entries[self._permit_key]
+        return [home for home, key in self._owner_keys.items() if token and entries[key] == token]
+
+    def _note_use(self, entries: _Entries) -> Procedure[None]:
+        key = self._catalog.owner_key
+        if entries[key] == _SHARED:
+            return
+        permit = self._permit_key
+        token = entries[permit] or (yield from _added(permit, os.urandom(TOKEN_BYTES)))
+        owner = entries[key] or (yield from _added(key, token))
+        if owner != token:
+            yield StoreOp(Mode.SET, (key,), (_SHARED,), _FLAGS, USE_KEPT_S)
 
 
 @lru_cache(MAX_HOMES)
-def former_homes(directory: LocalDirectory, home: Home) -> list[Home]:
-    """Note a script's home in a local cache, and return the earlier ones that are its alone."""
-    here = _hash(home.path)
-    present = _hash(home.name)
-    try:
-        held = directory.held()
-        rows = _add_row(held.path / "scripts", (here, present))
-    except (OSError, Unavailable):
-        return []
-    names = {name for path, name in rows if path == here}
-    # Another script with a former name may belong to another project, such as a template. One with
-    # the present name may have invalidated results, and cannot know of those under former names.
-    if any(name in names for path, name in rows if path != here):
-        return []
-    former = names - {present}
-    return [one for one in dict.fromkeys(possible_homes(home.path)) if _hash(one.name) in former]
+def other_homes(home: Home) -> list[Home]:
+    """Return the homes that a script may have had before this one."""
+    return [other for other in possible_homes(home.path) if other.name != home.name]
 
 
-def _add_row(path: Path, row: tuple[bytes, bytes]) -> set[tuple[bytes, bytes]]:
-    """Append a row to the file unless it is there, and return all rows."""
-    with closing(OpenFile(path, _FLAGS)) as file:
-        data = file.read_at(0, MAX_ROWS * _ROW.size)
-        count, torn = divmod(len(data), _ROW.size)
-        # A write to a hard link would also change a file outside the cache.
-        if count < MAX_ROWS and not torn and file.stat().st_nlink <= 1:
-            rows = set(_ROW.iter_unpack(data))
-            if row not in rows:
-                with suppress(OSError):  # on a full disk, invalidations still need the other rows
-                    os.lseek(file.descriptor, 0, os.SEEK_END)  # Windows ignores O_APPEND here
-                    os.write(file.descriptor, _ROW.pack(*row))
-            return rows | {row}
-    path.unlink()
-    return _add_row(path, row)
+def _read(keys: Sequence[bytes]) -> Procedure[_Entries]:
+    return read_entries(keys, lambda key, data: data)
 
 
-def _hash(text: str) -> bytes:
-    return digest_of(os.fsencode(text))[: _ROW.size // 2]
+def _added(key: bytes, data: bytes) -> Procedure[bytes]:
+    """Store an entry unless there is one, and return the value that the key then has."""
+    yield (write := OnceStoreOp(Mode.ADD, (key,), (data,), _FLAGS, USE_KEPT_S))
+    return data if write.versions[0] else (yield from _read([key]))[key] or data

@@ -1,8 +1,8 @@
 """The catalog: a record of each result of a cached function, for listings and explanations.
 
-Any of its entries may be missing; only for `Imports` does that cost a hit. They are in an internal
-namespace, under the function's namespace in hexadecimal, by which nodes check rights, and a hash of
-its name:
+Any of its entries may be missing; only for `Imports` and `former_homes` does that cost a hit. They
+are in an internal namespace, under the function's namespace in hexadecimal, by which nodes check
+rights, and a hash of its name:
 
     NAMESPACE:FUNCTION:r{ARGUMENTS}:VERSION:INPUTS   a `Record`; empty once it was invalidated
     NAMESPACE:FUNCTION:vVERSION                      the `Symbols` of one version of the code
@@ -12,6 +12,7 @@ its name:
     NAMESPACE:FUNCTION:stake                         see `payoff`; in microseconds
     NAMESPACE:FUNCTION:pinned                        1 if a run has waited; see `payoff`
     NAMESPACE:FUNCTION:hits, ...:saved               counters; the second is in microseconds
+    NAMESPACE:FUNCTION:owner, NAMESPACE:{NAME}COPY   an owner and a permit; see `former_homes`
 
 Any writer can store any bytes here. So all entries are read by `read_entries`, and one counts as
 missing unless it is what this module could have written under its key.
@@ -164,6 +165,19 @@ class Catalog:
         self._added = "", 0.0  # the last version, and until when not to add it again
         self._uncached = "", 0.0  # the same for `note_uncached`
 
+    @property
+    def owner_key(self) -> bytes:
+        """The key of the entry that says which copy of a script has used this prefix."""
+        return _SPACE.encode_key(f"{self.start}owner")
+
+    @property
+    def permits(self) -> bytes:
+        """The start of the keys of the function's permits, whatever its project is called."""
+        name, _, place = self._prefix.partition("@")
+        script = place.rpartition(".py-")[0]  # a notebook's place may be the name of its project
+        tag = _hashed(f"{name}@{script}")
+        return _SPACE.encode_key(f"{scope_prefix(self._api.space.name)}{{{tag}}}")
+
     def attachment(self, record: Record) -> Attachment:
         """Serialize a result's metadata record, to be stored by the same request as the result."""
         ttl_s = _extended(record.ttl_s, record.kept_s)
@@ -277,7 +291,8 @@ class Catalog:
             scan = scans.all_keys(self._own, f"{self.start}r", MAX_MARKED)
             found = yield from with_deadline(self._api.end_of_call(), scan)
         yield from scans.delete_prefix(self._own, f"{self.start}r", on_keys)
-        yield DeleteOp((_uncached_key(self.start), _stake_key(self.start), _pin_key(self.start)))
+        notes = _uncached_key(self.start), _stake_key(self.start), _pin_key(self.start)
+        yield DeleteOp((*notes, self.owner_key))
         yield from self._mark(found)
 
     def clear_results(self, on_keys: OnKeys = ignore_keys) -> Procedure[int]:
@@ -288,6 +303,8 @@ class Catalog:
         """
         count = yield from self._clear_custom_keys(on_keys)
         count += yield from scans.delete_prefix(self._api, self._prefix + "{", on_keys)
+        if "@" in self._prefix:  # a script may also have results under former names
+            yield from scans.delete_selected(self._own, self.permits)
         yield from self.clear(on_keys)
         return count
 

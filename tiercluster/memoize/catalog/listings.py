@@ -320,7 +320,7 @@ class Listing:
         keys = sorted(keys)
         at = 0
         while at < len(keys):
-            if not (match := _START.match(keys[at])):  # no client writes such a key
+            if not (match := _START.match(keys[at])):  # such as a script's permit
                 at += 1
                 continue
             start = match[0]

@@ -149,6 +149,10 @@ class FunctionKeys:
         self.own_tag = None if key is None or self.pattern else own_tag_of(self.name)
         checked_tags(self._with_own_tag(self._tags))
 
+    def prefix_at(self, home: Home) -> str:
+        """Return the `prefix` that the function has if its script has this home."""
+        return _prefix(self.name, self._function, home.name)
+
     def _arguments_for(self, templates: Sequence[str]) -> _TemplateArguments:
         """Check the fields of these templates, and return the binder that supplies their values."""
         names = {name for template in templates for name in self._names_in(template)}
