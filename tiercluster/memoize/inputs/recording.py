@@ -17,6 +17,7 @@ from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.file_names import file_names_in
 from tiercluster.memoize.hashing.secrets import is_secret
 from tiercluster.platforms.paths import is_remote, os_path
+from tiercluster.platforms.portable import system
 
 from . import environment, files
 from .file_rules import File, FileRules
@@ -377,7 +378,7 @@ class Recording:
 def _paths_in(path: str) -> list[str]:
     """Return the words of a small text file that have the form of a path."""
     with suppress(OSError, ValueError):
-        if os.stat(path).st_size <= MAX_SETTINGS_BYTES:
+        if system.stat(path).st_size <= MAX_SETTINGS_BYTES:
             with open(path, encoding="utf-8") as file:
                 words = re.findall(r"(?<![\w./*-])(?!/\*|\*\*)[\w./*-]+", file.read())
             return list(filterfalse(is_remote, file_names_in(words)))[:MAX_SEARCHED]

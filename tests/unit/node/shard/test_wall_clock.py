@@ -46,10 +46,11 @@ WALL_CLOCK = {
     "memoize/catalog/catalog.py",
     "memoize/catalog/pruning.py",
     "platforms/clocks.py",
-    "memoize/inputs/recording.py",
+    "memoize/inputs/file_rules.py",
     "memoize/catalog/records.py",
     "memoize/pickles/result_codec.py",
-    "memoize/calls/runs.py",
+    "memoize/inputs/watching.py",
+    "memoize/hashing/models.py",
     "values/classes.py",
     "memoize/calls/explanations.py",
 }
