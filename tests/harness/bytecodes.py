@@ -48,6 +48,7 @@ from tiercluster.node.store.entries.reads import MAX_GATHERED
 from tiercluster.node.workers.shard import ShardWorker
 
 from .cluster import wait_until
+from .doubles import hide_doubles
 from .memory_cluster import MemoryCluster, joined
 from .ports import free_ports
 
@@ -218,6 +219,7 @@ def report(number: int) -> dict[str, int]:
 def measure(directory: Path) -> Iterator[tuple[str, Counts]]:
     keygen([f"--out={directory / 'keys'}"], standalone_mode=False)
     clock.install()
+    hide_doubles()
     cluster = start_shards(directory)
     keys = list(islice((k for n in count() if cluster.owner(k := f"key{n}") == "n1"), BULK))
     address = cluster.member("n1").address
