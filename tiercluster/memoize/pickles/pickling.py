@@ -106,7 +106,8 @@ def dump(value: Any, *, is_guarded: bool) -> Dump:
     texts = [item for item in held if type(item) is str or type(item) is bytes]
     if "pathlib" in pickler.packages:
         texts += [str(item) for item in held if issubclass(type(item), PurePath)]
-    return Dump(file.getvalue(), [array for [array] in arrays], pickler.packages, texts, held)
+    packages = pickler.packages - {"tiercluster"}  # later releases keep our helpers for pickles
+    return Dump(file.getvalue(), [array for [array] in arrays], packages, texts, held)
 
 
 def load(stream: bytes, arrays: Iterable[Buffer]) -> Any:
