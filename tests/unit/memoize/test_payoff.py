@@ -92,3 +92,16 @@ def test_only_the_checks_that_overlap_the_first_are_left_out(began: float, judge
     payoff.extend_streak(Check(0.03, 0.0, 1.0, QUICK, "key", 1))
     later = Check(0.03, began, 2.0, QUICK, "key", 1)
     assert sum(len(payoff.extend_streak(later)) for _ in range(STREAK)) == judged
+
+
+@pytest.mark.parametrize(
+    ("check_s", "run_s", "state"),
+    [(0.036, 0.044, State.ASIDE), (0.036, 0.06, State.PAYING), (36.0, 44.0, State.PAYING)],
+)
+def test_a_hit_must_save_enough_to_pay_for_the_checks_of_a_miss(
+    check_s: float, run_s: float, state: State
+) -> None:
+    payoff = Payoff()
+    payoff.note_streak(check_s, [RunTime(run_s, has_waited=False)] * STREAK)
+    payoff.step_aside()
+    assert payoff.state is state

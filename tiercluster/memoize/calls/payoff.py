@@ -1,6 +1,6 @@
 """Decides from measured times whether caching a function pays. `stepping_aside` acts on it.
 
-    PAYING --checks take longer than runs, and have wasted the stake--> LOSING --allowed--> ASIDE
+    PAYING --hits save too little, and checks have wasted the stake---> LOSING --allowed--> ASIDE
        ^-----------------------------------a slow run---------------------'------------------'
 
 Without a key, a cheap call cannot be told from a costly one. So the *stake*, the most that one hit
@@ -23,6 +23,7 @@ PATIENCE_S: Final = 1.0  # the sum of noticed checks at which even quick ones ar
 REAL_WAIT_S: Final = 0.03  # one run that waits so long keeps its function cached for good
 STREAK: Final = 3  # calls in a row with slow checks, which are judged together
 CHECKS_OF_MISS: Final = 2  # an uncached run is slow if it takes longer than this many checks
+MIN_SAVED_CHECKS: Final = 0.5  # if a hit saves less, four hits do not pay for one miss
 BACKOFF: Final = 4  # multiplies the stake whenever the cache comes back
 # After a costly uncached run, the stake is this multiple of the time that a hit would have saved.
 REGRET: Final = 20
@@ -137,7 +138,7 @@ class Payoff:
             return
         self.check_s = check_s
         self.run_s = max(run.seconds for run in runs)
-        if self.run_s < check_s:
+        if self.run_s - check_s < min(MIN_SAVED_CHECKS * check_s, COSTLY_S):
             self._wasted_s += check_s * len(runs)
         else:
             self._wasted_s = 0.0

@@ -139,7 +139,8 @@ class Referee:
             self._payoff.note_streak(min(check.seconds for check in streak), runs)
         if self._payoff.state is State.LOSING and not self._reason_to_stay():
             yield from self._try_stepping_aside(call)
-        if self._payoff.state is State.LOSING and (reason := self._reason_to_stay()):
+        is_slower = self._payoff.state is State.LOSING and self._payoff.run_s < self._payoff.check_s
+        if is_slower and (reason := self._reason_to_stay()):
             self._warn(_LOSES, call, self.times(), f". It stays cached because {reason}")
         elif self._kept_for == ASYNC:
             self._warn(_BLOCKS, call, self.times())
