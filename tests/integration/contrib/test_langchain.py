@@ -135,11 +135,15 @@ def test_the_examples_of_the_page_ask_each_question_once(request, tiercluster_ur
         threading.Thread(target=server.serve_forever).start()
         env = {"OPENAI_BASE_URL": f"http://127.0.0.1:{server.server_port}", "NO_PROXY": "*"}
         try:
-            for key in ("first", "rotated"):
-                assert python_output(script, timeout_s=600, OPENAI_API_KEY=key, **env) == ""
+            outputs = []
+            for key in ("sk-" + "a1b2" * 10, "sk-" + "c3d4" * 10):
+                outputs.append(python_output(script, timeout_s=600, OPENAI_API_KEY=key, **env))
                 assert len(server.asked) == 3
         finally:
             server.shutdown()
+    assert outputs[0] == ""
+    (warning,) = outputs[1].splitlines()
+    assert "from before a change of the secret OPENAI_API_KEY" in warning
 
 
 def test_with_only_a_new_prompt_does_not_reach_the_model(make, monkeypatch):
