@@ -150,5 +150,5 @@ def test_two_systems_hit_each_others_results(
     assert runs == 8
     assert job(second) == results
     (tmp_path / second / "data" / "sales.csv").write_text("amount\n3\n")
-    readers = ["from_path_in_global", "from_text_in_global", "from_path", "from_path"]
-    assert re.findall(r"ran (\w+)", job(second)) == readers
+    readers = ["from_path_in_global", "from_text_in_global", "from_listings"]
+    assert re.findall(r"ran (\w+)", job(second)) == [*readers, "from_path", "from_path"]
