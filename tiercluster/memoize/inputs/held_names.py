@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from tiercluster.memoize.code.file_names import MAX_NAME_CHARS
 from tiercluster.memoize.code.origins import is_users
+from tiercluster.memoize.hashing.bookkeeping import lineage
 from tiercluster.values.classes import attributes
 
 from .files import MAX_FILES
@@ -167,10 +168,8 @@ def _columns_of(value: Any) -> Iterable[Sequence[Any]]:
         return [value]
     if issubclass(kind, dict):
         return [list(islice(view(value), MAX_FILES)) for view in (dict.keys, dict.values)]
-    for base in kind.__mro__:
-        if columns := _TEXT_COLUMNS.get(
-            f"{str(base.__module__).partition('.')[0]}.{base.__name__}"
-        ):
+    for name in lineage(kind):
+        if columns := _TEXT_COLUMNS.get(name):
             return islice(columns(value), MAX_SEARCHED)
     if issubclass(kind, (*_CONTAINERS, partial)):
         return [list(islice(_held_by(value), MAX_FILES))]
