@@ -22,6 +22,7 @@ from tiercluster.errors import TierclusterError
 
 from .cluster import wait_until
 from .crew import Crew
+from .options import preferring_entries
 from .promise import FOREIGN, Oracle, number_in, value_of
 
 MiB = 2**20
@@ -188,7 +189,7 @@ class Stock(Crew):
             yield batch
 
     def _client(self) -> Client:
-        return Client(self._addresses, timeout=TIMEOUT_S)
+        return preferring_entries(Client(self._addresses, timeout=TIMEOUT_S))
 
 
 def _members(group: int) -> list[str]:

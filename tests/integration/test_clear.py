@@ -13,7 +13,6 @@ from tests.harness.cluster import ClusterUnderTest
 from tests.harness.local_caches import command, local
 from tests.harness.process import WAIT_TIMEOUT_S
 from tiercluster import Client
-from tiercluster.client.setup import api_of
 from tiercluster.cluster.protocol.usage import MAX_NAMESPACES
 from tiercluster.store.local_directory import LocalDirectory
 
@@ -39,9 +38,7 @@ class Site:
             assert self._node.stop("n1") == 0
             self._node.restart("n1")
         self._was_used = True
-        client = self._node.client(persist=True, timeout=WAIT_TIMEOUT_S)
-        api_of(client).values.max_entry_bytes = MiB  # or it would take much more to have files
-        return client
+        return self._node.client(persist=True, timeout=WAIT_TIMEOUT_S)
 
     def used_bytes(self) -> int:
         paths = [path for path in self._folder.rglob("*") if path.name != "reserve"]

@@ -17,6 +17,7 @@ import pytest
 import zmq
 
 from tests.harness.cluster import ClusterUnderTest, wait_until
+from tests.harness.options import preferring_entries
 from tests.harness.ports import free_ports
 from tests.harness.process import WAIT_TIMEOUT_S
 from tiercluster import AsyncClient
@@ -151,6 +152,7 @@ def test_values_of_every_size_take_the_direct_connection(
     monkeypatch.setattr(link, "Direct", with_little_room)
     until_direct(lambda: client.get("k"), over_zeromq)
     values = {f"k{size}": os.urandom(size) for size in (1, 2**10, 2**16, 2**20, 2**23 - 100)}
+    preferring_entries(client)
     for key, value in values.items():
         assert client.set(key, value)
         assert client.get(key) == value

@@ -82,10 +82,9 @@ def test_single_writes_make_files_from_the_same_size(
     assert cache.get(key)[1] == 1
 
 
-def test_bulk_writes_and_volatile_values_make_no_small_files(cache: Client, home: Path) -> None:
+def test_bulk_writes_make_no_small_files(cache: Client, home: Path) -> None:
     before = files(home)
-    assert cache.set("volatile", array(0.2), persist=False)
-    assert not cache.set_many({"bulk": array(0.2)})
+    assert not cache.set_many({"bulk": array(0.2), "other": array(0.2)})
     cache.batched(lambda numbers: [array(0.2, n) for n in numbers])([1, 2])
     assert files(home) <= before
 

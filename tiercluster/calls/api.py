@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import logging
 import os
+import zlib
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -80,7 +81,6 @@ from tiercluster.values.serialization import (
 from .gate import FAILURES, Gate
 from .holds import Holds
 from .results import Item
-from .thresholds import as_file_if_quicker
 from .unconfirmed import Unconfirmed
 
 T = TypeVar("T")
@@ -92,6 +92,7 @@ ADD_TRIES = 3  # attempts to add a key while others write and delete it
 READ_TRIES = 4  # attempts to read a large value while others overwrite it
 # A CAS uploads a value of up to this many pieces without checking its version first.
 UNCHECKED_PIECES = 2
+SAMPLE_BYTES = 4096  # of a value, to see whether it compresses well
 NOT_CACHED = "the value was returned but not cached"
 NOT_PERSISTENT = "the value may not survive a crash"
 NO_ROOM = "no tier could store the value: they are full, failing or too small"
@@ -164,7 +165,6 @@ class Api:
         self.swallowed = swallowed
         self.holds = Holds() if holds is None else holds
         self.store = options.store
-        self._file_bytes = self.store.file_threshold(is_result=False)
         self.unconfirmed = swallowed.unconfirmed
         self.gate = swallowed.gate
         self.tags = Tags(space, self.unconfirmed)
@@ -227,33 +227,20 @@ class Api:
         """
         return self.tags.metadata(tags, given, self.persists(given.persist, given.cost_s))
 
-    def encode(
-        self, value: Any, encoded_key: bytes, metadata: Metadata
-    ) -> tuple[bytes | Large, int]:
-        """Serialize the value of a single-key write, and return its bytes and flags."""
-        encoded = self.values.encode(value, encoded_key)
-        if self._file_bytes == inf:
-            return encoded
-        return self.quickest_form(*encoded, metadata, is_result=False)
-
-    def quickest_form(
-        self, data: bytes | Large, flags: int, metadata: Metadata, *, is_result: bool = True
-    ) -> tuple[bytes | Large, int]:
-        """Mark an encoded value to be stored as a file, if that is faster to read at its size.
-
-        The value is unchanged if ``persist=False`` asks to keep it in memory.
-        """
-        if not self.persists(metadata.persist, inf, is_large=True):
-            return data, flags
-        return as_file_if_quicker(self.store.file_threshold(is_result=is_result), data, flags)
-
     def entry(
-        self, data: bytes | Large, flags: int, metadata: Metadata
+        self, data: bytes | Large, flags: int, metadata: Metadata, *, is_bulk: bool = False
     ) -> tuple[bytes | Large, int]:
         """Combine an encoded value with its metadata, and return the bytes and flags to store.
 
-        For a value with tags, use `prepare` instead.
+        The value becomes `Large` if it is better stored as a file. ``is_bulk`` says that other
+        values are written with it. For a value with tags, use `prepare` instead.
         """
+        if not isinstance(data, Large) and len(data) > self.store.file_bytes:
+            persists = self.persists(metadata.persist, metadata.cost_s)
+            is_quicker = self.store.prefers_file(len(data), persists=persists, is_bulk=is_bulk)
+            if is_quicker and not _compresses_well(data, flags):
+                data = Large((data,), flags, may_be_entry=True)
+                flags = ENVELOPE
         data, flags = seal(data, flags, metadata)
         return data, self.mark(flags, metadata, isinstance(data, Large))
 
@@ -572,7 +559,7 @@ class Api:
         self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key], metadata: Metadata
     ) -> Procedure[bool]:
         encoded_key = self.space.encode_key(key)
-        encoded = self.encode(value, encoded_key, metadata)
+        encoded = self.values.encode(value, encoded_key)
         entries = yield from self._entries_to_overwrite((key,), (encoded,), tags, metadata)
         if entries is None:
             return False
@@ -592,7 +579,7 @@ class Api:
         """
         try:
             if (metadata := (yield from self.metadata(tags, given))) is not None:
-                entries = [self.entry(*value, metadata) for value in values]
+                entries = [self.entry(*value, metadata, is_bulk=len(keys) > 1) for value in values]
                 yield from self.persist_tokens(
                     max(flags & PERSISTENT for _, flags in entries), metadata
                 )
@@ -612,8 +599,8 @@ class Api:
         invalidate.
         """
         encoded_key = self.space.encode_key(key)
-        data, flags = self.encode(value, encoded_key, metadata)
-        if metadata is NO_METADATA and flags != ENVELOPE:
+        data, flags = self.values.encode(value, encoded_key)
+        if metadata is NO_METADATA and type(data) is bytes and len(data) <= self.store.file_bytes:
             flags |= self._plain_flags
         else:
             try:
@@ -714,7 +701,7 @@ class Api:
         keys = tuple(items)
         encoded_keys = self.space.encode_keys(keys)
         datas, flags = self.values.encode_many(items.values(), encoded_keys)
-        if tags or ENVELOPE in flags:
+        if tags or ENVELOPE in flags or max(map(len, datas), default=0) > self.store.file_bytes:
             values = zip(datas, flags, strict=True)
             entries = yield from self._entries_to_overwrite(keys, values, tags, metadata)
             if entries is None:
@@ -807,9 +794,8 @@ class Api:
         Raises:
             Unavailable: The tokens cannot be stored.
         """
-        given = Metadata(persist=persist)
-        data, flags = self.encode(value, encoded_key, given)
-        if (metadata := (yield from self.metadata(tags, given))) is None:
+        data, flags = self.values.encode(value, encoded_key)
+        if (metadata := (yield from self.metadata(tags, Metadata(persist=persist)))) is None:
             raise Unavailable(NO_ROOM)
         return (yield from self.prepare(data, flags, metadata))
 
@@ -929,7 +915,7 @@ class Api:
         """
         metadata = Metadata(persist=persist)
         encoded_key = self.space.encode_key(key)
-        data, flags = yield from self.prepare(*self.encode(value, encoded_key, metadata), metadata)
+        data, flags = yield from self.prepare(*self.values.encode(value, encoded_key), metadata)
         version = yield from self.store_encoded_once(mode, encoded_key, data, flags, ttl, expected)
         return bool(version)
 
@@ -1078,6 +1064,13 @@ class Api:
             return False
         self.swallowed.note(error)
         return True
+
+
+def _compresses_well(data: bytes, flags: int) -> bool:
+    """Return whether text or records would take twice the room as a file, which is uncompressed."""
+    middle = len(data) // 2
+    sample = data[middle : middle + SAMPLE_BYTES]
+    return flags not in IN_SECTIONS and 2 * len(zlib.compress(sample, 1)) < SAMPLE_BYTES
 
 
 def _store_if(

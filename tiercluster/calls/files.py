@@ -21,15 +21,7 @@ from tiercluster.store.steps import Procedure
 from tiercluster.values.keys import Key
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.numbers import integer
-from tiercluster.values.serialization import (
-    ENVELOPE,
-    MANIFEST,
-    RAW,
-    TTL,
-    Default,
-    Metadata,
-    seal,
-)
+from tiercluster.values.serialization import ENVELOPE, MANIFEST, RAW, TTL, Default, Metadata
 
 from .api import NO_ROOM, Api
 
@@ -174,6 +166,7 @@ class Writing:
         self, api: Api, encoded_key: bytes, ttl_s: float | None, metadata: Metadata, upload: Upload
     ) -> None:
         self._api = api
+        self._key = encoded_key
         self._store = partial(api.put_entry, encoded_key, ttl_s)
         self._metadata = metadata
         self._process = process()
@@ -199,18 +192,23 @@ class Writing:
     def commit(self) -> Procedure[None]:
         upload = self._take()
         unsent, self._unsent = self._unsent, bytearray()
-        is_small = self.position <= MAX_VALUE_BYTES
-        data, flags = seal(bytes(unsent), RAW, self._metadata) if is_small else (None, ENVELOPE)
-        flags = self._api.mark(flags, self._metadata, is_large=not isinstance(data, bytes))
-        yield from self._api.persist_tokens(flags, self._metadata)
-        if isinstance(data, bytes):
-            version = yield from self._store(flags, data)
+        if self.position <= MAX_VALUE_BYTES:
+            version = yield from self._store_whole(bytes(unsent))
             yield from upload.abandon()
         else:
+            flags = self._api.mark(ENVELOPE, self._metadata, is_large=True)
+            yield from self._api.persist_tokens(flags, self._metadata)
             yield from upload.send((unsent,))
             version = yield from upload.finish(RAW, partial(self._store, flags))
         if not version:
             raise Unavailable(NO_ROOM)
+
+    def _store_whole(self, content: bytes) -> Procedure[int]:
+        data, flags = yield from self._api.prepare(content, RAW, self._metadata)
+        commit = partial(self._store, flags)
+        if isinstance(data, bytes):
+            return (yield from commit(data))
+        return (yield from self._api.store.store_large(self._key, data, commit))
 
     def discard(self) -> Procedure[None]:
         if self._upload is not None and self._process == process():

@@ -201,7 +201,7 @@ def _item_document(key: str, item: ItemLike) -> dict[str, Any]:
     "--persist/--no-persist",
     default=None,
     help="Whether the value survives a crash of all its nodes. "
-    "[default: only above 8 MiB on a cluster]",
+    "[default: only if it is large, on a cluster]",
 )
 @namespace_flag
 @deadline_flag

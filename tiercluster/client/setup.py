@@ -57,7 +57,7 @@ if TYPE_CHECKING:
 C = TypeVar("C", bound=Connection | AsyncConnection)
 H = TypeVar("H", bound="Handle[Any]")
 
-# In a local cache, a larger value is always a file; for smaller ones see `Store.file_threshold`.
+# In a local cache, a larger value is always a file; for smaller ones see `Store.prefers_file`.
 MAX_LOCAL_ENTRY_BYTES = 2**20
 
 # Whether plain calls wait for unreachable nodes. An error may end a job, so it is raised only after

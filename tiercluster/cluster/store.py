@@ -7,7 +7,6 @@ import os
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from math import inf
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import zmq
@@ -28,13 +27,13 @@ from tiercluster.values.serialization import Large, Metadata
 from . import scans
 from .large.download import Download
 from .large.transfer import Access, Transfer
-from .large.upload import Upload, store
+from .large.upload import Upload, in_haste, store
 from .net.curve_keys import CurveKeys, line_of, load_client_keys
 from .protocol.messages import MAX_FOUND_PARTS, Hello, Kind
 from .protocol.routing import Router
 from .seeds import proxy_of
 from .session.operations import MapOp, NodeOp, fetch_map, router_of
-from .session.session import Pool
+from .session.session import Pool, Session
 
 if TYPE_CHECKING:
     from .session.event_loop import Loops
@@ -42,7 +41,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 C = TypeVar("C", bound="Pool | Loops")
 
-CLUSTER_FILE_BYTES: Final = 4 * 2**20  # above this, a file is quicker than an entry
+FILE_BYTES: Final = 512 * 2**10  # above this, a disk takes a file sooner than an entry
+MAX_VOLATILE_BYTES: Final = 4 * 2**20  # up to this, memory alone takes an entry sooner still
 # Results that took this long to compute are persistent, since an fsync is cheap in comparison.
 PERSIST_FROM_S = 1.0
 PROBE_KEYS: Final = SLOTS  # the number of candidates among which `probe` picks a key per owner
@@ -63,6 +63,7 @@ class ClusterStore(Store):
     """
 
     directory = None
+    file_bytes = FILE_BYTES
 
     def __init__(
         self,
@@ -74,6 +75,7 @@ class ClusterStore(Store):
         self.seeds = seeds
         self.keys = keys
         self.access = Access(timeout, is_proxied=bool(proxy_of(seeds)))
+        self._hasty_access = in_haste(self.access)
         self.on_disk_error: Callable[[TierclusterError], None] = lambda _: None
         self._disk_cache = disk_cache
         self._router: Router | None = None  # with which a background connection starts
@@ -121,6 +123,9 @@ class ClusterStore(Store):
     def _live_connections(self) -> list[Pool | Loops]:
         return [connection for ref in self._connections if (connection := ref())]
 
+    def _sessions(self) -> list[Session]:
+        return [session for pool in self._live_connections() for session in pool.sessions()]
+
     @contextmanager
     def connect_in_background(self) -> Iterator[Pool]:
         self.remember_members()
@@ -145,9 +150,8 @@ class ClusterStore(Store):
 
     def _forget_outages(self) -> None:
         """Mark the members as reachable, so that calls wait for them instead of failing early."""
-        for connection in self._live_connections():
-            for session in connection.sessions():
-                session.forget_outages()
+        for session in self._sessions():
+            session.forget_outages()
 
     # --- health and durability ------------------------------------------------------------------
 
@@ -227,11 +231,21 @@ class ClusterStore(Store):
 
     # --- large values ---------------------------------------------------------------------------
 
-    def file_threshold(self, *, is_result: bool) -> float:
-        return CLUSTER_FILE_BYTES if is_result and not self.access.uploads.has_stalled else inf
+    def prefers_file(self, size_bytes: int, *, persists: bool, is_bulk: bool) -> bool:
+        is_for_disk = persists or size_bytes > MAX_VOLATILE_BYTES
+        return is_for_disk and not self._is_far()  # a file takes more round trips
+
+    def _is_far(self) -> bool:
+        """Return whether most links are slow. One alone may seem so after a pause of its node."""
+        slacks_s = [
+            link.path.slack_s
+            for session in self._sessions()
+            for link in list(session.members.by_node.values())
+        ]
+        return 2 * slacks_s.count(0) < len(slacks_s)
 
     def store_large(self, key: bytes, value: Large, commit: Commit) -> Procedure[int]:
-        return store(self.access, key, value, commit)
+        return store(self._hasty_access if value.may_be_entry else self.access, key, value, commit)
 
     def upload(self, key: bytes, metadata: Metadata) -> Upload:
         return Upload(self.access, key, metadata, MAX_PAUSE_S)

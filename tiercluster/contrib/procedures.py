@@ -128,7 +128,7 @@ def get_or_add(api: Api, key: str, compute: Any, ttl: TTL, tags: Iterable[Key]) 
     value = (yield Compute(compute)) if callable(compute) else compute
     try:
         if metadata is not None:
-            entry = yield from api.prepare(*api.encode(value, encoded_key, metadata), metadata)
+            entry = yield from api.prepare(*api.values.encode(value, encoded_key), metadata)
             if not (yield from _add(api, encoded_key, *entry, ttl)):
                 found = yield from api.cached(encoded_key)
     except CannotWrite:

@@ -69,6 +69,7 @@ class EmbeddedStore(Store):
     """
 
     directory: LocalDirectory
+    file_bytes = FILE_BYTES
 
     def __init__(self, parent: Path, size_bytes: int | None = None) -> None:
         self.directory = LocalDirectory(parent)
@@ -154,8 +155,8 @@ class EmbeddedStore(Store):
 
     # --- large values ---------------------------------------------------------------------------
 
-    def file_threshold(self, *, is_result: bool) -> float:
-        return FILE_BYTES
+    def prefers_file(self, size_bytes: int, *, persists: bool, is_bulk: bool) -> bool:
+        return not is_bulk  # each file takes a transaction of its own
 
     def store_large(self, key: bytes, value: Large, commit: Commit) -> Procedure[int]:
         upload = FileUpload(key, value.metadata, is_mapped=value.flags in IN_SECTIONS)

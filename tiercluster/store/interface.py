@@ -182,6 +182,7 @@ class Store(Protocol):
     """
 
     directory: LocalDirectory | None  # if it is on this machine; no secret may be kept there
+    file_bytes: int  # no value up to this size is a file; see docs/decisions/0035-large-values.md
 
     @property
     def location(self) -> str:
@@ -280,11 +281,13 @@ class Store(Protocol):
 
     # --- large values ---------------------------------------------------------------------------
 
-    def file_threshold(self, *, is_result: bool) -> float:
-        """Return the size in bytes above which a value is read faster as a file than as an entry.
+    def prefers_file(self, size_bytes: int, *, persists: bool, is_bulk: bool) -> bool:
+        """Return whether a value above ``file_bytes`` is stored sooner as a file than as an entry.
 
         Args:
-            is_result: The value is a cached function's result, which no plain call reads.
+            size_bytes: The size of the encoded value.
+            persists: As an entry, the value would be persistent.
+            is_bulk: As an entry, the value would share a write with others.
         """
 
     def store_large(self, key: bytes, value: Large, commit: Commit) -> Procedure[int]:

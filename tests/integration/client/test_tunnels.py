@@ -15,6 +15,7 @@ import pytest
 from click.testing import CliRunner
 
 from tests.harness.cluster import WAIT_TIMEOUT_S, ClusterUnderTest, wait_until
+from tests.harness.options import preferring_entries
 from tests.harness.ports import free_ports
 from tests.harness.tunnel import DOWN, UP, Tunnel
 from tiercluster import AsyncClient, Client
@@ -101,7 +102,7 @@ def test_a_value_that_takes_longer_than_the_timeout_crosses_once(
 ) -> None:
     value = os.urandom(size_bytes)
     with Tunnel(server, round_trip_s, SLOW_BYTES_PER_S) as tunnel, Client(tunnel.address) as cache:
-        assert cache.set("slow", value)
+        assert preferring_entries(cache).set("slow", value)
         assert cache.get("slow") == value
         assert max(tunnel.carried) < 1.05 * size_bytes
 
@@ -217,8 +218,9 @@ def test_threads_beyond_the_sessions_wait_for_slow_reads(server: str) -> None:
 def test_the_timeout_counts_from_the_last_progress(server: str, way: int) -> None:
     value = os.urandom(7 * MIB)
     with Client(server) as near:
-        assert near.set("stalls", value)
+        assert preferring_entries(near).set("stalls", value)
     with Tunnel(server, 0.0, SLOW_BYTES_PER_S) as tunnel, Client(tunnel.address) as cache:
+        preferring_entries(cache)
         tunnel.stalls_at[way] = 4 * MIB
         with pytest.raises((DeadlineExceeded, Unavailable)):
             cache.set("stalls", value) if way == UP else cache.get("stalls")

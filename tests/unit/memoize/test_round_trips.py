@@ -8,13 +8,9 @@ from typing import Any
 
 import pytest
 
-from tests.harness import memory_node
 from tests.harness.memory_cluster import MemoryCluster, failed, joined
 from tests.harness.memory_node import Going, Memory
-from tests.harness.memory_parts import keep_disks_busy
 from tiercluster.calls import scans
-from tiercluster.calls.thresholds import as_file_if_quicker
-from tiercluster.cluster.large import transfer, upload
 from tiercluster.cluster.protocol.messages import (
     MISS,
     Get,
@@ -26,7 +22,6 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.cluster.session.event_loop import MergedRead
 from tiercluster.cluster.session.operations import kind_of
-from tiercluster.cluster.store import CLUSTER_FILE_BYTES
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.memoize.calls import claims
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
@@ -72,34 +67,6 @@ def test_an_invalidation_after_the_read_keeps_out_the_result_and_its_record(memo
     assert memory.run(calls.explain((1,), {})).reason == "invalidated"
 
 
-@pytest.mark.parametrize(
-    ("more", "slack_s", "is_file"), [(0, 0.0, False), (1, 0.0, True), (1, 0.1, False)]
-)
-def test_a_large_result_is_a_file_unless_the_cluster_is_far(
-    memory: Memory, monkeypatch: pytest.MonkeyPatch, more: int, slack_s: float, is_file: bool
-) -> None:
-    monkeypatch.setattr(Operation, "path", Path("", slack_s))
-    calls = cached(memory, "noise:{count}")
-    assert (Kind.MOVE_PART in requests_of(memory, calls, CLUSTER_FILE_BYTES + more)) == is_file
-
-
-@pytest.mark.slow
-def test_a_busy_disk_holds_up_one_result_and_is_tried_again_later(
-    memory: Memory, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for module in (transfer, upload):
-        monkeypatch.setattr(module, "monotonic", lambda: memory.now)
-    keep_disks_busy(monkeypatch)
-    memory.api = memory_node.calls(timeout=60)
-    calls, began = cached(memory, "noise:{count}"), memory.now
-    assert Kind.MOVE_PART in requests_of(memory, calls, CLUSTER_FILE_BYTES + 1)
-    assert memory.now - began == pytest.approx(upload.DISK_WAIT_S, abs=0.2)
-    assert requests_of(memory, calls, CLUSTER_FILE_BYTES + 1) == [Kind.GET]
-    assert requests_of(memory, calls, CLUSTER_FILE_BYTES + 2) == [Kind.GET, Kind.STORE]
-    memory.now += transfer.STALLED_S
-    assert Kind.MOVE_PART in requests_of(memory, calls, CLUSTER_FILE_BYTES + 3)
-
-
 def test_an_interrupted_read_hardly_waits_to_remove_its_claim(
     memory: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -109,11 +76,6 @@ def test_an_interrupted_read_hardly_waits_to_remove_its_claim(
     assert call.throw(KeyboardInterrupt()).until == memory.now + claims.INTERRUPTED_S
     with pytest.raises(KeyboardInterrupt):
         call.throw(DeadlineExceeded("silent"))
-
-
-def test_text_that_compresses_well_stays_an_entry(memory: Memory) -> None:
-    encoded = memory.api.values.encode("word " * (CLUSTER_FILE_BYTES // 4))
-    assert as_file_if_quicker(CLUSTER_FILE_BYTES, *encoded) == encoded
 
 
 def test_a_read_that_claims_waits_for_no_replica() -> None:

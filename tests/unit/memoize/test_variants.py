@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context
@@ -201,6 +202,18 @@ def test_an_import_reports_a_result_for_which_no_variant_is_free(
     report = import_archive(cache, tmp_path / "a.zip")
     assert (report.present, report.no_room) == (0, 1)
     assert "import again" in report.reasons[0]
+
+
+def test_a_small_file_keeps_its_variants(tmp_path: Path, monkeypatch: Patch) -> None:
+    def read() -> bytes:
+        return Random(os.environ["BRANCH"]).randbytes(2**18)
+
+    with local(tmp_path / "cache") as cache:
+        cached = cache.cached(persist=True)(read)
+        for name in "ab":
+            monkeypatch.setenv("BRANCH", name)
+            cached()
+        assert len(cached.results()) == 2
 
 
 def fit_large() -> tuple[Model, bytes]:

@@ -364,7 +364,8 @@ class Import:
     def _add_values(self, api: Api, arrivals: Sequence[_Arrival]) -> Procedure[None]:
         small: _Encoded = []
         for arrival in arrivals:
-            data, arrival.flags = api.entry(*self._encoded(api, arrival), arrival.metadata)
+            encoded = self._encoded(api, arrival)
+            data, arrival.flags = api.entry(*encoded, arrival.metadata, is_bulk=True)
             arrival.record = _record_of(api, arrival)
             if isinstance(data, Large) or arrival.has_manifest:
                 yield from self._add_alone(api, arrival, data)

@@ -61,7 +61,7 @@ from tiercluster.values.serialization import (
 )
 
 from .channels import Channel
-from .transfer import MAX_CHANNELS, Access, DiskSizes, Job, Transfer
+from .transfer import MAX_CHANNELS, Access, DiskSizes, Job, Transfer, UploadQueue
 
 LEASE_S = 30.0  # a crashed writer's parts are removed when its lease expires
 RENEW_S = 10.0
@@ -79,6 +79,15 @@ NOT_WORTH = "the disk is full of values that would take much longer to compute a
 GIVEN_UP = "the cluster abandoned the value: its writer paused for too long, or a node was lost"
 
 
+def in_haste(access: Access) -> Access:
+    """Return the access for values that may be entries instead.
+
+    These wait neither long for a disk, nor behind the uploads of huge values.
+    """
+    timeout = min(access.timeout, DISK_WAIT_S)
+    return replace(access, timeout=timeout, queues=False, uploads=UploadQueue())
+
+
 def store(access: Access, encoded_key: bytes, value: Large, commit: Commit) -> Procedure[int]:
     """Upload a large value as files, and return the version that ``commit`` returns.
 
@@ -89,8 +98,6 @@ def store(access: Access, encoded_key: bytes, value: Large, commit: Commit) -> P
 
 
 def _store(access: Access, encoded_key: bytes, value: Large, commit: Commit) -> Procedure[int]:
-    if value.may_be_entry:
-        access = replace(access, timeout=min(access.timeout, DISK_WAIT_S), queues=False)
     upload = Upload(access, encoded_key, value.metadata)
     try:
         if value.may_be_entry:
@@ -107,6 +114,8 @@ def _store(access: Access, encoded_key: bytes, value: Large, commit: Commit) -> 
 
 def _send_unless_slow(access: Access, upload: Upload, value: Large) -> Procedure[None]:
     """Upload the value, raising `NotKept` if the cluster answers but its disks are slow."""
+    if access.uploads.has_stalled:
+        raise NotKept(NO_DISK)
     yield from upload.expect(value.size_bytes)
     try:
         yield from upload.send(value.buffers, is_all=True)

@@ -262,7 +262,6 @@ class CachedCalls:
         self._referee = Referee(api, self._keys, self._catalog, self._payoff, kept_for)
         given = Metadata(is_optional=True, persist=caching.persist)
         hashed = tuple(self.tracking.hash_by) if caching.previews else None
-        is_batched = caching.batching is not None
         self._variants = Variants(api, self._keys)
         results = Results(
             api=api,
@@ -272,7 +271,6 @@ class CachedCalls:
             variants=self._variants,
             given=given,
             hashed=hashed,
-            is_batched=is_batched,
         )
         self._decorated = Decorated(
             api=api,

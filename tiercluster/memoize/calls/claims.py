@@ -86,7 +86,6 @@ class Claim:
         token: Tells our placeholder from those of other callers.
         version: The version of the claimed entry.
         store_id: The identity of the store that has given that version.
-        is_far: Whether that store has answered over a slow link.
         has_failed: Whether the read of `fetch` has failed.
         is_contended: Whether the shared entry is the placeholder of another caller.
     """
@@ -94,7 +93,6 @@ class Claim:
     state = State.NONE
     version = 0
     store_id: Hashable = None
-    is_far = False
     has_failed = False
     is_contended = False
 
@@ -256,9 +254,7 @@ def _put(mode: Mode, claims: Sequence[Claim]) -> Procedure[None]:
 
 def _note_placeholders(claims: Sequence[Claim], answer: Operation, versions: Sequence[int]) -> None:
     """Note each placeholder's version: 0 if it was refused, UNSTORED if there was no room."""
-    is_far = answer.path.slack_s > 0
     for claim, version in zip(claims, versions, strict=True):
-        claim.is_far = is_far
         claim.store_id = answer.store_id
         if version == UNSTORED:
             claim.state = State.NONE

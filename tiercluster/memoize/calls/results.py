@@ -84,7 +84,6 @@ class Results:
     Attributes:
         given: The metadata that all the results have in common.
         hashed: The classes in ``hash_by=``, which previews hide; None for no previews at all.
-        is_batched: The function is decorated with `Client.batched`.
     """
 
     api: Api
@@ -94,7 +93,6 @@ class Results:
     variants: Variants
     given: Metadata
     hashed: tuple[type, ...] | None
-    is_batched: bool
 
     def failed(self, value: Any, error: TierclusterError) -> Outcome:
         """Report the error that keeps a result from being stored."""
@@ -277,10 +275,7 @@ class Load:
             trace = results.keys.scheme.surroundings.tied(trace)
         if trace:
             metadata = metadata._replace(trace=results.trust.signed(call, trace))
-        data, flags = finish(metadata.trace)
-        if not (claim.is_far or results.is_batched):  # each file takes round trips of its own
-            data, flags = api.quickest_form(data, flags, metadata)
-        data, flags = api.entry(data, flags, metadata)
+        data, flags = api.entry(*finish(metadata.trace), metadata, is_bulk=len(self._calls) > 1)
         return _Encoded(at, result, data, flags, sum(map(len, buffers)))
 
     def _with_records(self, ready: Sequence[_Encoded], previews: Sequence[str]) -> list[_Write]:

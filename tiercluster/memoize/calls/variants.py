@@ -23,12 +23,14 @@ from tiercluster.memoize.inputs.traces import Trace, unpacked
 from tiercluster.memoize.keys.default_keys import Call
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.store.operations import GetOp, PeekOp
+from tiercluster.store.parts import read_manifest
 from tiercluster.store.steps import Just, Procedure
 from tiercluster.values.keys import Key, variant_keys
 from tiercluster.values.limits import MAX_VARIANTS
 from tiercluster.values.serialization import MANIFEST, Envelope
 
 PRECIOUS_S: Final = 1.0  # users notice when a result that took so long is computed again
+BULKY_BYTES: Final = 4 * 2**20
 MAX_SEARCHED: Final = 256  # calls whose variants are asked for at once
 MAX_PROBED: Final = 16  # items of a batch by which `Variants.probe` judges all
 
@@ -47,7 +49,11 @@ class Stored(NamedTuple):
     @property
     def is_bulky(self) -> bool:
         """Whether the result is large but was quick to compute, and so is not worth its room."""
-        return self.entry.flags == MANIFEST and self.entry.metadata.cost_s < PRECIOUS_S
+        if self.entry.flags != MANIFEST or self.entry.metadata.cost_s >= PRECIOUS_S:
+            return False
+        with suppress(SerializationError):
+            return read_manifest(self.entry.data).size_bytes > BULKY_BYTES
+        return True
 
     @property
     def version(self) -> int:

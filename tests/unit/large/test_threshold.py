@@ -1,0 +1,114 @@
+"""Which values a cluster stores as files although they fit an entry, and what if it cannot."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from tests.harness.memory_cluster import failed
+from tests.harness.memory_node import Memory, calls
+from tests.harness.memory_parts import PIECE, Make, Nodes, is_write, keep_disks_busy, value
+from tiercluster.calls.files import open_file
+from tiercluster.cluster import store
+from tiercluster.cluster.large.transfer import MAX_UPLOADS, STALLED_S
+from tiercluster.cluster.large.upload import DISK_WAIT_S
+from tiercluster.cluster.session.session import Pool
+from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
+from tiercluster.store.operations import Path
+from tiercluster.store.steps import Pause
+
+MEDIUM = value(1, PIECE + 1)
+
+
+@pytest.fixture
+def node(make: Make, monkeypatch: pytest.MonkeyPatch) -> Nodes:
+    monkeypatch.setattr(store.ClusterStore, "file_bytes", PIECE)
+    monkeypatch.setattr(store, "MAX_VOLATILE_BYTES", 4 * PIECE)
+    return make(replicas=1, nodes=1)
+
+
+def is_set_as_file(node: Nodes, data: Any = MEDIUM, cost: float | None = 60) -> bool:
+    assert node.set("k", data, cost=cost)
+    assert node.get("k") == data
+    return bool(node.run(node.api.describe("k")).is_large)
+
+
+def write_file(node: Nodes, data: bytes) -> None:
+    file = node.run(open_file(node.api, "k", "wb", None, (), 0, persist=True))
+    node.run(file.write(data))
+    node.run(file.commit())
+
+
+WRITES: dict[str, Callable[[Nodes, bytes], object]] = {
+    "set": lambda node, data: node.set("k", data, cost=60),
+    "tagged": lambda node, data: node.set("k", data, None, "tag", cost=60),
+    "add": lambda node, data: node.run(node.api.add("k", data, None, persist=True)),
+    "bulk": lambda node, data: node.run(node.api.set_many({"k": data, "j": 1}, None, (), True)),
+    "open": write_file,
+}
+
+
+@pytest.mark.parametrize("write", WRITES)
+def test_every_write_of_a_persistent_value_has_the_same_threshold(node: Nodes, write: str) -> None:
+    for data, files in (MEDIUM[1:], 0), (MEDIUM, 1):
+        WRITES[write](node, data)
+        assert len(node.sent_parts()) == files
+        assert node.get("k") == data
+        node.run(node.api.delete("k", None))
+
+
+def test_results_have_that_threshold_too(node: Nodes, memory: Memory) -> None:
+    caching = Caching(60, "{size}", True, None, 0.0, (), None, persist=True)
+    cached = CachedCalls(memory.api, value, caching)
+    for size in PIECE, PIECE + 1:
+        memory.run(cached.call((1, size), {}))
+        assert any(map(is_write, memory.steps)) == (size > PIECE)
+
+
+def test_a_value_that_needs_no_disk_stays_in_memory_up_to_a_limit(node: Nodes) -> None:
+    assert not is_set_as_file(node, value(1, 4 * PIECE), cost=None)
+    assert is_set_as_file(node, value(1, 4 * PIECE + 1), cost=None)
+
+
+def test_text_that_compresses_well_stays_an_entry(node: Nodes) -> None:
+    assert not is_set_as_file(node, "word " * PIECE)
+
+
+@pytest.mark.parametrize(("slacks_s", "is_file"), [([0.1], False), ([0.1, 0, 0], True)])
+def test_a_far_client_writes_entries(
+    node: Nodes, monkeypatch: pytest.MonkeyPatch, slacks_s: list[float], is_file: bool
+) -> None:
+    links = {at: SimpleNamespace(path=Path("", slack_s)) for at, slack_s in enumerate(slacks_s)}
+    session = SimpleNamespace(members=SimpleNamespace(by_node=links))
+    monkeypatch.setattr(Pool, "sessions", lambda _: [session])
+    pool = node.api.store.connect()
+    assert is_set_as_file(node) == is_file
+    del pool
+
+
+def test_memory_takes_the_value_at_once_while_the_disk_is_out(node: Nodes) -> None:
+    node.cluster.commit(failed("n1/cold"))
+    assert not is_set_as_file(node)
+    assert not any(isinstance(step, Pause) for step in node.steps)
+
+
+def test_a_busy_disk_holds_up_one_value_and_is_tried_again_later(node: Nodes) -> None:
+    node.api = calls(timeout=60)
+    with pytest.MonkeyPatch.context() as patch:
+        keep_disks_busy(patch)
+        for _ in range(3):
+            assert not is_set_as_file(node)
+    waited_s = sum(step.seconds for step in node.steps if isinstance(step, Pause))
+    assert waited_s == pytest.approx(DISK_WAIT_S, abs=0.1)
+    node.wait(STALLED_S + 0.1)
+    assert is_set_as_file(node)
+
+
+def test_a_medium_value_does_not_wait_for_the_uploads_of_huge_values(node: Nodes) -> None:
+    huge = [node.api.set(f"huge {n}", value(n), None) for n in range(MAX_UPLOADS)]
+    for upload in huge:
+        next(upload)
+    assert not isinstance(next(node.api.set("k", MEDIUM, None, cost=60)), Pause)
