@@ -87,7 +87,7 @@ STATS_PERIOD_S = 1.0
 TICK_S = 0.01  # while the shard has work under way
 # The interval for expiring old state, which also applies while the shard is idle.
 TIDY_S = 0.25
-# The interval for other background work while a node with clients is restoring missing copies.
+# The interval for other background work while a node with clients needs only brief ticks.
 WHOLE_TICK_S = 0.1
 LONG_TURN_S = 2 * TICK_S  # the most that one turn counts towards a deadline of the disk
 ADMIN_TIMEOUT_S = 10.0  # by then the caller of an admin request has given up
@@ -209,8 +209,12 @@ class ShardCore:
         self._is_continued = False
         if is_due and not turn.is_long:
             self._tick(now)
-        else:
-            self._flush(now)
+        if self._heartbeats.has_news:  # the grantors wait to hear that a new ring is applied
+            self._heartbeats.send_news(now, self._is_fully_synced(now))
+        self._sender.flush(now)
+        ledger = self.engine.ledger
+        if self.engine.store.ledger.is_used and (now >= self.due or ledger.is_urgent):
+            ledger.tick(now)
         self._is_working = self.engine.is_working
         is_busy = self._is_working or self._sender.is_busy
         self.due = self._ticked_at + TICK_S if is_busy else self._pulse.due
@@ -244,14 +248,13 @@ class ShardCore:
             self._subscribers.expire(now)
             self._pending_admin.expire(now)
         is_recent = now < self._whole_tick_at + WHOLE_TICK_S and not is_untidy
-        if is_recent and self._background.has_clients(now) and self.engine.only_repairs:
-            self.engine.tick_repair(now)
-        elif is_untidy or self.engine.is_working:
+        if not (is_untidy or self.engine.is_working):
+            self._sender.tick(now)
+        elif is_recent and self._background.has_clients(now) and self.engine.allows_brief_tick:
+            self.engine.tick_briefly(now)
+        else:
             self._whole_tick_at = now
             self.engine.tick(now)
-        else:
-            self._sender.tick(now)
-        self._flush(now)
 
     def _count_caps(self) -> None:
         """Copy into the reported counters how often a limit has been reached."""
@@ -259,18 +262,6 @@ class ShardCore:
             writes_forgotten=self._requests.retries.forgotten,
             subscribers_refused=self._subscribers.refused,
         )
-
-    def _flush(self, now: float) -> None:
-        """Send this loop iteration's writes to the replicas and the ledger, in batches.
-
-        If the hash ring has changed, also ping the lease-granting nodes to say that it has been
-        applied.
-        """
-        if self._heartbeats.has_news:
-            self._heartbeats.send_news(now, self._is_fully_synced(now))
-        self._sender.flush(now)
-        if self.engine.store.ledger.is_used:
-            self.engine.ledger.tick(now)
 
     # --- requests ---------------------------------------------------------------------------------
 

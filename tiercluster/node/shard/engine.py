@@ -447,9 +447,10 @@ class ShardEngine:
 
     def cold_answer(self, answer: ColdAnswer, now: float) -> None:
         """Take an answer of the cold process, and continue the work that waited for the disk."""
+        may_free_room = self._second_chance.is_reading or not isinstance(answer, ColdBlocks)
         self.cold_queue.receive(answer, now)
-        self._second_chance.tick(now)
-        if self.tiering.held_writers or not isinstance(answer, ColdBlocks):  # a read frees nothing
+        if may_free_room or self.tiering.held_writers:
+            self._second_chance.tick(now)
             self.tiering.rebalance(now)
 
     def seal(self) -> None:
@@ -484,9 +485,10 @@ class ShardEngine:
         return (self.store.ledger.is_used and not self.ledger.is_idle) or self._has_other_work
 
     @property
-    def only_repairs(self) -> bool:
-        """Whether restoring missing copies is the only background work (see `tick_repair`)."""
-        return self._is_repairing and not self._has_other_work
+    def allows_brief_tick(self) -> bool:
+        """Whether the only work is to restore missing copies, or to wait for reads and commits."""
+        is_quiet = self.peers.is_idle and self.writer.is_idle
+        return (is_quiet or self._is_repairing) and not self._has_other_work
 
     @property
     def _is_repairing(self) -> bool:
@@ -519,11 +521,11 @@ class ShardEngine:
             return True
         return is_due or self._backfill.is_ready(now) or self._drains.is_ready(now)
 
-    def tick_repair(self, now: float) -> None:
+    def tick_briefly(self, now: float) -> None:
         """Run only the deadlines and the repair of missing copies.
 
-        A repair may last for hours, and a whole `tick` for each of its small steps would cost the
-        clients more than the copies do.
+        A repair or a stream of persistent writes may last for hours, and a whole `tick` for each
+        small step would cost the clients more than that work does.
         """
         self.cold_queue.tick(now)
         self.store.watch_tiers()

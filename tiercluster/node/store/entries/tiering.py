@@ -496,7 +496,7 @@ class SecondChance:
         self._tiering = tiering
         self._queue = queue
         self._writer = writer
-        self._is_reading = self.is_stopped = False
+        self.is_reading = self.is_stopped = False
         self._credit = 0.0
         self._credited = 0
         self._compacts_until = 0
@@ -512,7 +512,7 @@ class SecondChance:
         This covers the blocks with sequence numbers below ``until``. With 0, it stops.
         """
         self._compacts_until = until
-        if until and not self._is_reading:
+        if until and not self.is_reading:
             self._log.rewind()
 
     @property
@@ -532,7 +532,7 @@ class SecondChance:
     def tick(self, now: float) -> None:
         log = self._log
         budget = self._budget
-        is_calm = self._writer.is_idle and not (self._is_reading or self._store.packed.unreleased)
+        is_calm = self._writer.is_idle and not (self.is_reading or self._store.packed.unreleased)
         budget.borrow()
         if budget.is_in_debt and is_calm and log.due_bytes <= 0:
             budget.repay()
@@ -540,7 +540,7 @@ class SecondChance:
             self._writer.give_way(now)
         if is_calm and budget.is_shared and not self._store.is_sealed:
             self._writer.make_way_for_files(now)
-        if self._due_bytes <= 0 or self._is_reading or COLD not in self._store.tier_health.writable:
+        if self._due_bytes <= 0 or self.is_reading or COLD not in self._store.tier_health.writable:
             return
         written = self._writer.written - self._credited
         self._credited = self._writer.written
@@ -553,7 +553,7 @@ class SecondChance:
             return
         deliver = partial(self._arrived, wanted, end)
         serials, ordinals = zip(*wanted, strict=True)
-        self._is_reading = self._queue.read(
+        self.is_reading = self._queue.read(
             serials, ordinals, deliver, now, now + TIMEOUT_S, size_bytes
         )
 
@@ -582,7 +582,7 @@ class SecondChance:
     def _arrived(self, wanted: _Wanted, end: int, read: Excerpts | Failure, now: float) -> None:
         store = self._store
         log = self._log
-        self._is_reading = False
+        self.is_reading = False
         if isinstance(read, Failure) or COLD not in store.tier_health.writable:
             return
         is_crowded = log.is_crowded

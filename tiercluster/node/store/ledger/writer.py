@@ -315,6 +315,13 @@ class LedgerWriter:
         return self._claim.version if is_awaited or self._table.former else 0
 
     @property
+    def is_urgent(self) -> bool:
+        """Whether `tick` must run in each turn: something waits, or the state may be changing."""
+        table = self._table
+        is_awaited = self._held or table.unloaded or table.displaced or self._is_awaited_elsewhere
+        return bool(is_awaited) or self._is_failing or not table.is_open
+
+    @property
     def _is_awaited_elsewhere(self) -> bool:
         """Whether the answers of a key's owner are waiting for a commit of this replica."""
         return self._table.awaited > self._table.durable
