@@ -445,8 +445,8 @@ class ColdModel:
             stalled_at = loop.now
             while loop.now < stalled_at + disk.commit_s:  # healing ends the stall
                 yield STALL_STEP_S
-            yield len(command.data) / disk.bytes_per_s
-            committed = self._commit(Commit(*cbor2.loads(command.data)))
+            yield (len(command.data) + sum(map(len, command.values))) / disk.bytes_per_s
+            committed = self._commit(Commit.decode(command.data, command.values))
             is_doubtful = disk.doubtful_commits and loop.chance(disk.doubtful_commits)
             result = result or (_DOUBTFUL if is_doubtful else committed)
             yield loop.uniform(0.0, sync_s)

@@ -60,7 +60,7 @@ class Ledger(LedgerTables):
 
     def commit(self, commit: Commit) -> Committed:
         committed = super().commit(commit)
-        for put in map(Put._make, commit.puts):
+        for put in commit.puts:
             self._by_key[put.key].append(self.puts.setdefault(put.id, put))
         self._read_state()
         return committed

@@ -123,8 +123,8 @@ class FakeCold:
                     self.ledger = None
                 self.closed = False
                 return ColdDone(token, 0.001, not self.blocks, self.ledger is not None)
-            case ColdCommit(token, data):
-                if (commit := Commit(*cbor2.loads(data))).is_new:
+            case ColdCommit(token, data, values):
+                if (commit := Commit.decode(data, [*map(memoryview, values)])).is_new:
                     self._create_ledger()
                 return ColdLedgerDone(token, cbor2.dumps(self.ledger.commit(commit)))
             case ColdLoad(token, slots):

@@ -221,17 +221,16 @@ class LedgerTables:
         Rows are removed before new ones are added, so that a ledger on a full file system can reuse
         their pages.
         """
-        puts = [*map(Put._make, commit.puts)]
-        blocks = [self._columns(Record(*put[-4:])) for put in puts]
+        blocks = [self._columns(Record(*put[-4:])) for put in commit.puts]
         new_bytes = sum(map(_bytes_of, blocks))
-        self._rows_left = min(REMOVED_ROWS, commit.max_rows) + len(puts)
+        self._rows_left = min(REMOVED_ROWS, commit.max_rows) + len(blocks)
         self._bytes_left = REMOVED_BYTES + new_bytes
         with self._connection:
             self._run("BEGIN")
             if not commit.is_retry:
                 self._run("DELETE FROM removed WHERE true")  # writes nothing if it is empty
             newest_token = self._newest_token
-            puts = _with_numbered_tokens(puts, newest_token)
+            puts = _with_numbered_tokens(commit.puts, newest_token)
             self._change(commit)
             self._rank(commit, newest_token)
             self._sweep(commit)
@@ -239,16 +238,12 @@ class LedgerTables:
             self._add(puts, blocks, commit)
             self._record_parts(commit)
             self._advance(commit, puts, clock)
-        gaps = [slot for (slot,) in self._run("SELECT slot FROM gaps")]
         ((first,),) = self._run("SELECT min(expires) FROM entries WHERE expires < 9e999")
-        evicted = self._removed(is_evicted=True)
-        swept = self._removed(is_evicted=False)
-        earliest = inf if first is None else first
         return Committed(
-            evicted=evicted,
-            swept=swept,
-            gaps=gaps,
-            earliest=earliest,
+            evicted=self._removed(is_evicted=True),
+            swept=self._removed(is_evicted=False),
+            gaps=[slot for (slot,) in self._run("SELECT slot FROM gaps")],
+            earliest=inf if first is None else first,
             size_bytes=self.size_bytes,
             lowest=self._lowest,
             clock=clock,
@@ -259,7 +254,7 @@ class LedgerTables:
 
         A row that the commit replaces stays, or a crash would leave its key without any value.
         """
-        words = {Put._make(put).word for put in commit.puts}
+        words = {put.word for put in commit.puts}
         some = ", ".join(f"{id:d}" for id in ids)
         with self._connection:
             self._run("BEGIN")
@@ -608,7 +603,7 @@ _ERRNOS = {
 }
 
 
-def _with_numbered_tokens(puts: list[Put], newest_token: float) -> list[Put]:
+def _with_numbered_tokens(puts: Sequence[Put], newest_token: float) -> list[Put]:
     """Return the new rows, with consecutive eviction priorities for those that are tag tokens.
 
     A tag token holds the current version of an invalidation tag. Tokens are not marked as recent

@@ -230,7 +230,9 @@ class ColdWorker:
             return
         work: Callable[[Faults], object]
         if isinstance(command, ColdCommit):
-            work = partial(self._store.commit, commit := Commit(*cbor2.loads(command.data)))
+            work = partial(
+                self._store.commit, commit := Commit.decode(command.data, command.values)
+            )
             if commit.is_new:
                 self._store.close_ledger()
         else:

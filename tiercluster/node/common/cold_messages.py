@@ -235,13 +235,11 @@ class ColdSyncParts:
 
 @dataclass(frozen=True, slots=True)
 class ColdCommit:
-    """Write a CBOR-encoded `Commit` durably to the ledger.
-
-    The answer contains a `Committed`.
-    """
+    """Write an encoded `Commit` durably to the ledger. The answer contains a `Committed`."""
 
     token: int
     data: _Copied = field(repr=False)
+    values: Annotated[tuple[Buffer, ...], Form(tuple)] = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -606,9 +606,9 @@ class LedgerWriter:
         self._sent_at = now
         self._offset_s = self._wall.offset_s
         rows = len(puts) + len(commit.expiries) + len(commit.read)
-        data = cbor2.dumps(commit)
-        more_s = rows * ROW_S + len(data) / SLOWEST_BYTES_PER_S
-        self._send(partial(ColdCommit, data=data), commit.number, now, more_s)
+        data, values = commit.encode()
+        more_s = rows * ROW_S + sum(map(len, (data, *values))) / SLOWEST_BYTES_PER_S
+        self._send(partial(ColdCommit, data=data, values=values), commit.number, now, more_s)
 
     def _allot_sweep(self, now: float) -> int | None:
         """Return how many bytes of discarded entries the next commit may delete; None for any.

@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+import cbor2
+
 ROW_BITS = 40
 ROW_MASK = (1 << ROW_BITS) - 1
 MANIFEST_BIT = 8  # of a row's number, above the bits for its size (`ledger_table.py`)
@@ -100,6 +102,18 @@ class Commit(NamedTuple):
     shrinks: bool = False
     max_swept_bytes: int | None = None
     yielding: Sequence[int] = ()
+
+    def encode(self) -> tuple[bytes, tuple[bytes, ...]]:
+        """Return the CBOR, and beside it the values of the new rows, so that none is copied."""
+        data = cbor2.dumps((self._replace(puts=()), [put[:-1] for put in self.puts]))
+        return data, tuple(put.value for put in self.puts)
+
+    @classmethod
+    def decode(cls, data: bytes, values: Sequence[bytes | memoryview]) -> Commit:
+        """Reverse `encode`. Values that are views stay views."""
+        fields, rows = cbor2.loads(data)
+        puts = [Put._make((*row, value)) for row, value in zip(rows, values, strict=True)]
+        return cls(*fields)._replace(puts=puts)
 
 
 class Committed(NamedTuple):

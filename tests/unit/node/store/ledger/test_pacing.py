@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from math import inf
 
-import cbor2
 import pytest
 
 from tiercluster.node.common.cold_messages import ColdCommit
@@ -53,4 +52,15 @@ def test_under_load_a_commit_sweeps_little_unless_the_room_is_needed(
     node.wait(0.3)
     (command,) = node.hanging
     assert isinstance(command, ColdCommit)
-    assert Commit(*cbor2.loads(command.data)).max_swept_bytes == most
+    assert Commit.decode(command.data, command.values).max_swept_bytes == most
+
+
+def test_a_value_is_not_copied_into_its_commit() -> None:
+    node = Node()
+    node.hangs = (ColdCommit,)
+    node.set("key", value := b"some value")
+    node.wait(0.3)
+    (command,) = node.hanging
+    assert isinstance(command, ColdCommit)
+    assert value not in command.data
+    assert Commit.decode(command.data, command.values).puts[0].value is value
