@@ -25,6 +25,9 @@ from tiercluster.values.serialization import MAX_HEAD_BYTES, head_of
 from .failures import Failure, FailureKind
 
 LEVEL = 1
+REPEATS_LEVEL = -1  # finds repeats, but gives frequent bytes no shorter codes
+SAMPLED_BYTES = 64 * 2**10  # a larger block is sampled to choose between the two levels
+SAMPLE_STEP = 31  # a prime, so that the sample meets each byte of an array's items
 MIN_SAVING = 8  # a block that shrinks by less than 1 / MIN_SAVING is not worth decompressing
 MAX_ENTRIES = 64  # so that an ordinal fits in 6 bits
 LARGE_BYTES = 12 * 2**10  # an entry above this size gets a front
@@ -59,10 +62,11 @@ class Record(NamedTuple):
 class Packer:
     """Packs and unpacks blocks. One per thread: zstandard's objects cannot be shared."""
 
-    __slots__ = ("_packer", "_unpacker")
+    __slots__ = ("_packer", "_repeats_packer", "_unpacker")
 
     def __init__(self) -> None:
         self._packer = zstandard.ZstdCompressor(level=LEVEL)
+        self._repeats_packer = zstandard.ZstdCompressor(level=REPEATS_LEVEL)
         self._unpacker = zstandard.ZstdDecompressor()
 
     def pack(self, records: Sequence[Record]) -> bytes:
@@ -70,8 +74,9 @@ class Packer:
         plain = _joined(records)
         is_large = len(records) == 1 and len(plain) > LARGE_BYTES
         front = front_for(records[0]) if is_large else b""
-        packed: bytes = self._packer.compress(plain)
-        if len(packed) < len(plain) - len(plain) // MIN_SAVING:
+        # Coding the bytes of noisy floats takes 2 ms for each MB, and saves too little to be kept.
+        is_noisy = len(plain) > SAMPLED_BYTES and not _shrunk(plain[::SAMPLE_STEP], self._packer)
+        if packed := _shrunk(plain, self._repeats_packer if is_noisy else self._packer):
             return b"".join((front, xxh3_64_digest(packed, 1), _PACKED, packed))
         return b"".join((front, xxh3_64_digest(plain, 0), _STORED, plain))
 
@@ -126,6 +131,11 @@ class Packer:
             entry = None if isinstance(plain, Failure) else _entry_at(plain, ordinal)
             excerpts.append(_without_value(entry) if heads and entry else entry)
         return tuple(excerpts)
+
+
+def _shrunk(plain: bytes, packer: zstandard.ZstdCompressor) -> bytes | None:
+    packed = packer.compress(plain)
+    return packed if len(packed) < len(plain) - len(plain) // MIN_SAVING else None
 
 
 def front_for(record: Record) -> bytes:
