@@ -279,6 +279,7 @@ class Api:
             The metadata of the values that have any, by the index of their key.
         """
         sealed: dict[int, bytes] = {}
+        operation.inline_bytes = self.store.inline_bytes
         try:
             yield operation
         finally:  # even if the read was only partly answered
@@ -321,6 +322,7 @@ class Api:
 
     def get(self, key: Key, default: Any) -> Procedure[Any]:
         operation = GetOp((self.space.encode_key(key),))
+        operation.inline_bytes = self.store.inline_bytes
         yield operation
         if operation.flags[0] == ENVELOPE:
             yield from self.unseal(operation)

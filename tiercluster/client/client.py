@@ -175,6 +175,7 @@ class Client(Handle[Connection]):
         """
         api = self._api
         read = GetOp((api.space.encode_key(key),))
+        read.inline_bytes = self._store.inline_bytes
         try:  # `Api.get` without its generator, which would take 5 % of the call's time
             self._carry_out(read)
             if read.flags[0] == ENVELOPE:

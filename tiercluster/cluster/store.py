@@ -18,7 +18,7 @@ from tiercluster.store.interface import Commit, Namespaces, Store
 from tiercluster.store.key_slots import SLOTS, slot_of
 from tiercluster.store.operations import GetOp, Operation, PeekOp, Place, Use
 from tiercluster.store.options import DiskCacheOptions, FromEnvironment
-from tiercluster.store.parts import Manifest, Part
+from tiercluster.store.parts import RELAYED_PIECES, Manifest, Part, bytes_of
 from tiercluster.store.steps import Procedure, with_deadline
 from tiercluster.tiermap import NodeState, TierState
 from tiercluster.values.keys import Space
@@ -46,6 +46,7 @@ MAX_VOLATILE_BYTES: Final = 4 * 2**20  # up to this, memory alone takes an entry
 # Results that took this long to compute are persistent, since an fsync is cheap in comparison.
 PERSIST_FROM_S = 1.0
 PROBE_KEYS: Final = SLOTS  # the number of candidates among which `probe` picks a key per owner
+UNCOPIED_PIECES: Final = 4  # a value of up to so many MiB bypasses the disk cache, as an entry does
 CHECKED_PARTS: Final = 4  # how many parts of each large result a listing checks
 MAX_PAUSE_S = 3600.0  # between two writes to a file; a dead writer's parts stay this long
 
@@ -78,6 +79,7 @@ class ClusterStore(Store):
         self._hasty_access = in_haste(self.access)
         self.on_disk_error: Callable[[TierclusterError], None] = lambda _: None
         self._disk_cache = disk_cache
+        self.inline_bytes = bytes_of(RELAYED_PIECES if disk_cache is None else UNCOPIED_PIECES)
         self._router: Router | None = None  # with which a background connection starts
         # Weak, because a client's threads end when its connection is garbage-collected.
         self._connections: list[weakref.ref[Pool | Loops]] = []
@@ -252,6 +254,8 @@ class ClusterStore(Store):
 
     def download(self, read: Operation, key: bytes, manifest: Manifest) -> interface.Download:
         download = Download(self.access, router_of(read), key, manifest)
+        if isinstance(read, GetOp) and manifest.is_inlined(read.inline_bytes):
+            download.avoid_owner()  # it would have sent the value if it could
         if self._disk_cache is None:
             return download
         from .large.disk_cache import CopiedDownload  # noqa: PLC0415 - most clients never need it

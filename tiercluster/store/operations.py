@@ -139,12 +139,14 @@ class GetOp(Operation):
         claim: For a read of one key, a nonzero token asks to store a placeholder on a miss; see
             `Get`.
         claimed: The version of that placeholder, or 0 if none was stored.
+        inline_bytes: Up to this size, the store may return a large value instead of its manifest.
         is_short: Take only as many values as the store gives at once; see `left_out`.
     """
 
     name = "GET"
     claim = 0
     claimed = 0
+    inline_bytes = 0
     is_short = False
 
     def __init__(self, keys: Sequence[bytes], meta: bool = False) -> None:

@@ -91,6 +91,10 @@ class Manifest(NamedTuple):
         """The indices of the value's parts, from 0."""
         return range(-(-self.size_bytes // self.part_bytes))
 
+    def is_inlined(self, inline_bytes: int) -> bool:
+        """Return whether a read with this `GetOp.inline_bytes` asks for the value itself."""
+        return self.size_bytes <= min(self.part_bytes, inline_bytes)
+
     def part(self, encoded_key: bytes, number: int) -> Part:
         offset = number * self.part_bytes
         size_bytes = min(self.part_bytes, self.size_bytes - offset)

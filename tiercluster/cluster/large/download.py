@@ -76,6 +76,12 @@ class Download:
         self.manifest = manifest
         self._transfer = Transfer(access, router)
         self._kept_at: float | None = None
+        self._avoided: tuple[str, ...] = ()
+
+    def avoid_owner(self) -> None:
+        """Read from the key's owner only if no other member can serve the value."""
+        first = self.manifest.part(self.encoded_key, 0)
+        self._avoided = self._transfer.placement.holders(first)[:1]
 
     def open(self) -> Procedure[memoryview | None]:
         """Note that the caller has just checked the value's files, and return None.
@@ -154,6 +160,7 @@ class Download:
 
         for wanted in ranges:
             members = transfer.placement.members(wanted.part)
+            members = sorted(members, key=self._avoided.__contains__)
             nodes = transfer.best_first(node for node in members if node not in wanted.lacking)
             if not nodes:
                 if not (yield from transfer.find([wanted.part], Use.KEEP)):

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 from xxhash import xxh3_64_intdigest
 
-from tiercluster.cluster.protocol.routing import SLOTS, holders, ring_of
+from tiercluster.cluster.protocol.routing import SLOTS, holders, ring_of, slot_of
 from tiercluster.store.parts import Part
 from tiercluster.tiermap import Member, NodeState, Tier, TierMap, has_working_disk
 
 
 def slot_of_part(part: Part) -> int:
-    return xxh3_64_intdigest(part.id, part.number) % SLOTS
+    """Return a part's slot. The first part is with its key, and the others are scattered."""
+    return xxh3_64_intdigest(part.id, part.number) % SLOTS if part.number else slot_of(part.key)
 
 
 def takes_parts(member: Member) -> bool:

@@ -672,12 +672,15 @@ class Get(Fields):
             `claim_placeholder`, if the sender could write the key now. The request still counts as
             a read: a placeholder reads as a miss, so a repeated or late request changes nothing
             visible.
+        inline_bytes: A large value of one part and up to this size may be returned like an entry,
+            in place of its manifest.
     """
 
     keys: Keys
     meta: bool = False
     at_once: bool = False
     claims: Int64s = ()
+    inline_bytes: Annotated[int, Range(0, MAX_VALUE_BYTES)] = 0
 
     def check(self, body_bytes: int) -> None:
         if self.claims and len(self.claims) != len(self.keys):

@@ -429,7 +429,9 @@ class MergedRead(ClusterOp):
     def build_request(self, subset: KeyIndices) -> tuple[Fields, bytes]:
         keys = tuple([self.keys[i] for i in subset])
         claims = tuple([self.reads[i].claim for i in subset])
-        return Get(keys, at_once=True, claims=claims if any(claims) else ()), b""
+        claims = claims if any(claims) else ()
+        inline_bytes = max([read.inline_bytes for read in self.reads])
+        return Get(keys, at_once=True, claims=claims, inline_bytes=inline_bytes), b""
 
     def read_reply(self, subset: KeyIndices, reply: Reply) -> KeyIndices:
         fields = reply.fields

@@ -131,8 +131,9 @@ def split(operation: Operation, subset: KeyIndices) -> Iterator[KeyIndices]:
 
 def _build_get(operation: GetOp, subset: KeyIndices) -> tuple[Fields, bytes]:
     claims = (operation.claim,) if operation.claim else ()
+    keys = picked(operation.keys, subset)
     # Every read passes here, and keyword arguments would slow it down.
-    return Get(picked(operation.keys, subset), operation.meta, False, claims), b""  # noqa: FBT003
+    return Get(keys, operation.meta, False, claims, operation.inline_bytes), b""  # noqa: FBT003
 
 
 def _read_get(operation: GetOp, subset: KeyIndices, reply: Reply) -> KeyIndices:

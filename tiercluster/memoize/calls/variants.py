@@ -63,11 +63,13 @@ class Stored(NamedTuple):
 
 
 def survey(api: Api, encoded_keys: Sequence[bytes]) -> Procedure[dict[bytes, Stored]]:
-    """Return the stored variants of these keys. No trace is checked, and no large value is read."""
+    """Return the stored variants of these keys. No trace is checked, and nothing is downloaded."""
     found: dict[bytes, Stored] = {}
     left = [*dict.fromkeys(variant for key in encoded_keys for variant in variant_keys(key))]
     while left:
-        yield (read := ShortGetOp(left, meta=True))
+        read = ShortGetOp(left, meta=True)
+        read.inline_bytes = api.store.inline_bytes
+        yield read
         for at, entry in (yield from api.valid_entries(read, read.until)).items():
             found[left[at]] = Stored(entry, read, at)
         left = [*read.left_out]

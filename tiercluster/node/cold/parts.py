@@ -80,6 +80,7 @@ class PartWorkers:
         self.flusher = Flusher()
         self._in_order = ThreadPoolExecutor(1, "parts")
         self._syncing = ThreadPoolExecutor(1, "syncs")
+        self._movers = ThreadPoolExecutor(MAX_THREADS, "transfer")
         self._transfers: list[_Transfer] = []  # replaced, never changed: the watchdog reads it
         self._has_begun = threading.Event()
         threading.Thread(target=self._watch, name="watchdog", daemon=True).start()
@@ -94,14 +95,17 @@ class PartWorkers:
             thread.submit(self._change_directory, command)
             return
         transfer = _Transfer(self, command, connection)
-        running = [other for other in self._transfers if other.thread.is_alive()]
+        running = self._running()
         with suppress(RuntimeError):  # the system allows no more threads
             if len(running) < MAX_THREADS:
-                transfer.thread.start()
+                self._movers.submit(transfer.run)
                 self._transfers = [*running, transfer]
                 self._has_begun.set()
                 return
         transfer.refuse()
+
+    def _running(self) -> list[_Transfer]:
+        return [transfer for transfer in self._transfers if not transfer.has_ended.is_set()]
 
     def _cut(self, command: ColdCutChannels) -> None:
         for transfer in self._transfers:
@@ -114,7 +118,7 @@ class PartWorkers:
         for transfer in self._transfers:
             transfer.interrupt()
         for transfer in self._transfers:
-            transfer.thread.join()
+            transfer.has_ended.wait()
         for thread in self._in_order, self._syncing:
             thread.submit(self.flusher.wait).result()
         with suppress(OSError):  # a part that was not written fails its checksums
@@ -183,7 +187,7 @@ class PartWorkers:
         """
         while self._has_begun.wait():
             self._has_begun.clear()
-            while running := [other for other in self._transfers if other.thread.is_alive()]:
+            while running := self._running():
                 flushes = self.flusher.flushes
                 time.sleep(WATCH_S)
                 for transfer in running:
@@ -230,7 +234,7 @@ class _Transfer:
         self._is_answered = self._is_at_disk = self._is_flushing = self._is_interrupted = False
         self._waited_s = 0.0
         self.token = order.token
-        self.thread = threading.Thread(target=self._run, name="transfer", daemon=True)
+        self.has_ended = threading.Event()
 
     # --- for other threads ------------------------------------------------------------------------
 
@@ -278,13 +282,16 @@ class _Transfer:
 
     # --- its own thread ---------------------------------------------------------------------------
 
-    def _run(self) -> None:
+    def run(self) -> None:
         """Carry out the transfer, report its outcome to the node, and then close the connection.
 
         The report comes first, so that the node knows the outcome when the client's call returns.
         """
+        if self._is_answered:  # it was refused for lack of a thread, but stayed in the pool's queue
+            return
         was_opened = True
         with ExitStack() as stack:
+            stack.callback(self.has_ended.set)
             try:
                 self._open_channel(stack)
                 work = self._verify if self._order.is_scrub else self._move

@@ -14,7 +14,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from tiercluster.cluster.protocol.messages import Fields, Kind, Reply, Result, Status
+from tiercluster.cluster.protocol.messages import (
+    UNBOUND,
+    Fields,
+    Kind,
+    Reply,
+    Result,
+    Sender,
+    Status,
+)
+from tiercluster.store.parts import Manifest
 from tiercluster.tiermap import TierMap
 
 from .cold_messages import ColdCommand
@@ -55,6 +64,9 @@ class Origin:
     # The result that was not sent, because its disk commit did not finish in time.
     withheld: Result | None = None
     claims: Sequence[int] = ()  # the ``claims`` field of the request, if it is a `Get`
+    sender: Sender = UNBOUND  # of a `Get`
+    # The manifests in the answer that are to be replaced by their values, each with its index.
+    manifests: Sequence[tuple[int, Manifest]] = ()
     counted_at: float = 0.0  # when it came, if the background budget has counted it
 
 

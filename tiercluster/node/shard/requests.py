@@ -188,6 +188,7 @@ class Requests:
         fields = request.fields
         if type(fields) is Get:
             origin.claims = fields.claims
+            origin.sender = request.sender
             answer = self._verbs.get(fields, slots, origin, now)
         else:
             answer = self._verbs.handle(request, slots, origin, now)
@@ -377,6 +378,9 @@ class Requests:
         self, origin: Origin, status: Status, fields: Result, body: bytes, now: float
     ) -> None:
         """Send the final answer. A write's answer is also saved, and sent to a waiting retry."""
+        if origin.manifests and type(fields) is Values:
+            self._engine.parts.inliner.complete(origin, fields, body, now)
+            return
         if origin.client:
             slot = slot_of(origin.keys[0]) if len(origin.keys) == 1 else -1
             answered = SavedAnswer(status, fields, slot, self._engine.replica_state.epoch)

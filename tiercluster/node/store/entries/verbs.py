@@ -54,6 +54,7 @@ from tiercluster.node.store.changes import (
 from tiercluster.node.store.tables.key_hashes import TAG_BITS, WORD_BITS
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, NEVER, REMOTE
 from tiercluster.store.key_slots import slots_with
+from tiercluster.store.parts import Manifest, manifest_in
 from tiercluster.store.selectors import prefix_of
 from tiercluster.values.keys import UPLOADS, has_spare, namespaced_key, variant_keys
 from tiercluster.values.limits import CLAIM_S
@@ -66,6 +67,7 @@ from tiercluster.values.serialization import (
     claim_placeholder,
     head_of,
     is_claim,
+    is_manifest,
 )
 
 from .block_reads import PORTION_BYTES
@@ -199,11 +201,13 @@ class Verbs:
             sizes, flags, values = self._store.read_hot(args.keys, slots, now)
             misses = sizes.count(MISS)
             self.hits[HOT] += count - misses
+            encodings = bytes(flags).translate(TO_ENCODINGS)
+            has_files = ENVELOPE in encodings and any(map(is_manifest, values, flags))
+            is_whole = not has_files and (not misses or self._store.is_all_in_hot)
             # A miss counts as -1 in the sum.
-            if (not misses or self._store.is_all_in_hot) and sum(sizes) + misses <= MAX_READ_BYTES:
+            if is_whole and sum(sizes) + misses <= MAX_READ_BYTES:
                 self.misses += misses
                 self.reads.note(args.keys, sizes)
-                encodings = bytes(flags).translate(TO_ENCODINGS)
                 return OK, Values(tuple(sizes), encodings), b"".join(values)
         return self._gather(Gathering(args.meta, sizes, flags, values), args, slots, origin, now)
 
@@ -229,6 +233,8 @@ class Verbs:
                 if isinstance(outcome, Found):
                     gathering.fill(index, outcome)
                 self._note_read(key, slot, outcome, max_promoted, now)
+            if args.inline_bytes:
+                origin.manifests = gathering.make_room_for_files(args, MAX_READ_BYTES)
             answered = gathering.answer(now, MAX_READ_BYTES)  # which may leave out more
             self.reads.note(args.keys, gathering.sizes)
             return answered
@@ -793,6 +799,27 @@ class Gathering:
         if self.meta:
             self.entries[index] = found
 
+    def make_room_for_files(self, args: Get, max_bytes: int) -> list[tuple[int, Manifest]]:
+        """Return the manifests to replace by their values, and leave out what then does not fit."""
+        manifests = []
+        total = 0
+        for index, value in enumerate(self.values):
+            manifest = manifest_in(value, self.flags[index])
+            if manifest and not manifest.is_inlined(args.inline_bytes):
+                manifest = None
+            size_bytes = len(value) + (manifest.size_bytes if manifest else 0)
+            if total + size_bytes > max_bytes or (manifest and args.at_once):
+                self._leave_out(index)
+                continue
+            total += size_bytes
+            if manifest:
+                manifests.append((index, manifest))
+        return manifests
+
+    def _leave_out(self, index: int) -> None:
+        self.sizes[index] = LEFT_OUT
+        self.values[index] = b""
+
     def answer(self, now: float, max_bytes: int) -> Answer:
         """Build the GET's answer, marking the values beyond a total of ``max_bytes`` as left out.
 
@@ -800,8 +827,7 @@ class Gathering:
         """
         for index, total in enumerate(accumulate(map(len, self.values))):
             if total > max_bytes and self.sizes[index] > 0:
-                self.sizes[index] = LEFT_OUT
-                self.values[index] = b""
+                self._leave_out(index)
         body = b"".join(self.values)
         sizes = tuple(self.sizes)
         flags = bytes(self.flags)

@@ -52,6 +52,7 @@ from tiercluster.store.parts import PART_PIECES, RELAYED_PIECES, Part, bytes_of,
 
 from .collector import Collector
 from .files import PartFiles
+from .inliner import Inliner
 from .replicator import WRITER_S, Replicator, UsualHolders, work_of_part
 from .room import Room
 
@@ -135,6 +136,7 @@ class PartService:
         )
         files.on_damage = self.room.tell_lacking
         self.extras.on_parts_gone = self.room.tell_lacking
+        self.inliner = Inliner(table, files, outbox, self._has_place, self._note_hit)
         self._rule = rule
         self._offer = ChannelOffer()
         self._tickets: dict[bytes, _Ticket] = {}  # the oldest first
@@ -191,11 +193,12 @@ class PartService:
 
     @property
     def is_idle(self) -> bool:
-        if self._files.is_listing:
+        if self._files.is_listing or not self.inliner.is_idle:
             return False
         return self.room.is_idle and (not self._table.held or self.replicator.is_idle)
 
     def tick(self, now: float) -> None:
+        self.inliner.tick(now)
         if self._table.changes or self._store.budget.wanted_bytes:
             if not self._store.is_sealed:
                 self.collector.tick(now)
@@ -257,10 +260,14 @@ class PartService:
         for value in map(table.values.__getitem__, ids):
             value.read_at = now
             if args.use == Use.HIT:
-                table.note_read(value, now)
-                self.replicator.recheck(value)
+                self._note_hit(value.id, now)
         states = bytes(map(self._files.state_of, parts))
         return Status.OK, PartStates(states, self._files.takes_parts), b""
+
+    def _note_hit(self, id: bytes, now: float) -> None:
+        value = self._table.values[id]
+        self._table.note_read(value, now)
+        self.replicator.recheck(value)
 
     def _checked(self, args: MovePart, body: bytes) -> Part:
         """Validate a request to read or write a part, and return its description.

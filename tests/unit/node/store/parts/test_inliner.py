@@ -1,0 +1,92 @@
+"""A value of one part comes with the answer to its read, unless the owner's disk is in trouble."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.harness.memory_parts import PIECE, Nodes, is_read, value
+from tiercluster.cluster.protocol.messages import LEFT_OUT, Get
+from tiercluster.node.common.cold_messages import ColdMovePart
+from tiercluster.node.common.failures import FailureKind
+from tiercluster.node.store.entries import verbs
+from tiercluster.node.store.parts import inliner
+
+VALUE = value(1, 3 * PIECE)
+
+
+@pytest.fixture
+def key(three: Nodes) -> str:
+    """A key of n1, whose value is one file."""
+    three.api.values = three.api.values.with_limit(PIECE)
+    three.set(key := three.cluster.key_of("n1"), VALUE)
+    assert three.files() == 2
+    return key
+
+
+def sources(three: Nodes, key: str) -> list[str]:
+    """Read the value, and return the nodes from which it had to be downloaded."""
+    three.steps.clear()
+    assert three.get(key) == VALUE
+    return [*dict.fromkeys(step.node for step in three.steps if is_read(step))]
+
+
+def sizes(three: Nodes, *keys: str, at_once: bool = False) -> tuple[int, ...]:
+    get = Get(tuple(three.api.space.encode_keys(keys)), at_once=at_once, inline_bytes=len(VALUE))
+    return tuple(min(size, len(VALUE)) for size in three.cluster["n1"].ask(get).fields.sizes)
+
+
+def test_a_hit_takes_one_request_and_counts_against_eviction(three: Nodes, key: str) -> None:
+    assert (sources(three, key), len(three.steps)) == ([], 1)
+    assert [large.hits for large in three.table().values.values()] == [1]
+
+
+def test_the_value_keeps_its_tags(three: Nodes, key: str) -> None:
+    three.set(key, VALUE, None, "t")
+    assert sources(three, key) == []
+    three.run(three.api.tags.invalidate("t"))
+    assert three.get(key) is None
+
+
+def test_an_answer_brings_as_many_files_as_fit(
+    three: Nodes, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(verbs, "MAX_READ_BYTES", 7 * PIECE)
+    assert sizes(three, key, key, key) == (len(VALUE), len(VALUE), LEFT_OUT)
+
+
+def test_merged_reads_never_wait_for_a_file(three: Nodes, key: str) -> None:
+    assert sizes(three, key, at_once=True) == (LEFT_OUT,)
+
+
+@pytest.mark.parametrize("trouble", ["no file", "error", "no memory", "no place"])
+def test_an_owner_in_trouble_leaves_the_read_to_a_replica(
+    three: Nodes, key: str, trouble: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    owner = three.cluster["n1"]
+    if trouble == "no file":
+        three.lose(three.sent_parts()[0], "n1")
+    elif trouble == "error":
+        owner.cold.failing = FailureKind.IO_ERROR
+    elif trouble == "no memory":
+        monkeypatch.setattr(inliner, "MAX_WAITING_BYTES", PIECE)
+    else:
+        monkeypatch.setattr(owner.core.engine.parts.inliner, "_has_place", lambda *_: False)
+    assert sources(three, key) in (["n2"], ["n3"])
+
+
+def test_a_hung_disk_delays_one_read_briefly(
+    three: Nodes, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cold = three.cluster["n1"].cold
+    real = cold.do
+
+    def hang(command: Any) -> Any:
+        return None if isinstance(command, ColdMovePart) else real(command)
+
+    monkeypatch.setattr(cold, "do", hang)
+    began = three.now
+    for _ in range(5):
+        assert sources(three, key) in (["n2"], ["n3"])
+    assert three.now - began < 3 * inliner.FILE_S

@@ -1,0 +1,130 @@
+"""Replaces the manifests in the answer to a GET with their values, which saves two round trips.
+
+A value's first part belongs to its key's slot, so the key's owner usually has the file of a value
+of one part. If it has not, or its disk is slow or busy, the manifest stays in the answer, and the
+client downloads the value. The answer is final by then: a part never changes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import partial
+
+from tiercluster.cluster.protocol.codec import values_of
+from tiercluster.cluster.protocol.messages import MAX_READ_BYTES, Sender, Status, Values
+from tiercluster.node.common.cold_messages import ColdMovePart, ColdPartDone
+from tiercluster.node.common.effects import Origin, Outbox, Release
+from tiercluster.node.store.entries.lookup import until_of
+from tiercluster.node.store.tables.part_table import PartTable
+from tiercluster.store.parts import Manifest
+from tiercluster.values.serialization import Large, in_one_entry, unseal
+
+from .files import PartFiles
+
+FILE_S = 0.1  # the longest wait for one file; a little later, the client would repeat its request
+MAX_WAITING_BYTES = 2 * MAX_READ_BYTES  # of all answers that wait for files
+
+
+@dataclass(slots=True, eq=False)
+class _Answer:
+    """An answer that waits for files, which are read one after the other.
+
+    Attributes:
+        entries: The bytes for each key; none once the answer has been sent.
+        unread: The manifests that are still to be replaced, by the index of their key.
+        due: When it is sent as it is. Each file that arrives postpones that, up to ``latest``.
+    """
+
+    origin: Origin
+    fields: Values
+    entries: list[bytes]
+    unread: dict[int, Manifest]
+    size_bytes: int
+    due: float
+    latest: float
+
+
+class Inliner:
+    """Reads files into answers.
+
+    Args:
+        has_place: Tells whether a sender may begin another transfer now.
+        note_hit: Counts a read of the value with this id.
+    """
+
+    def __init__(
+        self,
+        table: PartTable,
+        files: PartFiles,
+        outbox: Outbox,
+        has_place: Callable[[Sender, float], bool],
+        note_hit: Callable[[bytes, float], None],
+    ) -> None:
+        self._table = table
+        self._files = files
+        self._outbox = outbox
+        self._has_place = has_place
+        self._note_hit = note_hit
+        self._reading: list[_Answer] = []  # until the disk answers, even if they have been sent
+
+    @property
+    def is_idle(self) -> bool:
+        return not any(answer.entries for answer in self._reading)
+
+    def complete(self, origin: Origin, fields: Values, body: bytes, now: float) -> None:
+        """Read the values of ``origin.manifests``, and then release the answer."""
+        unread = dict(origin.manifests)
+        origin.manifests = ()
+        entries = values_of(body, [max(size, 0) for size in fields.sizes])
+        size_bytes = len(body) + sum(manifest.size_bytes for manifest in unread.values())
+        latest = (now + until_of(origin, now)) / 2
+        answer = _Answer(
+            origin, fields, entries, unread, size_bytes, min(now + FILE_S, latest), latest
+        )
+        is_slow = any(now >= other.due for other in self._reading)
+        is_full = size_bytes + sum(other.size_bytes for other in self._reading) > MAX_WAITING_BYTES
+        if is_slow or is_full or not self._has_place(origin.sender, now):
+            self._send(answer)
+        else:
+            self._read_next(answer, now)
+
+    def tick(self, now: float) -> None:
+        for answer in self._reading:
+            if answer.entries and now >= answer.due:
+                self._send(answer)
+
+    def _read_next(self, answer: _Answer, now: float) -> None:
+        while answer.unread:
+            index, manifest = answer.unread.popitem()
+            part = manifest.part(answer.origin.keys[index], 0)
+            held = self._table.held.get(part)
+            order = ColdMovePart(0, part.pack(), 0, part.size_bytes)
+            done = partial(self._was_read, answer, index, manifest)
+            sender = answer.origin.sender
+            if held and held.is_stored and self._files.move(held, order, done, now, sender):
+                self._reading.append(answer)
+                return
+        self._send(answer)
+
+    def _was_read(
+        self, answer: _Answer, index: int, manifest: Manifest, read: ColdPartDone | None, now: float
+    ) -> None:
+        self._reading.remove(answer)
+        if not answer.entries:
+            return
+        if read and read.is_complete:
+            value = Large((read.data,), manifest.flags, unseal(answer.entries[index]).metadata)
+            if entry := in_one_entry(value):
+                answer.entries[index] = entry
+                self._note_hit(manifest.id, now)
+        answer.due = min(now + FILE_S, answer.latest)
+        self._read_next(answer, now)
+
+    def _send(self, answer: _Answer) -> None:
+        entries, answer.entries = answer.entries, []
+        pairs = zip(entries, answer.fields.sizes, strict=True)
+        fields = replace(answer.fields, sizes=tuple(len(entry) or size for entry, size in pairs))
+        self._outbox.append(
+            Release(answer.origin, (Status.OK, fields, b"".join(entries)), is_good=True)
+        )
