@@ -8,9 +8,10 @@ from collections.abc import Iterator
 from xxhash import xxh3_64_intdigest
 
 MAX_FREQ = 3  # reads are counted up to this
-SMALL_SHARE = 0.1  # the small queue's initial share of a tier's bytes
+SMALL_SHARE = 0.1  # the small queue's initial share of a size class's bytes
 MIN_SHARE = 0.05
 MAX_SHARE = 0.9  # the learned share stays between these two
+BULKY_BYTES = 128 * 2**10  # an entry above this is bulky
 MORE_ROWS = 64  # allocated at a time
 GHOST_SHARE = 0.9  # remembered keys, as a share of the number of entries
 MIN_GHOSTS = 1 << 10
@@ -20,11 +21,12 @@ _TIME_MASK = 2**32 - 1
 
 _SMALL = 0
 _MAIN = 1  # each queue is a circular list, whose sentinel is the row of this number
-FOR_WORK = 2  # the queue of pinned entries on which running work depends: claims and leases
-FOR_VALUES = 3  # the queue of pinned entries on which values depend: manifests and tags' tokens
+_BULKY = 2  # added to _SMALL or _MAIN, for the two queues of bulky entries
+FOR_WORK = 4  # the queue of pinned entries on which running work depends: claims and leases
+FOR_VALUES = 5  # the queue of pinned entries on which values depend: manifests and tags' tokens
 _PINNED = FOR_WORK, FOR_VALUES
 PINNED_SHARE = 16  # each keeps up to 1 / PINNED_SHARE of a full tier's bytes
-_QUEUES = 4
+_QUEUES = 6
 
 
 class Ghosts:
@@ -96,6 +98,10 @@ class S3Fifo:
     it, the small queue is too large (as in ARC, Megiddo and Modha 2003). So this policy resists
     scans, and where only recency counts it comes within 5 % of LRU.
 
+    *Bulky* entries have such a pair of queues of their own. Of the two *size classes*, the one with
+    the higher product of age and mean size evicts (size-adjusted LRU, Aggarwal et al. 1999). So
+    entries of 1 KB stay 1,000 times as long as those of 1 MB, and either class may fill a tier.
+
     A *pinned* entry waits in a queue apart, which evicts only while it is above its share.
 
     An entry is identified by its *row*, a positive number that is reused after its removal. A hit
@@ -109,12 +115,15 @@ class S3Fifo:
         self.freq = bytearray(_QUEUES)
         self._queues = bytearray(_QUEUES)
         self._costs = array("I", (0,)) * _QUEUES
+        self._added_bytes = 0  # ever; the clock by which entries age
+        self._aged_from = array("Q", (0,)) * _QUEUES
         self._older = list(range(_QUEUES))
         self._newer = list(range(_QUEUES))
-        self.pinned: dict[int, int] = {}  # by row: the cost with which it was pinned
-        self._pinned_bytes = dict.fromkeys(_PINNED, 0)
+        self.pinned: set[int] = set()  # rows
+        self._queue_bytes = [0] * _QUEUES
+        self._lengths = [0] * _QUEUES
         self._free = array("I")  # the unused row numbers
-        self.count = self.size_bytes = self._small_bytes = 0
+        self.count = self.size_bytes = 0
 
     def add(self, key: bytes, cost: int, proven: bool = False) -> int:
         """Add an entry, and return its row.
@@ -130,16 +139,19 @@ class S3Fifo:
         self.keys[row] = key
         self._costs[row] = cost
         self.freq[row] = 0
+        self._aged_from[row] = self._added_bytes
         self._push(row, _MAIN if self._was_here(key) or proven else _SMALL)
         self.count += 1
         self.size_bytes += cost
+        self._added_bytes += cost
         return row
 
     def _grow(self) -> None:
         first = len(self.keys)
         zeros = [0] * MORE_ROWS
         self.keys += [b""] * MORE_ROWS
-        for column in (self.freq, self._queues, self._costs, self._older, self._newer):
+        columns = self.freq, self._queues, self._costs, self._aged_from, self._older, self._newer
+        for column in columns:
             column.extend(zeros)
         self._free.extend(reversed(range(first, first + MORE_ROWS)))
 
@@ -163,11 +175,11 @@ class S3Fifo:
             self.freq[row] += 1
 
     def is_new(self, row: int) -> bool:
-        """Return whether the entry is still in the small queue, where new entries start.
+        """Return whether the entry is still in a small queue, where new entries start.
 
         For an entry that was just chosen for eviction, this means that it was never read.
         """
-        return self._queues[row] == _SMALL
+        return self._queues[row] in (_SMALL, _BULKY + _SMALL)
 
     def pin(self, row: int, queue: int) -> None:
         """Protect the entry from normal eviction, by moving it to a separate queue.
@@ -177,22 +189,28 @@ class S3Fifo:
         """
         self._unlink(row)
         self._push(row, queue)
-        self.pinned[row] = self._costs[row]
-        self._pinned_bytes[queue] += self._costs[row]
+        self.pinned.add(row)
 
     def unpin(self, row: int) -> None:
         self._unlink(row)
         self._push(row, _MAIN)
+        self._aged_from[row] = self._added_bytes
 
     def pinned_bytes(self, queue: int) -> int:
-        return self._pinned_bytes[queue]
+        return self._queue_bytes[queue]
 
     def resize(self, row: int, more_bytes: int) -> None:
-        """Adjust the cost of an entry whose value was replaced; it keeps its rank."""
+        """Adjust the cost of an entry with a new value. Within a size class, it keeps its rank."""
+        queue = self._queues[row]
+        was_bulky = self._costs[row] > BULKY_BYTES
         self._costs[row] += more_bytes
+        self._queue_bytes[queue] += more_bytes
         self.size_bytes += more_bytes
-        if self._queues[row] == _SMALL:
-            self._small_bytes += more_bytes
+        if was_bulky != (self._costs[row] > BULKY_BYTES):
+            self._unlink(row)
+            self._push(row, _SMALL)
+            self._aged_from[row] = self._added_bytes
+        self._added_bytes += max(more_bytes, 0)
 
     def replace(self, key: bytes, row: int) -> None:
         """Swap the entry's key and row number for equal objects, to defragment memory."""
@@ -209,31 +227,54 @@ class S3Fifo:
 
     def victim(self) -> int:
         """Return the next row to evict, or 0 if none. The caller must `remove` or `pin` it next."""
-        newer = self._newer
         freq = self.freq
         # Each turn moves an entry from small to main, or uses up one of its second chances.
         while self.count:
-            is_small = newer[_MAIN] == _MAIN or self._small_bytes > self._share * self.size_bytes
-            queue = _SMALL if is_small else _MAIN
-            if self.pinned:
-                queue = self._overfull_or(queue)
-            row = newer[queue]
+            queue = self._next_queue()
+            row = self._newer[queue]
+            is_new = self.is_new(row)
             if not freq[row]:
-                if queue <= _MAIN:
-                    self._ghosts[queue].remember(self.keys[row], (self.count - 1) * GHOST_SHARE)
+                if queue not in _PINNED:
+                    ghosts = self._ghosts[_SMALL if is_new else _MAIN]
+                    ghosts.remember(self.keys[row], (self.count - 1) * GHOST_SHARE)
                 return row
-            freq[row] = 0 if queue == _SMALL else freq[row] - 1
+            freq[row] = 0 if is_new else freq[row] - 1
             self._unlink(row)
             self._push(row, _MAIN)
+            # A stream that was read once moves to the main queue all at once. If that made it
+            # young again, the other size class would have to evict.
+            if queue != _BULKY + _SMALL:
+                self._aged_from[row] = self._added_bytes
         return 0
 
-    def _overfull_or(self, queue: int) -> int:
-        for pinned, size_bytes in self._pinned_bytes.items():
-            if size_bytes * PINNED_SHARE > self.size_bytes:
-                return pinned
-        return queue
+    def _next_queue(self) -> int:
+        """Return the queue that must give up an entry. It is empty only if all queues are."""
+        sizes = self._queue_bytes
+        for queue in _PINNED:
+            if sizes[queue] * PINNED_SHARE > self.size_bytes:
+                return queue
+        has_bulky = sizes[_BULKY + _SMALL] or sizes[_BULKY + _MAIN]
+        small = max(_BULKY, _SMALL, key=self._size_adjusted_age) if has_bulky else _SMALL
+        main = small + _MAIN
+        return small if sizes[small] > self._share * (sizes[small] + sizes[main]) else main
+
+    def _size_adjusted_age(self, small: int) -> float:
+        """Return the mean of size times age in a size class, given its small queue.
+
+        Each entry counts with the age of the oldest one in its queue.
+        """
+        total = count = 0
+        for queue in (small, small + _MAIN):
+            age = self._added_bytes - self._aged_from[self._newer[queue]]
+            total += age * self._queue_bytes[queue]
+            count += self._lengths[queue]
+        return total / max(count, 1)
 
     def _push(self, row: int, queue: int) -> None:
+        """Append a row to a queue. _SMALL and _MAIN stand for those of the row's size class."""
+        cost = self._costs[row]
+        if cost > BULKY_BYTES and queue not in _PINNED:
+            queue += _BULKY
         older = self._older
         newer = self._newer
         last = older[queue]
@@ -241,22 +282,22 @@ class S3Fifo:
         newer[row] = queue
         older[queue] = newer[last] = row
         self._queues[row] = queue
-        if queue == _SMALL:
-            self._small_bytes += self._costs[row]
+        self._queue_bytes[queue] += cost
+        self._lengths[queue] += 1
 
     def _unlink(self, row: int) -> None:
         before = self._older[row]
         after = self._newer[row]
         self._newer[before] = after
         self._older[after] = before
-        if self._queues[row] == _SMALL:
-            self._small_bytes -= self._costs[row]
-        elif row in self.pinned:
-            self._pinned_bytes[self._queues[row]] -= self.pinned.pop(row)
+        queue = self._queues[row]
+        self._queue_bytes[queue] -= self._costs[row]
+        self._lengths[queue] -= 1
+        self.pinned.discard(row)
 
     def hottest_first(self) -> Iterator[bytes]:
         """Yield all keys, the last to be evicted first. The policy must not change meanwhile."""
-        for queue in (*_PINNED, _MAIN, _SMALL):
+        for queue in (*_PINNED, _MAIN, _SMALL, _BULKY + _MAIN, _BULKY + _SMALL):
             row = queue
             while (row := self._older[row]) != queue:
                 yield self.keys[row]

@@ -20,7 +20,7 @@ from .eviction import S3Fifo
 from .injected_faults import MemoryFaults
 from .warm import LARGEST_SHARE
 
-ROW_BYTES = 70  # stay allocated after an entry is removed
+ROW_BYTES = 78  # stay allocated after an entry is removed
 FREE_ROWS = 1024  # this many unused rows are not charged
 
 Stamp = tuple[int, int]

@@ -11,7 +11,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tiercluster.node.store.tiers.eviction import GHOST_SHARE, MORE_ROWS, Ghosts, S3Fifo
+from tiercluster.node.store.tiers.eviction import (
+    BULKY_BYTES,
+    GHOST_SHARE,
+    MORE_ROWS,
+    Ghosts,
+    S3Fifo,
+)
+
+ROOM_BYTES = 8_000_000
+WAYS = "written", "read", "promoted", "claimed"
 
 
 def evict(policy: S3Fifo) -> bytes:
@@ -21,7 +30,7 @@ def evict(policy: S3Fifo) -> bytes:
     return key
 
 
-def misses_over_lru(names: list[int], capacity: int) -> float:
+def misses_over_lru(names: list[int], capacity: int, cost: int = 1) -> float:
     policy, lru, misses = S3Fifo(), lru_cache(capacity)(len), 0
     rows: dict[bytes, int] = {}
     for key in (b"%d" % name for name in names):
@@ -32,7 +41,7 @@ def misses_over_lru(names: list[int], capacity: int) -> float:
         misses += 1
         if policy.count >= capacity:
             del rows[evict(policy)]
-        rows[key] = policy.add(key, 1)
+        rows[key] = policy.add(key, cost)
     return misses / lru.cache_info().misses
 
 
@@ -48,7 +57,8 @@ def test_the_policy_holds_the_entries_that_were_added_and_not_removed(
     for verb, name in steps:
         key = b"%d" % name
         if verb == "a" and key not in rows:
-            rows[key], costs[key] = policy.add(key, name + 1, proven=name % 3 == 0), name + 1
+            costs[key] = BULKY_BYTES - 7 + name
+            rows[key] = policy.add(key, costs[key], proven=name % 3 == 0)
         elif verb == "h" and key in rows:
             policy.hit(rows[key])
         elif verb == "r" and key in rows:
@@ -63,8 +73,9 @@ def test_the_policy_holds_the_entries_that_were_added_and_not_removed(
         assert sorted(policy.hottest_first()) == sorted(rows)
         assert [policy.keys[row] for row in rows.values()] == list(rows)
     assert sorted(evict(policy) for _ in rows) == sorted(rows)
-    # An error in this sum would show only as a worse hit ratio.
-    assert policy.victim() == policy._small_bytes == 0  # noqa: SLF001
+    assert policy.victim() == 0
+    # An error in these sums would show only as a worse hit ratio.
+    assert not any(policy._queue_bytes + policy._lengths)  # noqa: SLF001
 
 
 def test_entries_that_are_read_often_outlive_those_that_are_not() -> None:
@@ -81,6 +92,51 @@ def test_entries_that_are_read_often_outlive_those_that_are_not() -> None:
 def test_a_scan_does_not_evict_entries_that_were_read() -> None:
     working_set = [n % 50 for n in range(500)]
     assert misses_over_lru(working_set + list(range(1000, 3000)) + working_set, 100) < 1
+
+
+def stream(policy: S3Fifo, cost: int, laps: int, way: str = "written") -> None:
+    """Pass new entries through a tier of ROOM_BYTES, enough to fill it ``laps`` times."""
+    first_cost = 300 if way == "claimed" else cost
+    for number in range(laps * ROOM_BYTES // cost):
+        row = policy.add(b"%d %d" % (cost, number), first_cost, proven=way == "promoted")
+        policy.resize(row, cost - first_cost)
+        if way == "read":
+            policy.hit(row)
+        while policy.size_bytes > ROOM_BYTES:
+            evict(policy)
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_stream_of_bulky_entries_takes_only_the_room_that_small_ones_leave(way: str) -> None:
+    policy = S3Fifo()
+    unread = {b"unread %d" % number for number in range(400)}
+    for key in unread:
+        policy.add(key, 5000)
+    stream(policy, 250_000, 20, way)
+    assert unread < set(policy.hottest_first())
+    assert policy.size_bytes == ROOM_BYTES
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_unused_entries_soon_give_way_to_bulky_ones_that_are_little_larger(way: str) -> None:
+    policy = S3Fifo()
+    stream(policy, 100_000, 1)
+    stream(policy, 200_000, 4, way)
+    assert policy.count == ROOM_BYTES // 200_000
+
+
+def test_one_ancient_entry_does_not_make_all_small_ones_look_old() -> None:
+    policy = S3Fifo()
+    policy.add(b"ancient", 100, proven=True)
+    stream(policy, 100_000, 50)
+    stream(policy, 1_000_000, 1)
+    assert policy.count > 50
+
+
+def test_bulky_entries_alone_are_ranked_like_small_ones() -> None:
+    chance = random.Random(0)
+    names = [int(chance.expovariate(0.02)) for _ in range(1000)]
+    assert misses_over_lru(names, 30, 2 * BULKY_BYTES) == misses_over_lru(names, 30)
 
 
 def test_a_key_that_comes_back_soon_is_spared_probation() -> None:
