@@ -5,11 +5,12 @@ from __future__ import annotations
 import gc
 import os
 from asyncio import CancelledError
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from copy import copy
 from dataclasses import replace
 from io import BytesIO
+from itertools import dropwhile
 from typing import Any
 from unittest.mock import patch
 
@@ -20,6 +21,7 @@ from tests.harness.memory_node import calls
 from tests.harness.memory_parts import PARTS, PIECE, SOON_S, Make, Nodes, is_read, is_write, value
 from tiercluster.calls import files, scans
 from tiercluster.cluster import store as cluster_store
+from tiercluster.cluster.large import upload
 from tiercluster.cluster.large.tickets import MAX_DETOURS, Detours
 from tiercluster.cluster.large.transfer import MAX_QUEUED_S, MAX_UPLOADS, SLICE_S
 from tiercluster.cluster.protocol.messages import (
@@ -39,6 +41,7 @@ from tiercluster.node.store.entries import store
 from tiercluster.node.store.entries.store import GRACE_S
 from tiercluster.node.store.ledger.writer import SWEEP_S
 from tiercluster.node.store.parts import collector, service, tasks
+from tiercluster.node.store.tables.part_table import SavedParts
 from tiercluster.store import buffers
 from tiercluster.store.operations import GetOp, Operation
 from tiercluster.store.parts import Manifest, Part, read_part
@@ -198,6 +201,94 @@ def test_more_values_than_one_round_takes_leave_in_several(
     three.set("k", 1)
     three.wait(6)
     assert three.held() == 2 * PARTS
+
+
+# --- short uploads, whose leases travel with their parts ------------------------------------------
+
+SHORT = value(1, 9 * PIECE)
+
+
+@pytest.fixture
+def one_part(make: Make) -> Iterator[None]:
+    with patch.object(upload, "PART_PIECES", 16), patch.object(service, "PART_PIECES", 16):
+        yield
+
+
+def is_store(step: Operation) -> bool:
+    return kind_of(step) is Kind.STORE
+
+
+@pytest.mark.usefixtures("one_part")
+def test_a_value_of_one_part_takes_only_its_bytes_and_its_manifest(three: Nodes) -> None:
+    assert three.set("k", SHORT)
+    requests = [step for step in three.steps if isinstance(step, Operation)]
+    after = dropwhile(lambda step: not is_write(step), requests)
+    assert [kind_of(step) for step in after if not is_write(step)] == [Kind.STORE]
+    assert [len(three.having(part)) for part in three.sent_parts()] == [2]
+
+
+def test_a_value_of_one_piece_takes_one_request_to_each_holder(three: Nodes) -> None:
+    sending = upload.Upload(three.api.store.access, b"\0k", NO_METADATA)
+    three.run(sending.send([value(1, PIECE)], is_all=True))
+    (part,) = three.sent_parts()
+    assert sorted(step.node for step in three.steps if is_write(step)) == three.having(part)
+
+
+@pytest.mark.slow
+def test_a_key_that_is_overwritten_in_a_loop_evicts_nothing(make: Make) -> None:
+    three = make(cold_bytes=MiB)
+    three.set("stays", SHORT)
+    for _ in range(40):
+        assert three.set("k", SHORT)
+    assert (three.count("large_values_evicted"), three.get("stays")) == (0, SHORT)
+
+
+@pytest.mark.slow
+def test_the_parts_of_a_short_upload_leave_at_once_if_its_condition_fails(three: Nodes) -> None:
+    assert not three.run(three.api.stored_once(Mode.CAS, "k", SHORT, None, 7))
+    assert three.files()
+    three.wait(SOON_S)
+    assert not three.files()
+
+
+@pytest.mark.slow
+def test_a_short_upload_and_new_copies_of_it_stay_until_its_lease_ends(three: Nodes) -> None:
+    def crash() -> None:
+        raise GeneratorExit
+
+    three.once_before(is_store, crash)
+    with pytest.raises(GeneratorExit):
+        three.set("k", SHORT)
+    parts = three.sent_parts()
+    table = three.table(three.having(parts[0])[0])
+    table.remove_value(table.values[parts[0].id])
+    three.wait(4)
+    assert [len(three.having(part)) for part in parts] == [2, 2, 2]
+    three.wait(3 + SOON_S)
+    assert not three.files()
+
+
+@pytest.mark.slow
+def test_a_lease_outlasts_a_restart_of_the_table(make: Make) -> None:
+    def restart() -> None:
+        one.table().restore(SavedParts(one.table().saved()))
+        one.wait(SOON_S)
+
+    one = make(nodes=1, replicas=1)
+    one.once_before(is_store, restart)
+    assert one.set("k", SHORT)
+    assert one.get("k") == SHORT
+
+
+@pytest.mark.slow
+def test_a_short_upload_that_lasts_goes_on_under_a_lease_entry(three: Nodes) -> None:
+    three.before = lambda step: is_write(step) and three.wait(0.3)
+    began = three.now
+    assert three.set("k", SHORT)
+    assert three.now > began + 5
+    assert three.get("k") == SHORT
+    three.before = lambda step: three.wait(5 if is_store(step) else 0.3 if is_write(step) else 0)
+    assert three.set("k", SHORT) is False
 
 
 # --- faults ---------------------------------------------------------------------------------------
@@ -460,9 +551,9 @@ def test_a_read_goes_on_at_a_replica_from_where_it_was(three: Nodes, kind: Failu
 def test_a_write_gets_its_copies_though_a_disk_fails_on_the_way(
     three: Nodes, kind: FailureKind
 ) -> None:
-    three.once_before(is_write, lambda: setattr(three.cluster["n1"].cold, "failing", kind), skip=12)
+    three.once_before(is_write, lambda: setattr(three.cluster["n1"].cold, "failing", kind), skip=6)
     assert three.set("k", value(1))
-    assert all(three.having(part) == ["n2", "n3"] for part in three.sent_parts())
+    assert [three.having(part) for part in three.sent_parts()] == [["n2", "n3"]] * PARTS
 
 
 def test_a_value_whose_only_copy_is_damaged_is_a_miss(make: Make) -> None:

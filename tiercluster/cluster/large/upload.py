@@ -1,13 +1,16 @@
 """Writing a large value: its parts go to their holders, and then one small write makes it visible.
 
-    take a lease --> for each part and holder: reserve room, send --> are they all still there?
-                 --> the manifest --> give the lease up
+    for each part and holder: reserve room, send --> are they all still there? --> the manifest
 
 Over a slow link each part is first sent only once. Its holder copies it to the others, as it would
 after a failure, and the writer sends only those copies that are still missing then.
 
 The manifest is an ordinary entry, so whatever holds for a key holds for the whole value. No client
 ever deletes a part: nodes remove those that have neither a lease nor a manifest.
+
+A short upload sends its lease along with its parts, and each node times it on its own clock. The
+holders of the key end that lease when they see the manifest, so it usually costs no request. A long
+upload keeps its lease in an entry, where one renewal reaches all copies of all parts.
 """
 
 from __future__ import annotations
@@ -19,11 +22,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import accumulate, chain, islice
-from math import inf
 
 from tiercluster.cluster.protocol.messages import (
     MAX_FOUND_PARTS,
     Evicts,
+    FindParts,
     Kind,
     Mode,
     MovePart,
@@ -33,7 +36,7 @@ from tiercluster.cluster.protocol.messages import (
     Via,
 )
 from tiercluster.cluster.protocol.node_status import decode_status
-from tiercluster.cluster.session.operations import NodeOp, check, router_of
+from tiercluster.cluster.session.operations import MapOp, NodeOp, check, router_of
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable, ValueTooLarge
 from tiercluster.store.interface import Commit, NotKept
@@ -61,11 +64,12 @@ from tiercluster.values.serialization import (
 )
 
 from .channels import Channel
-from .transfer import MAX_CHANNELS, Access, DiskSizes, Job, Transfer, UploadQueue
+from .transfer import MAX_CHANNELS, Access, DiskSizes, Job, PartOp, Transfer, UploadQueue
 
 LEASE_S = 30.0  # a crashed writer's parts are removed when its lease expires
-RENEW_S = 10.0
+RENEW_S = 4.0  # less than the time for which nodes spare a new part from eviction
 DISK_WAIT_S = 1.0  # the timeout for disks if the value could be stored as an entry instead
+MAX_SHORT_PARTS = 3  # with more, a lease entry takes fewer requests than telling their holders
 MAX_UNCOPIED_S = 2.0  # how long a distant writer waits while the holders copy none of its parts
 COPIED_POLL_S = 0.1
 DISK_SHARE = 0.8  # the largest fraction of the cluster's disk space that one value may take
@@ -150,6 +154,7 @@ class _Outgoing:
         written: The bytes confirmed by each member that has reserved room for the part.
         farthest: The most bytes that any attempt has sent to each member. A retry counts as
             progress only once it gets further.
+        asked: The members to which the part has been offered.
         refused: For each member that had no disk or no room, the map version at that time.
         why_refused: The error message to use if all members refuse the part.
     """
@@ -158,6 +163,7 @@ class _Outgoing:
     content: _Content
     written: dict[str, int] = field(default_factory=dict)
     farthest: Counter[str] = field(default_factory=Counter)
+    asked: set[str] = field(default_factory=set)
     refused: dict[str, int] = field(default_factory=dict)
     why_refused: str = NO_DISK
 
@@ -184,7 +190,7 @@ class Upload:
     have not kept all parts. After any error the upload cannot be continued.
     """
 
-    _transfer: Transfer  # set once the lease has been taken
+    _transfer: Transfer  # set once the upload has begun
 
     def __init__(
         self, access: Access, encoded_key: bytes, metadata: Metadata, pause_s: float = 0.0
@@ -196,17 +202,15 @@ class Upload:
         self._lease = lease_key(self._id, encoded_key)
         self._lease_s = LEASE_S + 3 * access.timeout
         self._pause_s = pause_s
-        self._renewed_at = -inf
-        self._disks: _Disks | None = None  # None until the lease has been taken
+        self._renewed_at = 0.0
+        self._has_lease_entry = False
+        self._leased: list[_Outgoing] = []  # the parts that were sent with a lease of their own
+        self._disks: _Disks | None = None  # None until the upload has begun
         self.size_bytes = self._part_bytes = 0
         self._is_far = False
 
     def expect(self, size_bytes: int) -> Procedure[None]:
-        """Begin the upload if necessary, and check that the disks could hold this many bytes.
-
-        An upload begins by storing its lease: an expiring entry that keeps nodes from deleting the
-        files of the unfinished value.
-        """
+        """Begin the upload if necessary, and check that the disks could hold this many bytes."""
         return self._or_abandon(self._expect(size_bytes))
 
     def send(self, buffers: Sequence[Buffer], *, is_all: bool = False) -> Procedure[None]:
@@ -231,19 +235,25 @@ class Upload:
         # If this fails the lease is left to expire, because the manifest may still arrive.
         storing = commit(in_envelope(manifest.pack(), MANIFEST, self._metadata))
         version = yield from with_deadline(self._renewed_at + self._lease_s - RENEW_S, storing)
-        yield from self.abandon()
+        holders = self._transfer.placement.holders(manifest.part(self._key, 0))
+        yield from self._release(informed=holders if version else ())
         return version
 
     def abandon(self) -> Procedure[None]:
-        """Delete the lease entry that protects the uploaded files from being cleaned up.
-
-        The nodes then keep the files only if the value was committed under its key.
-        """
-        if self._disks is not None:
-            with suppress(TierclusterError):  # the lease will expire anyway
-                yield DeleteOp((self._lease,))
+        """End the lease. The nodes then keep the files only if the value was committed."""
+        return self._release(informed=())
 
     # --- the lease --------------------------------------------------------------------------------
+
+    def _release(self, informed: Sequence[str]) -> Procedure[None]:
+        """End the lease, of which the ``informed`` members know from the manifest."""
+        parts = {node: outgoing.part for outgoing in self._leased for node in outgoing.written}
+        with suppress(TierclusterError):  # the lease will expire anyway
+            if self._has_lease_entry:
+                yield DeleteOp((self._lease,))
+            for node, part in parts.items():
+                if node not in informed and not self._transfer.has_failed(node):
+                    yield PartOp(node, FindParts((part.pack(),), ends_lease=True))
 
     def _or_abandon(self, procedure: Procedure[None]) -> Procedure[None]:
         try:
@@ -260,18 +270,18 @@ class Upload:
     def _expect(self, size_bytes: int) -> Procedure[None]:
         if self._disks is None:
             self._renewed_at = monotonic()
-            lease_s = self._lease_s + self._pause_s
-            take = StoreOp(Mode.SET, (self._lease,), (b"",), RAW_FLAGS, lease_s)
-            take.is_transfer = True
-            yield take
-            if not take.versions[0]:
-                raise NotKept(NO_DISK)
-            self._disks = _Disks(take, self._access.disk_sizes)
-            self._transfer = Transfer(self._access, router_of(take))
-            self._is_far = take.path.slack_s > 0
+            known = MapOp(unless_owner_of=self._key)
+            known.is_transfer = True
+            yield known
+            self._disks = _Disks(known, self._access.disk_sizes)
+            self._transfer = Transfer(self._access, known.router)
+            self._is_far = known.path.slack_s > 0
         yield from self._disks.require(size_bytes)
 
     def _confirm(self, manifest: Manifest) -> Procedure[None]:
+        is_short = not self._has_lease_entry and monotonic() < self._renewed_at + RENEW_S
+        if is_short:  # the holders have only just confirmed the parts
+            return
         if not (yield from self._transfer.is_whole(self._key, manifest, Use.NONE)):
             raise NotKept(LOST)
         # The lease must have lasted until now, and must outlast the call that stores the manifest:
@@ -281,6 +291,21 @@ class Upload:
         yield from self._renew(self._lease_s)
 
     def _renew(self, lease_s: float) -> Procedure[None]:
+        return self._touch_entry(lease_s) if self._has_lease_entry else self._store_entry(lease_s)
+
+    def _store_entry(self, lease_s: float) -> Procedure[None]:
+        """Continue the lease in an entry, before it can have expired for any part."""
+        expires = self._renewed_at + self._lease_s - RENEW_S
+        self._renewed_at = monotonic()
+        self._has_lease_entry = True
+        yield (take := StoreOp(Mode.SET, (self._lease,), (b"",), RAW_FLAGS, lease_s))
+        self._transfer.use_router(router_of(take))
+        if not take.versions[0]:
+            raise NotKept(NO_DISK)
+        if self._leased and monotonic() >= expires:
+            raise NotKept(GIVEN_UP)
+
+    def _touch_entry(self, lease_s: float) -> Procedure[None]:
         self._renewed_at = monotonic()
         touch = TouchOp((self._lease,), lease_s)
         yield touch
@@ -297,6 +322,10 @@ class Upload:
         numbers = manifest.numbers[self.size_bytes // self._part_bytes :]
         parts = [_Outgoing(manifest.part(self._key, number), content) for number in numbers]
         self.size_bytes = content.end
+        if is_all and len(parts) <= MAX_SHORT_PARTS:
+            self._leased = parts
+        elif not self._has_lease_entry:
+            yield from self._store_entry(self._lease_s + self._pause_s)
         began = monotonic()
         if self._is_far:
             yield from self._spread(parts, 1)
@@ -307,6 +336,8 @@ class Upload:
         """Upload each part to the nodes that still need it; with ``max_copies`` 1, to just one."""
 
         def is_due(outgoing: _Outgoing) -> bool:
+            if not self._transfer.knows_all_members:  # a newer map may ask for more copies
+                return True
             is_enough = max_copies == 1 and bool(outgoing.copies)
             return not is_enough and bool(self._lacking(outgoing) or not outgoing.copies)
 
@@ -393,20 +424,22 @@ class Upload:
     def _step(self, node: str, outgoing: _Outgoing) -> Procedure[Job | None]:
         """Send one node the next request in the upload of a part.
 
-        The request asks for a dedicated TCP connection (channel) if one can be used. Otherwise the
-        first request only reserves room, and each later one carries bytes.
+        The request asks for a dedicated TCP connection (channel) if one can be used, and the value
+        has more than one piece. Otherwise it carries bytes itself. If the node has not taken the
+        first ones, the requests only ask for room until it has some.
 
         Returns:
             The job that sends the part over a channel, if the member has granted one.
         """
         part = outgoing.part
-        via = self._transfer.via(node)
+        via = self._transfer.via(node) if self.size_bytes > bytes_of(1) else Via.RELAY
         body = b""
         start = end = outgoing.written.get(node, 0)
         if via is Via.CHANNEL:
             start = 0
             end = part.size_bytes
-        elif node in outgoing.written:
+        elif node in outgoing.written or node not in outgoing.asked:
+            outgoing.asked.add(node)
             end = min(start + self._transfer.relayed_bytes, part.size_bytes)
             body = b"".join(outgoing.views(start, end))
         evicts = Evicts.IF_WORTH_IT if self._metadata.is_optional else Evicts.ALWAYS
@@ -420,6 +453,7 @@ class Upload:
             evicts=evicts,
             cost=cost,
             value_bytes=self.size_bytes,
+            lease_s=0.0 if self._has_lease_entry else self._lease_s,
         )
         answer, _ = yield from self._transfer.move(node, fields, body)
         if answer.state == PartState.READY and via is Via.CHANNEL:

@@ -815,11 +815,13 @@ class FindParts(Fields):
         use: A `Use`: whether to keep the files for a moment, and to count a hit.
         hits: Sent only by another holder: how often it has seen each part's value read, so that all
             holders rank the value alike for eviction.
+        ends_lease: Their writer gives up the lease that it has sent with them.
     """
 
     parts: Annotated[tuple[bytes, ...], Size(MAX_FOUND_PARTS)]
     use: Annotated[int, Range(0, len(Use) - 1)] = 0
     hits: Int32s = ()
+    ends_lease: bool = False
 
 
 @message
@@ -834,6 +836,7 @@ class MovePart(Fields):
         value_bytes: The size of the whole value, as far as its writer knows it.
         hits: How often the value was read, if the sender is a holder.
         is_copy: A holder is copying the part in the background, and no client is waiting.
+        lease_s: For how long to keep the part although its value has no manifest yet.
     """
 
     part: bytes
@@ -846,6 +849,7 @@ class MovePart(Fields):
     value_bytes: Unsigned = 0
     hits: Annotated[int, Range(0, 2**31 - 1)] = 0
     is_copy: bool = False
+    lease_s: Ttl = 0.0
 
 
 @message

@@ -301,11 +301,18 @@ class MapOp(ClusterOp):
 
     Only requests with an id above ``asked_after`` count, because the answer to an earlier request
     may be older than the call.
+
+    Args:
+        unless_owner_of: An encoded key. If its owner is connected, nobody is asked: the answer is
+            the map that the client has, with the ``path`` to that owner.
     """
 
     kind = Kind.SUBSCRIBE
     keys = (b"",)
     asked_after = 0
+
+    def __init__(self, unless_owner_of: bytes = b"") -> None:
+        self.unless_owner_of = unless_owner_of
 
 
 class NodeOp(ClusterOp):

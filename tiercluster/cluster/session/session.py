@@ -470,13 +470,21 @@ class Session:
         if self.feed.router is None:
             self.members.limit_seed_wait(now, deadline)
         if isinstance(operation, MapOp):
-            operation.asked_after = self.members.last_rid
-            self.members.renew_by(now)
+            self._begin_map_call(attempt, operation, now)
         if not attempt.is_done:
             self._add(attempt)
             if pumps:
                 self._first_pump(attempt, now)
         return attempt
+
+    def _begin_map_call(self, attempt: Attempt, operation: MapOp, now: float) -> None:
+        key = operation.unless_owner_of
+        owner = self.feed.router.owner_of(key) if key and self.feed.router else None
+        if (link := self.members.by_node.get(owner or "")) and link.is_up:
+            self._complete_map_call(attempt, link)
+        else:
+            operation.asked_after = self.members.last_rid
+            self.members.renew_by(now)
 
     def _new_attempt(
         self,
@@ -681,10 +689,14 @@ class Session:
         for attempt in self._attempts.values():
             operation = attempt.operation
             if isinstance(operation, MapOp) and rid > operation.asked_after:
-                operation.answered_by = link.node
-                operation.router = self.feed.router
-                attempt.succeed()
+                self._complete_map_call(attempt, link)
         self.members.has_changed = True
+
+    def _complete_map_call(self, attempt: Attempt, link: Link) -> None:
+        attempt.operation.answered_by = link.node
+        attempt.operation.router = self.feed.router
+        attempt.operation.path = link.path
+        attempt.succeed()
 
     def _bad_answer(self, link: Link, text: str) -> None:
         """Fail all calls waiting for this member: its unreadable answer may belong to any."""

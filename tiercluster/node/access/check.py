@@ -57,7 +57,8 @@ _MOVE = Kind.MOVE_PART
 
 
 def _need_to_find(find: FindParts) -> Need:
-    return _WRITE if find.hits else _READ, [read_part(part).key for part in find.parts]
+    right = _WRITE if find.hits or find.ends_lease else _READ
+    return right, [read_part(part).key for part in find.parts]
 
 
 def _need_to_move(move: MovePart) -> Need:

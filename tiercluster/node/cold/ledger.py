@@ -75,7 +75,8 @@ CREATE INDEX by_expiry ON entries (expires) WHERE expires < 9e999;
 CREATE TABLE blocks (number INTEGER PRIMARY KEY, head, key, block);
 CREATE TABLE removed (id INTEGER PRIMARY KEY, word, key, is_evicted);
 CREATE TABLE gaps (slot INTEGER PRIMARY KEY, began_in);
-CREATE TABLE parts (name PRIMARY KEY, part, cost, hits, priority, stamp, is_synced) WITHOUT ROWID;
+CREATE TABLE parts (name PRIMARY KEY, part, cost, hits, priority, stamp, lease, is_synced)
+    WITHOUT ROWID;
 COMMIT;
 """
 _EMPTY_PAGES = 10  # the roots of those tables and indexes, the schema, and a pointer map
@@ -139,7 +140,7 @@ class LedgerTables:
             torn = [(name,) for name, part in unsynced if not is_complete(part)]
             self._connection.executemany("DELETE FROM parts WHERE name = ?", torn)
             self._run("UPDATE parts SET is_synced = 1 WHERE NOT is_synced")
-        parts = self._run("SELECT part, cost, hits, priority, stamp FROM parts").fetchall()
+        parts = self._run("SELECT part, cost, hits, priority, stamp, lease FROM parts").fetchall()
         return FoundLedger(
             commit=commit,
             last_row=last_row,
@@ -333,7 +334,7 @@ class LedgerTables:
                 self._run("DELETE FROM parts WHERE name = ?", (name,))
             else:
                 row = name, *part[0], part[1]
-                self._run("INSERT OR REPLACE INTO parts VALUES (?, ?, ?, ?, ?, ?, ?)", row)
+                self._run("INSERT OR REPLACE INTO parts VALUES (?, ?, ?, ?, ?, ?, ?, ?)", row)
 
     def _advance(self, commit: Commit, puts: list[Put], clock: float) -> None:
         numbers = commit.number, max([put.id & ROW_MASK for put in puts], default=0)

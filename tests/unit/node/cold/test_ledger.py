@@ -151,7 +151,7 @@ def test_an_unsynced_part_counts_only_if_it_is_complete(
         PartFile(PART, file.fileno()).allocate()
         PartFile(PART, file.fileno()).write(0, [b"x" * 100])
         os.pwrite(file.fileno(), bytes(10 * is_torn), 0)
-    commit(store, 2, parts={PART.name: (row := (PART.pack(), 1.0, 2, 3.0, 4), False)})
+    commit(store, 2, parts={PART.name: (row := (PART.pack(), 1.0, 2, 3.0, 4, 5.0), False)})
     assert opened(crashed(tmp_path)).ledger.parts == ([] if is_torn else [row])
 
 
@@ -201,7 +201,7 @@ def test_a_bad_sector_in_an_unsynced_part_does_not_keep_the_store_closed(
     store: ColdStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "cold" / PART.name).touch()
-    commit(store, 2, parts={PART.name: (row := (PART.pack(), 1.0, 2, 3.0, 4), False)})
+    commit(store, 2, parts={PART.name: (row := (PART.pack(), 1.0, 2, 3.0, 4, 5.0), False)})
     monkeypatch.setattr(os, "preadv", Mock(side_effect=OSError(errno.EIO, "bad sector")))
     assert opened(crashed(tmp_path)).ledger.parts == [row]
 

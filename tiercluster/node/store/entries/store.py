@@ -448,6 +448,8 @@ class EntryStore:
         if self.is_sealed:
             return
         self.directory.owned = owned
+        # A new owner may lack a manifest that we have seen. Its writer then stores it again.
+        self.parts.committed.clear()
         # New versions are above those that any owner gave out under an earlier ring.
         self.directory.version = max(self.directory.version, ring_version << VERSION_SHIFT)
         self.set_min_epochs(min_epochs, epoch)

@@ -158,6 +158,8 @@ class Tiering:
         After False, the caller must store each entry with `place`.
         """
         store = self._store
+        if store.parts.unfinished:
+            store.parts.note_entries(batch.keys, batch.flags, batch.values)
         is_hot_well = HOT in self._tier_health.writable and not store.hot.faults.is_on
         return is_hot_well and store.put_hot(batch) is None
 

@@ -3,7 +3,7 @@
 Nobody is told when a manifest goes. Instead each node asks about the values of which it holds
 parts, a few at a time and for ever, and removes its own parts if nobody can read them any more:
 
-    the writer's lease --is there--> kept
+    the writer's lease, with the parts or in an entry --still runs--> kept
       '--> the manifest --is gone, or another--> ended
              '--> the tokens of its tags --one has changed--> ended
                     '--> some of its other parts --no member has one--> lost
@@ -78,12 +78,16 @@ class Collector:
         self._owner_of = owner_of
         self._routine = Task()
         self._hurried = Task()
+        self._first_tick_at = inf
+        self._ticked_at = -inf
         self._changes = 0
         self._changed_at = -inf
         self._clean_since = -inf
         self._hurried_at = 0.0  # when the last hurried round began
 
     def tick(self, now: float) -> None:
+        self._first_tick_at = min(self._first_tick_at, now)
+        self._ticked_at = now
         table = self._table
         for value in [ended for ended in table.ended if now >= ended.read_at + READER_S]:
             table.remove_value(value)
@@ -146,7 +150,7 @@ class Collector:
         # 1. We find no manifest, because the writer is still at work.
         # 2. It stores the manifest, and gives up its lease.
         # 3. We find no lease, and remove a value that has just been acknowledged.
-        values = yield from self._without_lease(values)
+        unleased = yield from self._without_lease(values)
         entries = yield from self.inspect(value.key for value in values)
         opened = {
             value: _opened(value, entries[value.key]) for value in values if value.key in entries
@@ -156,20 +160,32 @@ class Collector:
         )
         alive = {}
         for value, contents in opened.items():
+            if contents is None and value not in unleased:
+                continue
+            self._table.note_finished(value)
             if contents is None or _has_changed(contents[1], tokens):
                 self.end(value.id, "large_values_collected")
             else:
                 alive[value] = contents[0]
         return alive
 
-    def _without_lease(self, values: list[LargeValue]) -> Steps[list[LargeValue]]:
+    def _without_lease(self, values: list[LargeValue]) -> Steps[set[LargeValue]]:
+        """Return the values whose writers will store no manifest from now on."""
+        table = self._table
         unfinished = {
-            lease_key(value.id, value.key): value for value in values if not value.is_finished
+            lease_key(value.id, value.key): value
+            for value in values
+            if not (value.is_finished or self._is_leased_here(value))
         }
         for key, lease in (yield from self.inspect(unfinished)).items():
             if lease is None:
-                self._table.note_finished(unfinished[key])
-        return [value for value in values if value.is_finished]
+                table.note_finished(unfinished[key])
+        return {value for value in values if value.is_finished or value in table.committed}
+
+    def _is_leased_here(self, value: LargeValue) -> bool:
+        """Whether the lease that came with the value's parts runs. A restart begins it anew."""
+        since = max([self._first_tick_at, *(held.written_at for held in value.parts.values())])
+        return value.lease_s > 0 and self._ticked_at < since + value.lease_s
 
     def _look_for(self, parts: list[Part]) -> Steps[None]:
         """Search the cluster for these parts, and mark a value as lost if one is nowhere."""

@@ -614,6 +614,7 @@ class Replicator:
                 cost=value.cost,
                 hits=hits,
                 is_copy=True,
+                lease_s=value.lease_s,
             )
             (reply,) = yield [ask(self._peers, node, Kind.MOVE_PART, fields, body)]
             answer = reply.fields if reply else None

@@ -256,6 +256,9 @@ class PartService:
         for part, hits in zip(parts, args.hits, strict=False):
             if (value := table.values.get(part.id)) and value.key == part.key:
                 table.note_hits(value, hits)
+        for part in parts:
+            if args.ends_lease and part in table.held:
+                table.end_lease(table.values[part.id])
         ids = dict.fromkeys(part.id for part in parts if args.use and part in table.held)
         for value in map(table.values.__getitem__, ids):
             value.read_at = now
@@ -325,7 +328,7 @@ class PartService:
     def _reserve(
         self, args: MovePart, part: Part, body: bytes, sender: Sender, origin: Origin, now: float
     ) -> Answer | None:
-        value = self._table.value_for(part, args.cost, args.hits)
+        value = self._table.value_for(part, args.cost, args.hits, args.lease_s)
         counts = self._table.counts
         _note_writer(value, sender)
         if self.room.exceeds_limit(value, args.value_bytes):

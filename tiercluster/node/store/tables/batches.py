@@ -19,7 +19,7 @@ WORTH_BITS = 17  # below a row's number, in `worths.py`
 CHECKED_BYTES = 8192  # the version of a value this large is in memory, for `replication/check.py`
 
 Removed = Sequence[tuple[int, int, bytes]]  # the id, the word and the key of each row
-PartRow = tuple[bytes, float, int, float, int]  # see `PartTable.row_of`
+PartRow = tuple[bytes, float, int, float, int, float]  # see `PartTable.row_of`
 
 
 class Put(NamedTuple):

@@ -23,7 +23,7 @@ from xxhash import xxh32_intdigest
 from tiercluster.cluster.protocol.messages import TRUSTED
 from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.store.part_files import file_bytes
-from tiercluster.store.parts import Part, bytes_of, read_part
+from tiercluster.store.parts import Part, bytes_of, manifest_in, read_part
 from tiercluster.store.ranking import (
     LAST,
     PRECIOUS_S,
@@ -60,6 +60,7 @@ class LargeValue:
         stamp: Its position in the order of writes while it counts as recent, and then 0. With
             ``priority`` this forms its eviction `Rank`.
         is_finished: Its upload is over: the writer no longer holds an upload lease.
+        lease_s: The length of the lease that came with its parts; 0 once that has ended.
         previous: The id of the large value that this one replaces under the same key.
         sampled: How many of all its parts the collector has looked for.
         writer: The application that last wrote to it here.
@@ -78,6 +79,7 @@ class LargeValue:
     priority: float = 0.0
     read_at: float = -inf
     is_finished: bool = False
+    lease_s: float = 0.0
     previous: bytes = b""
     sampled: int = 0
     writer: int = TRUSTED
@@ -230,12 +232,13 @@ class SavedParts:
         self.newcomers = dict.fromkeys(sorted(values, key=attrgetter("stamp")))
 
     def _add(self, row: PartRow) -> None:
-        packed, cost, hits, priority, stamp = row
+        packed, cost, hits, priority, stamp, lease_s = row
         part = read_part(packed)
         if (value := self.values.get(part.id)) is None:
             value = LargeValue(part.id, part.key, cost, scope_of(part.key), hits=hits)
             self.values[part.id] = value
         value.priority = priority
+        value.lease_s = lease_s
         value.stamp = max(value.stamp, stamp)
         held = HeldPart(part, -inf, has_file=True, written=part.size_bytes)
         value.parts[part.number] = held
@@ -255,6 +258,7 @@ class PartTable:
         extra: The parts that are or were held in place of an absent node, in the order of eviction.
         valuable: The values that are costly or much read.
         unfinished: The values whose writers may still be at work.
+        committed: Those of them whose manifests have passed this node under the current ring.
         ended: The deleted, replaced or lost values, whose files stay until their last readers
             finish or the space is needed.
         unlinked: The names of the files that the cold process has yet to be told to remove.
@@ -290,6 +294,7 @@ class PartTable:
         self.unverified = saved.unverified
         self.extra = OrderedDict[HeldPart, None]()
         self.unfinished = saved.unfinished
+        self.committed: set[LargeValue] = set()
         self.ended = saved.totals.ended
         self.unlinked: list[str] = []
         self.unrecorded: dict[Part, int] = {}
@@ -342,7 +347,7 @@ class PartTable:
         """Return whether the value with this id is known to be deleted, replaced or lost."""
         return id in self._tombstones
 
-    def value_for(self, part: Part, cost: float, hits: int = 0) -> LargeValue:
+    def value_for(self, part: Part, cost: float, hits: int = 0, lease_s: float = 0.0) -> LargeValue:
         """Return the record of the part's value, or a new record that `reserve` will add."""
         if (value := self.values.get(part.id)) is None:
             value = LargeValue(
@@ -351,6 +356,7 @@ class PartTable:
                 cost,
                 scope_of(part.key),
                 hits=hits,
+                lease_s=lease_s,
                 previous=self._newest.get(part.key, b""),
             )
             self._rank(value)
@@ -387,6 +393,23 @@ class PartTable:
         """Record that the value's writer no longer has an upload lease."""
         value.is_finished = True
         self.unfinished.pop(value, None)
+        self.committed.discard(value)
+        self.end_lease(value)
+
+    def end_lease(self, value: LargeValue) -> None:
+        """End the lease that came with the value's parts, also for the next process."""
+        if value.lease_s and self._is_recorded:
+            self.unrecorded |= {held.part: 0 for held in value.parts.values()}
+        value.lease_s = 0.0
+
+    def note_entries(
+        self, keys: Iterable[bytes], flags: Iterable[int], datas: Iterable[bytes]
+    ) -> None:
+        """Look among entries that are being stored for the manifests of unfinished values."""
+        for key, manifest in zip(keys, map(manifest_in, datas, flags), strict=True):
+            value = self.values.get(manifest.id) if manifest else None
+            if value and value.key == key and not value.is_finished:
+                self.committed.add(value)
 
     def note_deleted(self, key: bytes) -> None:
         """Have the garbage collector check the deleted key's large value next, if it had one."""
@@ -451,6 +474,7 @@ class PartTable:
 
     def _forget(self, value: LargeValue) -> None:
         del self.values[value.id]
+        self.committed.discard(value)
         self.unfinished.pop(value, None)
         self.ended.pop(value, None)
         self._newcomers.pop(value, None)
@@ -590,9 +614,9 @@ class PartTable:
             self.unrecorded[held.part] = 0
 
     def row_of(self, held: HeldPart) -> PartRow:
-        """Return what is saved of a part for a restart: `Part.pack`, and its value's rank."""
+        """Return what is saved of a part for a restart: `Part.pack`, its rank and its lease."""
         value = self.values[held.part.id]
-        return held.part.pack(), value.cost, value.hits, value.priority, value.stamp
+        return held.part.pack(), value.cost, value.hits, value.priority, value.stamp, value.lease_s
 
     # --- a restart --------------------------------------------------------------------------------
 
