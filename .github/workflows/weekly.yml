@@ -41,7 +41,7 @@ jobs:
         with:
           python-version: "3.11"
       - run: sudo apt-get update
-      - run: sudo apt-get install -y nftables redis-server ccache memcached etcd-server etcd-client prometheus jq python3-venv
+      - run: sudo apt-get install -y nftables redis-server ccache etcd-server etcd-client prometheus jq python3-venv
       - if: matrix.stage == 'windows'
         uses: mamba-org/setup-micromamba@v2
       - if: matrix.stage == 'windows'

@@ -200,6 +200,7 @@ WEEKLY = [
             "chaos/test_embed_documents.py",
             "integration/contrib/test_directories.py::test_langchain",
             "integration/contrib/test_langchain.py",
+            "integration/test_benchmarks.py::test_the_job_with_a_real_model",
             "compatibility/stack/",
             "unit/memoize/test_bookkeeping.py::test_real",
             "unit/memoize/test_models.py::test_a_sentence_transformer",

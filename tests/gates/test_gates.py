@@ -57,7 +57,7 @@ def test_the_stage_with_the_longest_prefix_owns_a_test(test: str, owner: str) ->
 
 
 def test_a_change_calls_for_the_weekly_stages_of_its_subject() -> None:
-    assert [stage.name for stage in WEEKLY if stage.is_about("benchmarks/idle.py")] == ["commands"]
+    assert [stage.name for stage in WEEKLY if stage.is_about("benchmarks/team.py")] == ["commands"]
     assert STAGES["network"].is_about("tests/chaos/test_network.py")
 
 

@@ -10,7 +10,7 @@ takes the place of their control workers. Four things make the counts independen
   of reads is long enough to include the work that is done only for some of them.
 
 Only the package's own code is counted, not libraries or the kernel:
-`benchmarks/peers.py --before` shows those.
+`./dev bench small` shows those.
 """
 
 from __future__ import annotations

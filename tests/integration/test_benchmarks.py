@@ -1,192 +1,133 @@
-"""Every program in benchmarks/ still runs, for about a second, and prints something."""
+"""The benchmarks run, compare fairly, and the documentation shows what they have recorded."""
 
 from __future__ import annotations
 
-import gzip
-import importlib
 import importlib.util
-import json
 import shutil
+from collections import Counter
+from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
+from benchmarks import jobs
+from benchmarks.__main__ import BENCHMARKS, parse_arguments
+from benchmarks.harness import publishing
+from benchmarks.harness.rounds import OURS, Run, Sample, cells
 from tests import ROOT
 from tests.harness.process import python_output
 
-BENCHMARKS = ROOT / "benchmarks"
-TRACES = ROOT / "tiercluster" / "cli" / "lab" / "demo" / "traces"
-LOST_POINTS = 1.5
-SHORT: dict[str, tuple[str, ...]] = {
-    "batches": ("--rounds", "1", "--items", "100"),
-    "cpu_cost": ("--rounds", "1"),
-    "failover_picture": (),
-    "heartbeats": ("3", "12"),
-    "idle": ("--seconds", "1"),
-    # With less memory, memcached has no room to read a batch of values back from its disk.
-    "large_results": ("--rounds", "2", "--memory-mib", "32", "--large-mib", "16"),
-    "cached_keys": (),
-    "local_scripts": ("--rounds", "1", "--writes", "100", "--entries", "100", "--files", "10"),
-    "file_threshold": ("--rounds", "1", "--kb", "1", "3000"),
-    "node_death": (str(TRACES / "web07.keys.gz"), "--requests", "2000"),
-    "peers": ("--rounds", "1", "--seconds", "0.05"),
-    "placement": (),
-    "recovery": ("kill", "--rounds", "1"),
-    "slow_link": ("--ms", "40", "--sizes", "10", "1MiB"),
-    "repair": ("--size", "20MB", "--seconds", "1"),
-    "returning_node": ("--node", "10MB"),
-    "rights": ("--rounds", "2"),
-    "shards": ("--rounds", "1", "--requests", "200"),
-    "size_shifts": ("small-large", "--hot", "8", "--warm", "4", "--settle", "1"),
-    "speed": ("--rounds", "2"),
-    "usage": ("--entries", "20000"),
-    "whole_jobs": ("--rounds", "1", "--scale", "0.01"),
-    "bulk_load": ("--mb", "2"),
-    "hierarchy": (str(TRACES / "web07.keys.gz"), "--requests", "2000"),
-    "tiers": ("--entries", "5000", "--small", "5000"),
-}
-NEEDS = {
-    "large_results": ("openssl", ""),
-    "local_scripts": ("", "joblib"),
-    "slow_link": ("redis-server", "redis"),
-    "speed": ("memcached redis-server", "pymemcache redis"),
-}
+PEERS = {"sizes": ["redis-server"], "small": ["redis-server"], "team": ["redis-server", "kvrocks"]}
 
 
-def test_every_benchmark_has_arguments_for_a_short_run() -> None:
-    libraries = {"servers", "large_results_report"}
-    assert {path.stem for path in BENCHMARKS.glob("*.py")} - libraries == set(SHORT)
+def quick_run(*arguments: str) -> str:
+    command = "-m", "benchmarks", "--quick", *arguments
+    return python_output(*command, timeout_s=600, PYTHONPATH=str(ROOT))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", SHORT)
+@pytest.mark.linux
+@pytest.mark.parametrize("name", sorted(BENCHMARKS.keys() - {"jobs"}))
 def test_a_benchmark_runs(name: str) -> None:
-    programs, packages = (names.split() for names in NEEDS.get(name, ("", "")))
-    if not all([*map(shutil.which, programs), *map(importlib.util.find_spec, packages)]):
-        pytest.skip(f"needs the programs {programs} and the packages {packages}")
-    program = BENCHMARKS / f"{name}.py"
-    assert python_output(program, *SHORT[name], timeout_s=600, PYTHONPATH=str(ROOT)).strip()
+    if not all(map(shutil.which, PEERS.get(name, []))):
+        pytest.skip(f"needs {' and '.join(PEERS[name])}")
+    assert "Measured on" in quick_run(name)
 
 
-@pytest.fixture
-def node_death(monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Two runs without nodes, one of which had fewer hits."""
-    monkeypatch.syspath_prepend(str(BENCHMARKS))
-    module = importlib.import_module("node_death")
-
-    def play(keys: list[str], replicas: int, size: str, kills: bool) -> tuple[float, int, int]:
-        return 0.5 - kills * LOST_POINTS / 100, 10, 0
-
-    monkeypatch.setattr(module, "play", play)
-    return module
+@pytest.mark.slow
+@pytest.mark.linux
+@pytest.mark.parametrize("job", sorted(jobs.JOBS.keys() - {"real_model"}))
+def test_a_job_runs(job: str) -> None:
+    assert jobs.title_of(job) in quick_run("jobs", "--only", job)
 
 
-@pytest.mark.parametrize(("allowed", "fails"), [((), False), (("2",), False), (("1",), True)])
-def test_node_death_exits_with_1_if_the_hit_ratio_drops_more_than_allowed(
-    node_death: Any,
-    allowed: tuple[str, ...],
-    fails: bool,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    trace = tmp_path / "trace.gz"
-    trace.write_bytes(gzip.compress(b"a\nb\n"))
-    flags = [flag for points in allowed for flag in ("--assert-points", points)]
-    monkeypatch.setattr("sys.argv", ["node_death.py", str(trace), *flags])
-    if fails:
-        with pytest.raises(SystemExit) as ended:
-            node_death.main()
-        assert ended.value.code == 1
-    else:
-        node_death.main()
-    assert f"points lost  {LOST_POINTS:9.2f}" in capsys.readouterr().out
+@pytest.mark.slow
+@pytest.mark.linux
+def test_the_job_with_a_real_model_runs() -> None:
+    if not importlib.util.find_spec("sentence_transformers"):
+        pytest.skip("needs sentence-transformers")
+    assert "MiniLM" in quick_run("jobs", "--only", "real_model")
 
 
-@pytest.fixture
-def large_results(monkeypatch: pytest.MonkeyPatch) -> Any:
-    monkeypatch.syspath_prepend(str(BENCHMARKS))
-    return importlib.import_module("large_results")
+def test_the_sides_take_turns_and_a_ratio_is_taken_within_each_round(tmp_path: Path) -> None:
+    times = {OURS: [1, 40, 9], "peer": [2, 10, 3]}
+    order = []
+
+    def turn(side: str, number: int) -> Sample:
+        order.append(side)
+        return {"ms": times[side][number]}
+
+    row = cells(Run(tmp_path, 3).alternate({side: partial(turn, side) for side in times}), "ms")
+    assert order == [OURS, "peer", "peer", OURS, OURS, "peer"]
+    assert row == {OURS: "9.0", "peer": "3.0", "Ratio to peer": "3.00 (0.50 to 4.00)"}
 
 
-@pytest.mark.parametrize(
-    ("is_right", "is_from_disk", "complaint"),
-    [(False, True, "did not return the value of 8:a"), (True, False, "only 0 of 2 entries")],
-)
-def test_large_results_gives_no_time_for_a_wrong_value_or_one_from_memory(
-    large_results: Any, is_right: bool, is_from_disk: bool, complaint: str, tmp_path: Path
-) -> None:
-    asked: list[str] = []
-
-    def get(key: str) -> Any:
-        asked.append(key)
-        return large_results.value_of(key if is_right else "8:another")
-
-    client, disk_reads = SimpleNamespace(get=get), lambda: len(asked) * is_from_disk
-    store = large_results.Store("peer", client, [], tmp_path, None, None, disk_reads)
-    with pytest.raises(SystemExit, match=complaint):
-        large_results.disk_turn(1, False, store, ["8:a", "8:b"])
+@pytest.mark.parametrize("flag", ["--rounds=4", "--quick", "--only=One"])
+def test_a_partial_run_cannot_be_saved(flag: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sys.argv", ["bench", "team", "--save", flag])
+    with pytest.raises(SystemExit, match="2"):
+        parse_arguments()
 
 
-def test_large_results_names_missing_peers_and_does_not_take_valkey_for_redis(
-    large_results: Any,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    for name in ("redis-server", "valkey-server"):
-        (tmp_path / name).write_text("#!/bin/sh\necho Valkey server v=9.1.0\n")
-        (tmp_path / name).chmod(0o700)
-    monkeypatch.setenv("PATH", str(tmp_path))
-    assert large_results.installed() == {"Valkey": "9.1.0"}
-    named = [line.split()[0] for line in capsys.readouterr().err.splitlines()]
-    assert named == ["Redis", "Kvrocks", "extstore"]
-
-
-def test_whole_jobs_gives_no_time_for_another_output(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.syspath_prepend(str(BENCHMARKS))
-    project = importlib.import_module("whole_jobs").Project(tmp_path, scale=0)
+def test_a_job_with_another_output_gets_no_time(tmp_path: Path) -> None:
+    project = jobs.Project(tmp_path, scale=0)
     project.run_s("single_call", "cached = lambda function: str.lower")
     with pytest.raises(SystemExit, match="single_call printed 'EUR"):
         project.run_s("single_call", "cached = lambda function: str")
 
 
-def test_the_chart_and_the_table_of_whole_jobs_show_the_saved_times(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.syspath_prepend(str(BENCHMARKS))
-    for path, text in importlib.import_module("whole_jobs").derived().items():
-        assert path.read_text() == text, "run: ./dev python benchmarks/whole_jobs.py --redraw"
+@pytest.mark.slow
+def test_a_wrong_or_recomputed_result_gets_no_time() -> None:
+    from benchmarks import sizes
+    from benchmarks.harness.arrays import result
 
-
-def test_the_chart_and_the_tables_of_large_results_show_the_saved_run(large_results: Any) -> None:
-    for path, text in large_results.report.derived().items():
-        assert path.read_text() == text, "run: ./dev python benchmarks/large_results.py --redraw"
-
-
-def test_large_results_does_not_save_a_run_that_lacks_a_peer(
-    large_results: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    asked = SimpleNamespace(redraw=False, save=True, only=None)
-    monkeypatch.setattr(large_results, "arguments", lambda: asked)
-    monkeypatch.setattr(large_results, "installed", lambda: {"Redis": "7.0.15"})
-    with pytest.raises(SystemExit, match="--save needs a complete run"):
-        large_results.main()
+    with pytest.raises(SystemExit, match="came back wrong"):
+        sizes.turn(lambda size, number: result(size, number + 1), {1000: 1}, 0)
+    with pytest.raises(SystemExit, match="1 KB was not kept"):
+        sizes.turn(result, {1000: 1}, 0)
 
 
 @pytest.mark.slow
-def test_the_peers_benchmark_measures_every_verb() -> None:
-    document = json.loads(python_output(BENCHMARKS / "peers.py", *SHORT["peers"], "--json"))
-    ours = [f for f in document["figures"] if f["client"] == "tiercluster"]
-    assert [f["verb"] for f in ours] == ["get", "set", "get 100", "set 100"]
-    assert all(0 < f["p50_us"] <= f["p99_us"] for f in ours)
+def test_valkey_is_not_taken_for_redis(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    from benchmarks.harness.servers import REDIS, version_of
+
+    (tmp_path / "redis-server").write_text("#!/bin/sh\necho Valkey server v=9.1.0\n")
+    (tmp_path / "redis-server").chmod(0o700)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(SystemExit, match="Redis is not on the PATH"):
+        version_of(REDIS)
 
 
 @pytest.mark.slow
-def test_the_peers_benchmark_compares_with_another_checkout() -> None:
-    output = python_output(BENCHMARKS / "peers.py", *SHORT["peers"], "--json", f"--before={ROOT}")
-    assert [verb["before"] > 0 for verb in json.loads(output)["ratios"].values()] == [True] * 4
+def test_each_round_of_the_team_has_the_same_mix_and_one_new_batch(tmp_path: Path) -> None:
+    from benchmarks import team
+
+    load = team.load_for(Run(tmp_path), memory_mib=128)
+    assert 4 <= load.batches * sum(load.sizes) / 2**27 < 4.5
+    for round_number in range(5):
+        numbers = load.numbers_in(round_number)
+        assert Counter(load.sizes[number % 200] for number in numbers) == Counter(load.sizes * 5)
+        assert sum(number // 200 >= load.batches + round_number for number in numbers) == 200
+
+
+def test_a_saved_run_replaces_only_its_own_block(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(publishing, "DOCS", tmp_path)
+    monkeypatch.setattr(publishing, "RESULTS", tmp_path)
+    page = tmp_path / "page.md"
+    other = "<!-- bench team -->kept<!-- end -->"
+    page.write_text(f"<!-- bench jobs -->outdated<!-- end -->{other}")
+    times = {side: {"first": [2.0], "second": [0.5]} for side in (jobs.NO_CACHE, *jobs.CACHES)}
+    publishing.save("jobs", "Measured today.", {"single_call": times})
+    files = publishing.derived("jobs")
+    assert files[page].startswith("<!-- bench jobs -->\n\n| First run")
+    assert files[page].endswith(f"Measured today.\n\n<!-- end -->{other}")
+    assert "0.50 s" in files[tmp_path / "images" / "whole-jobs.svg"]
+
+
+def test_the_documentation_shows_the_recorded_runs() -> None:
+    recorded = {path.stem for path in publishing.RESULTS.glob("*.json")}
+    for name in recorded - {"failover"}:  # matplotlib's output differs from run to run
+        for path, text in publishing.derived(name).items():
+            assert path.read_text(encoding="utf-8") == text, f"run: ./dev bench {name} --redraw"

@@ -28,7 +28,7 @@ SHORTER = {
     "test_kill_one.py": "test_quorum_lost.py",
     "--seconds 3600": "--seconds 20",
     "--seconds 600": "--seconds 2",
-    "large_results.py": "large_results.py --rounds 2 --memory-mib 32 --large-mib 16",
+    "bench team": "bench team --quick",
     "sudo apt-get install": "apt-get --simulate install",  # the machine is not ours to change
 }
 
@@ -92,7 +92,7 @@ def test_the_suite_of_django_runs(checkout: Checkout, block: str) -> None:
 def test_the_benchmark_runs_beside_its_peers(
     checkout: Checkout, block: str, tmp_path: Path
 ) -> None:
-    if not all(map(shutil.which, ("apt-get", "micromamba", "redis-server", "memcached"))):
-        pytest.skip("needs apt-get, micromamba, redis-server and memcached")
+    if not all(map(shutil.which, ("apt-get", "micromamba", "redis-server"))):
+        pytest.skip("needs apt-get, micromamba and redis-server")
     block = block.replace("~/", f"{tmp_path}/").replace("$HOME", str(tmp_path))
-    assert "Kvrocks" in checkout.sh_in_venv(block)
+    assert "Ratio to Kvrocks" in checkout.sh(block)

@@ -1,7 +1,6 @@
-"""Runs the demo, and draws what its clients saw: `python benchmarks/failover_picture.py [--save]`.
+"""Runs the demo, and draws what its clients saw, for light and dark pages.
 
-Prints an SVG file for light and dark pages. `--save` makes it the README's picture, and keeps the
-measurements in `failover.json`, from which `--redraw` draws it again.
+The picture has:
 
     flags      the steps of the failover
     panels     reads per second, their latency, and the rate at which replicas are restored
@@ -10,9 +9,7 @@ measurements in `failover.json`, from which `--redraw` draws it again.
 
 from __future__ import annotations
 
-import argparse
 import io
-import json
 import math
 import os
 import sys
@@ -20,7 +17,6 @@ import threading
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
@@ -40,8 +36,8 @@ from tiercluster.cli.lab.measuring import Latencies, Narrator
 from tiercluster.client.admin import Admin
 from tiercluster.common.clock import monotonic
 
-PICTURE = Path(__file__).parents[1] / "docs" / "images" / "failover.svg"
-SAVED = Path(__file__).with_name("failover.json")
+from .harness.rounds import Run
+
 TITLE = "A disk fails in a three-node cluster"
 FOOTER = "Reads can dip at the fault, and while those cores verify results or refill the new disk."
 SLOT_S = 0.25  # reads are counted, and nodes are asked for their status, at this interval
@@ -91,7 +87,7 @@ class Scene(NamedTuple):
 # --- Measuring ------------------------------------------------------------------------------------
 
 
-def play() -> Scene:
+def measure(_run: Run) -> dict[str, Any]:
     """Run the demo, and record its clients' reads and the work that competes with them."""
     reads: list[Span] = []
     checks: list[Span] = []
@@ -110,15 +106,15 @@ def play() -> Scene:
         return kept
 
     with (
-        staged(Narrator(to_stderr=True)) as show,
+        staged(Narrator(to_stderr=True)) as demo,
         patch.object(DemoClient, "read", recorded_read),
         patch.object(results, "count_costly", recorded_check),
-        _watch_repairs([plan.listen for plan in show.cluster]) as restored,
+        _watch_repairs([plan.listen for plan in demo.cluster]) as restored,
     ):
-        report = show.run()
+        report = demo.run()
     if not report.is_good:
         sys.exit(f"the demo failed: {'; '.join(report.problems())}")
-    return _scene(report, reads, checks, restored)
+    return _scene(report, reads, checks, restored)._asdict()
 
 
 @contextmanager
@@ -280,19 +276,5 @@ def _duration(seconds: float) -> str:
     return f"{seconds * 1000:.0f} ms" if seconds < 1 else f"{seconds:.1f} s".replace(".0 s", " s")
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--save", action="store_true", help=f"write {PICTURE.name}")
-    parser.add_argument("--redraw", action="store_true", help="draw the saved run again")
-    chosen = parser.parse_args()
-    scene = Scene(**json.loads(SAVED.read_text())) if chosen.redraw else play()
-    if chosen.save:
-        SAVED.write_text(json.dumps(scene._asdict()) + "\n")
-    if chosen.save or chosen.redraw:
-        PICTURE.write_text(draw(scene), encoding="utf-8")
-    else:
-        print(draw(scene))
-
-
-if __name__ == "__main__":
-    main()
+def show(results: dict[str, Any]) -> dict[str, str]:
+    return {"failover.svg": draw(Scene(**results))}

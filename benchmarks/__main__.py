@@ -1,0 +1,66 @@
+"""The command `./dev bench`."""
+
+from __future__ import annotations
+
+import argparse
+import importlib
+import sys
+import tempfile
+from pathlib import Path
+
+from .harness import publishing
+from .harness.rounds import MIN_ROUNDS, Run
+
+BENCHMARKS = {
+    "jobs": "whole scripts with local(), beside joblib and diskcache",
+    "sizes": "results of 1 KB to 100 MB, beside joblib, diskcache and pickles in Redis",
+    "team": "16 workers with more results than memory, beside Redis and Kvrocks",
+    "small": "gets and sets of 1 KB, beside Redis",
+    "memory": "a node's peak memory, beside the sizing formula",
+    "repair": "the time to replace the copies of a dead disk",
+    "failover": "the picture of a disk that fails under load",
+}
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        prog="./dev bench",
+        description="\n".join(f"  {name:10}{subject}" for name, subject in BENCHMARKS.items()),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("name", nargs="?", choices=BENCHMARKS, metavar="NAME")
+    parser.add_argument("--rounds", type=int, default=MIN_ROUNDS, help="of each comparison")
+    parser.add_argument("--only", default="", metavar="TEXT", help="the cases with it in the name")
+    parser.add_argument("--directory", default="/var/tmp", help="on the disk to be used")
+    modes = parser.add_mutually_exclusive_group()
+    modes.add_argument("--quick", action="store_true", help="one tiny round, to see that it works")
+    modes.add_argument("--save", action="store_true", help="record the run, and update the docs")
+    modes.add_argument("--redraw", action="store_true", help="update the docs from the record")
+    chosen = parser.parse_args()
+    if chosen.name is None:
+        parser.print_help()
+        parser.exit()
+    if chosen.save and (chosen.only or chosen.rounds < MIN_ROUNDS):
+        parser.error(f"--save needs all cases, and {MIN_ROUNDS} rounds or more")
+    if sys.platform != "linux" and not chosen.redraw:
+        parser.error("the benchmarks need Linux")
+    return chosen
+
+
+def main() -> None:
+    chosen = parse_arguments()
+    if chosen.redraw:
+        publishing.redraw(chosen.name)
+        return
+    benchmark = importlib.import_module(f"benchmarks.{chosen.name}")
+    with tempfile.TemporaryDirectory(dir=chosen.directory) as directory:
+        run = Run(Path(directory), 1 if chosen.quick else chosen.rounds, chosen.quick, chosen.only)
+        results = benchmark.measure(run)
+    if chosen.save:
+        publishing.save(chosen.name, run.caption(), results)
+        publishing.redraw(chosen.name)
+    publishing.preview(run.caption(), benchmark.show(results))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""What the benchmarks share: servers, cached functions, rounds, and the output."""
