@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 from .directory import NAME
 
 CHANGE_SHARE = 16  # a change of the free space by 1 / CHANGE_SHARE causes a new measurement
+REST_FACTOR = 20  # times the CPU time of a measurement, before the next
 
 _LOGS = "-wal", "-shm"  # SQLite's; the store does not count them, so they are no room for it
 
@@ -44,14 +46,18 @@ class SpaceGauge:
                 self._thread.start()
 
     def _measure(self) -> None:
+        identity = os.path.join(self._directory, NAME)
+        is_ours = os.path.exists(identity)
         with suppress(OSError):
             before = self._free()
-            sizes = self._sizes()
+            size_bytes = sum(self._sizes())
             after = self._free()
-            if NAME in sizes:  # else this may be the bare mount point, on another disk
+            # Without that file, this may be the bare mount point, on another disk.
+            if is_ours and os.path.exists(identity):
                 self._free_bytes = after
                 # Files come and go meanwhile. Too low a figure would evict, and that is final.
-                self._report(sum(sizes.values()) + max(before, after))
+                self._report(size_bytes + max(before, after))
+        time.sleep(REST_FACTOR * time.thread_time())
 
     def _free(self) -> int:
         found = os.statvfs(self._directory)
@@ -59,10 +65,8 @@ class SpaceGauge:
             raise OSError("the file system does not tell its size")
         return found.f_bavail * found.f_frsize
 
-    def _sizes(self) -> dict[str, int]:
-        sizes = {}
+    def _sizes(self) -> Iterator[int]:
         with os.scandir(self._directory) as files:
             for file in files:
                 with suppress(FileNotFoundError):
-                    sizes[file.name] = 0 if file.name.endswith(_LOGS) else file.stat().st_size
-        return sizes
+                    yield 0 if file.name.endswith(_LOGS) else file.stat().st_size
