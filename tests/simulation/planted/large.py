@@ -125,7 +125,7 @@ LARGE_BUGS = {
         set_to(Replicator, "_is_surplus", lambda self, part, placement: False), 3, LEFT
     ),
     "a collector looks only at the manifest": _bug(
-        set_to(collector, "_samples", lambda value, manifest: []), 1, LEFT
+        set_to(collector, "_to_seek", lambda value, manifest: []), 1, LEFT
     )._replace(has_crashes=True, changes=ONE_DISK_LOST),
     "a file that could not be unlinked stays": _bug(
         set_to(PartFiles, "_list", lambda self, now: None), 14, LEFT

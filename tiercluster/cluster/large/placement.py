@@ -53,6 +53,7 @@ class Placement:
         self.map = tier_map
         self._holders = holders(tier_map)
         self._ring = ring_of(tier_map)
+        self._takers: dict[int, list[str]] = {}  # by slot
         self.up = {member.id: member for member in tier_map.members if member.state is NodeState.UP}
         self._open = {
             node
@@ -71,7 +72,9 @@ class Placement:
 
     def takers(self, part: Part) -> list[str]:
         """Return the nodes that could store this part of a large value, the preferred first."""
-        return [node for node in self.members(part) if node in self._open]
+        if (slot := slot_of_part(part)) not in self._takers:
+            self._takers[slot] = [node for node in self.members(part) if node in self._open]
+        return self._takers[slot].copy()
 
     def search_order(self, part: Part) -> list[str]:
         """Return the nodes to ask, in order, before this part of a large value counts as lost."""

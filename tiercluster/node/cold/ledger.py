@@ -35,6 +35,7 @@ from tiercluster.node.store.tables.batches import (
     Put,
     Removed,
     SlotRows,
+    in_pages,
 )
 from tiercluster.platforms.files import drop_cached, sync_file
 from tiercluster.store.part_files import DamagedFile, PartFile
@@ -140,7 +141,7 @@ class LedgerTables:
             torn = [(name,) for name, part in unsynced if not is_complete(part)]
             self._connection.executemany("DELETE FROM parts WHERE name = ?", torn)
             self._run("UPDATE parts SET is_synced = 1 WHERE NOT is_synced")
-        parts = self._run("SELECT part, cost, hits, priority, stamp, lease FROM parts").fetchall()
+        parts = in_pages(self._run("SELECT part, cost, hits, priority, stamp, lease FROM parts"))
         return FoundLedger(
             commit=commit,
             last_row=last_row,

@@ -137,8 +137,7 @@ class PartWorkers:
                 case ColdSyncParts():
                     self._sync(command.names.split())
                 case ColdListParts():
-                    names = " ".join(filter(_FILE_NAME.fullmatch, os.listdir(self.directory)))
-                    data = names.encode()
+                    data = self._list()
                 case ColdCheckParts():
                     data = bytes(map(self._is_missing, cbor2.loads(command.parts)))
         except OSError as error:
@@ -158,6 +157,15 @@ class PartWorkers:
             raise
         finally:
             os.close(descriptor)
+
+    def _list(self) -> bytes:
+        names = bytearray()  # a list of them would take four times the memory
+        with os.scandir(self.directory) as files:
+            for file in files:
+                if _FILE_NAME.fullmatch(file.name):
+                    names += f" {file.name}".encode()
+        del names[:1]
+        return bytes(names)
 
     def _is_missing(self, packed: bytes) -> bool:
         """Whether the part's file is gone or truncated; OSError if the whole disk is away."""

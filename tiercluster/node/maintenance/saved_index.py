@@ -26,7 +26,7 @@ from tiercluster.node.peers.replication.stream import Op
 from tiercluster.node.peers.replication.uncommitted_suffix import Change
 from tiercluster.node.store.entries.clears import Mark
 from tiercluster.node.store.entries.store import EntryStore
-from tiercluster.node.store.tables.batches import FoundLedger, PartRow
+from tiercluster.node.store.tables.batches import FoundLedger, PartPages
 from tiercluster.node.store.tables.packed_index import Leaf
 from tiercluster.node.store.tables.part_table import SavedParts
 from tiercluster.node.store.tables.suspended import Changes, PlainChanges
@@ -169,7 +169,7 @@ class _LogTable(NamedTuple):
         dead: The leaves whose entries are gone, but still count as live in their blocks.
     """
 
-    parts: Sequence[PartRow] | None
+    parts: PartPages | None
     shift_s: float
     last_block: int
     figures: Any
@@ -306,11 +306,12 @@ def unpacked(store: EntryStore, index: bytes, ledger: FoundLedger | None) -> Unp
     """
     reader = _Reader(index)
     header = reader.header()
+    recorded = ledger.parts if ledger else ()
     if not reader.rest:
-        return Unpacked(header, SavedParts(ledger.parts if ledger else None), None)
+        return Unpacked(header, SavedParts(recorded if ledger else None, recorded), None)
     reader.section()  # the unreplicated changes
     log = reader.log(store)
-    return Unpacked(header, SavedParts(log.table.parts), log)
+    return Unpacked(header, SavedParts(log.table.parts, recorded), log)
 
 
 def restore(

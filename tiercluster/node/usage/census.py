@@ -264,7 +264,7 @@ class _Count:
             if self._store.ledger.count:
                 yield from self._count_packed(slot, self._store.ledger.index)
         # Not the OrderedDict's own view, which takes ten times as long.
-        for value in list(dict.values(self._store.parts.values)):
+        for value in list(self._store.parts.values.values()):
             yield from self._count_parts(value)
         yield from self._find_names()
         if self.wish is Wish.KEYS:
@@ -335,7 +335,7 @@ class _Count:
         the value's size, so the node that has the last part knows the exact size.
         """
         store = self._store
-        stored = [held.part for held in value.parts.values() if held.is_stored]
+        stored = [held.part for held in value.parts if held.is_stored]
         if stored and value not in store.parts.ended and store.tier_health.live[COLD] != NOT_LIVE:
             mine = [part.size_bytes for part in stored if store.directory.owned[slot_of_part(part)]]
             size_bytes = max(part.offset + part.size_bytes for part in stored)

@@ -34,6 +34,7 @@ from tiercluster.node.common.cold_messages import (
     ColdMovePart,
     ColdNote,
     ColdOpen,
+    ColdOpened,
     ColdOpening,
     ColdPartCommand,
     ColdProbe,
@@ -41,6 +42,7 @@ from tiercluster.node.common.cold_messages import (
     ColdStarted,
     ColdStop,
 )
+from tiercluster.platforms.heap import return_free_pages
 from tiercluster.platforms.signals import STOP_AND_RELOAD, blocked
 
 WAITING_LIMIT = 2048  # commands that are not answered yet
@@ -129,6 +131,11 @@ class ColdProcess:
                         child.cause_of_death = reason  # reported together with the exit code
                     case ColdStarted() | ColdOpening() | ColdSpace() as news:
                         answers.append(news)
+                    case ColdOpened() as opened:
+                        del frame  # the node is about to unpack the index, and needs the memory
+                        return_free_pages()
+                        child.count_answer(opened)
+                        answers.append(opened)
                     case answer:
                         child.count_answer(answer)
                         answers.append(answer)

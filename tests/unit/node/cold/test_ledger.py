@@ -21,7 +21,7 @@ from tiercluster.node.cold.directory import LEDGER
 from tiercluster.node.cold.store import ColdStore, Opened
 from tiercluster.node.common.blocks import Packer, Record, record_of
 from tiercluster.node.common.failures import Failure, FailureKind
-from tiercluster.node.store.tables.batches import Commit, Committed, Put
+from tiercluster.node.store.tables.batches import Commit, Committed, Put, rows_in
 from tiercluster.node.store.tiers.injected_faults import Faults
 from tiercluster.store.part_files import PartFile
 from tiercluster.store.parts import Part
@@ -152,7 +152,9 @@ def test_an_unsynced_part_counts_only_if_it_is_complete(
         PartFile(PART, file.fileno()).write(0, [b"x" * 100])
         os.pwrite(file.fileno(), bytes(10 * is_torn), 0)
     commit(store, 2, parts={PART.name: (row := (PART.pack(), 1.0, 2, 3.0, 4, 5.0), False)})
-    assert opened(crashed(tmp_path)).ledger.parts == ([] if is_torn else [row])
+    assert [*map(tuple, rows_in(opened(crashed(tmp_path)).ledger.parts))] == (
+        [] if is_torn else [row]
+    )
 
 
 @pytest.mark.parametrize(("commits", "is_kept"), [(range(1, 2), True), (range(2, 9), False)])
@@ -203,7 +205,7 @@ def test_a_bad_sector_in_an_unsynced_part_does_not_keep_the_store_closed(
     (tmp_path / "cold" / PART.name).touch()
     commit(store, 2, parts={PART.name: (row := (PART.pack(), 1.0, 2, 3.0, 4, 5.0), False)})
     monkeypatch.setattr(os, "preadv", Mock(side_effect=OSError(errno.EIO, "bad sector")))
-    assert opened(crashed(tmp_path)).ledger.parts == [row]
+    assert [*map(tuple, rows_in(opened(crashed(tmp_path)).ledger.parts))] == [row]
 
 
 @pytest.mark.parametrize("is_lasting", [False, True])

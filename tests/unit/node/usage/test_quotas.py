@@ -284,6 +284,18 @@ def test_entries_get_a_larger_share_only_when_another_disk_has_left_the_placemen
 
 
 @pytest.mark.slow
+def test_many_large_values_are_evicted_in_batches(make: Make) -> None:
+    nodes = make(nodes=1, replicas=1)
+    limit_large(nodes, 16)
+    with patch("tiercluster.node.store.parts.room.BATCH_SHARE", 4):
+        for number in range(20):
+            assert nodes.set(f"k{number}", value(number, LARGE))
+            if evicted := nodes.count("large_values_evicted"):
+                break
+    assert evicted == number // 4 > 1
+
+
+@pytest.mark.slow
 def test_a_write_evicts_nothing_for_the_parts_that_move_to_a_new_member(make: Make) -> None:
     # A member joins this cluster without a backfill, so the manifests must stay at n1.
     tag = make(nodes=2, replicas=1).cluster.key_of("n1")

@@ -628,7 +628,7 @@ class EntryStore:
 
     def note_missing(self, value: LargeValue, cause: Loss) -> None:
         """Record that this node is about to lose its parts of a large value, and why."""
-        self.missing.note_parts([held.part for held in value.parts.values()], value.band, cause)
+        self.missing.note_parts([held.part for held in value.parts], value.band, cause)
 
     def note_evicted(self, count: int, now: float, slots: Iterable[int] | None = None) -> None:
         """Record that the disk has evicted live entries of these slots, or of any if None.

@@ -251,7 +251,7 @@ class LedgerWriter:
         self._found_commits = 0, 0
         self._claim = claim
         self._lifetime = self._table.lifetime
-        self._store.parts.begin_records(found.parts)
+        self._store.parts.resume_records()
 
     def stop(self) -> None:
         """Send no further command, because the store is being closed."""
@@ -572,7 +572,7 @@ class LedgerWriter:
         table = self._table
         parts = self._store.parts
         if not self._exists:
-            parts.begin_records(())
+            parts.begin_records()
         ranking = self._budget.ranking
         self.before_commit()
         puts = table.next_puts(self._max_put_bytes, table.max_rows)

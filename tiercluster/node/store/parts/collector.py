@@ -8,6 +8,9 @@ parts, a few at a time and for ever, and removes its own parts if nobody can rea
              '--> the tokens of its tags --one has changed--> ended
                     '--> some of its other parts --no member has one--> lost
 
+A round checks the values that are new, or known to be deleted or overwritten, and a sample of all
+others. As in the active expiry of Redis, rounds follow faster while the samples have much garbage.
+
 Only sure answers end a value, and each of these is final. So a node may ask late, or be away for
 any time. No answer is sure while a member or a disk is away that may have what is missing.
 The reasons are in docs/decisions/0035-large-values.md.
@@ -16,9 +19,9 @@ The reasons are in docs/decisions/0035-large-values.md.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Container, Iterable
-from itertools import islice
-from math import inf
+from collections.abc import Callable, Container, Iterable, Iterator
+from itertools import chain, count, islice
+from math import ceil, inf
 
 from tiercluster.cluster.protocol.codec import values_of
 from tiercluster.cluster.protocol.messages import (
@@ -35,7 +38,6 @@ from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.store.tables.missing import Missing
 from tiercluster.node.store.tables.part_table import LargeValue, PartTable
 from tiercluster.store.parts import Manifest, Part, lease_key, read_manifest
-from tiercluster.store.ranking import is_valuable
 from tiercluster.tiermap import Loss, NodeState
 from tiercluster.values.keys import Space
 from tiercluster.values.serialization import ENVELOPE, MANIFEST, unseal
@@ -44,12 +46,15 @@ from .files import PartFiles
 from .replicator import Replicator
 from .tasks import Steps, Task, ask
 
-ROUND_VALUES = 128  # checked in one round
+ROUND_VALUES = 128  # in a sample, and checked at once
+MAX_SUSPECTS = 1024  # new values that one round checks, and as many deleted ones
+GARBAGE_SHARE = 16  # a sample is clean if at most 1 / GARBAGE_SHARE of its bytes have ended
+MAX_CLEAN_CHANGES = 512  # parts that may come or go before another sample is due
 BUSY_PAUSE_S = 1.0  # between two rounds, for BUSY_S after a change
 QUIET_PAUSE_S = 10.0  # between two rounds otherwise
 BUSY_S = 60.0  # after a part has come or gone
 READER_S = 5.0  # for which a value stays after a read, so that an overwrite does not cut it short
-SAMPLES = 2  # parts of a value that are looked for in a round
+SOUGHT_PARTS = 2  # parts of a value that are looked for in a round
 
 Entry = tuple[int, bytes] | None  # flags and value; None: it is gone
 
@@ -84,6 +89,9 @@ class Collector:
         self._changed_at = -inf
         self._clean_since = -inf
         self._hurried_at = 0.0  # when the last hurried round began
+        self._samples = _samples_of(table)
+        self._garbage = 0.0  # the share of the last sample's bytes that had ended
+        self._clean_until = 0  # in terms of `PartTable.changes`
 
     def tick(self, now: float) -> None:
         self._first_tick_at = min(self._first_tick_at, now)
@@ -95,14 +103,18 @@ class Collector:
             self._changes = table.changes
             self._changed_at = now
         pause_s = BUSY_PAUSE_S if now < self._changed_at + BUSY_S else QUIET_PAUSE_S
+        pause_s /= 1 + int(GARBAGE_SHARE * self._garbage)
         if self._routine.is_idle and table.values and now >= self._routine.now + pause_s:
             self._routine.start(self._routine_round(), now)
 
     def has_looked(self, since: float, now: float) -> bool:
         """Return whether a collection that began at ``since`` or later has found no garbage.
 
-        If not, begin one. Live values are evicted only after such a round.
+        If not, begin one. Live values are evicted only after such a round. Among many values, a
+        recent clean sample is as good, or each write to a full disk would wait for a round.
         """
+        if self._is_clean and not any(self._suspects()):
+            return True
         if self._clean_since < since and self._hurried.is_idle:
             self._hurried_at = now
             self._hurried.start(self._hurried_round(now), now)
@@ -116,33 +128,60 @@ class Collector:
 
     def check_all(self) -> Steps[None]:
         """Check all values on this node, and mark those that nobody can read as garbage."""
-        table = self._table
-        values = [value for value in table.values.values() if value not in table.ended]
-        for at in range(0, len(values), ROUND_VALUES):
-            yield from self._check(values[at : at + ROUND_VALUES])
+        yield from self._check_pages(self._table.values.values())
+
+    @property
+    def _is_clean(self) -> bool:
+        return self._table.changes < self._clean_until
 
     def _hurried_round(self, began: float) -> Steps[None]:
         before = self._table.counts["large_values_collected"]
-        yield from self._check(self._next_values())
+        yield from self._round([] if self._is_clean else next(self._samples))
         if self._table.counts["large_values_collected"] == before:
             self._clean_since = began
 
     def _routine_round(self) -> Steps[None]:
-        alive = yield from self._check(self._next_values())
-        samples = [part for value, manifest in alive.items() for part in _samples(value, manifest)]
+        alive = yield from self._round(next(self._samples))
+        parts = [part for value, manifest in alive.items() for part in _to_seek(value, manifest)]
         for value in alive:
             self._replicator.recheck(value)
-        yield from self._look_for(samples)
+        yield from self._look_for(parts)
 
-    def _next_values(self) -> list[LargeValue]:
-        """Choose values to check: the newest, those they replace, and the longest unchecked."""
+    def _round(self, sample: list[LargeValue]) -> Steps[dict[LargeValue, Manifest]]:
+        """Check the new values, the suspects and a sample. Return the sample's live values."""
         table = self._table
-        new = list(islice(reversed(table.unfinished), ROUND_VALUES))
-        overwritten = filter(None, [table.values.get(value.previous) for value in new])
-        values = dict.fromkeys((*new, *overwritten, *islice(table.values.values(), ROUND_VALUES)))
-        for value in values:
-            table.values.move_to_end(value.id)
-        return [value for value in values if value not in table.ended]
+        suspects = [*self._suspects()]
+        yield from self._check_pages(
+            value for value in chain(suspects, self._new()) if value not in sample
+        )
+        alive = yield from self._check(sample)
+        for value in suspects:
+            table.deleted.pop(value, None)
+        if sample:
+            self._judge(sample)
+        return alive
+
+    def _judge(self, sample: list[LargeValue]) -> None:
+        """Decide for how long a checked sample vouches for the values that it has left out."""
+        table = self._table
+        ended_bytes = sum([value.size_bytes for value in sample if value in table.ended])
+        self._garbage = ended_bytes / max(sum([value.size_bytes for value in sample]), 1)
+        changes = min((len(table.values) - ROUND_VALUES) // GARBAGE_SHARE, MAX_CLEAN_CHANGES)
+        self._clean_until = table.changes + changes if GARBAGE_SHARE * self._garbage <= 1 else 0
+
+    def _new(self) -> Iterator[LargeValue]:
+        return islice(reversed(self._table.unfinished), MAX_SUSPECTS)
+
+    def _suspects(self) -> Iterator[LargeValue]:
+        """Yield the values whose keys this node has seen deleted, or being overwritten."""
+        table = self._table
+        yield from islice(table.deleted, MAX_SUSPECTS)
+        yield from filter(None, [table.values.get(value.previous) for value in self._new()])
+
+    def _check_pages(self, values: Iterable[LargeValue]) -> Steps[None]:
+        live = [value for value in dict.fromkeys(values) if value not in self._table.ended]
+        for at in range(0, len(live), ROUND_VALUES):
+            yield from self._check(live[at : at + ROUND_VALUES])
 
     def _check(self, values: list[LargeValue]) -> Steps[dict[LargeValue, Manifest]]:
         """Mark the unreadable values as garbage. Return the live ones, with their manifests."""
@@ -184,7 +223,7 @@ class Collector:
 
     def _is_leased_here(self, value: LargeValue) -> bool:
         """Whether the lease that came with the value's parts runs. A restart begins it anew."""
-        since = max([self._first_tick_at, *(held.written_at for held in value.parts.values())])
+        since = max([self._first_tick_at, *(held.written_at for held in value.parts)])
         return value.lease_s > 0 and self._ticked_at < since + value.lease_s
 
     def _look_for(self, parts: list[Part]) -> Steps[None]:
@@ -193,7 +232,7 @@ class Collector:
             value = self._table.values.get(part.id)
             if value is None:  # its parts here have gone meanwhile, which `Losses` looks into
                 continue
-            if is_valuable(value.band) and not (value.was_evicted or value in self._table.ended):
+            if value.is_valuable and not (value.was_evicted or value in self._table.ended):
                 self._missing.lose(self._missing.parts.get(part, Loss.HOLDERS_GONE))
             self.end(part.id, "large_values_lost")
 
@@ -261,6 +300,23 @@ class Collector:
         return entries
 
 
+def _samples_of(table: PartTable) -> Iterator[list[LargeValue]]:
+    """Yield samples of the table's live values, which in turn cover all of them.
+
+    Each has values of all ages, because those that were written together often end together. It is
+    drawn by parts, so that a few huge values do not hide among many small ones.
+    """
+    parts: list[Part] = []
+    listed_at = 0
+    for turn in count():
+        step = ceil(len(table) / ROUND_VALUES) if len(table.values) > ROUND_VALUES else 1
+        if not turn % step or abs(table.changes - listed_at) > len(parts) // GARBAGE_SHARE:
+            parts = [*table.held]
+            listed_at = table.changes
+        values = dict.fromkeys(table.values.get(part.id) for part in parts[turn % step :: step])
+        yield [value for value in values if value and value not in table.ended]
+
+
 def _opened(value: LargeValue, entry: Entry) -> tuple[Manifest, dict[bytes, bytes]] | None:
     """Decode an entry as the value's manifest, or return None if it is anything else.
 
@@ -285,12 +341,12 @@ def _has_changed(tokens: dict[bytes, bytes], found: dict[bytes, Entry]) -> bool:
     return any(entry is None or entry[1] != token for entry, token in known)
 
 
-def _samples(value: LargeValue, manifest: Manifest) -> list[Part]:
+def _to_seek(value: LargeValue, manifest: Manifest) -> list[Part]:
     """Return the next few parts of a large value to spot-check on other members.
 
     Successive calls rotate through all files. A small sample is enough, because a lost node takes
     many of a value's files with it.
     """
-    first, value.sampled = value.sampled, value.sampled + SAMPLES
+    first, value.sampled = value.sampled, value.sampled + SOUGHT_PARTS
     numbers = {at % len(manifest.numbers) for at in range(first, value.sampled)}
-    return [manifest.part(value.key, number) for number in sorted(numbers - value.parts.keys())]
+    return [manifest.part(value.key, at) for at in sorted(numbers) if not value.has_part(at)]

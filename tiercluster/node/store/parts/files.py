@@ -314,5 +314,5 @@ class PartFiles:
         for name in names:
             digits = name["id"].decode()
             value = None if len(digits) % 2 else self._table.values.get(bytes.fromhex(digits))
-            if value is None or int(name["number"]) not in value.parts:
+            if value is None or not value.has_part(int(name["number"])):
                 self._table.unlinked.append(name[0].decode())

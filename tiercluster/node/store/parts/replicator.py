@@ -62,6 +62,7 @@ from .tasks import Steps, Task, ask
 ROUND_PARTS = 64
 MARKED_PARTS = 512  # the parts queued as unverified in one turn, after a new map
 MAX_COPIES = 2  # under way
+MAX_SMALL_COPIES = 8  # on a node without clients; their time goes into waiting, not into bytes
 FILE_S = 0.002  # the work of copying a part, beside that for its bytes
 RETRY_S = 0.2  # after a round without progress
 WRITER_S = 0.5  # after a part has come: its writer is probably sending the other copies
@@ -131,6 +132,11 @@ def work_of_part(part: Part) -> float:
     return FILE_S + work_of(part_bytes=part.size_bytes)
 
 
+def _is_small(part: Part) -> bool:
+    """Whether the part is copied by a single request, which is quicker than a channel."""
+    return part.size_bytes <= bytes_of(1)
+
+
 class Replicator:
     """Replicates this node's parts (the files of large values) to the members that lack them.
 
@@ -157,7 +163,7 @@ class Replicator:
         self._rule = rule
         self._task = Task()
         self._round_at = 0.0
-        self._copiers = [Task() for _ in range(MAX_COPIES)]
+        self._copiers = [Task() for _ in range(MAX_SMALL_COPIES)]
         self._to_copy: dict[tuple[str, HeldPart], Evicts] = {}
         # The parts that are yet to be queued as unverified since the last map.
         self._to_mark: Iterator[HeldPart | None] = iter(())
@@ -171,6 +177,7 @@ class Replicator:
         self._awaited: Sequence[tuple[str, ...]] = ()  # the holders for which copies were put off
         self._detours = Detours()
         self._lane = background.lane()
+        self._has_clients = background.has_clients
         self._copied = background.copied
         self._progress = background.progress
         self._pass = _Pass()
@@ -306,15 +313,13 @@ class Replicator:
 
     def doubt(self, value: LargeValue) -> None:
         """Treat the value's parts as under-replicated until their replicas are checked."""
-        self._table.unverified |= {held: None for held in value.parts.values() if held.is_stored}
+        self._table.unverified |= {held: None for held in value.parts if held.is_stored}
 
     def recheck(self, value: LargeValue) -> None:
         """Queue a check of the value's replicas, which also sends its hit count to their nodes."""
         if self._view.others_up:
             self._rechecks |= {
-                held: None
-                for held in value.parts.values()
-                if held.is_stored and held in self._table
+                held: None for held in value.parts if held.is_stored and held in self._table
             }
 
     def tick(self, now: float) -> None:
@@ -459,8 +464,8 @@ class Replicator:
         targets = self._targets(held, placement, states)
         part = held.part
         are_asked = all((node, part) in states for node in targets)
-        is_valuable = self._table.values.get(part.id) in self._table.valuable
-        if are_asked and is_valuable and self._is_short(part, placement, states):
+        value = self._table.values.get(part.id)
+        if are_asked and value and value.is_valuable and self._is_short(part, placement, states):
             return self._likely(part, placement)
         return targets
 
@@ -512,7 +517,7 @@ class Replicator:
         lacking = [node for node in targets if states[node, part] != PartState.STORED]
         is_last = self._is_leaving and lacking == targets
         repair = self._repair_of(held)
-        is_valuable = self._table.values[part.id] in self._table.valuable
+        is_valuable = self._table.values[part.id].is_valuable
         insists = repair.state is _Search.INSISTING or not is_valuable
         returns = stops_with_disk(self._view.me)
         if is_last and not targets and not insists:
@@ -565,6 +570,9 @@ class Replicator:
     def _copy_all(self, task: Task) -> Steps[None]:
         while self._to_copy and task.now >= max(self._lane.due, self._rests_until):
             node, held = next(iter(self._to_copy))
+            is_light = _is_small(held.part) and not self._has_clients(task.now)
+            if not (is_light or task in self._copiers[:MAX_COPIES]):
+                return
             evicts = self._to_copy.pop((node, held))
             version = self._view.version
             state = yield from self._copy(task, node, held, evicts)
@@ -624,13 +632,15 @@ class Replicator:
             self._rests_until = max(self._rests_until, end_of_rest(answer.rest_ms, task.now))
             return answer
 
-        if not self._detours.is_needed(node, task.now):
+        if not (_is_small(held.part) or self._detours.is_needed(node, task.now)):
             answer = yield from write(0, size_bytes, Via.CHANNEL)
             if answer.state != PartState.READY:
                 return answer.state
             if (state := (yield from self._send(task, node, held, answer.ticket))) is not None:
                 return state
-        answer = yield from write(0, 0, Via.RELAY)
+        answer = PartMoved(PartState.READY)
+        if not _is_small(held.part) or held in self._repairs:  # ask first where a refusal is costly
+            answer = yield from write(0, 0, Via.RELAY)
         end = 0
         while answer.state == PartState.READY and end <= (start := answer.written) < size_bytes:
             end = min(start + bytes_of(1), size_bytes)

@@ -48,6 +48,8 @@ COLLECTOR_S = 0.5  # the longest that a writer waits for the collector
 LOADING_S = 5.0  # and before that, for the ledger to be read back
 POLL_S = 1.0  # a writer that waits for room asks again within this time
 MAX_WAITING = 1024  # parts
+# Ranking a namespace's values is slow, so a quota evicts at least 1 / BATCH_SHARE of them at once.
+BATCH_SHARE = 64
 
 
 class Room:
@@ -331,7 +333,7 @@ class Room:
             self._tell(ids, self._budget.standing, is_final=False)
 
     def _is_extra(self, value: LargeValue) -> bool:
-        return all(self._extras.includes(held.part) for held in value.parts.values())
+        return all(self._extras.includes(held.part) for held in value.parts)
 
     def _evict(self, victims: list[LargeValue]) -> None:
         self._table.counts["large_values_evicted"] += len(victims)
@@ -405,7 +407,7 @@ class Room:
         min_epochs = self._store.directory.min_epochs
 
         def size_of(value: LargeValue) -> int:
-            parts = (held.part for held in value.parts.values() if held.written_at <= moving_until)
+            parts = (held.part for held in value.parts if held.written_at <= moving_until)
             gone = (part for part in parts if min_epochs[slot_of_part(part)] == NOBODYS)
             return value.size_bytes - sum(map(room_for, gone))
 
@@ -429,7 +431,7 @@ class Room:
         table = self._table
         for value in [ended for ended in table.ended if ended.namespace == account.name]:
             table.remove_value(value)
-        live = [value for value in dict.values(table.values) if value.namespace == account.name]
+        live = [value for value in table.values.values() if value.namespace == account.name]
         return sorted(live, key=attrgetter("priority"))
 
     def _evict_own(
@@ -439,10 +441,10 @@ class Room:
 
         The argument ``newcomer`` is the priority of the value that needs the room.
         """
-        victims = []
+        victims: list[LargeValue] = []
         freed = 0
         for value, size_bytes in sizes.items():
-            if freed < excess:
+            if freed < excess or (victims and len(victims) < len(sizes) // BATCH_SHARE):
                 victims.append(value)
                 freed += size_bytes
         if victims:

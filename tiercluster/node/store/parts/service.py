@@ -170,7 +170,7 @@ class PartService:
         value readable by storing its manifest.
         """
         self._table.note_finished(value)
-        for held in [arriving for arriving in value.parts.values() if not arriving.is_stored]:
+        for held in [arriving for arriving in value.parts if not arriving.is_stored]:
             self._table.remove(held)
 
     def counters(self) -> tuple[tuple[str, int], ...]:
@@ -291,7 +291,7 @@ class PartService:
             raise SerializationError(f"a part has at most {bytes_of(PART_PIECES)} bytes")
         value = self._table.values.get(part.id)
         is_new = args.is_write and part not in self._table.held
-        if is_new and value and (value.key != part.key or part.number in value.parts):
+        if is_new and value and (value.key != part.key or value.has_part(part.number)):
             raise SerializationError("the part contradicts another of the same value")
         return part
 

@@ -7,7 +7,9 @@ which the header relates to the wall clock.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import zlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain, islice
 from typing import NamedTuple
 
 import cbor2
@@ -17,9 +19,21 @@ ROW_MASK = (1 << ROW_BITS) - 1
 MANIFEST_BIT = 8  # of a row's number, above the bits for its size (`ledger_table.py`)
 WORTH_BITS = 17  # below a row's number, in `worths.py`
 CHECKED_BYTES = 8192  # the version of a value this large is in memory, for `replication/check.py`
+PAGE_PARTS = 1024
 
 Removed = Sequence[tuple[int, int, bytes]]  # the id, the word and the key of each row
 PartRow = tuple[bytes, float, int, float, int, float]  # see `PartTable.row_of`
+PartPages = Sequence[bytes]  # see `in_pages`
+
+
+def in_pages(rows: Iterator[PartRow]) -> PartPages:
+    """Compress the rows of parts a page at a time, because a start holds several copies of all."""
+    pages = ([first, *islice(rows, PAGE_PARTS - 1)] for first in rows)
+    return [zlib.compress(cbor2.dumps(page), zlib.Z_BEST_SPEED) for page in pages]
+
+
+def rows_in(pages: PartPages) -> Iterable[PartRow]:
+    return chain.from_iterable(cbor2.loads(zlib.decompress(page)) for page in pages)
 
 
 class Put(NamedTuple):
@@ -173,6 +187,6 @@ class FoundLedger(NamedTuple):
     size_bytes: int
     header: bytes
     processes: Sequence[str]
-    parts: Sequence[PartRow]
+    parts: PartPages
     ranking: tuple[float, int]
     lowest: Sequence[float]

@@ -11,9 +11,12 @@ Live values are ranked together with the rows of the ledger (`store/ranking.py`)
 from __future__ import annotations
 
 import heapq
+from bisect import bisect_left
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import lru_cache
 from itertools import chain, repeat, takewhile
 from math import inf
 from operator import attrgetter
@@ -36,7 +39,7 @@ from tiercluster.store.ranking import (
 )
 from tiercluster.values.keys import scope_of
 
-from .batches import PartRow
+from .batches import PartPages, PartRow, in_pages, rows_in
 
 ROW_BYTES = 1200  # of memory for a part and its value
 # A part counts as at least this share of a piece, so that the disk's size limits the table's.
@@ -45,6 +48,8 @@ WRITER_S = 5.0  # for which an unfinished value is safe from eviction after a si
 MAX_TOMBSTONES = 4096
 SORTED_VALUES = 2048  # at once, by `held_by_worth`
 SORTED_PER_ITEM = 4
+
+_NEVER = -inf  # one object for all parts
 
 
 @dataclass(slots=True, eq=False)
@@ -55,6 +60,7 @@ class LargeValue:
         key: The encoded key of its manifest.
         namespace: The user's namespace to which the key belongs.
         cost: The seconds that each of its bytes took to compute.
+        parts: Those that are here, in the order of their numbers.
         size_bytes: The room that its parts take here.
         short_bytes: The room of its parts that have too few copies.
         stamp: Its position in the order of writes while it counts as recent, and then 0. With
@@ -71,7 +77,7 @@ class LargeValue:
     key: bytes
     cost: float
     namespace: bytes | None = None
-    parts: dict[int, HeldPart] = field(default_factory=dict)
+    parts: list[HeldPart] = field(default_factory=list)
     size_bytes: int = 0
     short_bytes: int = 0
     hits: int = 0
@@ -94,6 +100,10 @@ class LargeValue:
         return band_of(self.cost, self.hits)
 
     @property
+    def is_valuable(self) -> bool:
+        return is_valuable(self.band)
+
+    @property
     def gain(self) -> float:
         """The eviction priority that the value gets on each use, relative to the current baseline.
 
@@ -102,8 +112,14 @@ class LargeValue:
         return gain_of(self.cost, self.hits, xxh32_intdigest(self.id) / 2**32)
 
     def is_being_written(self, now: float) -> bool:
-        parts = self.parts.values()
-        return not self.is_finished and any(held.is_active(now, WRITER_S) for held in parts)
+        return not self.is_finished and any(held.is_active(now, WRITER_S) for held in self.parts)
+
+    def index_of(self, number: int) -> int:
+        """Return the position in ``parts`` at which the part with this number is, or belongs."""
+        return bisect_left(self.parts, number, key=lambda held: held.part.number)
+
+    def has_part(self, number: int) -> bool:
+        return self.index_of(number) < self.index_of(number + 1)
 
 
 @dataclass(slots=True, eq=False)
@@ -137,22 +153,21 @@ def room_for(part: Part) -> int:
     return max(file_bytes(part), bytes_of(1) // MIN_PIECE_SHARE)
 
 
-class ValueSizes:
-    """Maps large values to sizes in bytes, and keeps a running total."""
+@lru_cache
+def _interned(namespace: bytes | None) -> bytes | None:
+    return namespace
 
-    def __init__(self) -> None:
-        self._sizes: dict[LargeValue, int] = {}
-        self._total_bytes = 0
 
-    def put(self, value: LargeValue, size_bytes: int) -> None:
-        """Set the size recorded for a value. A size of 0 removes the value."""
-        self._total_bytes += size_bytes - self._sizes.pop(value, 0)
+class Total:
+    """A running count of values and of their bytes."""
+
+    amount = Amount()
+
+    def add(self, count: int, size_bytes: int) -> None:
+        """Add ``count`` values of this size each, unless the size is 0."""
         if size_bytes:
-            self._sizes[value] = size_bytes
-
-    @property
-    def amount(self) -> Amount:
-        return Amount(len(self._sizes), self._total_bytes)
+            values, total_bytes = self.amount
+            self.amount = Amount(values + count, total_bytes + count * size_bytes)
 
 
 class PartTotals:
@@ -161,7 +176,6 @@ class PartTotals:
     Attributes:
         by_band: The space, by the values' bands.
         bytes_by_namespace: The same, by namespace.
-        valuable: The values that are costly or much read.
         ended: The dead values whose files are not removed yet.
         worth_keeping: The space of the valuable values that are still live.
         at_risk: The room of those values' parts that have too few copies.
@@ -171,37 +185,38 @@ class PartTotals:
     def __init__(self) -> None:
         self.by_band = Tally()
         self.bytes_by_namespace = Counter[bytes | None]()
-        self.valuable: set[LargeValue] = set()
         self.ended: dict[LargeValue, None] = {}
-        self.worth_keeping = ValueSizes()
-        self.at_risk = ValueSizes()
+        self.worth_keeping = Total()
+        self.at_risk = Total()
         self.largest: LargeValue | None = None
-        self._precious: dict[LargeValue, int] = {}  # the band in which each is counted
 
     def add(self, value: LargeValue, size_bytes: int) -> None:
         """Add a new part's size to its value and the totals; negative for a removed part."""
-        value.size_bytes += size_bytes
-        self.by_band.add(value.band, size_bytes)
-        self.note_worth(value)
+        with self.changing(value):
+            value.size_bytes += size_bytes
         self.bytes_by_namespace[value.namespace] += size_bytes
         if not self.bytes_by_namespace[value.namespace]:
             del self.bytes_by_namespace[value.namespace]
         if self.largest is None or value.size_bytes > self.largest.size_bytes:
             self.largest = value
 
-    def note_worth(self, value: LargeValue) -> None:
-        if value.parts and is_valuable(value.band):
-            self.valuable.add(value)
-        else:
-            self.valuable.discard(value)
-        counts = value in self.valuable and value not in self.ended
-        self.worth_keeping.put(value, value.size_bytes if counts else 0)
-        self.at_risk.put(value, value.short_bytes if counts else 0)
-        if value in self._precious:
-            self.by_band.precious[self._precious.pop(value)] -= 1
-        if counts and value.cost * value.size_bytes >= PRECIOUS_S:
-            self._precious[value] = value.band
-            self.by_band.precious[value.band] += 1
+    @contextmanager
+    def changing(self, value: LargeValue) -> Iterator[None]:
+        """Keep the totals right while the block changes the value's sizes or hits, or ends it."""
+        self._count(value, -1)
+        yield
+        self._count(value, 1)
+
+    def _count(self, value: LargeValue, count: int) -> None:
+        if not value.size_bytes:
+            return
+        band = value.band
+        self.by_band.add(band, count * value.size_bytes)
+        if is_valuable(band) and value not in self.ended:
+            self.worth_keeping.add(count, value.size_bytes)
+            self.at_risk.add(count, value.short_bytes)
+            if value.cost * value.size_bytes >= PRECIOUS_S:
+                self.by_band.precious[band] += count
 
 
 class SavedParts:
@@ -210,38 +225,50 @@ class SavedParts:
     Decoding is slow, so it is done before the node joins the cluster. `PartTable.restore` then
     adopts the collections as they are; `PartTable` documents them.
 
+    Args:
+        pages: The parts; None if the disk has never had one.
+        recorded: The parts that the ledger lists.
+
     Attributes:
+        differing: The parts that are in only one of those two lists.
         had_parts: Whether the disk has ever had a part, so that it may have stray files.
         clock: A lower bound on the earlier process's `Ranking.clock`.
         written: A lower bound on its `Ranking.written`.
     """
 
-    def __init__(self, rows: Iterable[PartRow] | None) -> None:
-        self.had_parts = rows is not None
+    def __init__(self, pages: PartPages | None, recorded: PartPages = ()) -> None:
+        self.had_parts = pages is not None
         self.clock = 0.0
         self.written = 0
-        self.values = OrderedDict[bytes, LargeValue]()
+        self.values = dict[bytes, LargeValue]()
         self.held: dict[Part, HeldPart] = {}
         self.totals = PartTotals()
-        for row in rows or ():
+        for row in rows_in(pages or ()):
             self._add(row)
+        self.differing = [] if pages is recorded else self._compare(recorded)
         values = self.values.values()
         self.unverified: dict[HeldPart, None] = dict.fromkeys(self.held.values())
-        self.unfinished: dict[LargeValue, None] = dict.fromkeys(values)
+        self.unfinished = {value: None for value in values if value.lease_s}
         self.newest = {value.key: value.id for value in values}
         self.newcomers = dict.fromkeys(sorted(values, key=attrgetter("stamp")))
+
+    def _compare(self, recorded: PartPages) -> list[Part]:
+        unlisted = self.held.copy()
+        listed = (read_part(row[0]) for row in rows_in(recorded))
+        gone = [part for part in listed if unlisted.pop(part, None) is None]
+        return [*gone, *unlisted]
 
     def _add(self, row: PartRow) -> None:
         packed, cost, hits, priority, stamp, lease_s = row
         part = read_part(packed)
         if (value := self.values.get(part.id)) is None:
-            value = LargeValue(part.id, part.key, cost, scope_of(part.key), hits=hits)
+            value = LargeValue(part.id, part.key, cost, _interned(scope_of(part.key)), hits=hits)
             self.values[part.id] = value
         value.priority = priority
-        value.lease_s = lease_s
+        value.lease_s = max(value.lease_s, lease_s)
         value.stamp = max(value.stamp, stamp)
-        held = HeldPart(part, -inf, has_file=True, written=part.size_bytes)
-        value.parts[part.number] = held
+        held = HeldPart(part, _NEVER, has_file=True, written=part.size_bytes)
+        value.parts.insert(value.index_of(part.number), held)
         self.held[part] = held
         self.totals.add(value, room_for(part))
         self.clock = max(self.clock, priority - value.gain)
@@ -252,13 +279,13 @@ class PartTable:
     """The in-memory table of the parts on this node's disk.
 
     Attributes:
-        values: By id, in the order in which the collector is to check them.
+        values: By id.
         arriving: The parts that are not stored yet.
         unverified: The stored parts whose other copies the replicator has yet to look for.
         extra: The parts that are or were held in place of an absent node, in the order of eviction.
-        valuable: The values that are costly or much read.
         unfinished: The values whose writers may still be at work.
         committed: Those of them whose manifests have passed this node under the current ring.
+        deleted: The values whose keys were deleted here since the collector last checked them.
         ended: The deleted, replaced or lost values, whose files stay until their last readers
             finish or the space is needed.
         unlinked: The names of the files that the cold process has yet to be told to remove.
@@ -295,16 +322,17 @@ class PartTable:
         self.extra = OrderedDict[HeldPart, None]()
         self.unfinished = saved.unfinished
         self.committed: set[LargeValue] = set()
+        self.deleted: dict[LargeValue, None] = {}
         self.ended = saved.totals.ended
         self.unlinked: list[str] = []
         self.unrecorded: dict[Part, int] = {}
         self.unsynced: dict[HeldPart, None] = {}
         self._is_recorded = False
+        self._differing = saved.differing
         self._newest = saved.newest  # the id of the last value that came, by key
         self._newcomers = saved.newcomers  # the oldest first
         self._heap: list[tuple[float, bytes]] = []  # the others' priorities, perhaps outdated; ids
         self._totals = saved.totals
-        self.valuable = saved.totals.valuable
         self.worth_keeping = saved.totals.worth_keeping
         self.at_risk = saved.totals.at_risk
         self.bytes_by_namespace = saved.totals.bytes_by_namespace
@@ -334,14 +362,14 @@ class PartTable:
         Sorting all at once would stall the node. So the generator sorts in batches, and yields None
         items in proportion to that work, which lets the caller pause.
         """
-        values = list(dict.values(self.values))
+        values = list(self.values.values())
         priority = attrgetter("priority")
         runs = []
         for at in range(0, len(values), SORTED_VALUES):
             runs.append(sorted(values[at : at + SORTED_VALUES], key=priority, reverse=True))
             yield from repeat(None, len(runs[-1]) // SORTED_PER_ITEM)
         for value in heapq.merge(*runs, key=priority, reverse=True):
-            yield from [*value.parts.values()]
+            yield from [*value.parts]
 
     def has_ended(self, id: bytes) -> bool:
         """Return whether the value with this id is known to be deleted, replaced or lost."""
@@ -354,7 +382,7 @@ class PartTable:
                 part.id,
                 part.key,
                 cost,
-                scope_of(part.key),
+                _interned(scope_of(part.key)),
                 hits=hits,
                 lease_s=lease_s,
                 previous=self._newest.get(part.key, b""),
@@ -369,8 +397,10 @@ class PartTable:
         if value.id not in self.values:
             self.values[value.id] = value
             self._newest[value.key] = value.id
+        if not value.is_finished:
             self.unfinished[value] = None
-        value.parts[part.number] = self.held[part] = held = HeldPart(part, now)
+        self.held[part] = held = HeldPart(part, now)
+        value.parts.insert(value.index_of(part.number), held)
         self.arriving[held] = None
         self._account(value, room_for(part))
         value.stamp = self._ranking.stamp(room_for(part), value.size_bytes, self._budget.limit)
@@ -399,7 +429,7 @@ class PartTable:
     def end_lease(self, value: LargeValue) -> None:
         """End the lease that came with the value's parts, also for the next process."""
         if value.lease_s and self._is_recorded:
-            self.unrecorded |= {held.part: 0 for held in value.parts.values()}
+            self.unrecorded |= {held.part: 0 for held in value.parts}
         value.lease_s = 0.0
 
     def note_entries(
@@ -414,7 +444,7 @@ class PartTable:
     def note_deleted(self, key: bytes) -> None:
         """Have the garbage collector check the deleted key's large value next, if it had one."""
         if id := self._newest.get(key):
-            self.values.move_to_end(id, last=False)
+            self.deleted[self.values[id]] = None
 
     def note_read(self, value: LargeValue, now: float) -> None:
         """Count a client's read of the value on this node."""
@@ -425,19 +455,17 @@ class PartTable:
     def note_hits(self, value: LargeValue, hits: int) -> None:
         """Raise the value's hit count to ``hits``, which may come from another node, and rerank."""
         if hits > value.hits:
-            self._ranking.parts.add(value.band, -value.size_bytes)
-            value.hits = hits
-            self._ranking.parts.add(value.band, value.size_bytes)
+            with self._totals.changing(value):
+                value.hits = hits
             self._rank(value)
-            self._totals.note_worth(value)
 
     def note_copies(self, held: HeldPart, *, is_short: bool) -> None:
         """Record whether the part has too few copies."""
         if held.is_short != is_short:
             held.is_short = is_short
             value = self.values[held.part.id]
-            value.short_bytes += room_for(held.part) if is_short else -room_for(held.part)
-            self._totals.note_worth(value)
+            with self._totals.changing(value):
+                value.short_bytes += room_for(held.part) if is_short else -room_for(held.part)
 
     def end(self, id: bytes) -> None:
         """Mark a value as deleted or replaced, so that its parts are refused from now on."""
@@ -445,11 +473,11 @@ class PartTable:
         if len(self._tombstones) > MAX_TOMBSTONES:
             self._tombstones.popitem(last=False)
         if value := self.values.get(id):
-            self.ended[value] = None
-            self._totals.note_worth(value)
+            with self._totals.changing(value):
+                self.ended[value] = None
 
     def remove_value(self, value: LargeValue) -> None:
-        for held in list(value.parts.values()):
+        for held in list(value.parts):
             self.remove(held)
 
     def remove(self, held: HeldPart) -> None:
@@ -459,7 +487,7 @@ class PartTable:
         part = held.part
         value = self.values[held.part.id]
         self.note_copies(held, is_short=False)
-        del self.held[part], value.parts[part.number]
+        del self.held[part], value.parts[value.index_of(part.number)]
         self.arriving.pop(held, None)
         self.unverified.pop(held, None)
         self.extra.pop(held, None)
@@ -476,6 +504,7 @@ class PartTable:
         del self.values[value.id]
         self.committed.discard(value)
         self.unfinished.pop(value, None)
+        self.deleted.pop(value, None)
         self.ended.pop(value, None)
         self._newcomers.pop(value, None)
         if self._newest.get(value.key) == value.id:
@@ -572,21 +601,21 @@ class PartTable:
 
     # --- the ledger's record of the parts ---------------------------------------------------------
 
-    def begin_records(self, recorded: Iterable[PartRow]) -> None:
-        """Start tracking which changes of parts must be written to the ledger.
-
-        The ledger already lists the files in ``recorded``. Any differences from this table are
-        queued for the next commit.
-        """
-        stored = {held.part.pack(): held for held in self.held.values() if held.is_stored}
-        gone = [read_part(row[0]) for row in recorded if stored.pop(row[0], None) is None]
+    def begin_records(self) -> None:
+        """Queue all parts for the first commit of a new ledger, and track their changes."""
         self._is_recorded = True
-        self.unsynced = dict.fromkeys(stored.values())
-        self.unrecorded = dict.fromkeys([*gone, *(held.part for held in self.unsynced)], 0)
+        self.unrecorded = {}
+        self.record_again(part for part, held in self.held.items() if held.is_stored)
+
+    def resume_records(self) -> None:
+        """Queue the parts in which an adopted ledger differs from the table, and track changes."""
+        self._is_recorded = True
+        self.record_again(self._differing)
+        self._differing = []
 
     def unsettled(self) -> list[Part]:
         """Return the parts whose records in the ledger may differ from those of `saved`."""
-        ended = [held for value in self.ended for held in value.parts.values()]
+        ended = [held for value in self.ended for held in value.parts]
         return [*self.unrecorded, *(held.part for held in (*self.unsynced, *ended))]
 
     def record_again(self, parts: Iterable[Part]) -> None:
@@ -620,15 +649,15 @@ class PartTable:
 
     # --- a restart --------------------------------------------------------------------------------
 
-    def saved(self) -> list[PartRow] | None:
+    def saved(self) -> PartPages | None:
         """Return the rows to save for a restart (`SavedParts`); None if there never was a part."""
-        rows = [
+        rows = (
             self.row_of(held)
             for value in self.values.values()
-            for held in value.parts.values()
+            for held in value.parts
             if held.is_stored and value not in self.ended
-        ]
-        return rows if self.changes else None
+        )
+        return in_pages(rows) if self.changes else None
 
     def restore(self, saved: SavedParts) -> None:
         """Replace the table's content with the parts that an earlier process left.

@@ -18,7 +18,7 @@ from tiercluster.cluster.protocol.messages import Kind
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.background import MAX_REST_S, MIN_SHARE, QUIET_S
-from tiercluster.node.store.parts import collector, replicator
+from tiercluster.node.store.parts import replicator
 from tiercluster.node.store.parts.files import ABANDONED_S
 from tiercluster.node.store.parts.service import ChannelOffer
 from tiercluster.node.store.tables import part_table
@@ -153,7 +153,7 @@ def test_a_disk_that_returns_with_its_files_is_sent_nothing(make: Make, replicas
 def test_parts_are_copied_as_soon_as_their_node_is_no_longer_expected_back(
     three: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(collector, "ROUND_VALUES", 0)  # among many values, a turn comes late
+    monkeypatch.setattr(replicator.Replicator, "recheck", lambda self, value: None)  # it is rare
     three.set("k", WIDE)
     three.cluster["n2"].is_running = False
     three.cluster.down("n2")
@@ -549,7 +549,7 @@ def test_the_total_at_risk_follows_reads_removals_and_the_end_of_a_value(three: 
     three.set("k", WIDE)
     table = three.table("n1")
     (stored,) = table.values.values()
-    first, second, *_ = stored.parts.values()
+    first, second, *_ = stored.parts
     table.note_copies(first, is_short=True)
     table.note_copies(second, is_short=True)
     assert table.at_risk.amount == (0, 0)

@@ -1,0 +1,80 @@
+"""A node with many more files than one round of its collector checks."""
+
+from __future__ import annotations
+
+import tracemalloc
+from unittest.mock import patch
+
+import pytest
+
+from tests.harness.memory_parts import PIECE, SOON_S, Make, Nodes, value
+from tiercluster.cluster.protocol.messages import MovePart
+from tiercluster.node.settings import MiB
+from tiercluster.node.store.parts import collector, replicator
+from tiercluster.node.store.parts.collector import Collector
+from tiercluster.node.store.tables.part_table import PartTable, SavedParts
+from tiercluster.node.store.tiers.cold import DiskBudget
+from tiercluster.store.parts import Part
+
+pytestmark = pytest.mark.slow
+
+FITTING = 270  # values, on the disk of `node`
+
+
+@pytest.fixture
+def node(make: Make, monkeypatch: pytest.MonkeyPatch) -> Nodes:
+    monkeypatch.setattr(collector, "ROUND_VALUES", 16)
+    monkeypatch.setattr("tiercluster.cluster.large.upload.PART_PIECES", 16)
+    monkeypatch.setattr("tiercluster.node.store.parts.service.PART_PIECES", 16)
+    return make(nodes=1, replicas=1, cold_bytes=24 * MiB)
+
+
+def fill(node: Nodes, name: str, count: int, *tags: str, cost: float | None = None) -> None:
+    data = value(0, 9 * PIECE)
+    for number in range(count):
+        assert node.set(f"{name}{number}", data, None, *tags, cost=cost)
+        if not number % 10:
+            node.wait(0.1)
+
+
+def test_values_that_have_ended_unseen_make_room_before_many_live_ones(node: Nodes) -> None:
+    fill(node, "old", 110)
+    fill(node, "dead", 80, "tag", cost=600)
+    fill(node, "young", FITTING - 190)
+    node.wait(SOON_S)
+    node.run(node.api.tags.invalidate("tag"))
+    fill(node, "new", 60)
+    assert node.count("large_values_evicted") <= FITTING // 32
+
+
+def test_a_write_to_a_full_disk_has_only_a_few_values_checked(node: Nodes) -> None:
+    fill(node, "old", FITTING + 10)
+    check = Collector._check  # noqa: SLF001 - no counter shows this work
+    with patch.object(Collector, "_check", autospec=True, side_effect=check) as checks:
+        fill(node, "new", 50)
+    assert node.count("large_values_evicted") >= 50
+    assert sum(len(call.args[1]) for call in checks.call_args_list) < 5 * 50
+
+
+def test_a_small_part_is_copied_by_one_request(three: Nodes) -> None:
+    three.set("k", value(0, 12 * PIECE + 100))
+    three.wait(2 * SOON_S)
+    part = min(three.sent_parts(), key=lambda part: part.size_bytes)
+    three.lose(part, three.having(part)[0])
+    with patch.object(replicator, "MovePart", wraps=MovePart) as requests:
+        three.wait(2 * SOON_S)
+    assert (len(three.having(part)), requests.call_count) == (2, 1)
+
+
+def test_a_start_needs_no_more_memory_than_the_table_reports() -> None:
+    table = PartTable(DiskBudget(2**40))
+    for number in range(6000):
+        part = Part(number.to_bytes(16), 0, 0, MiB, b"\4team%080d" % number)
+        table.note_written(table.reserve(table.value_for(part, 1e-5), part, 0.0), MiB)
+    saved = table.saved()
+    tracemalloc.start()
+    table.restore(SavedParts(saved))
+    _, peak_bytes = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert peak_bytes < table.size_bytes
+    assert not table.unfinished  # each eviction looks at those
