@@ -156,6 +156,7 @@ WEEKLY = [
     Stage(
         "embedded", ("chaos/embedded/",), subject=("tiercluster/embedded/", "tiercluster/store/")
     ),
+    Stage("many-files", ("chaos/test_many_files.py",), timeout_s=LONG_S, subject=REAL_NODES),
     Stage("all-budgets", ("integration/test_budgets.py",), subject=NODES),
     Stage("fuzzers", ("chaos/fuzz/",), subject=(*NODES, "tiercluster/values/")),
     Stage(
