@@ -4,7 +4,7 @@ Three nodes store persistent values of 1 KB to 16 MB, each twice. A third of the
 Then the disk of n2 fails.
 
 One client reads and writes small values as fast as it can, and reads a stored value in every
-twentieth call. It runs before the fault, and for as long from the start of the repair, which then
+twentieth call. It runs before the fault, and during at most half of the repair, which then
 ends on an idle cluster. At the end n1 is killed, and a sample of the values is read from n3.
 """
 
@@ -141,7 +141,8 @@ def repair(client: Client, admin: Admin, count: int, seconds: float) -> Sample:
     while not admin.hello().unplaced:
         run_client(client, BATCH, 0.2, lambda: True)
     began = before._replace(at=time.monotonic())
-    during = run_client(client, count, seconds, partial(is_settled, admin))
+    halfway_bytes = 1.25 * before.size_bytes  # the two disks will grow by half
+    during = run_client(client, count, seconds, lambda: Mark.of(admin).size_bytes > halfway_bytes)
     loaded = Mark.of(admin)
     wait_until(partial(is_settled, admin), "the copies are replaced", REPAIR_S)
     ended = Mark.of(admin)

@@ -29,6 +29,7 @@ NODE_MIB = 128  # hot and warm together, as by default
 TIMES_MEMORY = 4
 REPEATS = 4  # calls for earlier results, for each new result
 SETTLE_S = 2.0  # the work that a server does so long after a turn still counts
+MAX_LOST_SHARE = 0.01  # a server with a disk that misses more has failed, and its figures mislead
 BUSY_SHARE = 0.5  # of a core: what the deployment guide plans for
 PACES = {"10 calls a second": 10, "1 call a second": 1, "1 call in 10 seconds": 0.1}
 
@@ -53,7 +54,7 @@ class Load(NamedTuple):
         numbers = [
             batch * len(self.sizes) + place
             for place in range(len(self.sizes))
-            for batch in (new, *chance.sample(range(round_number, new), REPEATS))
+            for batch in (new, *chance.choices(range(round_number, new), k=REPEATS))
         ]
         chance.shuffle(numbers)
         return numbers
@@ -100,13 +101,16 @@ def turn(load: Load, pool: Executor, side: str, servers: Servers, round_number: 
     calls = load.play(pool, side, load.numbers_in(round_number))
     cpu_s = servers.cpu_s() - before_s
     hits = [call for call in calls if call.is_hit]
+    recomputed = 1 - len(hits) / (REPEATS * len(load.sizes))
+    if side != REDIS and recomputed > MAX_LOST_SHARE:
+        raise SystemExit(f"{side} missed {recomputed:.0%} of its results: is the machine busy?")
     return {
         CALLS: len(calls) / cpu_s,
         MEGABYTES: sum(call.size_bytes for call in calls) / MB / cpu_s,
         "p99 of all calls, ms": p99_ms(calls),
         "p99 of calls for 1 KB, ms": p99_ms(call for call in calls if call.size_bytes == 1000),
         "Peak memory, MB": sum(servers.peaks_mb()),
-        RECOMPUTED: 100 * (1 - len(hits) / (REPEATS * len(load.sizes))),
+        RECOMPUTED: 100 * recomputed,
     }
 
 
