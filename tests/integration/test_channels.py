@@ -9,7 +9,8 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
+from math import inf
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -98,8 +99,13 @@ def cache(site: Site, namespace: str, monkeypatch: pytest.MonkeyPatch) -> Iterat
     assert site.cluster.order("status", "--wait", f"--timeout={WAIT_TIMEOUT_S}").code == 0
     with site.client(namespace=namespace) as client:
         assert client.set("k", site.value)
+        idle_channels(client).expire(inf)
         yield client
         client.clear()
+
+
+def idle_channels(cache: Any) -> Any:
+    return cache._store.access.channels  # noqa: SLF001
 
 
 def unused_ticket(cache: Client) -> tuple[str, ChannelTicket]:
@@ -110,7 +116,7 @@ def unused_ticket(cache: Client) -> tuple[str, ChannelTicket]:
 
 
 def opens(address: str, ticket: ChannelTicket) -> bool:
-    with suppress(NotOpened), connect(address, ticket, Timeouts(WAIT_TIMEOUT_S)):
+    with suppress(NotOpened), closing(connect(address, ticket, Timeouts(WAIT_TIMEOUT_S))):
         return True
     return False
 
@@ -119,6 +125,33 @@ def test_the_bytes_go_around_the_shard(site: Site, cache: Client) -> None:
     before, value = site.counters(), site.value * 4
     assert (cache.set("two parts", value), cache.get("two parts") == value) == (True, True)
     assert site.moved(before, 3 * len(value)) == (3 * len(value), 0)
+
+
+@pytest.mark.parametrize("event", ["nothing", "a reset", "silence", "a fork"])
+def test_a_channel_is_used_again_unless_it_was_lost(
+    site: Site, cache: Client, event: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert cache.get("k") == site.value
+    (first,) = idle_channels(cache)._idle  # noqa: SLF001
+    ours, silent = socket.socketpair()
+    if event == "a reset":
+        first.interrupt()
+    elif event == "silence":
+        monkeypatch.setattr(channels, "MAX_OPENING_S", 2.0)
+        first._socket, ours = ours, first._socket  # noqa: SLF001
+    elif event == "a fork":
+        monkeypatch.setattr(transfer, "process", lambda: (0, 0))
+    with ours, silent:
+        assert cache.get("k") == site.value
+    *_, last = idle_channels(cache)._idle  # noqa: SLF001
+    assert (last is first) == (event == "nothing")
+
+
+def test_closing_a_client_closes_its_channels(site: Site, cache: Client, namespace: str) -> None:
+    with site.client(namespace=namespace, timeout=WAIT_TIMEOUT_S + 1) as other:
+        assert other.get("k") == site.value
+        (channel,) = idle_channels(other)._idle  # noqa: SLF001
+    assert channel._socket.fileno() == -1  # noqa: SLF001
 
 
 @pytest.mark.parametrize("firewall", ["refuses", "is silent"])

@@ -7,7 +7,7 @@ import os
 import shutil
 import signal
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -27,6 +27,7 @@ from tiercluster import Client
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.cluster.large import transfer
 from tiercluster.cluster.large.channels import Channel, Timeouts, connect
+from tiercluster.cluster.large.tickets import REUSE_S
 from tiercluster.cluster.net.curve_keys import load_client_keys
 from tiercluster.cluster.protocol import messages as wire
 from tiercluster.cluster.protocol.codec import decode_reply, encode_reply, encode_request
@@ -303,10 +304,21 @@ def test_revocation_ends_a_channel(tmp_path: Path) -> None:
             suppress(EOFError),
         ):
             ci.set("k", LARGE)
-        with connect(*asked.call_args.args[:2], Timeouts(WAIT_TIMEOUT_S)) as channel:
+        with closing(connect(*asked.call_args.args[:2], Timeouts(WAIT_TIMEOUT_S))) as channel:
             shutil.rmtree(cluster.keys / "clients" / "ci")
             cluster.reload()
             wait_until(partial(is_cut, channel), "the channel is cut", timeout_s=PIECE_S / 2)
+
+
+@pytest.mark.slow
+def test_revocation_ends_an_idle_channel(tmp_path: Path) -> None:
+    with Cluster(tmp_path, 1) as cluster, cluster.of("ci", "ci") as ci:
+        ci.set("k", LARGE)
+        channel, *_ = ci._store.access.channels._idle  # noqa: SLF001
+        shutil.rmtree(cluster.keys / "clients" / "ci")
+        cluster.reload()
+        channel._socket.settimeout(REUSE_S)  # the node keeps it longer  # noqa: SLF001
+        assert channel._socket.recv(1) == b""  # noqa: SLF001
 
 
 def test_a_change_of_the_map_is_logged_with_its_credential(cluster: Cluster) -> None:

@@ -336,6 +336,7 @@ class Handle(StandsFor, Generic[C]):
             self._prober.stop_soon()
             self._hits.close()
             self._keeper.close()
+            self._store.close_idle()
             for connection in self._loop_connections:
                 connection.close()
             self._connection.close()

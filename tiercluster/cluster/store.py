@@ -146,6 +146,9 @@ class ClusterStore(Store):
             self._router = None  # the cluster was recreated, so its versions have begun anew
         self._keep_newest(*routers)
 
+    def close_idle(self) -> None:
+        self.access.channels.close()
+
     def _keep_newest(self, *routers: Router | None) -> None:
         known = filter(None, (*routers, self._router))
         self._router = max(known, key=lambda router: router.version, default=None)

@@ -214,6 +214,10 @@ class Store(Protocol):
         """
         return
 
+    def close_idle(self) -> None:
+        """Close the connections that were kept for later transfers of large values."""
+        return
+
     # --- health and durability ------------------------------------------------------------------
 
     def probe(self, space: Space) -> Procedure[Hashable]:

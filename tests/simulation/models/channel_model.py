@@ -43,6 +43,7 @@ class End:
         self._inbox: deque[tuple[float, bytes]] = deque()  # with the times of arrival
         self._is_closed = False
         self.other = self
+        self.name = b""
 
     def send(self, data: bytes) -> None:
         if self._is_closed:
@@ -75,9 +76,28 @@ class End:
 
 
 def connect(
-    network: Network, host: Host, address: str, ticket: ChannelTicket, timeouts: Timeouts
+    network: Network,
+    host: Host,
+    address: str,
+    ticket: ChannelTicket,
+    timeouts: Timeouts,
+    idle: End | None,
 ) -> Thread[End]:
-    """Open a channel and return the caller's end, or raise `NotOpened`."""
+    """Begin a transfer and return the caller's end, or raise `NotOpened`."""
+    ours = idle or (yield from _open(network, host, address, ticket))
+    if ours._host is not host:  # the clients of a world share their idle channels
+        ours.close()
+    try:
+        ours.send(ticket.secret)
+        yield from ours.receive(timeouts.opening_s)
+    except OSError as error:
+        ours.close()
+        raise NotOpened(str(error)) from error
+    ours.name = ticket.secret
+    return ours
+
+
+def _open(network: Network, host: Host, address: str, ticket: ChannelTicket) -> Thread[End]:
     server: Any = network.servers[address]
     ours = End(network, host)
     theirs = End(network, server)
@@ -88,12 +108,6 @@ def connect(
         theirs.close()
     elif server.channels == "open" and server.is_up and network.is_free(host, server):
         server.shard.channel_arrived(ticket.number, theirs)
-    try:
-        ours.send(ticket.secret)
-        yield from ours.receive(timeouts.opening_s)
-    except OSError as error:
-        ours.close()
-        raise NotOpened(str(error)) from error
     return ours
 
 
@@ -134,8 +148,9 @@ class _ClientChannel:
 
 def run_job(network: Network, client: Host, job: Job) -> Thread[None]:
     """Run a transfer as `Job.run` does, over a simulated channel."""
+    idle = cast("End | None", job.reused)
     try:
-        end = yield from connect(network, client, job.address, job.ticket, job.timeouts)
+        end = yield from connect(network, client, job.address, job.ticket, job.timeouts, idle)
     except NotOpened as error:
         job.error = error
         return
@@ -145,8 +160,9 @@ def run_job(network: Network, client: Host, job: Job) -> Thread[None]:
             channel.received += yield from end.receive(job.timeouts.idle_s + job.timeouts.slack_s)
     except OSError as error:
         job.error = error.with_traceback(None)
+        end.close()
     job.moved_bytes = channel.moved_bytes
-    end.close()
+    job.channel = cast(Channel, end)
 
 
 def _blocks(job: Job, channel: _ClientChannel) -> bool:

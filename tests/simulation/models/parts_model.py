@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 import cbor2
 
 from tiercluster.cluster.large.channels import NotOpened, Timeouts
-from tiercluster.cluster.large.tickets import MAGIC, read_ticket
+from tiercluster.cluster.large.tickets import MAGIC, IdleChannels, read_ticket
 from tiercluster.node.common.cold_messages import (
     ColdAnswer,
     ColdCheckParts,
@@ -90,6 +90,7 @@ class PartsModel:
         self._in_order: deque[ColdCreatePart | ColdRemoveParts | ColdListParts] = deque()
         self._threads: dict[int, Thread[None]] = {}  # by the token of their first command
         self.sockets: dict[int, End] = {}
+        self._idle = IdleChannels(End.close)
 
     @property
     def is_idle(self) -> bool:
@@ -114,11 +115,13 @@ class PartsModel:
                 self._start(command.token, self._change_directory())
 
     def interrupt(self) -> None:
-        """Break the channels of the transfers under way."""
+        """Break the channels of the transfers under way, and the idle ones."""
+        self._idle.expire(inf)
         for token in self._threads:
             self._hang_up(token)
 
     def die(self) -> None:
+        self._idle.expire(inf)
         for token in list(self.sockets):
             self._hang_up(token)
         while self._threads:
@@ -195,6 +198,8 @@ class PartsModel:
             if end and (order.to or order.is_write):
                 end.send(MAGIC) if order.is_write else (yield from end.receive(IDLE_S))
             self._answer(order, b"" if end or order.is_write else data)
+            if kept := self.sockets.pop(order.token, None):
+                self._idle.add(read_ticket(order.ticket).secret, kept, self._loop.now)
         except _DiskError as error:
             self._answer(order, error.args[0])
         except OSError as error:
@@ -205,8 +210,12 @@ class PartsModel:
 
     def _open_channel(self, order: ColdMovePart) -> Thread[End]:
         ticket = read_ticket(order.ticket)
+        if idle := self._idle.take(order.channel, self._loop.now):
+            self.sockets[order.token] = idle
+        elif order.channel:
+            raise NotOpened
         if order.to:
-            opening = connect(self._network, self._host, order.to, ticket, Timeouts(IDLE_S))
+            opening = connect(self._network, self._host, order.to, ticket, Timeouts(IDLE_S), idle)
             return self.sockets.setdefault(order.token, (yield from opening))
         end = self.sockets.get(order.token)
         if end is None or (yield from end.receive(IDLE_S)) != ticket.secret:

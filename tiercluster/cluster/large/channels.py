@@ -1,4 +1,4 @@
-"""A channel: a TCP connection that carries the bytes of one transfer to or from a disk process.
+"""A channel: a TCP connection that carries one transfer at a time to or from a disk process.
 
     caller --MovePart over ZeroMQ--> shard    decides, and answers with a `ChannelTicket`
     caller --MAGIC, number--> direct port     the shard passes the socket to its cold process
@@ -7,8 +7,12 @@
     the bytes, in either direction; during a write <--NOTICE-- now and then, as they arrive,
                                     and after it <--MAGIC--, once all are in the file
 
-A ticket opens one channel, within a few seconds. Only its number travels in the clear. The disk
+A ticket allows one transfer, within a few seconds. Only its number travels in the clear. The disk
 process reports a failure by hanging up. Channels block, and raise OSError.
+
+After a complete transfer, both ends keep the channel. If the next MovePart names it, the second and
+third steps are skipped. The new secret is still sent, so a request that was repeated or delayed can
+never put the bytes of another part on the channel.
 """
 
 from __future__ import annotations
@@ -17,8 +21,7 @@ import hmac
 import math
 import socket
 import struct
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from tiercluster.cluster.protocol.round_trip import RECEIVING_S
@@ -65,11 +68,13 @@ class Timeouts(NamedTuple):
 class Channel:
     """One end of a TCP connection that carries a part of a large value to or from a node.
 
-    ``moved_bytes`` counts what this end has sent and received.
+    ``moved_bytes`` counts what this end has sent and received. ``name`` is the secret of the latest
+    ticket that it has presented.
     """
 
     def __init__(self, connection: socket.socket) -> None:
         self._socket = connection
+        self.name = b""
         self.moved_bytes = 0
         self._timeouts = Timeouts(0.0)
         self._opened_at = self._moved_at = monotonic()
@@ -154,7 +159,7 @@ class Channel:
         """Perform the server's side of the handshake: start any TLS, and verify the caller.
 
         Args:
-            tls: The server's TLS context; None for plain TCP.
+            tls: The server's TLS context; None for plain TCP, or if TLS has been started before.
             secret: The ticket's secret, which the caller must send.
             idle_s: The timeout of each wait for the caller.
 
@@ -162,6 +167,7 @@ class Channel:
             OSError: The connection has failed, or the secret is wrong.
         """
         self._socket.settimeout(idle_s)
+        self._notice_at = math.inf
         if tls is not None:
             self._socket = secure = tls.wrap_socket(
                 self._socket, server_side=True, do_handshake_on_connect=False
@@ -171,8 +177,8 @@ class Channel:
         self.send(MAGIC)
         self._notice_at = monotonic() + RECEIVING_S
 
-    def present(self, ticket: ChannelTicket, timeouts: Timeouts) -> None:
-        """Perform the client's side of the handshake, authenticating with a one-time ticket."""
+    def open(self, ticket: ChannelTicket) -> None:
+        """Have a new connection passed to the node's disk process, and start any TLS."""
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.send(MAGIC + ticket.number)
         if ticket.fingerprint:
@@ -181,6 +187,12 @@ class Channel:
 
             self._socket = secure = client_context().wrap_socket(self._socket)
             check_pinned(secure, ticket.fingerprint)
+
+    def present(self, ticket: ChannelTicket, timeouts: Timeouts) -> None:
+        """Begin a transfer as the caller, authenticating with a one-time ticket."""
+        self._socket.settimeout(timeouts.opening_s)
+        self._timeouts = Timeouts(0.0)
+        self.name = ticket.secret
         self.send(ticket.secret)
         self.expect()
         self._socket.settimeout(timeouts.idle_s + timeouts.slack_s)
@@ -209,23 +221,26 @@ class Channel:
     def close(self) -> None:
         self._socket.close()
 
+    def __del__(self) -> None:
+        self.close()  # a client need not be closed, and a cancelled call abandons its channels
 
-@contextmanager
-def connect(address: str, ticket: ChannelTicket, timeouts: Timeouts) -> Iterator[Channel]:
-    """Open a TCP connection for one bulk transfer with the node at ``address``; close on exit.
+
+def connect(
+    address: str, ticket: ChannelTicket, timeouts: Timeouts, channel: Channel | None = None
+) -> Channel:
+    """Begin a transfer with the node at ``address``, on the idle ``channel`` or on a new one.
 
     Raises:
         NotOpened: The member is unreachable, or has not accepted the ticket.
     """
-    channel = None
     try:
-        try:
+        if channel is None:
             where = split(address)[0], ticket.port
             channel = Channel(socket.create_connection(where, timeouts.opening_s))
-            channel.present(ticket, timeouts)
-        except (OSError, UnicodeError) as error:  # UnicodeError: a malformed host name
-            raise NotOpened(str(error)) from error
-        yield channel
-    finally:
+            channel.open(ticket)
+        channel.present(ticket, timeouts)
+    except (OSError, UnicodeError) as error:  # UnicodeError: a malformed host name
         if channel is not None:
             channel.close()
+        raise NotOpened(str(error)) from error
+    return channel

@@ -1,9 +1,10 @@
-"""Tickets that open channels (`channels.py`), and a record of unreachable direct ports."""
+"""Tickets that open channels (`channels.py`), idle channels, and unreachable direct ports."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Hashable
 from struct import Struct
-from typing import NamedTuple
+from typing import Generic, NamedTuple, TypeVar
 
 from tiercluster.errors import ProtocolError
 
@@ -14,17 +15,22 @@ PREAMBLE_BYTES = len(MAGIC) + NUMBER_BYTES
 MIN_DETOUR_S = 1.0
 MAX_DETOUR_S = 300.0
 MAX_DETOURS = 4096
+REUSE_S = 20.0  # a caller uses no channel that was idle for longer: a firewall may have dropped it
+MAX_REUSED = 16  # the idle channels of one caller
+
+T = TypeVar("T")
 
 _HEAD = Struct(f">H{NUMBER_BYTES}s{SECRET_BYTES}s")
 
 
 class ChannelTicket(NamedTuple):
-    """A node's one-time permission to open a TCP connection for one bulk transfer.
+    """A node's one-time permission for one bulk transfer on a TCP connection.
 
     Attributes:
         port: The member's direct port.
         number: Identifies the ticket, and is sent unencrypted.
-        secret: Authenticates the caller, and is sent after any TLS handshake.
+        secret: Authenticates the caller, and is sent after any TLS handshake. Afterwards, it
+            is the name of the idle channel.
         fingerprint: The SHA-256 of the member's certificate; empty for plain TCP.
     """
 
@@ -42,6 +48,49 @@ def read_ticket(data: bytes) -> ChannelTicket:
     if len(data) < _HEAD.size:
         raise ProtocolError("the ticket for a transfer is cut off")
     return ChannelTicket._make((*_HEAD.unpack_from(data), data[_HEAD.size :]))
+
+
+class IdleChannels(Generic[T]):
+    """Channels between two transfers. The oldest are closed beyond ``limit``, or after ``idle_s``.
+
+    Threads may share this object: a channel belongs to the one that pops it.
+    """
+
+    def __init__(
+        self, close: Callable[[T], None], limit: int = MAX_REUSED, idle_s: float = REUSE_S
+    ) -> None:
+        self._close = close
+        self._limit = limit
+        self._idle_s = idle_s
+        self._idle: dict[T, tuple[Hashable, float]] = {}  # with its key and its expiry
+
+    def add(self, key: Hashable, channel: T, now: float) -> None:
+        self._idle[channel] = key, now + self._idle_s
+        self.expire(now)
+
+    def take(self, key: Hashable, now: float) -> T | None:
+        """Remove and return the channel that was last added under this key, if any."""
+        self.expire(now)
+        for channel, (its_key, _) in reversed(self._idle.copy().items()):
+            if its_key == key and self._idle.pop(channel, None) is not None:
+                return channel
+        return None
+
+    def discard(self, key: Hashable, now: float) -> None:
+        while channel := self.take(key, now):
+            self._close(channel)
+
+    def expire(self, now: float) -> None:
+        for channel, (_, expires) in self._idle.copy().items():
+            if now < expires and len(self._idle) <= self._limit:
+                return
+            if self._idle.pop(channel, None):
+                self._close(channel)
+
+    def close(self) -> None:
+        """Close all channels, and also those that are added later."""
+        self._limit = 0
+        self.expire(0.0)
 
 
 class Detours:

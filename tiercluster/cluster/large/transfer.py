@@ -14,8 +14,9 @@ from __future__ import annotations
 import threading
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
+from operator import methodcaller
 
 from tiercluster.cluster.protocol.messages import (
     MAX_FOUND_PARTS,
@@ -43,7 +44,7 @@ from tiercluster.tiermap import TierMap
 
 from .channels import Channel, NotOpened, Timeouts, connect
 from .placement import Placement
-from .tickets import ChannelTicket, Detours, read_ticket
+from .tickets import ChannelTicket, Detours, IdleChannels, read_ticket
 
 MAX_CHANNELS = 4  # the most concurrent channels of one call
 MAX_UPLOADS = 4  # the most concurrent uploads of one client
@@ -144,6 +145,9 @@ class Access:
     timeout: float
     is_proxied: bool = False
     queues: bool = True
+    channels: IdleChannels[Channel] = field(
+        default_factory=lambda: IdleChannels(methodcaller("close"))
+    )
     detours: Detours = field(default_factory=Detours)
     disk_sizes: DiskSizes = field(default_factory=DiskSizes)
     uploads: UploadQueue = field(default_factory=UploadQueue)
@@ -180,7 +184,10 @@ class PartOp(NodeOp):
 class Job:
     """The transfer of one part of a large value over its own TCP connection, and its outcome.
 
-    After `run`, ``error`` is None if the transfer has succeeded.
+    Attributes:
+        reused: The idle channel for which the ticket was issued, if any.
+        channel: After `run`, the channel, which is still open if the transfer has succeeded.
+        error: After `run`, None if the transfer has succeeded.
     """
 
     node: str
@@ -188,18 +195,21 @@ class Job:
     ticket: ChannelTicket
     timeouts: Timeouts
     work: Callable[[Channel], None]
+    reused: Channel | None = None
+    channel: Channel | None = None
     error: BaseException | None = None
     moved_bytes: int = 0
 
     def run(self) -> None:
         try:
-            with connect(self.address, self.ticket, self.timeouts) as channel:
-                try:
-                    self.work(channel)
-                finally:
-                    self.moved_bytes = channel.moved_bytes
+            self.channel = connect(self.address, self.ticket, self.timeouts, self.reused)
+            self.work(self.channel)
         except Exception as error:  # noqa: BLE001 - `Transfer.run` raises what it does not expect
             self.error = error.with_traceback(None) if isinstance(error, OSError) else error
+        if self.channel is not None:
+            self.moved_bytes = self.channel.moved_bytes
+            if self.error is not None:
+                self.channel.close()
 
 
 class Transfer:
@@ -214,6 +224,7 @@ class Transfer:
         self.placement = Placement(router.tier_map)
         self._failures = Counter[str]()
         self._paths: dict[str, Path] = {}
+        self._reused: dict[bytes, Channel] = {}  # by the ticket that was issued for each
         self._relayed_pieces = 1
         self._newest_version = 0  # of the maps under which members have answered
         self._error: TierclusterError = Unavailable(
@@ -359,12 +370,18 @@ class Transfer:
 
         If the node does not answer, the returned state is FAILED.
         """
-        ask = PartOp(node, fields, body)
         began = monotonic()
+        channels = self._access.channels
+        idle = channels.take((process(), node), began) if fields.via == Via.CHANNEL else None
+        ask = PartOp(node, replace(fields, channel=idle.name) if idle else fields, body)
         if not (yield from self._ask(ask)):
             return PartMoved(PartState.FAILED), b""
         answer = ask.result
         assert isinstance(answer, PartMoved)
+        if idle and answer.ticket:
+            self._reused[answer.ticket] = idle
+        elif idle:
+            channels.add((process(), node), idle, began)
         if body:
             self._note_relayed(ask.path, len(body), monotonic() - began)
         if answer.state == PartState.BUSY and self._access.queues:
@@ -385,7 +402,9 @@ class Transfer:
         if ticket and member is not None:
             path = self._paths[node]
             timeouts = Timeouts(self._patience_s(node), self._access.timeout, path.slack_s)
-            return Job(node, path.endpoint or member.address, read_ticket(ticket), timeouts, work)
+            address = path.endpoint or member.address
+            reused = self._reused.pop(ticket, None)
+            return Job(node, address, read_ticket(ticket), timeouts, work, reused)
         self._access.detours.note(node, monotonic(), was_opened=False)
         return None
 
@@ -400,16 +419,23 @@ class Transfer:
             yield from keep()
             running = yield ChannelWork(partial(_wait_for, running))
         for job in jobs:
-            was_opened = not isinstance(job.error, NotOpened)
+            self._note_outcome(job, monotonic())
+
+    def _note_outcome(self, job: Job, now: float) -> None:
+        if not isinstance(job.error, OSError | None):
+            raise job.error
+        was_opened = not isinstance(job.error, NotOpened)
+        if job.reused is None:
             later_s = DETOUR_SLACKS * job.timeouts.slack_s
-            self._access.detours.note(job.node, monotonic() + later_s, was_opened=was_opened)
-            if not isinstance(job.error, OSError | None):
-                raise job.error
-            if not was_opened:  # the detour needs time of its own
-                self._note_queued()
-            elif job.error is not None:
-                kind = DeadlineExceeded if isinstance(job.error, TimeoutError) else Unavailable
-                self.note_failure(job.node, kind(f"a transfer with {job.node} failed: {job.error}"))
+            self._access.detours.note(job.node, now + later_s, was_opened=was_opened)
+        if not was_opened:
+            self._access.channels.discard((process(), job.node), now)  # most likely dead, too
+            self._note_queued()  # a new channel or the detour needs time of its own
+        elif job.error is not None:
+            kind = DeadlineExceeded if isinstance(job.error, TimeoutError) else Unavailable
+            self.note_failure(job.node, kind(f"a transfer with {job.node} failed: {job.error}"))
+        elif job.channel is not None:
+            self._access.channels.add((process(), job.node), job.channel, now)
 
     # --- searching --------------------------------------------------------------------------------
 

@@ -837,6 +837,7 @@ class MovePart(Fields):
         hits: How often the value was read, if the sender is a holder.
         is_copy: A holder is copying the part in the background, and no client is waiting.
         lease_s: For how long to keep the part although its value has no manifest yet.
+        channel: The name of an idle channel on which the ticket will be presented, if any.
     """
 
     part: bytes
@@ -850,6 +851,7 @@ class MovePart(Fields):
     hits: Annotated[int, Range(0, 2**31 - 1)] = 0
     is_copy: bool = False
     lease_s: Ttl = 0.0
+    channel: bytes = b""
 
 
 @message

@@ -6,6 +6,7 @@
     the watchdog         fails a transfer whose read, write or flush does not return
 
 Each command is answered once. A thread owns its file and its channel; others only interrupt it.
+An idle channel has no thread and no buffer, and is not read until a command names it.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ from typing import TYPE_CHECKING
 import cbor2
 
 from tiercluster.cluster.large.channels import Channel, NotOpened, Timeouts, connect
-from tiercluster.cluster.large.tickets import MAGIC, read_ticket
+from tiercluster.cluster.large.tickets import MAGIC, REUSE_S, IdleChannels, read_ticket
+from tiercluster.common.clock import monotonic
 from tiercluster.common.files import sync_directory
 from tiercluster.errors import ProtocolError
 from tiercluster.node.common.cold_messages import (
@@ -55,6 +57,7 @@ if TYPE_CHECKING:
     from ssl import SSLContext
 
 MAX_THREADS = 2 * MAX_TRANSFERS  # includes aborted transfers that still hang in disk I/O
+MAX_IDLE_CHANNELS = 256
 WATCH_S = 0.1  # between two looks of the watchdog, and of an injected delay
 DISK_S = 5.0  # the timeout for disk I/O on one piece; clients try another node long before
 IDLE_S = 10.0  # without a byte from the other side
@@ -78,6 +81,7 @@ class PartWorkers:
         self.send = send
         self.faults = Faults(self._delay)
         self.flusher = Flusher()
+        self.idle = _idle_channels()
         self._in_order = ThreadPoolExecutor(1, "parts")
         self._syncing = ThreadPoolExecutor(1, "syncs")
         self._movers = ThreadPoolExecutor(MAX_THREADS, "transfer")
@@ -107,7 +111,22 @@ class PartWorkers:
     def _running(self) -> list[_Transfer]:
         return [transfer for transfer in self._transfers if not transfer.has_ended.is_set()]
 
+    def take_idle(self, name: bytes) -> Channel:
+        """Return the idle channel of this name; `NotOpened` if it has been closed."""
+        for transfer in self._transfers:
+            if transfer.secret == name:  # the caller had its last byte before this thread went on
+                transfer.has_ended.wait(IDLE_S)
+        if channel := self.idle.take(name, monotonic()):
+            return channel
+        raise NotOpened("the channel has been closed")
+
+    def _close_idle(self) -> None:
+        """Close the idle channels, and those of the running transfers when they end."""
+        self.idle.close()
+        self.idle = _idle_channels()
+
     def _cut(self, command: ColdCutChannels) -> None:
+        self._close_idle()
         for transfer in self._transfers:
             if transfer.token in command.transfers:
                 transfer.cut()
@@ -115,6 +134,7 @@ class PartWorkers:
 
     def finish(self) -> None:
         """End all transfers, and wait until no file is open."""
+        self._close_idle()
         for transfer in self._transfers:
             transfer.interrupt()
         for transfer in self._transfers:
@@ -224,6 +244,10 @@ class PartWorkers:
         return False
 
 
+def _idle_channels() -> IdleChannels[Channel]:
+    return IdleChannels(Channel.close, MAX_IDLE_CHANNELS, REUSE_S + IDLE_S)
+
+
 class _DiskError(Exception):
     """Tells a failure of the disk from one of the channel, which is an OSError too."""
 
@@ -241,6 +265,8 @@ class _Transfer:
         self._lock = threading.Lock()  # so that a channel is not closed while it is interrupted
         self._is_answered = self._is_at_disk = self._is_flushing = self._is_interrupted = False
         self._waited_s = 0.0
+        self._idle = workers.idle
+        self.secret = b""  # of its ticket, once the channel is open
         self.token = order.token
         self.has_ended = threading.Event()
 
@@ -291,7 +317,7 @@ class _Transfer:
     # --- its own thread ---------------------------------------------------------------------------
 
     def run(self) -> None:
-        """Carry out the transfer, report its outcome to the node, and then close the connection.
+        """Carry out the transfer, report its outcome to the node, and then release the channel.
 
         The report comes first, so that the node knows the outcome when the client's call returns.
         """
@@ -301,9 +327,10 @@ class _Transfer:
         with ExitStack() as stack:
             stack.callback(self.has_ended.set)
             try:
-                self._open_channel(stack)
+                self._open_channel()
                 work = self._verify if self._order.is_scrub else self._move
                 work(self._open_file(stack))
+                self._keep_channel()
             except _DiskError as error:
                 self._answer(error.args[0])
             except (OSError, ProtocolError) as error:
@@ -314,14 +341,27 @@ class _Transfer:
                 )
                 self._close()
 
-    def _open_channel(self, stack: ExitStack) -> None:
+    def _open_channel(self) -> None:
         order = self._order
+        if not order.ticket:
+            return
+        ticket = read_ticket(order.ticket)
+        if order.channel:
+            self._channel = self._workers.take_idle(order.channel)
+        if self._is_interrupted:
+            raise ConnectionAbortedError
         if order.to:
-            channel = connect(order.to, read_ticket(order.ticket), Timeouts(IDLE_S))
-            self._channel = stack.enter_context(channel)
+            self._channel = connect(order.to, ticket, Timeouts(IDLE_S), self._channel)
         elif self._channel is not None:
-            tls = _server_context(order.identity) if order.identity else None
-            self._channel.accept(tls, read_ticket(order.ticket).secret, IDLE_S)
+            tls = _server_context(order.identity) if order.identity and not order.channel else None
+            self._channel.accept(tls, ticket.secret, IDLE_S)
+        self.secret = ticket.secret
+
+    def _keep_channel(self) -> None:
+        with self._lock:
+            channel, self._channel = self._channel, None
+        if channel is not None:
+            self._idle.add(self.secret, channel, monotonic())
 
     def _open_file(self, stack: ExitStack) -> PartFile:
         path = os.path.join(self._workers.directory, self._part.name)

@@ -340,6 +340,8 @@ class ColdWorker:
         if now < self._next_check:
             return
         self._next_check = now + CHECK_S
+        if self._parts is not None:
+            self._parts.idle.expire(now)
         was_gone, self._gone = self._gone, self._store.check()
         if self._gone is not None and was_gone is None:
             self._send(ColdNote("error", "cold_store_gone", (("error", self._gone.detail),)))

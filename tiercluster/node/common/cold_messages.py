@@ -170,6 +170,7 @@ class ColdMovePart:
         to: The address of the member to which to open the channel.
         descriptor: The shard's socket of an incoming channel; a copy travels beside the command.
         identity: The certificate and key for TLS on an incoming channel.
+        channel: The name of the idle channel to use instead of a new one.
         is_scrub: The pieces are only verified, on the disk itself and not in the page cache.
     """
 
@@ -183,12 +184,13 @@ class ColdMovePart:
     to: str = ""
     descriptor: int = -1
     identity: _Copied = field(default=b"", repr=False)
+    channel: _Copied = field(default=b"", repr=False)
     is_scrub: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class ColdCutChannels:
-    """Abort file transfers by closing their connections. Each transfer still gets its answer.
+    """Abort file transfers, and close all idle channels. Each transfer still gets its answer.
 
     Attributes:
         transfers: The tokens of the `ColdMovePart` commands to abort.

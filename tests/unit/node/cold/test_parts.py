@@ -23,7 +23,14 @@ import pytest
 from tests.harness.small_parts import small_parts
 from tiercluster.cluster.large import channels
 from tiercluster.cluster.large.channels import Channel, NotOpened, Timeouts, connect
-from tiercluster.cluster.large.tickets import MAGIC, PREAMBLE_BYTES, ChannelTicket
+from tiercluster.cluster.large.tickets import (
+    MAGIC,
+    MAX_REUSED,
+    PREAMBLE_BYTES,
+    REUSE_S,
+    ChannelTicket,
+    IdleChannels,
+)
 from tiercluster.node.cold import disk as disk_module
 from tiercluster.node.cold import parts
 from tiercluster.node.cold.directory import NAME
@@ -93,15 +100,30 @@ class Disk:
     def channel(self, order: ColdMovePart, **forged: Any) -> Iterator[Channel]:
         with ThreadPoolExecutor(1) as pool:
             accepted = pool.submit(self.accept, order)
-            with connect(ADDRESS, self.ticket._replace(**forged), Timeouts(WAIT_S)) as channel:
+            ticket = self.ticket._replace(**forged)
+            with closing(connect(ADDRESS, ticket, Timeouts(WAIT_S))) as channel:
                 accepted.result()
                 yield channel
 
-    def store(self) -> None:
+    @contextmanager
+    def idle_channel(self) -> Iterator[Channel]:
         with self.channel(WRITE) as channel:
             channel.send(CONTENT)
             channel.await_stored()
-        assert self.answer() == DONE
+            assert self.answer() == DONE
+            yield channel
+
+    def read_on(self, channel: Channel, **forged: Any) -> bytes:
+        ticket = self.ticket._replace(secret=os.urandom(16))
+        order = replace(READ, ticket=ticket.pack(), identity=self._identity, channel=channel.name)
+        self.workers.carry_out(order, None)
+        connect(ADDRESS, ticket._replace(**forged), Timeouts(WAIT_S), channel)
+        channel.receive(found := memoryview(bytearray(len(CONTENT))))
+        return bytes(found)
+
+    def store(self) -> None:
+        with self.idle_channel():
+            pass
 
 
 def assert_hung_up(channel: Channel) -> None:
@@ -143,8 +165,9 @@ def test_what_a_channel_has_written_is_read_from_any_piece_on(disk: Disk) -> Non
     for start, end in ((0, len(CONTENT)), (PIECE, 2 * PIECE), (3 * PIECE, len(CONTENT))):
         with disk.channel(replace(READ, start=start, end=end)) as channel:
             channel.expect(CONTENT[start:end])
+            assert (disk.answer(), channel.moved_bytes) == (DONE, end - start)
+            disk.workers.finish()
             assert_hung_up(channel)
-        assert (disk.answer(), channel.moved_bytes) == (DONE, end - start)
 
 
 def test_only_the_named_channels_are_cut(disk: Disk) -> None:
@@ -343,3 +366,37 @@ def test_a_long_wait_for_a_disk_that_keeps_flushing_is_no_failure(
     for _ in range(30):
         disk.workers.carry_out(replace(WRITE, start=3 * PIECE, data=CONTENT[3 * PIECE :]), None)
     assert {disk.answer() for _ in range(30)} == {DONE}
+
+
+# --- idle channels --------------------------------------------------------------------------------
+
+
+def test_a_channel_carries_many_transfers_but_each_needs_its_own_ticket(disk: Disk) -> None:
+    with disk.idle_channel() as channel:
+        for _ in range(3):
+            assert (disk.read_on(channel), disk.answer()) == (CONTENT, DONE)
+        with pytest.raises(NotOpened):
+            disk.read_on(channel, secret=channel.name)
+        assert disk.answer() == BROKEN_OFF
+
+
+@pytest.mark.parametrize("end", ["new credentials", "the store closes"])
+def test_an_idle_channel_is_closed(disk: Disk, end: str) -> None:
+    with disk.idle_channel() as channel:
+        if end == "new credentials":
+            assert disk.ask(ColdCutChannels(1, ())) == DONE
+        else:
+            disk.workers.finish()
+        assert_hung_up(channel)
+        with pytest.raises(NotOpened):
+            disk.read_on(channel)
+        assert not disk.answer().was_opened
+
+
+def test_idle_channels_are_limited_in_number_and_age() -> None:
+    closed = list[int]()
+    idle = IdleChannels(closed.append)
+    for number in range(MAX_REUSED + 1):
+        idle.add("n1", number, 0.0)
+    assert (idle.take("n2", 0.0), idle.take("n1", 0.0), closed) == (None, MAX_REUSED, [0])
+    assert (idle.take("n1", REUSE_S), closed) == (None, [*range(MAX_REUSED)])

@@ -89,6 +89,7 @@ class PartFiles:
         self.needs_check = False
         self.on_damage: Callable[[list[bytes]], None] = lambda ids: None
         self.moving: dict[int, Moving] = {}
+        self._has_channels = False  # whether the cold process has ever had one
         self.unlinking = 0  # the number of delete commands in flight
 
     # --- what this node can do now ----------------------------------------------------------------
@@ -146,13 +147,16 @@ class PartFiles:
         return is_possible
 
     def keep_only(self, admitted: Admitted, now: float) -> None:
-        """Abort the running transfers that the current credentials no longer allow."""
+        """Abort the running transfers that the current credentials no longer allow.
+
+        All idle channels are closed, too.
+        """
         revoked = [
             token
             for token, (sender, needed, part) in self.moving.items()
             if not admitted.allows(sender, needed, part.key)
         ]
-        if revoked:
+        if revoked or self._has_channels:
             cut = partial(ColdCutChannels, transfers=tuple(revoked))
             self._queue.submit(cut, lambda *_: None, now, DIRECTORY_S)
 
@@ -183,6 +187,7 @@ class PartFiles:
         if is_write:
             held.writes += 1
         has_channel = isinstance(order, ColdMovePart) and order.ticket
+        self._has_channels |= bool(has_channel)
         deadline_s = TRANSFER_S if has_channel else DIRECTORY_S
         token = self._queue.submit(
             lambda issued: replace(order, token=issued), finish, now, deadline_s

@@ -32,7 +32,7 @@ from tiercluster.cluster.large.placement import (
     slot_of_part,
     takes_parts,
 )
-from tiercluster.cluster.large.tickets import Detours
+from tiercluster.cluster.large.tickets import Detours, IdleChannels, read_ticket
 from tiercluster.cluster.protocol.messages import (
     MAX_FOUND_PARTS,
     Evicts,
@@ -54,7 +54,7 @@ from tiercluster.node.store.second_copies import SecondCopies, stops_with_disk
 from tiercluster.node.store.tables.part_table import HeldPart, LargeValue, PartTable, room_for
 from tiercluster.store.parts import Part, bytes_of
 from tiercluster.store.ranking import Amount
-from tiercluster.tiermap import Tier
+from tiercluster.tiermap import Member, Tier
 
 from .files import PartFiles
 from .tasks import Steps, Task, ask
@@ -176,6 +176,7 @@ class Replicator:
         self.keeps_last_copies = False  # this node is stopping, and a valuable part found no room
         self._awaited: Sequence[tuple[str, ...]] = ()  # the holders for which copies were put off
         self._detours = Detours()
+        self._channels = IdleChannels[bytes](lambda name: None)  # the cold process closes them
         self._lane = background.lane()
         self._has_clients = background.has_clients
         self._copied = background.copied
@@ -611,7 +612,9 @@ class Replicator:
         value = self._table.values[held.part.id]
         hits = min(value.hits, MAX_SENT_HITS)
 
-        def write(start: int, end: int, via: Via, body: bytes = b"") -> Steps[PartMoved]:
+        def write(
+            start: int, end: int, via: Via, body: bytes = b"", idle: bytes = b""
+        ) -> Steps[PartMoved]:
             fields = MovePart(
                 packed,
                 start,
@@ -623,6 +626,7 @@ class Replicator:
                 hits=hits,
                 is_copy=True,
                 lease_s=value.lease_s,
+                channel=idle,
             )
             (reply,) = yield [ask(self._peers, node, Kind.MOVE_PART, fields, body)]
             answer = reply.fields if reply else None
@@ -632,11 +636,14 @@ class Replicator:
             self._rests_until = max(self._rests_until, end_of_rest(answer.rest_ms, task.now))
             return answer
 
-        if not (_is_small(held.part) or self._detours.is_needed(node, task.now)):
-            answer = yield from write(0, size_bytes, Via.CHANNEL)
+        member = self._view.members.get(node)
+        if member and not (_is_small(held.part) or self._detours.is_needed(node, task.now)):
+            idle = self._channels.take(member, task.now) or b""
+            answer = yield from write(0, size_bytes, Via.CHANNEL, idle=idle)
             if answer.state != PartState.READY:
                 return answer.state
-            if (state := (yield from self._send(task, node, held, answer.ticket))) is not None:
+            state = yield from self._send(task, member, held, answer.ticket, idle)
+            if state is not None:
                 return state
         answer = PartMoved(PartState.READY)
         if not _is_small(held.part) or held in self._repairs:  # ask first where a refusal is costly
@@ -651,23 +658,29 @@ class Replicator:
         self._table.counts["parts_copied"] += 1 if end == size_bytes == answer.written else 0
         return answer.state
 
-    def _send(self, task: Task, node: str, held: HeldPart, ticket: bytes) -> Steps[int | None]:
-        """Send a part to a member over a dedicated TCP connection.
+    def _send(
+        self, task: Task, member: Member, held: HeldPart, ticket: bytes, idle: bytes
+    ) -> Steps[int | None]:
+        """Send a part to a member over the channel named ``idle``, or over a new one.
 
         The result is a `PartState`, or None if no connection could be opened.
         """
         part = held.part
-        member = self._view.members.get(node)
         sent = None
-        if ticket and member is not None:
+        if ticket:
             order = ColdMovePart(
-                0, part.pack(), 0, part.size_bytes, ticket=ticket, to=member.address
+                0, part.pack(), 0, part.size_bytes, ticket=ticket, to=member.address, channel=idle
             )
             (sent,) = yield [partial(self._files.move, held, order)]
             if sent is None:
                 return PartState.ABSENT
-        self._detours.note(node, task.now, was_opened=sent is not None and sent.was_opened)
+        if not idle:
+            self._detours.note(member.id, task.now, was_opened=sent is not None and sent.was_opened)
         if sent is None or not sent.was_opened:
+            self._channels.discard(member, task.now)
             return None
-        self._table.counts["parts_copied"] += 1 if sent.is_complete else 0
-        return PartState.STORED if sent.is_complete else PartState.FAILED
+        if not sent.is_complete:
+            return PartState.FAILED
+        self._table.counts["parts_copied"] += 1
+        self._channels.add(member, read_ticket(ticket).secret, task.now)
+        return PartState.STORED

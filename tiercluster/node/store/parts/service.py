@@ -386,7 +386,7 @@ class PartService:
             return answer()
         order = ColdMovePart(0, args.part, args.start, args.end, args.is_write, body)
         if args.via == Via.CHANNEL:
-            ticket = self._ticket(held, order, sender, now)
+            ticket = self._ticket(held, replace(order, channel=args.channel), sender, now)
             return Status.OK, PartMoved(PartState.READY, 0, ticket), b""
         is_begun = self._files.move(held, order, moved, now, sender)
         return None if is_begun else _moved(PartState.FAILED)
@@ -421,7 +421,10 @@ class PartService:
             offer.port, drawn[:NUMBER_BYTES], drawn[NUMBER_BYTES:], offer.fingerprint
         )
         order = replace(order, ticket=ticket.pack(), identity=offer.identity)
-        self._tickets[ticket.number] = _Ticket(now + TICKET_S, held, order, sender)
+        if order.channel:
+            self._files.move(held, order, lambda *_: None, now, sender)
+        else:
+            self._tickets[ticket.number] = _Ticket(now + TICKET_S, held, order, sender)
         return order.ticket
 
     def connected(self, number: bytes, descriptor: int, now: float) -> None:
