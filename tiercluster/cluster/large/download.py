@@ -17,7 +17,7 @@ from tiercluster.cluster.session.operations import check
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
 from tiercluster.store.buffers import filled
-from tiercluster.store.interface import PartGone
+from tiercluster.store.interface import PartGone, Stalled
 from tiercluster.store.parts import RELAYED_PIECES, Manifest, Part, bytes_of
 from tiercluster.store.steps import Procedure
 from tiercluster.values.sections import Buffer
@@ -80,8 +80,11 @@ class Download:
 
     def avoid_owner(self) -> None:
         """Read from the key's owner only if no other member can serve the value."""
-        first = self.manifest.part(self.encoded_key, 0)
-        self._avoided = self._transfer.placement.holders(first)[:1]
+        self._avoided = self._first_holders[:1]
+
+    @property
+    def _first_holders(self) -> tuple[str, ...]:
+        return self._transfer.placement.holders(self.manifest.part(self.encoded_key, 0))
 
     def open(self) -> Procedure[memoryview | None]:
         """Note that the caller has just checked the value's files, and return None.
@@ -119,7 +122,12 @@ class Download:
         """Download the whole value, as bytes or as a writable buffer that can back arrays."""
         yield from self.check()
         fill = partial(self.read, 0)
-        return (yield from filled(self.manifest.size_bytes, fill, is_writable=is_writable))
+        try:
+            return (yield from filled(self.manifest.size_bytes, fill, is_writable=is_writable))
+        except Stalled:
+            if not self._avoided or self._avoided != self._first_holders:
+                raise
+            raise PartGone(GONE) from None  # its only disk hangs, so it is a miss, like an entry
 
     def read(self, offset: int, into: memoryview) -> Procedure[None]:
         """Fill the buffer with the value's bytes from ``offset`` on.

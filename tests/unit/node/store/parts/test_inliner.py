@@ -6,8 +6,9 @@ from typing import Any
 
 import pytest
 
-from tests.harness.memory_parts import PIECE, Nodes, is_read, value
+from tests.harness.memory_parts import PIECE, Make, Nodes, is_read, value
 from tiercluster.cluster.protocol.messages import LEFT_OUT, Get
+from tiercluster.errors import DeadlineExceeded
 from tiercluster.node.common.cold_messages import ColdMovePart
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.store.entries import verbs
@@ -90,3 +91,18 @@ def test_a_hung_disk_delays_one_read_briefly(
     for _ in range(5):
         assert sources(three, key) in (["n2"], ["n3"])
     assert three.now - began < 3 * inliner.FILE_S
+
+
+def test_a_value_whose_only_disk_hangs_is_a_miss(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def time_out(step: Any) -> None:
+        if is_read(step):
+            raise DeadlineExceeded("no answer")
+
+    one = make(nodes=1)
+    one.api.values = one.api.values.with_limit(PIECE)
+    one.set("k", VALUE)
+    monkeypatch.setattr(inliner, "MAX_WAITING_BYTES", 0)
+    one.before = time_out
+    assert one.get("k") is None
