@@ -224,7 +224,7 @@ class PartsModel:
         return end
 
     def _move(self, order: ColdMovePart, end: End | None) -> Thread[bytes]:
-        """Read or write a range of a part, and return the last piece that was read."""
+        """Read or write a range of a part, and return the bytes that were read."""
         name = read_part(order.part).name
         data = order.data
         if (file := self._disk.files.get(name)) is None:
@@ -241,9 +241,9 @@ class PartsModel:
             if file.is_torn:
                 raise _DiskError(Failure(FailureKind.CORRUPT, f"{name} is torn"))
             assert start in file.pieces, f"{name} is read at {start}, where nobody has written"
-            data = file.pieces[start]
+            data += file.pieces[start]
             if end:
-                end.send(data)
+                end.send(file.pieces[start])
         if order.is_write and file.is_whole:
             self._note(f"has all of {name}")
         return data

@@ -42,7 +42,7 @@ WHOLE = "a large value is whole"
 KEPT = "a large value is kept"
 STALE = "stale read"
 PIECE_BYTES = 500
-SIZES = (20, 4500, 4500, 4500, 10_000, 10_000)  # few, so that a mix would have the right length
+SIZES = (20, 1000, 4500, 4500, 10_000, 10_000)  # few, so that a mix would have the right length
 KEYS = [f"big{number}" for number in range(3)]
 TAG = "t"
 USERS = 2  # for each client
@@ -126,6 +126,7 @@ class LargeUsers:
             "", None, "cbor", CALL_S, "raise", persist=plan.has_persistence or None
         )
         self._api = api.Api(options, Space(b"large"), Traced(self._loop))
+        self._api.values = self._api.values.with_limit(PIECE_BYTES)  # so some values are one part
         self._changes: list[Change] = []
         self._misses: list[tuple[str, float, float]] = []  # that no fault excuses
         self._is_on = True
