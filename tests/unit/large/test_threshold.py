@@ -16,6 +16,7 @@ from tiercluster.cluster import store
 from tiercluster.cluster.large.transfer import MAX_UPLOADS, STALLED_S
 from tiercluster.cluster.large.upload import DISK_WAIT_S
 from tiercluster.cluster.session.session import Pool
+from tiercluster.errors import DeadlineExceeded
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
 from tiercluster.store.operations import Path
 from tiercluster.store.steps import Pause
@@ -105,6 +106,16 @@ def test_a_busy_disk_holds_up_one_value_and_is_tried_again_later(node: Nodes) ->
     assert waited_s == pytest.approx(DISK_WAIT_S, abs=0.1)
     node.wait(STALLED_S + 0.1)
     assert is_set_as_file(node)
+
+
+def test_one_silent_disk_of_three_holds_up_only_one_value(node: Nodes, make: Make) -> None:
+    def time_out() -> None:
+        raise DeadlineExceeded("silent")
+
+    three = make()
+    three.once_before(is_write, time_out)
+    assert [is_set_as_file(three), is_set_as_file(three)] == [False, False]
+    assert len(three.sent_parts()) == 1
 
 
 def test_a_medium_value_does_not_wait_for_the_uploads_of_huge_values(node: Nodes) -> None:

@@ -57,7 +57,7 @@ MAX_PATIENCE_S = 2.0
 MIN_PAUSE_S = 0.001
 MAX_PAUSE_S = 0.05
 MAX_QUEUED_S = 30.0  # the longest wait without progress for a member that answers BUSY
-STALLED_S = 10.0  # after a disk was too slow, values that fit an entry avoid files for this long
+STALLED_S = 5.0  # after a disk was too slow, values that fit an entry avoid files for this long
 # The target duration of one relayed message to a distant member. The link idles for a round trip
 # after each message.
 RELAY_S = 2.0
@@ -139,12 +139,12 @@ class Access:
         timeout: The seconds without progress after which a transfer fails.
         is_proxied: The client uses a proxy. It then opens no extra TCP connections for transfers,
             because they would only share the proxy's connection.
-        queues: Whether to wait longer than ``timeout`` for a member that is busy.
+        is_hasty: Give up at a member's first failure, and wait no longer for one that is busy.
     """
 
     timeout: float
     is_proxied: bool = False
-    queues: bool = True
+    is_hasty: bool = False
     channels: IdleChannels[Channel] = field(
         default_factory=lambda: IdleChannels(methodcaller("close"))
     )
@@ -246,6 +246,8 @@ class Transfer:
         self._until = min(monotonic(), latest) + self._access.timeout
 
     def note_failure(self, node: str, error: TierclusterError) -> None:
+        if self._access.is_hasty:
+            raise error
         self._failures[node] += 1
         self._error = error
 
@@ -263,7 +265,7 @@ class Transfer:
     def _patience_s(self, node: str) -> float:
         """Return how long to wait for the member: longer after a failure, as it may be slow."""
         timeout = self._access.timeout
-        if len(self.placement.up) == 1:
+        if len(self.placement.up) == 1 or self._access.is_hasty:
             return timeout
         first_s = min(timeout / PATIENCE_SHARE, MAX_PATIENCE_S)
         return min(first_s * (1 + self._failures[node]), timeout)
@@ -384,7 +386,7 @@ class Transfer:
             channels.add((process(), node), idle, began)
         if body:
             self._note_relayed(ask.path, len(body), monotonic() - began)
-        if answer.state == PartState.BUSY and self._access.queues:
+        if answer.state == PartState.BUSY and not self._access.is_hasty:
             self._note_queued()
         elif answer.state == PartState.FAILED:
             self.note_failure(node, Unavailable(f"the disk of {node} is failing or overloaded"))
@@ -418,7 +420,7 @@ class Transfer:
         while running:
             yield from keep()
             running = yield ChannelWork(partial(_wait_for, running))
-        for job in jobs:
+        for job in sorted(jobs, key=lambda job: job.error is not None):  # a failure may raise
             self._note_outcome(job, monotonic())
 
     def _note_outcome(self, job: Job, now: float) -> None:

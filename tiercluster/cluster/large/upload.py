@@ -68,7 +68,7 @@ from .transfer import MAX_CHANNELS, Access, DiskSizes, Job, PartOp, Transfer, Up
 
 LEASE_S = 30.0  # a crashed writer's parts are removed when its lease expires
 RENEW_S = 4.0  # less than the time for which nodes spare a new part from eviction
-DISK_WAIT_S = 1.0  # the timeout for disks if the value could be stored as an entry instead
+DISK_WAIT_S = 0.5  # the timeout for disks if the value could be stored as an entry instead
 MAX_SHORT_PARTS = 3  # with more, a lease entry takes fewer requests than telling their holders
 MAX_UNCOPIED_S = 2.0  # how long a distant writer waits while the holders copy none of its parts
 COPIED_POLL_S = 0.1
@@ -89,7 +89,7 @@ def in_haste(access: Access) -> Access:
     These wait neither long for a disk, nor behind the uploads of huge values.
     """
     timeout = min(access.timeout, DISK_WAIT_S)
-    return replace(access, timeout=timeout, queues=False, uploads=UploadQueue())
+    return replace(access, timeout=timeout, is_hasty=True, uploads=UploadQueue())
 
 
 def store(access: Access, encoded_key: bytes, value: Large, commit: Commit) -> Procedure[int]:
@@ -117,7 +117,7 @@ def _store(access: Access, encoded_key: bytes, value: Large, commit: Commit) -> 
 
 
 def _send_unless_slow(access: Access, upload: Upload, value: Large) -> Procedure[None]:
-    """Upload the value, raising `NotKept` if the cluster answers but its disks are slow."""
+    """Upload the value, raising `NotKept` if a disk or its node is slow, or lately was."""
     if access.uploads.has_stalled:
         raise NotKept(NO_DISK)
     yield from upload.expect(value.size_bytes)
