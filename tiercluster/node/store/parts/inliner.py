@@ -23,6 +23,7 @@ from tiercluster.values.serialization import Large, in_one_entry, unseal
 from .files import PartFiles
 
 FILE_S = 0.1  # the longest wait for one file; a little later, the client would repeat its request
+HUNG_S = 1.0  # a shorter delay of a file makes no reader miss
 MAX_WAITING_BYTES = 2 * MAX_READ_BYTES  # of all answers that wait for files
 
 
@@ -71,6 +72,11 @@ class Inliner:
     @property
     def is_idle(self) -> bool:
         return not any(answer.entries for answer in self._reading)
+
+    def is_hung(self, origin: Origin, now: float) -> bool:
+        """Return whether a file is overdue by more than the sender of this request would wait."""
+        patience_s = max(until_of(origin, now) - now, HUNG_S)
+        return any(now >= answer.due + patience_s for answer in self._reading)
 
     def complete(self, origin: Origin, fields: Values, body: bytes, now: float) -> None:
         """Read the values of ``origin.manifests``, and then release the answer."""

@@ -228,6 +228,10 @@ class PartService:
         """Answer a request about parts, or return None if the answer will be sent later."""
         try:
             match args:
+                case FindParts(use=Use.HIT | Use.KEEP) if self.inliner.is_hung(origin, now):
+                    # The reader turns to a replica, or misses, as it would for an entry.
+                    states = bytes([PartState.OUT]) * len(args.parts)
+                    return Status.OK, PartStates(states, self._files.takes_parts), b""
                 case FindParts():
                     return self._find(args, list(map(read_part, args.parts)), now)
                 case MovePart():

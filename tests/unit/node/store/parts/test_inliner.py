@@ -12,6 +12,7 @@ from tiercluster.errors import DeadlineExceeded
 from tiercluster.node.common.cold_messages import ColdMovePart
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.store.entries import verbs
+from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.parts import inliner
 
 VALUE = value(1, 3 * PIECE)
@@ -77,9 +78,7 @@ def test_an_owner_in_trouble_leaves_the_read_to_a_replica(
     assert sources(three, key) in (["n2"], ["n3"])
 
 
-def test_a_hung_disk_delays_one_read_briefly(
-    three: Nodes, key: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def hang_disk(three: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     cold = three.cluster["n1"].cold
     real = cold.do
 
@@ -87,6 +86,12 @@ def test_a_hung_disk_delays_one_read_briefly(
         return None if isinstance(command, ColdMovePart) else real(command)
 
     monkeypatch.setattr(cold, "do", hang)
+
+
+def test_a_hung_disk_delays_one_read_briefly(
+    three: Nodes, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hang_disk(three, monkeypatch)
     began = three.now
     for _ in range(5):
         assert sources(three, key) in (["n2"], ["n3"])
@@ -106,3 +111,15 @@ def test_a_value_whose_only_disk_hangs_is_a_miss(
     monkeypatch.setattr(inliner, "MAX_WAITING_BYTES", 0)
     one.before = time_out
     assert one.get("k") is None
+
+
+def test_reads_miss_at_once_when_the_only_disk_has_hung_for_a_while(
+    three: Nodes, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hang_disk(three, monkeypatch)
+    assert three.get(key) == VALUE
+    three.wait(TIMEOUT_S + inliner.HUNG_S)
+    three.lose(part := three.sent_parts()[0], *{*three.having(part)} - {"n1"})
+    three.steps.clear()
+    assert three.get(key) is None
+    assert not any(map(is_read, three.steps))
