@@ -385,7 +385,7 @@ class _Transfer:
                 channel.send(piece)
         if channel and order.to:
             channel.await_stored()
-        self._answer(ColdPartDone(order.token, b"" if channel or order.is_write else bytes(buffer)))
+        self._answer(ColdPartDone(order.token, b"" if channel or order.is_write else buffer))
         if channel and order.is_write:
             channel.send(MAGIC)
 

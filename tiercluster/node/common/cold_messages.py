@@ -20,6 +20,7 @@ MAX_TRANSFERS = 64  # the most concurrent transfers of large values' parts
 
 # Bytes arrive as views of their frame (`cold/frames.py`).
 _Copied = Annotated[bytes, Form(bytes)]
+_Viewed = Annotated[Buffer, Form(memoryview)]
 _Excerpts = Annotated[tuple[Buffer | None, ...], Form(tuple)]
 _Blocks = Annotated[tuple[tuple[int, Buffer], ...], Form(lambda rows: tuple(map(tuple, rows)))]
 
@@ -379,7 +380,7 @@ class ColdPartDone:
     """
 
     token: int
-    data: _Copied = field(default=b"", repr=False)
+    data: _Viewed = field(default=b"", repr=False)
     is_complete: bool = True
     was_opened: bool = True
 

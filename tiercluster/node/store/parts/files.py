@@ -303,7 +303,7 @@ class PartFiles:
 
         def finish(outcome: ColdResult, now: float) -> None:
             if isinstance(outcome, ColdPartDone):
-                self._listed = _NAME.finditer(outcome.data)
+                self._listed = _NAME.finditer(bytes(outcome.data))
                 self._remove_strays()
             else:
                 self._table.needs_listing = True

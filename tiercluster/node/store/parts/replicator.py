@@ -654,7 +654,7 @@ class Replicator:
             (read,) = yield [partial(self._files.move, held, ColdMovePart(0, packed, start, end))]
             if read is None:
                 return PartState.ABSENT
-            answer = yield from write(start, end, Via.RELAY, read.data)
+            answer = yield from write(start, end, Via.RELAY, bytes(read.data))
         self._table.counts["parts_copied"] += 1 if end == size_bytes == answer.written else 0
         return answer.state
 

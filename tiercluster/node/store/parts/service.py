@@ -374,9 +374,9 @@ class PartService:
         origin: Origin,
         now: float,
     ) -> Answer | None:
-        def answer(data: bytes = b"") -> Answer:
+        def answer(data: bytes | memoryview = b"") -> Answer:
             is_done = args.is_write and held.is_stored
-            return _moved(PartState.STORED if is_done else PartState.READY, held, data)
+            return _moved(PartState.STORED if is_done else PartState.READY, held, bytes(data))
 
         def moved(outcome: ColdPartDone | None, now: float) -> None:
             self._answer_late(origin, answer(outcome.data) if outcome else _moved(PartState.FAILED))
