@@ -84,6 +84,7 @@ def everyday(directory: Path, round_trip_ms: float, loss: float) -> Figures:
     with laboratory(directory) as (cluster, network):
         link = Link(loss=loss, delay_s=round_trip_ms / 2000, bytes_per_s=BYTES_PER_S)
         network.move_away(OPERATOR, link)
+        network.wire_hosts()
 
         def connect() -> tiercluster.Client:
             return tiercluster.Client(cluster.address("n1"), credentials=cluster.client_keys)

@@ -15,6 +15,7 @@ import subprocess
 import sys
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict
+from itertools import combinations
 
 from .emulator import Link
 from .sandbox import run
@@ -135,6 +136,20 @@ class BadLinks(Network):
         others = [other for other in (*self.hosts, OPERATOR) if other != host]
         self.link(link, one_way([host], others))
         self.link(link, one_way(others, [host]))
+
+    def wire_hosts(self) -> None:
+        """Connect the hosts directly, so that only the operator's packets pass the switch.
+
+        On a busy machine the switch carries only a few MB a second, unlike a local network.
+        Heartbeats then wait behind the copy of a large entry for longer than a lease lasts.
+        """
+        for host, other in combinations(self.hosts, 2):
+            far_end = "peer", "name", f"to_{host}", "netns", other
+            run("ip", "-n", host, "link", "add", f"to_{other}", "type", "veth", *far_end)
+            for source, target in between([host], [other]):
+                device = f"to_{target}"
+                run("ip", "-n", source, "link", "set", device, "up")
+                run("ip", "-n", source, "route", "add", address_of(target), "dev", device)
 
     def cut(self, pairs: Pairs) -> None:
         self.link(Link(loss=1.0), pairs)
