@@ -24,8 +24,8 @@ class Workshop:
         """Install what the suite needs; return its unpacked source, fresh, with our files in it."""
         if not self.python.exists():
             _run(sys.executable, "-m", "venv", str(self.directory / "venv"))
-            self._pip("install", "--editable", str(PROJECT), "pytest")
-        self._pip("install", suite.requirement, *suite.needs)
+        # The project is installed each time, because another checkout may have used the folder.
+        self._pip("install", "--editable", str(PROJECT), "pytest", suite.requirement, *suite.needs)
         source = self._unpacked(suite)
         for ours, theirs in suite.files.items():
             shutil.copy(GLUE / ours, source / theirs)
