@@ -262,22 +262,27 @@ def _change(
     """
     intents = {**(also or {}), node: VoteIntent.GIVE if raft else VoteIntent.TAKE}
     before = proposals.find_member(admin.hello(), node).raft
-    version = _propose_change(admin, node, raft).version
+    version = _propose_change(admin, node, raft, timeout).version
     if not (why := _achieve(admin, intents, version, timeout)):
         return intents
     tier_map = admin.hello()
     if tier_map.version < version or tier_map.voter_change.node == node:
-        _propose_change(admin, node, before)
+        _propose_change(admin, node, before, timeout)
         why = f"the change was canceled after {timeout:g} s: {why}"
     raise Stop(Code.TIMED_OUT, why)
 
 
-def _propose_change(admin: AdminLike, node: str, raft: str) -> Decided:
+def _propose_change(admin: AdminLike, node: str, raft: str, timeout: float) -> Decided:
+    """Propose a change of the voters, and retry for a while, since they may be in an election."""
     command = ChangeVoters(node=node, raft=raft, **proposals.envelope())
-    try:
-        return proposals.propose(admin, command, node)
-    except NoQuorum as error:
-        raise Stop(Code.UNREACHABLE, f"{error}: {_missing(admin)}") from error
+    until = monotonic() + min(timeout, ANSWER_S)
+    while True:
+        try:
+            return proposals.propose(admin, command, node)
+        except NoQuorum as error:
+            if monotonic() >= until:
+                raise Stop(Code.UNREACHABLE, f"{error}: {_missing(admin)}") from error
+        time.sleep(POLL_S)
 
 
 def _achieve(admin: AdminLike, intents: Intents, version: int, timeout: float) -> str:

@@ -53,6 +53,7 @@ def test_a_node_that_does_not_run_gets_no_vote_and_nobody_loses_one(
     assert len(cluster.map.voters) == 3
 
 
+@pytest.mark.usefixtures("clock")
 def test_without_a_quorum_it_says_who_is_missing(run: Run, cluster: StagedCluster) -> None:
     cluster.trouble_of_proposals = NoQuorum("too few voters can reach each other")
     cluster.silent = {"n2", "n3"}
@@ -281,6 +282,16 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     monkeypatch.setattr(voter, "time", clock)
     monkeypatch.setattr(voter, "monotonic", lambda: clock.now)
     return clock
+
+
+def test_a_change_waits_for_an_election_but_not_for_long(
+    run: Run, cluster: StagedCluster, clock: SimpleNamespace
+) -> None:
+    cluster.trouble_of_proposals = NoQuorum("too few voters can reach each other")
+    assert run("voter", "remove", "n3").code == 3
+    assert clock.now == pytest.approx(voter.ANSWER_S, abs=2 * voter.POLL_S)
+    clock.then = lambda: setattr(cluster, "trouble_of_proposals", None)
+    assert run("voter", "remove", "n3", "--json").json["voters"] == ["n1", "n2"]
 
 
 def test_a_node_that_is_busy_is_asked_again_but_not_for_long(
