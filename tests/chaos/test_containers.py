@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import re
 import time
+from ipaddress import ip_network
 from pathlib import Path
 
 import pytest
@@ -88,8 +89,9 @@ def test_one_server_is_reached_from_outside_and_keeps_its_values(tmp_path: Path)
     _, up, keygen = re.findall(r"^#   (.+)$", (ROOT / file).read_text(), re.MULTILINE)
     value = tmp_path / "value"
     value.write_text("large" * 2**22)
-    gateway = "docker network inspect bridge -f '{{(index .IPAM.Config 0).Gateway}}'"
-    server = ComposeProject(tmp_path).sh(gateway).strip()  # an address of the engine's machine
+    # The engine's machine has the first address. A new engine does not list it as `Gateway`.
+    subnet = "docker network inspect bridge -f '{{(index .IPAM.Config 0).Subnet}}'"
+    server = str(ip_network(ComposeProject(tmp_path).sh(subnet).strip())[1])
     with ComposeProject(tmp_path, COMPOSE_FILE=file, SERVER=server) as project:
         project.sh(f"docker compose build && {up}")
         line = project.sh(f"{keygen} 2>/dev/null").strip()

@@ -60,7 +60,8 @@ class ComposeProject:
     def __exit__(
         self, kind: type[BaseException] | None, _: BaseException | None, trace: TracebackType | None
     ) -> None:
-        (self._directory / "containers.log").write_text(self.sh("docker compose logs"))
+        logs = self.sh("docker compose --profile '*' logs")
+        (self._directory / "containers.log").write_text(logs)
         # Clients outlive their `docker run` if that is killed, as it is when a test fails.
         self.sh(f"docker ps -q --filter network={self.name}_default | xargs -r docker kill")
         self.sh("docker compose --profile '*' down --volumes --remove-orphans --timeout 1")
