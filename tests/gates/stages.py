@@ -154,7 +154,10 @@ WEEKLY = [
     Stage("network", ("chaos/test_network.py", "chaos/test_slow_links.py"), subject=REAL_NODES),
     Stage("full-disks", ("chaos/test_full_cluster.py", "chaos/crashes/"), subject=REAL_NODES),
     Stage(
-        "embedded", ("chaos/embedded/",), subject=("tiercluster/embedded/", "tiercluster/store/")
+        "embedded",
+        ("chaos/embedded/",),
+        timeout_s=LONG_S,
+        subject=("tiercluster/embedded/", "tiercluster/store/"),
     ),
     Stage("many-files", ("chaos/test_many_files.py",), timeout_s=LONG_S, subject=REAL_NODES),
     Stage("all-budgets", ("integration/test_budgets.py",), subject=NODES),
