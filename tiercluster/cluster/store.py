@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 C = TypeVar("C", bound="Pool | Loops")
 
-FILE_BYTES: Final = 512 * 2**10  # above this, a disk takes a file sooner than an entry
+FILE_BYTES: Final = 896 * 2**10  # above this, a disk takes a file sooner than an entry
 MAX_VOLATILE_BYTES: Final = 4 * 2**20  # up to this, memory alone takes an entry sooner still
 # Results that took this long to compute are persistent, since an fsync is cheap in comparison.
 PERSIST_FROM_S = 1.0
