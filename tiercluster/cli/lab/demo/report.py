@@ -8,8 +8,10 @@ from typing import Any
 
 import click
 
+from tiercluster.cli.admin.events import print_events
 from tiercluster.cli.lab.load import Tally, total
 from tiercluster.cli.rendering import print_table
+from tiercluster.tiermap import Event, event_to_json
 
 from .traffic import PHASES, REQUEST_S
 
@@ -79,7 +81,7 @@ class CostlyResults:
 
 @dataclass(frozen=True, slots=True)
 class DemoReport:
-    """All measurements of the demo."""
+    """All measurements of the demo, and the committed events of the tier that it broke."""
 
     fault: str
     ref: str
@@ -89,6 +91,7 @@ class DemoReport:
     phase_seconds: dict[str, float]
     moments: DemoTimes
     costly: CostlyResults
+    events: tuple[Event, ...]
 
     @property
     def total(self) -> Tally:
@@ -131,6 +134,7 @@ class DemoReport:
             "costly_results": asdict(self.costly),
             "seconds": self.moments.figures(self.clients),
             "phases": {name: self._phase(name) for name in PHASES},
+            "events": [event_to_json(event) for event in self.events],
         }
 
     def _phase(self, name: str) -> dict[str, Any]:
@@ -147,7 +151,7 @@ class DemoReport:
 
 
 def print_report(report: DemoReport) -> None:
-    """Print the demo's measurements as tables, followed by the verdict."""
+    """Print the demo's measurements as tables, followed by the committed events and the verdict."""
     document = report.document()
     print_table(
         ("phase", "#seconds", "#reads", "#reads/s", "#hit ratio", "#p50", "#p99"),
@@ -155,11 +159,13 @@ def print_report(report: DemoReport) -> None:
     )
     click.echo()
     print_table(("measured", "#"), _rows(report, document))
+    pace = f"at most {1 / REQUEST_S:.0f} times per second, to leave CPU time for the nodes"
+    click.echo(f"\nEach client sent requests {pace};\nuse `tiercluster bench` to measure speed.")
+    click.echo("\nRaft committed these changes to the tier map (`tiercluster events`):")
+    print_events(report.events)
     click.echo()
     for problem in report.problems():
         click.echo(f"FAILED: {problem}")
-    pace = f"at most {1 / REQUEST_S:.0f} times per second, to leave CPU time for the nodes"
-    click.echo(f"Each client sent requests {pace};\nuse `tiercluster bench` to measure speed.")
     if report.is_good:
         click.echo("No read failed or was stale, and the tier failed over and recovered.")
         click.echo(f"The full cluster kept all {report.costly.stored} costly results.")

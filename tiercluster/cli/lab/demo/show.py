@@ -23,14 +23,13 @@ from .report import CostlyResults, DemoReport, DemoTimes
 from .traffic import PHASES, TIMEOUT_S, DemoClient, Stage, playing
 
 REF = TierRef.parse("n2/cold")
-# These two timeouts allow for a busy machine. Each step usually takes a second or two.
+# These three timeouts allow for a busy machine. Each step usually takes a few seconds.
 FAILOVER_S = 45.0
 RETURN_S = 90.0
-WARM_UP_S = 12.0  # the warm-up ends sooner if the trace does
+WARM_UP_S = 120.0
 STEADY_S = 4.0  # of measuring, before the fault and after the repair
 DURING_S = 4.0  # of measuring, while the disk is broken
-PROGRESS_S = 3.0  # between progress lines
-REQUESTS = 10_000  # of the trace, then from its start again
+REQUESTS = 6_000  # of the trace, then from its start again
 NOTICE_S = 10.0  # for the last client to route around the tier
 
 
@@ -68,10 +67,12 @@ class Show:
         with (
             Admin(tuple(addresses.split(","))) as admin,
             Client(addresses, namespace="results", timeout=TIMEOUT_S) as client,
-            playing(addresses, self.stage, requests) as workers,
         ):
-            self.entered = monotonic()
-            moments, how = self._acts(admin, client, addresses, workers)
+            self._fill(client)
+            with playing(addresses, self.stage, requests) as workers:
+                self.entered = monotonic()
+                moments, how = self._acts(admin, client, addresses, workers)
+            events = tuple(event for event in admin.events(0) if event.ref == str(REF))
         phases = {name: total(w.tallies[name] for w in workers) for name in PHASES}
         for error in [w.last_error for w in workers if w.last_error]:
             self.narrator.say(f"client error: {error}")
@@ -84,6 +85,7 @@ class Show:
             phase_seconds=self.phase_seconds,
             moments=moments,
             costly=self.costly,
+            events=events,
         )
 
     # --- the acts -------------------------------------------------------------------------------
@@ -91,9 +93,9 @@ class Show:
     def _acts(
         self, admin: Admin, client: Client, addresses: str, workers: Sequence[DemoClient]
     ) -> tuple[DemoTimes, str]:
-        self.narrator.say(f"{len(workers)} clients are replaying the trace")
-        self._fill(client)
-        self._warm_up(workers)
+        self.narrator.say(f"{len(workers)} clients are replaying the trace once, to warm up")
+        # A key's first request always misses, so the hit ratio is steady only after a whole pass.
+        _wait_until(lambda: all(worker.is_through for worker in workers), WARM_UP_S)
         self._enter("before")
         self.narrator.say(f"measuring the healthy cluster for {STEADY_S:g} s")
         time.sleep(STEADY_S)
@@ -124,17 +126,6 @@ class Show:
         self.narrator.say(f"{kept} of {results.COSTLY} costly results are still there")
         return kept
 
-    def _warm_up(self, workers: Sequence[DemoClient]) -> None:
-        """Wait until each client has replayed its keys once, to make hit ratios comparable."""
-        deadline = self.entered + WARM_UP_S
-        last = monotonic()
-        while (now := monotonic()) < deadline and not all(w.is_through for w in workers):
-            time.sleep(0.1)
-            if now - last >= PROGRESS_S:
-                reads = sum(w.tallies[self.stage.phase].reads for w in workers)
-                self.narrator.say(f"{reads} reads so far")
-                last = now
-
     def _injected_disk(self, admin: Admin) -> Disk:
         return Injected(
             lambda: admin.fault(REF.node, str(REF.tier), "eio", 0.0, 1.0),
@@ -154,17 +145,11 @@ class Show:
         if found is None:
             return DemoTimes(broken)
         at, record = found
-        self._wait_for_routes(workers)
+        _wait_until(lambda: all(worker.routed_at is not None for worker in workers), NOTICE_S)
         routed = tuple(w.routed_at for w in workers if w.routed_at is not None)
-        evidence = ", ".join(f"{k} {v}" for k, v in record.evidence)
-        self.narrator.say(f"FAILED OVER: {REF} is {record.state}: {record.reason} ({evidence})")
+        self.narrator.say(f"FAILED OVER: {REF} is {record.state}: {record.reason}")
         self.narrator.say(f"{len(routed)} of {len(workers)} clients route around it")
         return DemoTimes(broken, first_error(admin, seen.version, broken), at, routed)
-
-    def _wait_for_routes(self, workers: Sequence[DemoClient]) -> None:
-        deadline = monotonic() + NOTICE_S
-        while any(w.routed_at is None for w in workers) and monotonic() < deadline:
-            time.sleep(0.01)
 
     def _heal(self, admin: Admin, moments: DemoTimes, disk: Disk) -> DemoTimes:
         healed = monotonic()
@@ -192,6 +177,12 @@ def key_of(addresses: str, ref: TierRef) -> str:
             if client.explain(f"watched{number}").tiers.get(str(ref.tier)) == str(ref):
                 return f"watched{number}"
     raise Stop(Code.FAILED, f"no key is served by {ref}")
+
+
+def _wait_until(is_done: Callable[[], bool], timeout_s: float) -> None:
+    deadline = monotonic() + timeout_s
+    while not is_done() and monotonic() < deadline:
+        time.sleep(0.01)
 
 
 def _wait_for_record(

@@ -34,6 +34,7 @@ GOOD = DemoReport(
     phase_seconds=dict.fromkeys(PHASES, 2.0),
     moments=DemoTimes(100.0, 100.5, 101.0, (101.1, 101.25), 110.0, 112.5),
     costly=CostlyResults(45, kept_during=45, kept_after=45, cheap_evicted=200),
+    events=(),
 )
 
 
