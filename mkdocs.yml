@@ -76,8 +76,8 @@ not_in_nav: |
 nav:
   - Home: README.md
   - Tutorials:
+      - Fail a tier, then a node: tutorial.md
       - Cache large results: tutorial-large-results.md
-      - Survive a node failure: tutorial.md
   - How-to guides:
       - On your laptop:
           - Running without a cluster: local.md

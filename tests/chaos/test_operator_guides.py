@@ -223,10 +223,17 @@ def service(host: Host, field: str) -> str:
 # The first steps of the README and the tutorials
 
 
-def test_a_laptop_runs_a_cluster(hosts: Hosts, blocks: list[str]) -> None:
-    (dev,) = blocks
-    hosts["operator"].start(dev).wait_ready()
-    assert members(hosts["operator"]) == dict.fromkeys(NODES, "UP")
+def test_a_laptop_runs_a_cluster(tmp_path: Path, blocks: list[str]) -> None:
+    (start,) = blocks
+    with fresh_machine(tmp_path) as host:
+        all_up = "until tiercluster status | grep 'nodes 3/3 UP'; do :; done"
+        host.sh(f"cd {CHECKOUT}\n{start}{all_up}; kill %1 %2 %3; wait")
+
+
+def test_the_home_page_installs(tmp_path: Path, blocks: list[str]) -> None:
+    (install,) = blocks
+    with fresh_machine(tmp_path) as host:
+        host.sh(f"cd {CHECKOUT}\n{install}cd / && tiercluster demo --help")
 
 
 def test_the_tutorial_installs_and_starts(tmp_path: Path, blocks: list[str]) -> None:

@@ -1,7 +1,8 @@
 """Runs the examples of the user pages, in order, on a real cluster.
 
 `# ->` is what a line of Python gives; a `text` block is what the commands before it print, where
-`...` stands for anything. `tests/harness/pages.py` says how a block is left to another test.
+`...` stands for anything. After `events --follow`, it has the events to wait for.
+`tests/harness/pages.py` says how a block is left to another test.
 """
 
 from __future__ import annotations
@@ -19,18 +20,21 @@ import pytest
 
 import tiercluster
 from tests import ROOT
-from tests.harness.cluster import ClusterUnderTest
+from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.pages import ROW, WITH_EXAMPLES, Block, asserting, blocks_of
 from tests.harness.process import environment
 
 ACTIVATE = ". venv/bin/activate"  # left out: the program is on the path already
+FOLLOW = "tiercluster events --follow"  # left out: it never ends
+EVENT = re.compile(r" +\d+  [\d:.]+  (\S+)  (\w+) -> (\w+)  by (\w+)\n +(.+) \.\.\.\n")
 PAGES = [
     str(page.relative_to(ROOT))
     for page in WITH_EXAMPLES
     if any(block.is_run for block in blocks_of(page))
 ]
 HARMLESS = ["docs/client.md", "docs/caching-functions.md", "docs/cached-functions-reference.md"]
-README, MIGRATION, TUTORIAL = "README.md", "docs/coming-from.md", "docs/tutorial.md"
+README = "README.md"
+MIGRATION = "docs/coming-from.md"
 
 _opened: list[tiercluster.Client] = []
 
@@ -56,13 +60,28 @@ def run(page: str, cluster: ClusterUnderTest) -> dict[str, Any]:
         if block.is_run and block.language == "python":
             _python(block, known, cluster)
         elif block.is_run:
-            said = _shell(block.code, cluster)
+            said = _shell(block.code.replace(FOLLOW, ""), cluster)
+        elif said is not None and EVENT.match(block.code):
+            _wait_for_events(block, cluster)
         elif block.language == "text" and said is not None:
             is_said = OutputChecker().check_output(
                 block.code, said, ELLIPSIS | NORMALIZE_WHITESPACE
             )
             assert is_said, f"{block} promises\n{block.code}\nand this was printed:\n{said}"
     return known
+
+
+def _wait_for_events(block: Block, cluster: ClusterUnderTest) -> None:
+    """Wait for the block's changes and reasons, in order. Versions and times differ in each run."""
+    assert not EVENT.sub("", block.code), f"{block} has more than events"
+    promised = "...".join(["", *map(" ".join, EVENT.findall(block.code)), ""])
+
+    def are_committed() -> bool:
+        events = cluster.cli("events", "--json").lines
+        said = "\n".join("{ref} {from} {to} {by} {reason}".format_map(event) for event in events)
+        return OutputChecker().check_output(promised, said, ELLIPSIS)
+
+    wait_until(are_committed, f"the events of {block} are committed")
 
 
 def _python(block: Block, known: dict[str, Any], cluster: ClusterUnderTest) -> None:
@@ -101,7 +120,7 @@ def test_the_examples_of_a_page_are_true(page: str, cluster: ClusterUnderTest) -
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", sorted({*PAGES} - {*HARMLESS, README, MIGRATION, TUTORIAL}))
+@pytest.mark.parametrize("page", sorted({*PAGES} - {*HARMLESS, README, MIGRATION}))
 def test_the_examples_of_any_other_page_are_true_on_a_new_cluster(
     page: str, tmp_path: Path
 ) -> None:
@@ -119,8 +138,3 @@ def test_each_call_of_the_migration_page_returns_what_the_page_says(
     for row in rows:
         given, expected = (eval(code, known) for code in row.groups())  # noqa: S307
         assert given == expected, row[0]
-
-
-def test_the_tutorial_ends_as_it_says(cluster: ClusterUnderTest) -> None:
-    """The last one here: it kills a node."""
-    run(TUTORIAL, cluster)

@@ -105,7 +105,8 @@ def test_a_wrong_command_is_noticed(script: str) -> None:
 def commands_in(script: str) -> Iterator[list[str]]:
     """The arguments of each call of `tiercluster`, up to a pipe, a redirection or a comment."""
     for found in COMMAND.finditer(script.replace("\\\n", " ")):
-        words = shlex.shlex(found[1] or found[2], posix=True, punctuation_chars=True)
+        line = (found[1] or found[2]).replace(" 2>", " >")
+        words = shlex.shlex(line, posix=True, punctuation_chars=True)
         words.whitespace_split = True
         arguments: list[str] = []
         for word in words:

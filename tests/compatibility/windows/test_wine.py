@@ -91,8 +91,8 @@ def test_the_suite_passes(version: str) -> None:
         print(run(*command, cwd=ROOT, TIERCLUSTER_TEST_CLUSTER=nodes.addresses))
 
 
-def test_the_first_example_of_the_readme_hits(windows: Path, tmp_path: Path) -> None:
-    example = re.findall(r"(?s)```python\n(.*?)```", (ROOT / "README.md").read_text())[0]
+def test_the_example_of_the_home_page_hits(windows: Path, tmp_path: Path) -> None:
+    example = re.findall(r"(?s)```python\n(.*?)```", (ROOT / "docs/README.md").read_text())[0]
     example = example.replace("    return", "    print('ran')\n    return")
     (tmp_path / "job.py").write_text(f"{example}report(2026)")
     python = partial(run, windows, cwd=tmp_path)
