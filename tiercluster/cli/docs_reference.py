@@ -70,7 +70,6 @@ _CODE = re.compile(
     """,
     re.VERBOSE,
 )
-_PAGE = re.compile(r"\bdocs/([\w-]+\.md(?:#[\w-]+)?)")
 
 
 def commands() -> Iterator[tuple[str, click.Command, click.Context]]:
@@ -152,9 +151,8 @@ def _options(params: list[click.Parameter], context: click.Context) -> list[str]
 
 
 def _marked(text: str) -> str:
-    """Convert help text to Markdown, with options as code and names of pages as links."""
-    text = _CODE.sub(lambda found: f"`{found[0].strip('`')}`", text)
-    return _PAGE.sub(r"[\1](\1)", text)
+    """Convert help text to Markdown, with options as code."""
+    return _CODE.sub(lambda found: f"`{found[0].strip('`')}`", text)
 
 
 if __name__ == "__main__":

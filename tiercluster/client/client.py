@@ -665,7 +665,8 @@ class Client(Handle[Connection]):
                 ``"package:NAME"``, HTTP URLs, and functions whose results go into the key.
             untracked: Names of globals, helpers, closure variables, files and environment
                 variables that are no inputs. ``"utils.*"`` is a whole module, ``"logs/"`` a
-                directory, and ``"*"`` is all of these.
+                directory, and ``"*"`` is all of these. ``"package:sklearn"`` ends the warning
+                about results from before an upgrade of that library.
             watch: Whether to find out which files and environment variables a run uses. With False,
                 no hook or wrapper is installed, and those count only as a ``Path`` or in
                 ``depends_on``. A call from a function that watches is watched all the same.

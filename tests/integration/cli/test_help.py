@@ -85,6 +85,10 @@ def test_pages_name_no_command_that_does_not_exist(file: str) -> None:
     assert [n for n in named if n not in known and n.split()[0] not in COMMANDS] == []
 
 
+def test_no_help_names_a_page_that_the_wheel_lacks() -> None:
+    assert [name for name, command, context in ALL if "docs/" in command.get_help(context)] == []
+
+
 def modules_after(statement: str) -> set[str]:
     """The modules that a fresh interpreter has imported after running this."""
     script = f"{statement}\nimport sys; print('\\n'.join(sys.modules))"

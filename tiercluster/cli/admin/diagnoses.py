@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass
 
-import click
-
 from tiercluster.cli.exit_codes import Code
 from tiercluster.cli.rendering import print_json, print_table
 
@@ -43,7 +41,4 @@ def report(diagnoses: Iterable[Diagnosis], *, as_json: bool) -> Code:
     else:
         rows = [(line.level, line.check, line.text, line.advice) for line in found]
         print_table(("result", "check", "found", "what to do"), rows)
-        for page in dict.fromkeys(line.see for line in found if line.see):
-            heading = page.replace("-", " ").capitalize()
-            click.echo(f'see "{heading}" in the Troubleshooting guide: docs/operations.md#{page}')
     return Code.FAILED if any(line.level == FAIL for line in found) else Code.DONE

@@ -137,7 +137,8 @@ def remove(ctx: click.Context, id_: str, force: bool, timeout: float, as_json: b
 
     This removes all shards of the node, or all members on a host, and is refused while the node is
     UP. A removed node has the state LEFT: commands no longer list it, and it cannot rejoin until
-    you run `node restore`. Its credentials stay valid until you revoke them; see docs/security.md.
+    you run `node restore`. Its credentials stay valid until you revoke them: delete its .key file
+    on every node, and send the nodes SIGHUP.
 
     If the node is a voter, a healthy non-voter takes its vote. If there is none, the removal is
     refused until you give up the vote with `voter remove`.
@@ -228,7 +229,7 @@ def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: boo
     """Permanently replace a dead voter: make NEW a voter, then remove OLD.
 
     NEW must already be running, started with --join. The credentials of OLD stay valid until you
-    revoke them; see docs/security.md. If the command is interrupted, repeat it.
+    revoke them, as after `node remove`. If the command is interrupted, repeat it.
 
     \b
     Example:

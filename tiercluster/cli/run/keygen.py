@@ -154,12 +154,12 @@ def keygen(
     set, or else DIR/hmac_key, which is created if necessary.
 
     --read and --write restrict an application to these namespaces, and replace its earlier rights.
-    Without either, a new application may use all namespaces. See docs/sharing.md#rights.
+    Without either, a new application may use all namespaces.
 
     To rotate credentials without downtime, run three steps: --rotate start creates new key pairs
     (all of them, or only those you name), --rotate switch activates them, and --rotate finish
     removes the old ones. After each step, replace the directories of the nodes and applications,
-    and send SIGHUP to every node. See docs/security.md.
+    and send SIGHUP to every node.
 
     \b
     Example:

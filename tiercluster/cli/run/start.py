@@ -157,9 +157,8 @@ def start(ctx: click.Context, /, file: Path | None, until_eof: bool, **params: A
     """Run a node in the foreground. SIGTERM or Ctrl-C stops it cleanly.
 
     Without --peer, --join or --map, the node forms a single-node cluster. Flags override
-    TIERCLUSTER_* environment variables, which override the --config file (see
-    docs/configuration.md). Once the node has joined, it prints one line with the word "ready", its
-    ID and its addresses.
+    TIERCLUSTER_* environment variables, which override the --config file. Once the node has joined,
+    it prints one line with the word "ready", its ID and its addresses.
 
     With --shards, this process supervises that many members, named ID, ID.1, ID.2 and so on. Shard
     k uses the configured ports plus k. All shards share one HTTP port. If you restart with a

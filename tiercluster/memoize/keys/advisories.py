@@ -39,7 +39,7 @@ PUBLIC_HASH_BYTES: Final = 3  # of a random secret; one difference in 16 million
 
 _OTHER_ACCOUNT = "returned a result that was computed elsewhere with another value of {}"
 _NAME_ACCOUNT = "If the result depends on the account, pass the account's name as an argument"
-_KEEP_IT = 'To keep it, see "After an upgrade" in docs/cached-functions-reference.md'
+_KEEP_IT = "To keep it without this warning, see `untracked` in help(cache.cached)"
 _OLDER = "returned a result from before a change of {}"
 
 

@@ -108,13 +108,12 @@ def test_doctor_prints_the_worst_first_and_links_the_runbook(
     cluster.commit(failed("n3/cold"))
     lines = run("doctor").out.splitlines()
     assert lines[1].startswith("fail")
-    link = "docs/operations.md#a-tier-is-down"
-    assert f'see "A tier is down" in the Troubleshooting guide: {link}' in lines
+    assert "a-tier-is-down" in run("doctor", "--json").out
 
 
 def test_a_finished_drain_links_no_runbook(run: Run, cluster: StagedCluster) -> None:
     trouble(cluster, "drained")
-    assert "a-drain-does-not-finish" not in run("doctor").out
+    assert "a-drain-does-not-finish" not in run("doctor", "--json").out
 
 
 def test_default_settings_are_checked_only_if_no_cluster_responds(
