@@ -227,13 +227,6 @@ def test_a_value_of_one_part_takes_only_its_bytes_and_its_manifest(three: Nodes)
     assert [len(three.having(part)) for part in three.sent_parts()] == [2]
 
 
-def test_a_value_of_one_piece_takes_one_request_to_each_holder(three: Nodes) -> None:
-    sending = upload.Upload(three.api.store.access, b"\0k", NO_METADATA)
-    three.run(sending.send([value(1, PIECE)], is_all=True))
-    (part,) = three.sent_parts()
-    assert sorted(step.node for step in three.steps if is_write(step)) == three.having(part)
-
-
 @pytest.mark.slow
 def test_a_key_that_is_overwritten_in_a_loop_evicts_nothing(make: Make) -> None:
     three = make(cold_bytes=MiB)

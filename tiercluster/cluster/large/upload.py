@@ -154,7 +154,6 @@ class _Outgoing:
         written: The bytes confirmed by each member that has reserved room for the part.
         farthest: The most bytes that any attempt has sent to each member. A retry counts as
             progress only once it gets further.
-        asked: The members to which the part has been offered.
         refused: For each member that had no disk or no room, the map version at that time.
         why_refused: The error message to use if all members refuse the part.
     """
@@ -163,7 +162,6 @@ class _Outgoing:
     content: _Content
     written: dict[str, int] = field(default_factory=dict)
     farthest: Counter[str] = field(default_factory=Counter)
-    asked: set[str] = field(default_factory=set)
     refused: dict[str, int] = field(default_factory=dict)
     why_refused: str = NO_DISK
 
@@ -424,22 +422,20 @@ class Upload:
     def _step(self, node: str, outgoing: _Outgoing) -> Procedure[Job | None]:
         """Send one node the next request in the upload of a part.
 
-        The request asks for a dedicated TCP connection (channel) if one can be used, and the value
-        has more than one piece. Otherwise it carries bytes itself. If the node has not taken the
-        first ones, the requests only ask for room until it has some.
+        The request asks for a dedicated TCP connection (channel) if one can be used. Otherwise the
+        first request only reserves room, and each later one carries bytes.
 
         Returns:
             The job that sends the part over a channel, if the member has granted one.
         """
         part = outgoing.part
-        via = self._transfer.via(node) if self.size_bytes > bytes_of(1) else Via.RELAY
+        via = self._transfer.via(node)
         body = b""
         start = end = outgoing.written.get(node, 0)
         if via is Via.CHANNEL:
             start = 0
             end = part.size_bytes
-        elif node in outgoing.written or node not in outgoing.asked:
-            outgoing.asked.add(node)
+        elif node in outgoing.written:
             end = min(start + self._transfer.relayed_bytes, part.size_bytes)
             body = b"".join(outgoing.views(start, end))
         evicts = Evicts.IF_WORTH_IT if self._metadata.is_optional else Evicts.ALWAYS
