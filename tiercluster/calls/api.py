@@ -91,7 +91,7 @@ TAG_TRIES = 4  # attempts to read or create tag tokens while others invalidate t
 ADD_TRIES = 3  # attempts to add a key while others write and delete it
 READ_TRIES = 4  # attempts to read a large value while others overwrite it
 # A CAS uploads a value of up to this many pieces without checking its version first.
-UNCHECKED_PIECES = 2
+UNCHECKED_PIECES = 4
 SAMPLE_BYTES = 4096  # of a value, to see whether it compresses well
 NOT_CACHED = "the value was returned but not cached"
 NOT_PERSISTENT = "the value may not survive a crash"
