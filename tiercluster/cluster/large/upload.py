@@ -245,7 +245,11 @@ class Upload:
 
     def _release(self, informed: Sequence[str]) -> Procedure[None]:
         """End the lease, of which the ``informed`` members know from the manifest."""
-        parts = {node: outgoing.part for outgoing in self._leased for node in outgoing.written}
+        parts = {
+            node: outgoing.part
+            for outgoing in self._leased
+            for node in (*outgoing.written, *outgoing.farthest)
+        }
         with suppress(TierclusterError):  # the lease will expire anyway
             if self._has_lease_entry:
                 yield DeleteOp((self._lease,))
@@ -453,6 +457,7 @@ class Upload:
         )
         answer, _ = yield from self._transfer.move(node, fields, body)
         if answer.state == PartState.READY and via is Via.CHANNEL:
+            outgoing.farthest.setdefault(node, 0)  # the job goes on if the call is cancelled
             return self._transfer.job(node, answer.ticket, outgoing.send)
         self._note_answer(node, outgoing, answer.state, answer.written)
         return None
