@@ -46,8 +46,8 @@ MAX_VOLATILE_BYTES: Final = 4 * 2**20  # up to this, memory alone takes an entry
 # Results that took this long to compute are persistent, since an fsync is cheap in comparison.
 PERSIST_FROM_S = 1.0
 PROBE_KEYS: Final = SLOTS  # the number of candidates among which `probe` picks a key per owner
-UNCOPIED_PIECES: Final = 4  # a value of up to so many MiB bypasses the disk cache, as an entry does
 CHECKED_PARTS: Final = 4  # how many parts of each large result a listing checks
+INLINED_PIECES: Final = 4  # a larger value comes sooner over a channel, unless the link is slow
 MAX_PAUSE_S = 3600.0  # between two writes to a file; a dead writer's parts stay this long
 
 _log = logging.getLogger("tiercluster")
@@ -79,7 +79,7 @@ class ClusterStore(Store):
         self._hasty_access = in_haste(self.access)
         self.on_disk_error: Callable[[TierclusterError], None] = lambda _: None
         self._disk_cache = disk_cache
-        self.inline_bytes = bytes_of(RELAYED_PIECES if disk_cache is None else UNCOPIED_PIECES)
+        self.inline_bytes = bytes_of(INLINED_PIECES)  # these bypass the disk cache, as entries do
         self._router: Router | None = None  # with which a background connection starts
         # Weak, because a client's threads end when its connection is garbage-collected.
         self._connections: list[weakref.ref[Pool | Loops]] = []
@@ -260,6 +260,7 @@ class ClusterStore(Store):
         if isinstance(read, GetOp) and manifest.is_inlined(read.inline_bytes):
             download.avoid_owner()  # it would have sent the value if it could
         if self._disk_cache is None:
+            self.inline_bytes = bytes_of(RELAYED_PIECES if read.path.slack_s else INLINED_PIECES)
             return download
         from .large.disk_cache import CopiedDownload  # noqa: PLC0415 - most clients never need it
 

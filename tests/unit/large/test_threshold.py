@@ -18,7 +18,7 @@ from tiercluster.cluster.large.upload import DISK_WAIT_S
 from tiercluster.cluster.session.session import Pool
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
-from tiercluster.store.operations import Path
+from tiercluster.store.operations import GetOp, Path
 from tiercluster.store.steps import Pause
 
 MEDIUM = value(1, PIECE + 1)
@@ -123,3 +123,12 @@ def test_a_medium_value_does_not_wait_for_the_uploads_of_huge_values(node: Nodes
     for upload in huge:
         next(upload)
     assert not isinstance(next(node.api.set("k", MEDIUM, None, cost=60)), Pause)
+
+
+@pytest.mark.parametrize(("slack_s", "pieces"), [(0.0, 4), (0.1, 8)])
+def test_a_far_reader_asks_for_larger_files_with_its_answers(
+    node: Nodes, monkeypatch: pytest.MonkeyPatch, slack_s: float, pieces: int
+) -> None:
+    monkeypatch.setattr(GetOp, "path", Path("", slack_s))
+    assert is_set_as_file(node, value(1))
+    assert node.api.store.inline_bytes == pieces * PIECE
