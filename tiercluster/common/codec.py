@@ -53,7 +53,7 @@ from typing import (
 
 import cbor2
 
-PROTOCOL: Final = 6  # begins every message: docs/decisions/0008-versions-on-the-wire.md
+PROTOCOL: Final = 7  # begins every message: docs/decisions/0008-versions-on-the-wire.md
 MAX_DEPTH: Final = 8  # the deepest is a state: map, members, member, tiers, record, evidence, fact
 MAX_ITEMS: Final = 2**20
 
