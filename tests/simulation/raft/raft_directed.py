@@ -160,6 +160,7 @@ class Bench:
         self.journals: dict[str, Journal] = {}
         self.outcomes: dict[str, int | None] = {}
         self.application = APPLICATION
+        self.wiped: set[str] = set()  # these members boot without the right to vote
         patch.setattr(pysyncobj.syncobj, "monotonicTime", self.clock)
         patch.setattr(pysyncobj.syncobj, "random", random.Random(7))
         patch.setattr(pysyncobj.syncobj, "createPoller", lambda kind: NullPoller())
@@ -219,7 +220,7 @@ class Bench:
             Link(name, self.net),  # type: ignore[arg-type]
             self.journals[name],
             SnapshotStore(directory / "snapshot", fsync=False),
-            VoterAdmission(peers, admitted=True, now=self.clock(), timeout_s=1.0),
+            VoterAdmission(peers, admitted=name not in self.wiped, now=self.clock(), timeout_s=1.0),
             lambda: None,
             self.application,
             self.clock,
