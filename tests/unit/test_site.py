@@ -17,7 +17,6 @@ from tests.harness.pages import DOCS, FOR_CONTRIBUTORS, USER_PAGES
 from tests.harness.process import python_output
 from tiercluster import Client, errors, local
 from tiercluster.client.admin import Admin
-from tiercluster.node.monitoring.health.findings import Runbook
 from tiercluster.testing.nodes import Nodes
 
 PAGES = sorted(DOCS.rglob("*.md"))
@@ -79,13 +78,6 @@ def test_every_link_leads_somewhere(page: Path) -> None:
         assert not anchor or anchor in _anchors(end), f"{target or page.name} has no #{anchor}"
         if DOCS in page.parents:
             assert DOCS in end.parents, f"{target} is no part of the site: name the file instead"
-
-
-@pytest.mark.parametrize("page", Runbook)
-def test_every_runbook_that_a_command_names_is_a_heading_of_the_operations_page(
-    page: Runbook,
-) -> None:
-    assert page in _anchors(DOCS / "operations.md")
 
 
 def test_the_readme_is_short() -> None:

@@ -1110,12 +1110,13 @@ class Tags:
     all of them are current.
 
     The token of a tag is an entry of its own. Whatever removes it (`invalidate`, an eviction, a
-    failure) invalidates all entries that name it, because the next token is a new one. Why this
-    suffices is in docs/decisions/0015-tags.md.
+    failure) invalidates all entries that name it, because the next token is a new one.
 
     So an owner refuses to replace a token that an absent disk may bring back. Writers then use the
     tag's *spare* token, and `invalidate` removes both.
     """
+
+    # Why this suffices: docs/decisions/0015-tags.md.
 
     def __init__(self, space: Space, unconfirmed: Unconfirmed) -> None:
         self._unconfirmed = unconfirmed

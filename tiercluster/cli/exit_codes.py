@@ -16,7 +16,7 @@ from .addresses import DEFAULT_CLUSTER
 
 
 class Code(IntEnum):
-    """The exit codes of every command; docs/cli.md lists them for scripts."""
+    """The exit codes of every command, on which scripts rely."""
 
     DONE = 0
     FAILED = 1  # or a miss

@@ -1,8 +1,9 @@
 """`joblib.Memory` on the cluster, also for scikit-learn's ``Pipeline(memory=)``.
 
-A call has two entries: its output, and then its metadata, for which the other callers wait. Why
-this is more than a store backend: docs/decisions/0032-adapters.md.
+A call has two entries: its output, and then its metadata, for which the other callers wait.
 """
+
+# Why this is more than a store backend: docs/decisions/0032-adapters.md.
 
 from __future__ import annotations
 

@@ -6,9 +6,9 @@ that only the application knows, a value is checked before any serializer sees i
     signature of (key, flags, value) | flags of the value | value
 
 Zeros after the flags keep the arrays of a value in sections aligned.
-
-Why this is a codec and no serializer: docs/decisions/0032-adapters.md.
 """
+
+# Why this is a codec and no serializer: docs/decisions/0032-adapters.md.
 
 from __future__ import annotations
 

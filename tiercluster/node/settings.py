@@ -70,8 +70,9 @@ class RecoverySettings:
 
 @dataclass(frozen=True, slots=True)
 class DetectorSettings:
-    """Heartbeats, lease and failure detection; docs/protocol.md says how they fit."""
+    """Heartbeats, lease and failure detection."""
 
+    # docs/protocol.md says how they fit together.
     heartbeat_s: float = 0.1
     lease_s: float = 0.4
     down_after_s: float = 0.5

@@ -15,6 +15,8 @@ Admin state of a tier (the operator's intent; a probe never changes it):
 Placement of a member's disk (whether it counts as one of a slot's copies; decision 0076):
 
     placed --DiskUnplaced, or a drain of cold--> unplaced --DiskPlaced--> placed
+
+docs/protocol.md compares the version stamps.
 """
 
 from __future__ import annotations
@@ -740,8 +742,6 @@ class _CachedProperty(Generic[T]):
 @dataclass(frozen=True)  # no slots, for `_CachedProperty`
 class TierMap:
     """The cluster's agreed record of its members, their storage tiers, and who holds which keys.
-
-    docs/protocol.md compares the version stamps.
 
     Attributes:
         cluster: The configured name.

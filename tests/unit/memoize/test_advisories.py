@@ -67,6 +67,7 @@ def test_an_upgrade_is_a_hit_with_one_warning(project: Project, caplog: Log, app
     [warning] = caplog.messages
     assert UPGRADE in warning
     assert ".clear()" in warning
+    assert 'untracked=["package:NAME"]' in warning
 
 
 def test_the_libraries_of_a_large_package_count(

@@ -23,14 +23,12 @@ class Diagnosis:
         check: What was checked, such as "quorum".
         text: What was found.
         advice: What to do; empty if the level is OK.
-        see: The anchor of the section in docs/operations.md that says more, if any.
     """
 
     level: str
     check: str
     text: str
     advice: str = ""
-    see: str = ""
 
 
 def report(diagnoses: Iterable[Diagnosis], *, as_json: bool) -> Code:

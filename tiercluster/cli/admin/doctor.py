@@ -19,7 +19,7 @@ from tiercluster.cli.run.config import ConfigError, load
 from tiercluster.common.addresses import port_problem
 from tiercluster.common.credentials import VARIABLE, is_line
 from tiercluster.errors import ProtocolError, TierclusterError
-from tiercluster.node.monitoring.health.findings import RULES, FindingKind, Level, Runbook, findings
+from tiercluster.node.monitoring.health.findings import RULES, FindingKind, Level, findings
 from tiercluster.node.monitoring.health.machines import machines
 from tiercluster.node.monitoring.health.view import View
 from tiercluster.node.settings import NodeSettings
@@ -238,7 +238,7 @@ def diagnose_cluster(view: View, events: Sequence[Event], now: float) -> Iterato
         check = RULES[finding.kind].topic.format(finding.subject)
         well.pop(check, None)
         level = FAIL if finding.level >= Level.FAILURE else WARN
-        yield Diagnosis(level, check, finding.text, finding.advice, finding.see or "")
+        yield Diagnosis(level, check, finding.text, finding.advice)
     yield from (Diagnosis(OK, check, text) for check, text in well.items())
     yield from _earlier_losses(view, events, now)
     yield _clock(events, now)
@@ -255,7 +255,7 @@ def _earlier_losses(view: View, events: Iterable[Event], now: float) -> Iterator
         if status is None or not status.count("costly_values_lost"):
             check = RULES[FindingKind.LOST].topic.format(node)
             advice = "`tiercluster events` shows when, and how many"
-            yield Diagnosis(WARN, check, event.reason, advice, Runbook.COPIES)
+            yield Diagnosis(WARN, check, event.reason, advice)
 
 
 def _texts_if_well(view: View) -> dict[str, str]:
@@ -293,6 +293,4 @@ def _clock(events: Iterable[Event], now: float) -> Diagnosis:
     if latest is None or ahead < CLOCK_AHEAD_S:
         return Diagnosis(OK, "clock", "no event has a timestamp in the future")
     advice = "run NTP on all machines: expiry across restarts and event times rely on it"
-    return Diagnosis(
-        WARN, "clock", f"{latest.by} is {ahead:.0f} s ahead of this machine", advice, Runbook.CLOCK
-    )
+    return Diagnosis(WARN, "clock", f"{latest.by} is {ahead:.0f} s ahead of this machine", advice)

@@ -11,6 +11,8 @@ on the list (`domains`).
 If a tier is not usable, its work goes to the next lower usable tier of the owner; if there is no
 such tier, only the replicas have its entries. While all remaining tiers of an owner are draining,
 they keep their work: the node stays the owner until they are drained.
+
+See docs/decisions/0013-placement.md.
 """
 
 from __future__ import annotations
@@ -65,8 +67,8 @@ class Ring:
     slot; the best scores are preferred (Thaler and Ravishankar 1998, weights as in Schindelhauer
     and Schomaker 2005). Once a node is the first choice of 1.05 times its fair share of all slots,
     it is passed over in the others. The same holds for second and third choices (Mirrokni, Thorup
-    and Zadimoghaddam 2018). docs/decisions/0013-placement.md has the figures. If nodes share
-    zones or hosts, the first choice is the same, and the next ones are in other domains.
+    and Zadimoghaddam 2018). If nodes share zones or hosts, the first choice is the same, and the
+    next ones are in other domains.
 
     Equal rings give equal answers in every process. They also share their computed tables, in all
     threads.

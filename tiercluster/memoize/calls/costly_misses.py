@@ -24,7 +24,7 @@ from .variants import PRECIOUS_S
 MAX_SEARCHES: Final = 16
 
 _WHAT = "was computed again after a change of {}"
-_REMEDY = "If the result does not depend on that, see `untracked` in help(cache.cached)"
+_REMEDY = "If that cannot affect the result, use it only outside the function"
 
 
 class CostlyMisses:

@@ -39,7 +39,7 @@ PUBLIC_HASH_BYTES: Final = 3  # of a random secret; one difference in 16 million
 
 _OTHER_ACCOUNT = "returned a result that was computed elsewhere with another value of {}"
 _NAME_ACCOUNT = "If the result depends on the account, pass the account's name as an argument"
-_KEEP_IT = "To keep it without this warning, see `untracked` in help(cache.cached)"
+_KEEP_IT = 'To keep it without this warning, pass untracked=["{}:NAME"]'
 _OLDER = "returned a result from before a change of {}"
 
 
@@ -47,7 +47,7 @@ class Advisories:
     """Records and compares the libraries and secrets of one function."""
 
     def __init__(self, function: str, surroundings: Surroundings) -> None:
-        self._remedy = f"To recompute, call {function.rpartition('.')[2]}.clear(). {_KEEP_IT}"
+        self._recompute = f"To recompute, call {function.rpartition('.')[2]}.clear()"
         self._surroundings = surroundings
         self._versions = Recent[tuple[frozenset[str], int], list[Input]](MAX_REMEMBERED)
 
@@ -89,7 +89,8 @@ class Advisories:
         """Return the warning that a library or secret has changed since a result was computed."""
         if changed.kind is Kind.SECRET and changed.pattern != _mac():
             return Caveat(_OTHER_ACCOUNT, f"the {changed.change}", _NAME_ACCOUNT, changed.option)
-        return Caveat(_OLDER, f"the {changed.change}", self._remedy, changed.option)
+        keep = _KEEP_IT.format(changed.option.partition(":")[0])
+        return Caveat(_OLDER, f"the {changed.change}", f"{self._recompute}. {keep}", changed.option)
 
     def pass_on(self, advisories: Sequence[Input]) -> None:
         """Report a result's library versions and secrets to the cached functions that use it.

@@ -102,18 +102,10 @@ def test_without_a_quorum_the_silent_voters_are_named(cluster: StagedCluster) ->
     assert advice["quorum"].startswith("all voters are running")
 
 
-def test_doctor_prints_the_worst_first_and_links_the_runbook(
-    run: Run, cluster: StagedCluster
-) -> None:
+def test_doctor_prints_the_worst_first(run: Run, cluster: StagedCluster) -> None:
     cluster.commit(failed("n3/cold"))
     lines = run("doctor").out.splitlines()
     assert lines[1].startswith("fail")
-    assert "a-tier-is-down" in run("doctor", "--json").out
-
-
-def test_a_finished_drain_links_no_runbook(run: Run, cluster: StagedCluster) -> None:
-    trouble(cluster, "drained")
-    assert "a-drain-does-not-finish" not in run("doctor", "--json").out
 
 
 def test_default_settings_are_checked_only_if_no_cluster_responds(

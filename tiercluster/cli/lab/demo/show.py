@@ -34,7 +34,8 @@ NOTICE_S = 10.0  # for the last client to route around the tier
 
 
 def trace() -> list[str]:
-    """Load the bundled sequence of requested keys. traces/README.md names its source."""
+    """Load the bundled sequence of requested keys."""
+    # traces/README.md names its source.
     packed = resources.files(__package__).joinpath("traces/web07.keys.gz").read_bytes()
     return gzip.decompress(packed).decode("ascii").split()
 

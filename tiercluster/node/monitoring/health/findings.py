@@ -105,99 +105,69 @@ class FindingKind(StrEnum):
     UNEVEN_DOMAINS = auto()
 
 
-class Runbook(StrEnum):
-    """The anchors of the runbook sections in docs/operations.md, which must never change."""
-
-    TIER_DOWN = "a-tier-is-down"
-    DRAIN = "a-drain-does-not-finish"
-    NODE_SILENT = "a-node-does-not-answer"
-    NOT_SERVING = "a-node-serves-no-keys"
-    COPIES = "missing-replicas"
-    VOTER = "a-dead-voter"
-    NO_QUORUM = "no-quorum"
-    DISK_FULL = "disk-full"
-    SLOW_DISK = "a-slow-disk"
-    SIZES = "the-index-does-not-fit-in-memory"
-    DOMAINS = "replicas-or-voters-share-a-host-or-zone"
-    CREDENTIALS = "credentials-and-certificates"
-    TOO_FAR = "nodes-are-too-far-apart"
-    CLOCK = "a-clock-is-wrong"
-    DIGESTS = "members-disagree"
-    TWO_CLUSTERS = "two-clusters-share-an-address"
-    STOP = "the-cluster-is-stopped"
-
-
 class Rule(NamedTuple):
     """The severity and presentation of one kind of health problem (finding).
 
     Attributes:
         level: The severity.
         topic: A label for what was examined, with ``{}`` in place of the subject.
-        see: The runbook section, if any.
         is_awaited: No other node may be stopped while the finding lasts, so `status --wait` waits
             for it to end.
     """
 
     level: Level
     topic: str
-    see: Runbook | None
     is_awaited: bool = True
 
 
 RULES: Mapping[FindingKind, Rule] = {
-    FindingKind.NO_QUORUM: Rule(Level.CRITICAL, "quorum", Runbook.NO_QUORUM),
+    FindingKind.NO_QUORUM: Rule(Level.CRITICAL, "quorum"),
     # This finding lasts until the node restarts, so waiting would forbid that very restart.
-    FindingKind.DISAGREE: Rule(Level.CRITICAL, "agreement", Runbook.DIGESTS, is_awaited=False),
-    FindingKind.OTHER_VOTERS: Rule(Level.CRITICAL, "voters of {}", Runbook.DIGESTS),
-    FindingKind.STRANGER: Rule(Level.CRITICAL, "address of {}", Runbook.TWO_CLUSTERS),
+    FindingKind.DISAGREE: Rule(Level.CRITICAL, "agreement", is_awaited=False),
+    FindingKind.OTHER_VOTERS: Rule(Level.CRITICAL, "voters of {}"),
+    FindingKind.STRANGER: Rule(Level.CRITICAL, "address of {}"),
     # Each node has a finding that says why it does not serve, and those are awaited.
-    FindingKind.OUTAGE: Rule(Level.CRITICAL, "service", Runbook.NOT_SERVING, is_awaited=False),
-    FindingKind.STOPPED: Rule(Level.FAILURE, "start", Runbook.STOP),
-    FindingKind.NODE_DOWN: Rule(Level.FAILURE, "node {}", Runbook.NODE_SILENT),
-    FindingKind.SILENT: Rule(Level.FAILURE, "node {}", Runbook.NODE_SILENT),
-    FindingKind.NO_VOTE: Rule(Level.FAILURE, "vote of {}", Runbook.VOTER),
-    FindingKind.TIER_DOWN: Rule(Level.FAILURE, "tier {}", Runbook.TIER_DOWN),
-    FindingKind.TIER_FAILING: Rule(Level.FAILURE, "tier {}", Runbook.TIER_DOWN),
-    FindingKind.CUT_OFF: Rule(Level.WARNING, "quorum at {}", Runbook.NO_QUORUM),
-    FindingKind.TOO_FAR: Rule(Level.WARNING, "distance of {}", Runbook.TOO_FAR, is_awaited=False),
-    FindingKind.NOT_JOINED: Rule(Level.WARNING, "node {}", None),
-    FindingKind.NOT_SERVING: Rule(Level.WARNING, "node {}", Runbook.NOT_SERVING),
-    FindingKind.NO_TIER: Rule(Level.WARNING, "node {}", Runbook.NOT_SERVING),
-    FindingKind.SYNCING: Rule(Level.WARNING, "node {}", Runbook.NOT_SERVING),
-    FindingKind.OTHER_VERSION: Rule(Level.WARNING, "map version", None),
-    FindingKind.TIER_RECOVERING: Rule(Level.WARNING, "tier {}", Runbook.TIER_DOWN),
-    FindingKind.TIER_LIMITED: Rule(Level.WARNING, "tier {}", Runbook.TIER_DOWN, is_awaited=False),
-    FindingKind.UNSAFE_STOP: Rule(Level.WARNING, "stop of {}", Runbook.TIER_DOWN, is_awaited=False),
-    FindingKind.UNSAFE_RESTART: Rule(
-        Level.WARNING, "stop of {}", Runbook.TIER_DOWN, is_awaited=False
-    ),
-    FindingKind.LACKS_COPIES: Rule(Level.WARNING, "replicas on {}", Runbook.COPIES),
-    FindingKind.AT_RISK: Rule(Level.WARNING, "values on {}", Runbook.COPIES),
-    FindingKind.UNREACHABLE: Rule(Level.WARNING, "values on {}", Runbook.COPIES, is_awaited=False),
-    FindingKind.NO_ROOM: Rule(Level.WARNING, "replicas on {}", Runbook.COPIES),
-    FindingKind.OUT_OF_SYNC: Rule(Level.WARNING, "replicas on {}", Runbook.COPIES),
-    FindingKind.MOVING: Rule(Level.WARNING, "owners", None),
-    FindingKind.VOTERS_CHANGING: Rule(Level.WARNING, "vote of {}", Runbook.VOTER),
-    FindingKind.VOTERS_GROWING: Rule(Level.WARNING, "voters", Runbook.DOMAINS),
-    FindingKind.INDEX_TOO_LARGE: Rule(
-        Level.WARNING, "memory of {}", Runbook.SIZES, is_awaited=False
-    ),
+    FindingKind.OUTAGE: Rule(Level.CRITICAL, "service", is_awaited=False),
+    FindingKind.STOPPED: Rule(Level.FAILURE, "start"),
+    FindingKind.NODE_DOWN: Rule(Level.FAILURE, "node {}"),
+    FindingKind.SILENT: Rule(Level.FAILURE, "node {}"),
+    FindingKind.NO_VOTE: Rule(Level.FAILURE, "vote of {}"),
+    FindingKind.TIER_DOWN: Rule(Level.FAILURE, "tier {}"),
+    FindingKind.TIER_FAILING: Rule(Level.FAILURE, "tier {}"),
+    FindingKind.CUT_OFF: Rule(Level.WARNING, "quorum at {}"),
+    FindingKind.TOO_FAR: Rule(Level.WARNING, "distance of {}", is_awaited=False),
+    FindingKind.NOT_JOINED: Rule(Level.WARNING, "node {}"),
+    FindingKind.NOT_SERVING: Rule(Level.WARNING, "node {}"),
+    FindingKind.NO_TIER: Rule(Level.WARNING, "node {}"),
+    FindingKind.SYNCING: Rule(Level.WARNING, "node {}"),
+    FindingKind.OTHER_VERSION: Rule(Level.WARNING, "map version"),
+    FindingKind.TIER_RECOVERING: Rule(Level.WARNING, "tier {}"),
+    FindingKind.TIER_LIMITED: Rule(Level.WARNING, "tier {}", is_awaited=False),
+    FindingKind.UNSAFE_STOP: Rule(Level.WARNING, "stop of {}", is_awaited=False),
+    FindingKind.UNSAFE_RESTART: Rule(Level.WARNING, "stop of {}", is_awaited=False),
+    FindingKind.LACKS_COPIES: Rule(Level.WARNING, "replicas on {}"),
+    FindingKind.AT_RISK: Rule(Level.WARNING, "values on {}"),
+    FindingKind.UNREACHABLE: Rule(Level.WARNING, "values on {}", is_awaited=False),
+    FindingKind.NO_ROOM: Rule(Level.WARNING, "replicas on {}"),
+    FindingKind.OUT_OF_SYNC: Rule(Level.WARNING, "replicas on {}"),
+    FindingKind.MOVING: Rule(Level.WARNING, "owners"),
+    FindingKind.VOTERS_CHANGING: Rule(Level.WARNING, "vote of {}"),
+    FindingKind.VOTERS_GROWING: Rule(Level.WARNING, "voters"),
+    FindingKind.INDEX_TOO_LARGE: Rule(Level.WARNING, "memory of {}", is_awaited=False),
     # A rolling restart is one way to reload them.
-    FindingKind.OLD_CREDENTIALS: Rule(
-        Level.WARNING, "credentials of {}", Runbook.CREDENTIALS, is_awaited=False
-    ),
-    FindingKind.STOPPING: Rule(Level.NOTE, "node {}", None),
-    FindingKind.DRAINING: Rule(Level.NOTE, "drain of {}", Runbook.DRAIN),
-    FindingKind.NODE_DRAINED: Rule(Level.NOTE, "node {}", Runbook.NOT_SERVING),
-    FindingKind.TIER_DRAINED: Rule(Level.NOTE, "tier {}", None, is_awaited=False),
-    FindingKind.UNPLACED: Rule(Level.NOTE, "copies of {}", Runbook.TIER_DOWN, is_awaited=False),
-    FindingKind.DROPPED: Rule(Level.NOTE, "disk of {}", Runbook.SLOW_DISK, is_awaited=False),
-    FindingKind.TOO_LARGE: Rule(Level.NOTE, "sizes of {}", Runbook.COPIES, is_awaited=False),
-    FindingKind.LOST: Rule(Level.NOTE, "losses at {}", Runbook.COPIES, is_awaited=False),
-    FindingKind.COPIES_TOGETHER: Rule(Level.NOTE, "domains", Runbook.DOMAINS, is_awaited=False),
-    FindingKind.VOTERS_TOGETHER: Rule(Level.NOTE, "domains", Runbook.DOMAINS, is_awaited=False),
-    FindingKind.FEW_VOTERS: Rule(Level.NOTE, "voters", Runbook.DOMAINS, is_awaited=False),
-    FindingKind.UNEVEN_DOMAINS: Rule(Level.NOTE, "domains", Runbook.DOMAINS, is_awaited=False),
+    FindingKind.OLD_CREDENTIALS: Rule(Level.WARNING, "credentials of {}", is_awaited=False),
+    FindingKind.STOPPING: Rule(Level.NOTE, "node {}"),
+    FindingKind.DRAINING: Rule(Level.NOTE, "drain of {}"),
+    FindingKind.NODE_DRAINED: Rule(Level.NOTE, "node {}"),
+    FindingKind.TIER_DRAINED: Rule(Level.NOTE, "tier {}", is_awaited=False),
+    FindingKind.UNPLACED: Rule(Level.NOTE, "copies of {}", is_awaited=False),
+    FindingKind.DROPPED: Rule(Level.NOTE, "disk of {}", is_awaited=False),
+    FindingKind.TOO_LARGE: Rule(Level.NOTE, "sizes of {}", is_awaited=False),
+    FindingKind.LOST: Rule(Level.NOTE, "losses at {}", is_awaited=False),
+    FindingKind.COPIES_TOGETHER: Rule(Level.NOTE, "domains", is_awaited=False),
+    FindingKind.VOTERS_TOGETHER: Rule(Level.NOTE, "domains", is_awaited=False),
+    FindingKind.FEW_VOTERS: Rule(Level.NOTE, "voters", is_awaited=False),
+    FindingKind.UNEVEN_DOMAINS: Rule(Level.NOTE, "domains", is_awaited=False),
 }
 # The loss of one host or zone would end the quorum, or lose values.
 SINGLE_POINTS = (FindingKind.COPIES_TOGETHER, FindingKind.VOTERS_TOGETHER, FindingKind.FEW_VOTERS)
@@ -224,7 +194,6 @@ class Finding:
             machine's name in place of a node's id.
         text: A sentence that describes the problem and names the subject.
         advice: What the operator should do.
-        runbook: Overrides the runbook section of the kind.
         of: The subjects of the findings that were merged.
         share: How many of the machine's members are affected, such as ``2 of 4 shards``; empty if
             all are.
@@ -234,7 +203,6 @@ class Finding:
     subject: str
     text: str
     advice: str
-    runbook: Runbook | None = None
     of: tuple[str, ...] = ()
     share: str = ""
 
@@ -255,10 +223,6 @@ class Finding:
     @property
     def level(self) -> Level:
         return RULES[self.kind].level
-
-    @property
-    def see(self) -> Runbook | None:
-        return self.runbook or RULES[self.kind].see
 
 
 def findings(view: View) -> list[Finding]:
@@ -320,7 +284,9 @@ def _by_machine(view: View, found: list[Finding]) -> Iterator[Finding]:
     for number, finding in enumerate(found):
         node, _, tier = finding.subject.partition("/")
         machine, at = places.get(node, (None, 0))
-        key = (finding.kind, machine.members[0].id, tier, finding.see) if machine else number
+        # One disk of a machine may be full, and another broken.
+        remedy = finding.advice.replace(finding.subject, "") if tier else ""
+        key = (finding.kind, machine.members[0].id, tier, remedy) if machine else number
         groups.setdefault(key, []).append((at, finding))
     for group in groups.values():
         alike = [finding for _, finding in sorted(group, key=lambda placed: placed[0])]
@@ -436,9 +402,7 @@ def _of_votes(view: View) -> Iterator[Finding]:
             continue
         elif member.raft == ON_ETCD:
             advice = "fix the cause; until then it learns of changes only from other members"
-            yield Finding(
-                FindingKind.NO_VOTE, node, f"{node}: {status.note}", advice, Runbook.NO_QUORUM
-            )
+            yield Finding(FindingKind.NO_VOTE, node, f"{node}: {status.note}", advice)
         elif member.votes:
             advice = "fix the cause; until then the cluster is one vote short"
             yield Finding(FindingKind.NO_VOTE, node, f"{node} is not voting: {status.note}", advice)
@@ -598,7 +562,7 @@ def _of_stopping(view: View, member: Member) -> Iterator[Finding]:
     if not view.map.keeps_arrears:
         why = "the disks with their replicas may be out, too"
         yield Finding(FindingKind.UNSAFE_STOP, node, f"{text}: {why}", advice)
-    elif (member.votes and not status.voting) or _cause(cold).see is Runbook.DISK_FULL:
+    elif (member.votes and not status.voting) or _failure_kind(cold) == "no_space":
         why = "its --data may not take the changes that the disk has missed"
         yield Finding(FindingKind.UNSAFE_STOP, node, f"{text}: {why}", advice)
     elif len(machines(view.map)) > 1:
@@ -755,7 +719,6 @@ def _because(reason: str) -> str:
 class _Cause(NamedTuple):
     text: str
     advice: str
-    see: Runbook = Runbook.TIER_DOWN
 
 
 _BUSY_DISK = "check what else is using the disk (`iostat -x 1`)"
@@ -763,38 +726,34 @@ _DENIED = _Cause("the node may not write to DATA/cold", "`chown` it to the user 
 # The meaning of each kind of failure that a node reports.
 _CAUSES = {
     "io_error": _Cause("I/O errors", "check `dmesg`, and replace the disk if it has failed"),
-    "no_space": _Cause(
-        "its disk is full",
-        "free up space in DATA/cold, or reduce --cold",
-        Runbook.DISK_FULL,
-    ),
+    "no_space": _Cause("its disk is full", "free up space in DATA/cold, or reduce --cold"),
     "read_only": _Cause("its disk is read-only", "check `dmesg` and the owner of DATA/cold"),
     "gone": _Cause(
         "DATA/cold is missing",
         "remount its disk, or create the directory and remove DATA/cold.mounted",
     ),
     "corrupt": _Cause("it returns corrupt data", "replace the faulty disk or memory"),
-    "timeout": _Cause("its operations time out", _BUSY_DISK, Runbook.SLOW_DISK),
+    "timeout": _Cause("its operations time out", _BUSY_DISK),
     "dead": _Cause("its process died", "search the node's log for cold_process_died"),
-    "slow": _Cause("it is much slower than its peers", _BUSY_DISK, Runbook.SLOW_DISK),
+    "slow": _Cause("it is much slower than its peers", _BUSY_DISK),
 }
 
 
 def _of_tier(ref: str, record: TierRecord, report: TierReport) -> Iterator[Finding]:
-    cause, advice, see = _cause(record)
+    cause, advice = _cause(record)
     match record.state:
         case TierState.DRAINED:
             pass
         case _ if _is_read_only(record, report):
             text = f"{ref} takes no copies: its disk is read-only; what it holds is still read"
-            yield Finding(FindingKind.TIER_FAILING, ref, text, *_CAUSES["read_only"][1:])
+            yield Finding(FindingKind.TIER_FAILING, ref, text, _CAUSES["read_only"].advice)
         case TierState.DOWN if report.latched:
             text = f"{ref} is DOWN: {cause}; it failed so often that it is no longer probed"
             advice = f"{advice}, then run `tiercluster tier restore {ref}`"
-            yield Finding(FindingKind.TIER_DOWN, ref, text, advice, see)
+            yield Finding(FindingKind.TIER_DOWN, ref, text, advice)
         case TierState.DOWN:
             text = f"{ref} is DOWN: {cause}; it returns to service automatically once it works"
-            yield Finding(FindingKind.TIER_DOWN, ref, text, advice, see)
+            yield Finding(FindingKind.TIER_DOWN, ref, text, advice)
         case TierState.RECOVERING:
             text = f"{ref} is RECOVERING: it is being probed"
             yield Finding(FindingKind.TIER_RECOVERING, ref, text, "wait a few seconds")
@@ -804,7 +763,7 @@ def _of_tier(ref: str, record: TierRecord, report: TierReport) -> Iterator[Findi
                 "service to mark it DOWN"
             )
             yield Finding(
-                FindingKind.TIER_FAILING, ref, text, f"{advice}; bring the other tiers back", see
+                FindingKind.TIER_FAILING, ref, text, f"{advice}; bring the other tiers back"
             )
         case _ if report.is_tripped:
             text = (
@@ -816,7 +775,7 @@ def _of_tier(ref: str, record: TierRecord, report: TierReport) -> Iterator[Findi
         case _ if report.note == "shrunk":
             size = short_size(report.capacity_bytes)
             text = f"{ref} is UP, but has shrunk to {size}: there is no space for more"
-            yield Finding(FindingKind.TIER_LIMITED, ref, text, *_CAUSES["no_space"][1:])
+            yield Finding(FindingKind.TIER_LIMITED, ref, text, _CAUSES["no_space"].advice)
 
 
 def _is_read_only(record: TierRecord, report: TierReport) -> bool:
@@ -825,16 +784,22 @@ def _is_read_only(record: TierRecord, report: TierReport) -> bool:
     return is_read and (record.is_read_only or report.note == "read-only")
 
 
-def _cause(record: TierRecord) -> _Cause:
-    """Look up the explanation and the operator's advice for a tier's failure.
+def _failure_kind(record: TierRecord) -> str:
+    """Return the kind of a tier's failure, such as ``no_space``.
 
-    The kind of failure is taken from the details that the tier's circuit breaker has recorded, or
-    else from the start of the message of a failed probe or a slow tier.
+    It is taken from the details that the tier's circuit breaker has recorded, or else from the
+    start of the message of a failed probe or a slow tier.
     """
+    evidence = dict(record.evidence)
+    return str(evidence.get("kind") or evidence.get("probe") or record.reason).partition(":")[0]
+
+
+def _cause(record: TierRecord) -> _Cause:
+    """Look up the explanation and the operator's advice for a tier's failure."""
     evidence = dict(record.evidence)
     if any(f"[Errno {EACCES}]" in str(fact) for fact in evidence.values()):
         return _DENIED
-    kind = str(evidence.get("kind") or evidence.get("probe") or record.reason).partition(":")[0]
+    kind = _failure_kind(record)
     cause = _CAUSES.get(kind, _Cause(record.reason or "no reason given", "check its log"))
     detail = evidence.get("detail")
     return cause._replace(text=f"{cause.text}, {detail}") if detail else cause
