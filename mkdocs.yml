@@ -69,7 +69,7 @@ markdown_extensions:
 
 # For contributors: linked from the home page, and left out of the search results.
 not_in_nav: |
-  /decisions/
+  /design/
   /protocol.md
   /simulation.md
 

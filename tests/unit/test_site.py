@@ -20,7 +20,8 @@ from tiercluster.client.admin import Admin
 from tiercluster.testing.nodes import Nodes
 
 PAGES = sorted(DOCS.rglob("*.md"))
-DECISIONS = DOCS / "decisions"
+DESIGN = DOCS / "design"
+SOURCE_SUFFIXES = (".py", ".js", ".yaml", ".toml", ".service")
 FENCED = re.compile(r"^```.*?^```$", re.DOTALL | re.MULTILINE)
 LINK = re.compile(r"\]\((?!https?://)([^)#\s]*)(?:#([^)\s]*))?\)")
 MAX_WORDS = 500
@@ -56,14 +57,38 @@ def test_the_navigation_lists_every_user_page_once() -> None:
 
 
 def test_the_home_page_leads_to_the_pages_for_contributors() -> None:
-    assert _linked_from(DOCS / "README.md") >= {*FOR_CONTRIBUTORS, DECISIONS / "README.md"}
+    assert _linked_from(DOCS / "README.md") >= {*FOR_CONTRIBUTORS, DESIGN / "README.md"}
 
 
-def test_the_index_of_the_decisions_lists_each_with_its_title() -> None:
-    index = (DECISIONS / "README.md").read_text()
-    for page in DECISIONS.glob("0*.md"):
-        _, number, title = page.read_text().partition("\n")[0].split(" ", 2)
-        assert f"- [{number}]({page.name}) {title}\n" in index
+def test_the_index_of_the_design_pages_lists_each_with_its_title() -> None:
+    index = DESIGN / "README.md"
+    for page in {*DESIGN.glob("*.md")} - {index}:
+        title = page.read_text().partition("\n")[0].removeprefix("# ")
+        assert f"[{title}]({page.name})" in index.read_text()
+
+
+@pytest.fixture(scope="module")
+def sources() -> str:
+    """The text of all code and deployment files."""
+    folders = ("tiercluster", "tests", "benchmarks", "examples", "compose", "deploy")
+    files = (path for folder in folders for path in (ROOT / folder).rglob("*.*"))
+    return "".join(path.read_text() for path in files if path.suffix in SOURCE_SUFFIXES)
+
+
+def test_every_page_and_section_that_the_code_names_exists(sources: str) -> None:
+    for name, anchor in set(re.findall(r"docs/([\w/-]+\.md)(?:#([\w-]+))?", sources)):
+        assert (DOCS / name).exists(), f"docs/{name} does not exist"
+        assert not anchor or anchor in _anchors(DOCS / name), f"docs/{name} has no #{anchor}"
+    assert not re.findall(r"ecisions?[ /]0\d{3}", sources), "name a design page instead"
+
+
+@pytest.mark.slow
+def test_the_files_and_names_on_the_design_pages_exist(sources: str) -> None:
+    text = "".join(map(_prose, DESIGN.glob("*.md")))
+    for path in re.findall(r"`(\w+/[\w/.]*)`", text):
+        assert (ROOT / path).exists() or (ROOT / "tiercluster" / path).exists(), path
+    names = {word for name in re.findall(r"`([\w.]+)`", text) for word in name.split(".")}
+    assert sorted(name for name in names if name not in sources) == []
 
 
 @pytest.mark.parametrize(

@@ -1116,7 +1116,7 @@ class Tags:
     tag's *spare* token, and `invalidate` removes both.
     """
 
-    # Why this suffices: docs/decisions/0015-tags.md.
+    # Why this suffices: docs/design/calls.md#tags.
 
     def __init__(self, space: Space, unconfirmed: Unconfirmed) -> None:
         self._unconfirmed = unconfirmed

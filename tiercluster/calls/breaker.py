@@ -4,7 +4,7 @@
                                    ^-------------probe failed--------'
 
 Calls use the cluster only while it is CLOSED. Unlike in most breakers, no call serves as the probe,
-because each would cost its caller another timeout. See docs/decisions/0079-outages.md.
+because each would cost its caller another timeout. See docs/design/calls.md#outages.
 """
 
 from __future__ import annotations

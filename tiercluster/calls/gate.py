@@ -3,7 +3,7 @@
 All requests of a cached call pass `Gate.guarded`. One that the cluster fails opens the `Breaker`.
 From then on they fail at once, so the calls compute without the cache. A thread (`Prober` in
 `client/background.py`) runs `Gate.recover`, which finds the way back, and stores the costly results
-that were kept meanwhile. See docs/decisions/0079-outages.md.
+that were kept meanwhile. See docs/design/calls.md#outages.
 """
 
 from __future__ import annotations

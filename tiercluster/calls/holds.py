@@ -1,4 +1,4 @@
-"""Takes, renews and releases the locks of single flight (docs/decisions/0038-computed-once.md).
+"""Takes, renews and releases the locks of single flight (docs/design/calls.md#locks).
 
 A lock is an ordinary entry with a TTL. Its value is a claim's placeholder, which stores protect
 from eviction. It is taken by ADD, renewed by TOUCH, and released by a delete of its version.

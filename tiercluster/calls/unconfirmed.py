@@ -4,7 +4,7 @@
        ^--------------------------- no answer -------------------+
 
 Meanwhile this client reads the keys as misses, and writes them only after that delete. The reasons
-are in docs/decisions/0031-unconfirmed-invalidations.md.
+are in docs/design/calls.md#invalidation.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Runs the procedures of a cached function, and stops them where the function is to be called.
 
 The decorator's object makes that call itself. So the function has one frame of ours above it, and
-its exception passes through no generator. See docs/decisions/0099-as-without-the-cache.md.
+its exception passes through no generator. See docs/design/calls.md#doing-no-harm.
 
     begin --> advance --a result--> return it
                 ^  '--a `Compute`--> the caller runs the function --it raises--> abandon

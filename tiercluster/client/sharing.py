@@ -1,7 +1,7 @@
 """Lets the copies of a client in one process use the same connections and threads.
 
 A worker unpickles a client with every task, and Streamlit creates one with every run of its script.
-Neither closes them. See docs/decisions/0068-workers.md.
+Neither closes them. See docs/design/keys.md#workers.
 """
 
 from __future__ import annotations

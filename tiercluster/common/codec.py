@@ -26,7 +26,7 @@
 function after these is a further check: it gets the decoded value, and raises ValueError.
 
 All bytes are treated as hostile. The wire, the tier map, Raft and the cold process each put a frame
-of their own around these forms: docs/decisions/0033-one-codec.md.
+of their own around these forms: docs/design/structure.md#messages.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ from typing import (
 
 import cbor2
 
-PROTOCOL: Final = 7  # begins every message: docs/decisions/0008-versions-on-the-wire.md
+PROTOCOL: Final = 7  # begins every message: docs/design/structure.md#messages
 MAX_DEPTH: Final = 8  # the deepest is a state: map, members, member, tiers, record, evidence, fact
 MAX_ITEMS: Final = 2**20
 

@@ -6,7 +6,7 @@ A node's data directory, a cold tier's directory and a ``disk_cache`` each have 
 
 It is read before anything else there, so its name and syntax must never change. No format depends
 on the version of the wire protocol. Before you raise a number, read
-docs/decisions/0062-formats-on-disk.md.
+docs/design/structure.md#formats-on-disk.
 """
 
 from __future__ import annotations

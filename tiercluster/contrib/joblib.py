@@ -3,7 +3,7 @@
 A call has two entries: its output, and then its metadata, for which the other callers wait.
 """
 
-# Why this is more than a store backend: docs/decisions/0032-adapters.md.
+# Why this is more than a store backend: docs/design/values.md#adapters.
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ that only the application knows, a value is checked before any serializer sees i
 Zeros after the flags keep the arrays of a value in sections aligned.
 """
 
-# Why this is a codec and no serializer: docs/decisions/0032-adapters.md.
+# Why this is a codec and no serializer: docs/design/values.md#adapters.
 
 from __future__ import annotations
 

@@ -11,5 +11,5 @@
     directory.py   the folders, and who uses them
     value_files.py, rows.py   the forms on disk
 
-See docs/decisions/0094-the-embedded-store.md.
+See docs/design/local-store.md.
 """

@@ -4,7 +4,7 @@
     a bug while it runs, or afterwards -> warn, and hand on what it has returned or raised
 
 The bug first unwinds the procedure like any other error, which releases its claims and locks. Under
-the strict switch it is raised instead. See docs/decisions/0092-a-bug-costs-only-the-cache.md.
+the strict switch it is raised instead. See docs/design/calls.md#doing-no-harm.
 """
 
 from __future__ import annotations

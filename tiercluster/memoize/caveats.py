@@ -1,6 +1,6 @@
 """The warnings of a cached function, which are collected during a call and logged at its end.
 
-See docs/decisions/0109-misses-and-warnings.md.
+See docs/design/calls.md#warnings.
 """
 
 from __future__ import annotations

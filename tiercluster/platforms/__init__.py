@@ -1,5 +1,5 @@
 """All that differs between Linux, macOS and Windows. No other package asks for the system.
 
 This file imports nothing, so that the disk process loads only the modules that it uses. See
-docs/decisions/0090-platforms.md and 0110-windows.md.
+docs/design/structure.md#platforms.
 """

@@ -3,7 +3,7 @@
 glibc gives each thread its own heap ("arena"). Entries are allocated in one thread and freed in
 another, so each heap keeps holes that are never reused, and the process grows for hours. A burst,
 such as backfilling a member that was away, leaves holes below later allocations; glibc returns
-those only on request. Measured in docs/decisions/0005-threads.md.
+those only on request. Measured in docs/design/storage.md#memory.
 """
 
 from __future__ import annotations

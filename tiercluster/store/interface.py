@@ -182,7 +182,7 @@ class Store(Protocol):
     """
 
     directory: LocalDirectory | None  # if it is on this machine; no secret may be kept there
-    file_bytes: int  # no value up to this size is a file; see docs/decisions/0035-large-values.md
+    file_bytes: int  # no value up to this size is a file; see docs/design/large-values.md
     inline_bytes: int = 0  # for a `GetOp` whose large values would be downloaded
 
     @property

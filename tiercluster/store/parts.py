@@ -6,7 +6,7 @@
 
 The id is random, and new for each write, so no part ever fits another manifest. A part can
 therefore never be stale, and any copy of it may be read. A manifest is always in an envelope, so
-only code that opens envelopes meets one. The reasons are in docs/decisions/0035-large-values.md.
+only code that opens envelopes meets one. The reasons are in docs/design/large-values.md.
 """
 
 from __future__ import annotations

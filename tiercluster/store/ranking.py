@@ -18,7 +18,7 @@ The clock does not pass the newcomer that needs the room, which by its priority 
 The token of a tag ranks above all values, because nothing tells which of them name it. But a token
 that was not used while new ones filled a quarter of the disk ranks below all, until its next use.
 
-See docs/decisions/0075-one-ranking.md.
+See docs/design/eviction.md.
 """
 
 from __future__ import annotations

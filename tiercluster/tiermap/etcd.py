@@ -1,4 +1,4 @@
-"""The map on an etcd that a site already runs, in place of the embedded Raft (decision 0021).
+"""The map on an etcd that a site already runs, in place of the embedded Raft.
 
 etcd holds a snapshot, and the log of the commands since then:
 
@@ -11,6 +11,8 @@ only as large as its commands. Reads are linearizable and ask for the current co
 etcd's compaction of past revisions does not matter.
 
 No I/O of its own: requests go through a `Call`, which `node/workers/etcd_gateway.py` provides.
+
+See docs/design/voters.md#etcd.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ through BACKFILLING before it owns keys; `_may_skip_backfill` has the two except
 
 The commands in `machine/` set the fields from which the state is derived. Tests and the
 simulation compare each result with this module. Nodes do not: all nodes apply the same commands,
-so a failed assertion would stop the entire cluster (decision 0058).
+so a failed assertion would stop the entire cluster (docs/design/structure.md#invariants).
 """
 
 from __future__ import annotations

@@ -12,7 +12,8 @@ Admin state of a tier (the operator's intent; a probe never changes it):
 
     IN --Drain--> DRAINING --Drained--> OUT --Restore--> IN (with health RECOVERING)
 
-Placement of a member's disk (whether it counts as one of a slot's copies; decision 0076):
+Placement of a member's disk (whether it counts as one of a slot's copies;
+docs/design/failover.md#dead-disks):
 
     placed --DiskUnplaced, or a drain of cold--> unplaced --DiskPlaced--> placed
 

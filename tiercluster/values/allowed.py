@@ -2,7 +2,7 @@
 
 Anyone who may write a key chooses the bytes that other clients decode. The writer and the reader
 call the same checks, so a value that cannot be read is not stored. Each check raises ValueError or
-TypeError. The reasons: docs/decisions/0055-what-a-value-may-contain.md.
+TypeError. The reasons: docs/design/values.md#the-safe-codec.
 """
 
 from __future__ import annotations

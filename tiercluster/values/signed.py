@@ -8,7 +8,7 @@ The signature is an HMAC-SHA256 of the key with its namespace, of the result's t
 next two sections. The arrays may be gigabytes, so their tag is a GMAC (NIST SP 800-38D), which is
 several times as fast. Its key is derived from the secret and the salt, and serves one value only.
 
-The reasons: docs/decisions/0082-signed-pickles.md.
+The reasons: docs/design/values.md#signed-pickles.
 """
 
 from __future__ import annotations

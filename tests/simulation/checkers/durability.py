@@ -1,4 +1,4 @@
-"""Which persistent values must outlive the loss of all copies in memory (decision 0061).
+"""Which persistent values must outlive the loss of all copies in memory.
 
 `excuses` says when a slot may lose its values. That does not excuse the miss of a persistent value
 that is *durable* at the slot's owner: the node has held it for DURABLE_S, with all its slots
@@ -17,6 +17,8 @@ start. It may give up an intact disk only after a crash.
 Even then, the value is only out of reach if a disk brings it back (`intact_disks`).
 
 Only maps, faults and the nodes' counters are used here, never the contents of a ledger.
+
+See docs/design/persistence.md#the-ledger.
 """
 
 from __future__ import annotations

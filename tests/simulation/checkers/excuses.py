@@ -12,7 +12,7 @@ holders have been out since all of them last said that they are complete.
 | a surge made a node drop entries | nothing yet: that node is out through a fault |
 | the holders of all its copies were out, at least one through a fault | any miss in the slot |
 | the only copy that the settings allow was out, or its slot moved | any miss in the slot |
-| owners resumed from their ledgers (decision 0061) | any miss in slots without a whole replica |
+| owners resumed from their ledgers | any miss in slots without a whole replica |
 | one holder was out, and the network or a process was disturbed | a plain read, meanwhile |
 
 Holders that share a zone, or a host, count as one if the copies could have been in another: on a

@@ -1,4 +1,4 @@
-"""Bugs that only steps of the wall clock expose (decision 0054)."""
+"""Bugs that only steps of the wall clock expose (docs/design/leases.md#clocks)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bugs that only large values meet (decision 0035)."""
+"""Bugs that only large values meet (docs/design/large-values.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bugs of persistent entries (decision 0061)."""
+"""Bugs of persistent entries (docs/design/persistence.md#the-ledger)."""
 
 from __future__ import annotations
 

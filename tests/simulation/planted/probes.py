@@ -1,4 +1,4 @@
-"""Bugs that only an idle cluster shows. Each is how the product behaved before decision 0026."""
+"""Bugs that only an idle cluster shows."""
 
 from __future__ import annotations
 

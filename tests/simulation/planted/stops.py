@@ -1,4 +1,7 @@
-"""Bugs in a stop of the whole cluster, and in the start after it (decision 0045)."""
+"""Bugs in a stop of the whole cluster, and in the start after it.
+
+See docs/design/persistence.md#cluster-stops.
+"""
 
 from __future__ import annotations
 

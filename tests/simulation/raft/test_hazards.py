@@ -1,6 +1,6 @@
 """Each hazard of the plain library shown on its real code, and shown to be closed in ours.
 
-The numbers are those of docs/decisions/0003-raft-hardening.md. Every test runs the same script on
+The numbers are those of docs/design/pysyncobj.md. Every test runs the same script on
 both; on ``plain`` it must show the defect, or the script proves nothing.
 """
 

@@ -1,4 +1,7 @@
-"""An intact disk is given up only for a better copy (decision 0077): staged in whole clusters."""
+"""An intact disk is given up only for a better copy: staged in whole clusters.
+
+See docs/design/persistence.md.
+"""
 
 from __future__ import annotations
 

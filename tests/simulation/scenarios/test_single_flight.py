@@ -1,4 +1,7 @@
-"""With ``lock=True`` a long function runs once (decision 0038): staged in whole clusters."""
+"""With ``lock=True`` a long function runs once: staged in whole clusters.
+
+See docs/design/calls.md#locks.
+"""
 
 from __future__ import annotations
 

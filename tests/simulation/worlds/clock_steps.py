@@ -1,4 +1,4 @@
-"""Steps of the nodes' wall clocks, and reboots of their machines (decision 0054).
+"""Steps of the nodes' wall clocks, and reboots of their machines (docs/design/leases.md#clocks).
 
 The usual checkers judge these worlds. Only a reboot is granted anything: with a step it may end
 TTLs early on that machine.

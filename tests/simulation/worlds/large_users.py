@@ -334,7 +334,10 @@ class LargeUsers:
         return is_lost or self._excuses.may_miss_any(began)
 
     def _was_evicted(self, change: Change) -> bool:
-        """Return whether a full file system has cost the only copy of a part (decision 0035)."""
+        """Return whether a full file system has cost the only copy of a part.
+
+        See docs/design/large-values.md.
+        """
         names = {part.name for part in change.parts}
         disks = [node.disk for node in self._nodes]
         return self._excuses.map.copies == 1 and any(names & d.unlinked_when_full for d in disks)

@@ -2,7 +2,8 @@
 
 A commit only means that the tier map has accepted the command, or needed no change. So the command
 then polls the cluster before it exits with 0. TABLE gives the next step for each condition of a
-tier (decision 0028), and VOTE_TABLE does the same for voters. This module does no I/O.
+tier (docs/design/failover.md#health), and VOTE_TABLE does the same for voters. This module does no
+I/O.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@
 Values are the bytes that a cache stores, and are never decoded here. A reader treats the file as
 hostile: it extracts nothing, finds members only by these names, and limits each read.
 
-The reasons: docs/decisions/0086-archives.md.
+The reasons: docs/design/local-store.md#archives.
 """
 
 from __future__ import annotations

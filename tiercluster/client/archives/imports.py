@@ -5,7 +5,7 @@
                          --> which of the values has a full cache evicted again?
 
 Each step is one request for all small values of a batch. Why tags get new tokens, and when a pickle
-gets a new signature: docs/decisions/0086-archives.md.
+gets a new signature: docs/design/local-store.md#archives.
 """
 
 from __future__ import annotations

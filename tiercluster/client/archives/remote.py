@@ -1,6 +1,6 @@
 """Uploads and downloads archives at fsspec URLs, such as ``s3://bucket/results.zip``.
 
-The reasons: docs/decisions/0111-archives-at-urls.md.
+The reasons: docs/design/local-store.md#archives.
 """
 
 from __future__ import annotations

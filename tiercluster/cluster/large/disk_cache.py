@@ -8,7 +8,7 @@ from the cluster. So a copy is never stale, and nothing has to invalidate it.
         KEY-MANIFEST-SIZE.part           a download, locked by its writer; others wait for it
 
 The locks are those of flock(2), so they end with their process. The reasons for this design are in
-docs/decisions/0060-disk-cache.md.
+docs/design/large-values.md#the-readers-disk-cache.
 """
 
 from __future__ import annotations

@@ -5,7 +5,8 @@
     holders            a1 b1
     while b1 is out    a1    a2 b2            as far as the next domain, and none is skipped
 
-Nodes are named by their index in the ring. docs/decisions/0041-failure-domains.md has the reasons.
+Nodes are named by their index in the ring. docs/design/placement.md#zones-and-hosts has the
+reasons.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Whether a drain or a removal would lose the last copy of a costly value. Pure.
 
 The state machine cannot judge that, because the map has no counts. So whoever proposes the command
-does, from these counters in the members' statuses (decision 0028):
+does, from these counters in the members' statuses (docs/design/failover.md#health):
 
     values_at_risk     costly or much-read values on the member that have too few copies
     last_copies        those that no other member is known to have; all of them without replicas

@@ -12,7 +12,7 @@ If a tier is not usable, its work goes to the next lower usable tier of the owne
 such tier, only the replicas have its entries. While all remaining tiers of an owner are draining,
 they keep their work: the node stays the owner until they are drained.
 
-See docs/decisions/0013-placement.md.
+See docs/design/placement.md.
 """
 
 from __future__ import annotations

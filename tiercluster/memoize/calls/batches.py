@@ -5,7 +5,7 @@
 
 A call that cannot be split safely runs whole, and neither reads nor stores anything.
 The items of a batch are claimed and stored together, by the same `Load` as a single call's result.
-See docs/decisions/0067-batches.md.
+See docs/design/calls.md#batches.
 """
 
 from __future__ import annotations

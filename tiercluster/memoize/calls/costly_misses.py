@@ -1,7 +1,7 @@
 """Tells the user which changed input has made a function compute a costly result again.
 
 The reason is sought after a long run, so that quick misses take no further requests, and before
-the write, which may replace the evidence. See docs/decisions/0109-misses-and-warnings.md.
+the write, which may replace the evidence. See docs/design/calls.md#warnings.
 """
 
 from __future__ import annotations

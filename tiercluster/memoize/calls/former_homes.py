@@ -8,7 +8,7 @@ so other keys. Two kinds of catalog entries say which earlier keys a function ma
 
 A copy uses a former name while the two are equal, so a lost entry only costs a miss. An
 invalidation cannot know the former names of other copies, and deletes their permits instead.
-See docs/decisions/0087-colleagues-and-laptops.md.
+See docs/design/keys.md#scripts.
 """
 
 from __future__ import annotations

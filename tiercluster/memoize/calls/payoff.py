@@ -4,7 +4,7 @@
        ^-----------------------------------a slow run---------------------'------------------'
 
 Without a key, a cheap call cannot be told from a costly one. So the *stake*, the most that one hit
-is known to save, has to be wasted on checks first. See docs/decisions/0098-stepping-aside.md.
+is known to save, has to be wasted on checks first. See docs/design/calls.md#stepping-aside.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ colleague, another branch or another environment. So it stays, and the new one t
     read the first variant --unusable--> read all --one is usable--> a hit
                                              '--> compute, and store in the `_vacancy`
 
-See docs/decisions/0108-variants-and-pruning.md.
+See docs/design/inputs.md#variants.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ rights, and a hash of its name:
 Any writer can store any bytes here. So all entries are read by `read_entries`, and one counts as
 missing unless it is what this module could have written under its key.
 
-See docs/decisions/0065-the-catalog.md.
+See docs/design/calls.md#the-catalog.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@
 
 The key of a record gives the key of its result, once the function's name is known. Further records
 are read only for what neither tells: a custom key, a size that the store does not know, and which
-of several versions is the newest. See docs/decisions/0065-the-catalog.md.
+of several versions is the newest. See docs/design/calls.md#the-catalog.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A version was last used when its newest result was stored, or when a hit on it was last reported.
 Only versions that are known to be unused are deleted, so one that appears meanwhile is safe.
-See docs/decisions/0108-variants-and-pruning.md.
+See docs/design/calls.md#the-catalog.
 """
 
 from __future__ import annotations

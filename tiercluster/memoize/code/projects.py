@@ -2,7 +2,7 @@
 
 Git's files are only read. The program ``git`` would run commands that a repository's settings name.
 
-See docs/decisions/0087-colleagues-and-laptops.md.
+See docs/design/keys.md#scripts.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A function that only fills a cache has not changed its argument. The state alone cannot tell:
 ``graph.add_node(k)`` and ``self._squares[k] = k * k`` both add an item to a private dict. But the
 code of a cache has a form of its own: it looks first, and writes only what it has not found.
-See docs/decisions/0081-a-general-rule-for-keys.md.
+See docs/design/keys.md#arguments.
 """
 
 from __future__ import annotations

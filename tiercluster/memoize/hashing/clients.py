@@ -9,7 +9,7 @@ the same library or from an HTTP library.
     credentials                                             see `secrets`
     any other object, such as a hook or a tokenizer         is left to the general rule
 
-See docs/decisions/0107-api-clients.md.
+See docs/design/keys.md#api-clients.
 """
 
 from __future__ import annotations

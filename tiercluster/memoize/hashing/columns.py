@@ -1,7 +1,7 @@
 """Takes many values of one class apart at once, so that the loops over them run in C.
 
 50,000 dicts become three *columns*: their lengths, all their keys, and all their values. Each
-column is described like any other list. See docs/decisions/0095-fingerprint-once.md.
+column is described like any other list. See docs/design/keys.md#large-inputs.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ and for arrays and tables, which are described by the components that they are s
 other object consists of what `states` says.
 
 Code and files appear only by name here. A `Description` collects them, so that `reach` and `files`
-can add their contents. See docs/decisions/0081-a-general-rule-for-keys.md.
+can add their contents. See docs/design/keys.md#arguments.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
     the user's class    all its attributes, whatever its ``__getstate__`` says
     a library's class   what the pickle protocol returns, and the attributes that count beside it
 
-Nothing is pickled or unpickled. See docs/decisions/0081-a-general-rule-for-keys.md.
+Nothing is pickled or unpickled. See docs/design/keys.md#arguments.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ thread or library took them. SQLite and DuckDB rely on such locks:
 3. The program goes on committing to a file that no longer has a name.
 
 So `hashing_process` reads the files, except on Windows, whose locks belong to a handle. See
-docs/decisions/0064-files-as-inputs.md.
+docs/design/inputs.md#hashing-files.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@
 There is one exception. If the run has *picked* some files of a kind from a folder, the others of
 that kind do not count.
 
-See docs/decisions/0106-rules-for-files.md.
+See docs/design/inputs.md#which-files-count.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Reads the states of files and directories, to detect changes in a cached function's inputs.
 
-See docs/decisions/0064-files-as-inputs.md.
+See docs/design/inputs.md#hashing-files.
 """
 
 from __future__ import annotations

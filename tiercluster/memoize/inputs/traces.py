@@ -4,7 +4,7 @@ A trace is stored in the result's envelope, so a read gets both in one round tri
 hit only if every input is as the run found it, as in ccache's direct mode. Otherwise the function
 runs, and its new result is stored beside the old one: see `variants`.
 
-See docs/decisions/0083-traces.md.
+See docs/design/inputs.md#traces.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 Most upgrades and rotations change no result, and must not discard what was paid for. Since these
 inputs never decide a hit, the writer of a forged trace learns nothing from their check.
 
-See docs/decisions/0105-one-record-one-check.md.
+See docs/design/inputs.md#upgrades.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ The ``key`` option of the decorator selects one of three kinds of key:
     a function   whatever it returns for the arguments
 
 With the first, two calls share a key only if the function cannot tell them apart. With the others,
-the user decides what the result depends on. See docs/decisions/0030-cached-functions.md.
+the user decides what the result depends on. See docs/design/keys.md.
 """
 
 from __future__ import annotations

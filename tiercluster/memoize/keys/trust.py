@@ -7,7 +7,7 @@ A trace tells the reader what to look at, and its writer can see whether the cal
 trace is followed freely only if one of the reader's secrets has signed it. Any other may ask only
 about what the reader's own call names. If it asks for more, it is a miss whatever the answers.
 
-See docs/decisions/0091-whose-traces-are-followed.md.
+See docs/design/inputs.md#trust.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ looked at on its way into the pickle:
     an object that pickles itself ------> refused if that leaves out an attribute of the user's
 
 Nothing is loaded on trial: a copy can have effects, such as a second figure in pyplot. Stored
-pickles name the functions of the last section. See docs/decisions/0082-signed-pickles.md.
+pickles name the functions of the last section. See docs/design/values.md#signed-pickles.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A walk has a `Budget` for each package. A package that exceeds it is *large*, and the walk begins
 again. The package then counts by its `Sources`, and by the `summaries` of its variables. A process
-reads both once, for all functions. See docs/decisions/0097-a-large-package-is-read-once.md.
+reads both once, for all functions. See docs/design/keys.md#large-packages.
 """
 
 from __future__ import annotations

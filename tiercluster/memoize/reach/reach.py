@@ -6,7 +6,7 @@
 Each becomes a *symbol*: a label such as ``global shop.RATES``, and a fingerprint. The walk ends at
 installed libraries, and goes by `summaries` through the `packages` that are too large.
 A `_Walk` is made once and leaves a `Reach`, which serves until one of its
-guards fails. See docs/decisions/0063-what-a-function-reads.md.
+guards fails. See docs/design/keys.md#reach.
 """
 
 from __future__ import annotations

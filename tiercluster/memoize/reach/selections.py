@@ -2,7 +2,7 @@
 
 A route is followed only through *plain* containers and objects, where reading one item or attribute
 can tell nothing about the others. Whatever it has reached by then counts as a whole.
-See docs/decisions/0096-only-what-is-read-counts.md.
+See docs/design/keys.md#partial-reads.
 """
 
 from __future__ import annotations

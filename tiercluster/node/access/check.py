@@ -3,7 +3,7 @@
     the role --> the right to the namespace of each key --> audit log --> bound to the credential
 
 It precedes everything else that a node does with a request, even the search for a saved answer.
-The reasons are in docs/decisions/0069-rights.md.
+The reasons are in docs/design/connections.md#rights.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Divides a node's limited resources among applications (docs/decisions/0074-shares.md).
+"""Divides a node's limited resources among applications (docs/design/connections.md#shares).
 
     what cannot be taken back    `may_take`: an application always leaves some of it free
     what can                     `holding_more`: at the limit, those that hold more give way

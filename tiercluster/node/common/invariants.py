@@ -1,8 +1,10 @@
-"""Assertions about a core's own state. A broken one stops the node (decision 0059).
+"""Assertions about a core's own state. A broken one stops the node.
 
 Assert only what no input can falsify. Whatever a request, a peer's message, a map or a disk can
 get wrong must be refused, clamped or ignored instead. Unlike ``assert``, these checks also run
 under ``python -O``.
+
+See docs/design/structure.md#invariants.
 """
 
 from __future__ import annotations

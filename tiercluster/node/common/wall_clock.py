@@ -1,7 +1,7 @@
 """The wall clock as the shard knows it: a steady offset from the monotonic clock.
 
 Entries expire by the monotonic clock. The offset only translates times that outlive a reboot
-(decision 0054).
+(docs/design/leases.md#clocks).
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@
 Voters change one at a time, and two are worse than one: the loss of either ends the quorum. So the
 third shows that it could vote before the second gets its vote, and the second loses it again if
 the third does not follow. Each candidate offers itself, because only it knows its Raft address.
-See docs/decisions/0085-autopilot.md.
+See docs/design/voters.md#the-autopilot.
 """
 
 from __future__ import annotations

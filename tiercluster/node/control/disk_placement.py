@@ -6,7 +6,7 @@
 While the disk is unplaced, the next members hold its copies (`cluster/protocol/routing.py`). Ceph
 likewise marks a disk "out" some time after "down". A drain needs no proposal: the map unplaces a
 drained disk by itself. A read-only disk is reported at once, because no breaker does that for it.
-See docs/decisions/0076-a-disk-leaves-the-placement.md.
+See docs/design/failover.md#dead-disks.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ A member whose map stays behind this node's cannot serve, because grants under a
 count for it. After STUCK_S its pings are ignored, so it is reported like a silent member.
 
 Whether *our* pings and writes reach a member is another question, which `membership.contact`
-answers (decision 0034).
+answers (docs/design/leases.md#silent-members).
 """
 
 from __future__ import annotations

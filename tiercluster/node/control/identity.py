@@ -5,7 +5,7 @@ the addresses of the members, so `plan_start` can start a node from it alone.
 
 A node cannot tell by itself that its directory was emptied, or restored from an older copy. So
 members send a `ClusterInfo` to the address of every member that they miss, and `Identity` judges
-these messages at the receiver (decision 0053):
+these messages at the receiver (docs/design/voters.md#identity):
 
     the receiver                                  what follows
     is about to found a cluster                   it exits

@@ -9,7 +9,8 @@ stand-ins (`relied_on`). The first serving member proposes `Rebalanced`. A membe
 until it has passed on its parts of large values (`node/store/parts/replicator.py`).
 
 Members of one machine that stop together, or are drained together, hand over in one step. Otherwise
-each would wait until the previous member's keys had been copied again (decision 0044).
+each would wait until the previous member's keys had been copied again
+(docs/design/placement.md#shards-and-machines).
 """
 
 from __future__ import annotations

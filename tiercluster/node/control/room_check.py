@@ -6,7 +6,7 @@
 The map has no sizes, so the node asks some members before it joins. It compares its weight with a
 *fallback*: a member's old weight, or for a new node the one in proportion to its disk. The weight
 passes unless the fullest disk would overflow, and by more than with the fallback. So a full cluster
-can grow, and its disks can be enlarged one by one (decision 0103).
+can grow, and its disks can be enlarged one by one (docs/design/placement.md#unequal-disks).
 
 All shards of a machine count as one disk, because a change of their number moves nothing away.
 """

@@ -20,7 +20,7 @@ In the last case, storing the value might overwrite a later write. Any other wri
     it has not, and had the only possible owner's stream         apply it
     anything else                                                unknown
 
-Decision 0034 says why these are two tables.
+docs/design/replication.md#retries says why these are two tables.
 """
 
 from __future__ import annotations

@@ -6,7 +6,8 @@
 
 As in Ceph's mClock, the cost of a step follows from its bytes and entries, and a small share is
 reserved. As with Garage's tranquility, a worker rests after each step, in proportion to that cost.
-Each kind of work has a `Lane`, and the lanes that are in use get equal shares (decision 0101):
+Each kind of work has a `Lane`, and the lanes that are in use get equal shares
+(docs/design/replication.md#the-background-budget):
 
     if lane.allows(now):
         ...  # do as much as `lane.step(now)` says

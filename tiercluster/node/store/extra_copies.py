@@ -7,7 +7,7 @@ the slot's usual holders has it, too (`SecondCopies.extra`). Such copies only bo
     given up --once less than one margin is left--> the other holders count it as lacking
 
 So each disk keeps of its own slots what it would have kept without the fault, and the member that
-returns gets that back. See docs/decisions/0075-one-ranking.md.
+returns gets that back. See docs/design/eviction.md.
 """
 
 from __future__ import annotations

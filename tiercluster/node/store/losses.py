@@ -8,7 +8,7 @@
 While a member or a disk is away that may have a row or part, its value is only *unreachable*.
 A member that may have a slot is marked in the map (`LastCopies`), because this process may not live
 to see it return. The marked member then says itself whether it has kept its rows.
-`control/loss_reports.py` turns the losses into events. See docs/decisions/0104-the-scrub.md.
+`control/loss_reports.py` turns the losses into events. See docs/design/failover.md#losses.
 """
 
 from __future__ import annotations

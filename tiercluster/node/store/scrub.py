@@ -8,7 +8,7 @@ As in Ceph there are two kinds, and each goes round the disk in *laps*:
 Damage seldom comes alone, so a scrub *hurries* after any was found, by itself or by a read. It
 gives up a damaged copy as a read does, and the usual repair follows. Unlike a read it does not tell
 the breaker: a disk that is taken out for a few rotted rows would lose all its intact ones.
-See docs/decisions/0104-the-scrub.md.
+See docs/design/failover.md#the-scrub.
 """
 
 from __future__ import annotations

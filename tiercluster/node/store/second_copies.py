@@ -11,7 +11,7 @@
 | is extra: it stands in, beside a usual holder | no precious one; see `extra_copies.py` |
 
 If a second copy evicted its equals, the loss of a node would become a loss of values. See
-docs/decisions/0075-one-ranking.md.
+docs/design/eviction.md.
 """
 
 from __future__ import annotations

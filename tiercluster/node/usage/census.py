@@ -7,7 +7,7 @@
     names:  a row has only a hash of its namespace, so one entry of each is read
 
 Writes do no bookkeeping for it. Only owned slots are counted, so the nodes' figures add up to one
-copy of each entry. The reasons are in docs/decisions/0047-who-fills-the-cache.md.
+copy of each entry. The reasons are in docs/design/storage.md#usage.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ Caching. USENIX ATC 2017), which needs no state beside the ledger's.
 A round reads no disk and runs in steps. A writer that outruns it must take the next steps itself,
 and is told to retry if they are not enough. Each holder evicts on its own. A
 key has only its newest value on a node (invariant I2), so no eviction uncovers an older one.
-See docs/decisions/0070-quotas.md.
+See docs/design/eviction.md#quotas.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@
 
 Neither step helps against a slow disk's buffers, or the arenas that CPython keeps. So the
 next try waits until a pause is over, or until hot has a very different number of entries: that
-is how a shift of their sizes shows. docs/decisions/0048-memory-after-a-shift.md
+is how a shift of their sizes shows. docs/design/storage.md#memory
 """
 
 from __future__ import annotations

@@ -74,7 +74,7 @@ from .supervisor import Supervisor
 # hardly ever runs. Long-lived objects (entries, requests, reads) must not be part of a cycle.
 # Tracebacks die young.
 GC_THRESHOLDS = (5_000, 10, 1_000_000)
-SWITCH_INTERVAL_S = 1e-4  # measured: docs/decisions/0005-threads.md
+SWITCH_INTERVAL_S = 1e-4  # measured: docs/design/structure.md#threads
 # Free pages go back to the system this often, which takes at most 1/5000 of the time.
 RETURN_S = 60.0
 RETURN_TIMES = 5000

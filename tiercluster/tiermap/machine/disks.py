@@ -1,6 +1,6 @@
 """Handles the tier map commands about disks: which count as replicas, and which are outdated.
 
-See decisions 0076 and 0061.
+See docs/design/failover.md#dead-disks and docs/design/persistence.md#the-ledger.
 """
 
 from __future__ import annotations

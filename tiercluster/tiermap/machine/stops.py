@@ -1,4 +1,4 @@
-"""The rules for stopping and resuming the whole cluster (decision 0045).
+"""The rules for stopping and resuming the whole cluster (docs/design/persistence.md#cluster-stops).
 
     running --StopCluster, all UP members are stopping, or AwaitDisks--> stopped
        ^--------------------------ResumeCluster----------------------------+

@@ -3,11 +3,12 @@
     none --ChangeVoters--> waiting --VoterReady of a majority of the resulting voters--> changed
       ^-----------------------+ ChangeVoters back, or RemoveNode of a member that it needs
 
-The autopilot begins a change with OfferVote, and cancels it with AbandonStep (decision 0085).
+The autopilot begins a change with OfferVote, and cancels it with AbandonStep
+(docs/design/voters.md#the-autopilot).
 
 The last VoterReady ends the current Raft log, and the new voters start a new one
 (raft/groups.py). So does RecoverVoters, which one node commits alone, and ResolveSplitBrain, when
-two such recoveries have met (decision 0027).
+two such recoveries have met (docs/design/voters.md).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The consensus: a hardened pysyncobj, driven by one worker. No other folder imports pysyncobj.
 
 admission.py explains how a member without a marker gets its vote,
-docs/decisions/0003-raft-hardening.md which hazards of the library are closed, and how.
+docs/design/pysyncobj.md which hazards of the library are closed, and how.
 """
 
 from . import groups

@@ -11,7 +11,7 @@ The library keeps the terms, counts the votes, sends the log and advances a lead
     next_node_idx, its answer        us             H1, H5
     apply_command, and its answer    the library    H4, H6, H7
 
-H1 to H18 are the hazards of docs/decisions/0003-raft-hardening.md. Those that are closed here are
+H1 to H18 are the hazards of docs/design/pysyncobj.md. Those that are closed here are
 told above their lines, and tests/simulation/raft plays them step by step.
 """
 

@@ -1,7 +1,7 @@
 """Frames, series, indexes and scalars of pandas, taken apart into the arrays that they are made of.
 
 Not by `pyarrow.Table.from_pandas`, which changes objects, labels and frequencies, and whose way
-back follows instructions in the table's metadata. See docs/decisions/0037-arrays-and-tables.md.
+back follows instructions in the table's metadata. See docs/design/values.md#arrays-and-tables.
 """
 
 from __future__ import annotations

@@ -243,7 +243,8 @@ def test_an_unseen_incr_or_add_is_unknown_to_a_node_that_is_new_to_the_slot() ->
 
 def test_an_incr_sent_to_an_owner_that_lags_behind_the_map_is_not_applied_again() -> None:
     """n1 is out of sync with n3, which is removed by force. n3 and its replica have not got that
-    map when the INCR is first sent, so they may have applied it (decision 0034)."""
+    map when the INCR is first sent, so they may have applied it
+    (docs/design/replication.md#retries)."""
     n1, n4 = replace(N1, out_of_sync=("n3",)), replace(N2, id="n4", incarnation="i4")
     before, after = (
         map_of(1, n1, N2, N3, n4),

@@ -20,7 +20,7 @@ from tiercluster.tiermap import Health, Tier, TierFailed
 
 JUMPS = (1e9, 1e9 + 3600, 0.0, 4e9, -5.0, 1e9 - 86_400)
 PACKAGE = Path(tiercluster.__file__).parent
-# A new use of the wall clock needs a line in docs/decisions/0054-clocks.md.
+# A new use of the wall clock needs a line in docs/design/leases.md#clocks.
 # The uses of the wall clock: evidence in commands and events, the expiry of cold rows that outlive
 # a reboot, the numbers of Raft sessions (which grow even if it was set back, see
 # raft/test_links), times shown to people, and the age of a file, whose time is a

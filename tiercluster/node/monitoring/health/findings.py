@@ -1,7 +1,7 @@
 """Derives a list of health problems (findings) from the tier map and the nodes' statuses.
 
 Nothing else judges health. `status`, `doctor`, `check`, `--wait`, `/readyz`, the page and the
-alerts choose among these findings by their kind or level (decision 0028).
+alerts choose among these findings by their kind or level (docs/design/failover.md#health).
 
 The map says what was decided, and a node's status what is so. They differ while a decision is under
 way, when the guard refuses it, and for as long as there is no quorum. So both are read.

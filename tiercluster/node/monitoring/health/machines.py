@@ -1,4 +1,7 @@
-"""Groups a cluster's members by machine, for display and operators' commands (decision 0044)."""
+"""Groups a cluster's members by machine, for display and operators' commands.
+
+See docs/design/placement.md#shards-and-machines.
+"""
 
 from __future__ import annotations
 

@@ -4,7 +4,8 @@
     A <--Pong(its map, a grant)---- B       A's serving lease grows, and A has contact with B
 
 A member regularly pings the grantors, and the members that it is waiting for. It pings all others
-in turn, a few at a time, so that its cost does not grow with the cluster (decision 0042).
+in turn, a few at a time, so that its cost does not grow with the cluster
+(docs/design/leases.md#grantors).
 
 A grantor's pings and pongs also confirm a map, which completes a new owner's lease handoff
 (`grants`, `slots`). `Heartbeats` sends and answers the messages, `Pulse` says when the next

@@ -11,7 +11,7 @@ which side of a departure such a change lies. So those that stay add it to the l
 that leaves does not restore its key. No answer shows a key in the log before all replicas have that
 log (`barriers`). So a new holder can rely on its own log, even if its owner never sends one.
 
-The name and the idea are Ceph's. See docs/decisions/0102-the-change-log.md. A pure core.
+The name and the idea are Ceph's. See docs/design/persistence.md#the-change-log. A pure core.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ needs no backfill and counts as no copy: if nothing was lost, a visit costs two 
 fully synced, so planned work waits for it. But the guest waits only for members that such work
 needs anyway. While its own disk is out it visits nothing, and its rows stay suspended.
 
-See docs/decisions/0102-the-change-log.md. A pure core.
+See docs/design/persistence.md#the-change-log. A pure core.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ holder or changes its owner, and is named by that map's version. A holder that l
 changes of its own interval, so it needs to know only those of the later ones.
 
 A slot has a log only from such a map on, until no member is away any more. `replication/peering.py`
-opens, exchanges and closes the logs. See docs/decisions/0102-the-change-log.md.
+opens, exchanges and closes the logs. See docs/design/persistence.md#the-change-log.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ Nobody is told when a value is evicted or lost, and these rows are too small to 
 their owner goes round its ledger, a page at a time and for ever. Only sure answers count.
 
 An orphan is *retired*, not deleted: it leaves the ledger on all holders, and stays for a while as
-an ordinary entry of the same version. See docs/decisions/0078-listings-of-a-full-cache.md.
+an ordinary entry of the same version. See docs/design/large-values.md#removal.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ disk is left behind:
     CAUGHT_UP <--a commit succeeds-- BEHIND <--the disk works again-- VOID
 
 A map may also void the header of a disk that works, and a new ledger has none: both are CAUGHT_UP.
-`RULES` says what each `LedgerState` allows. See docs/decisions/0061-persistent-entries.md.
+`RULES` says what each `LedgerState` allows. See docs/design/persistence.md#the-ledger.
 """
 
 from __future__ import annotations

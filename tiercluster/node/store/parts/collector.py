@@ -13,7 +13,7 @@ others. As in the active expiry of Redis, rounds follow faster while the samples
 
 Only sure answers end a value, and each of these is final. So a node may ask late, or be away for
 any time. No answer is sure while a member or a disk is away that may have what is missing.
-The reasons are in docs/decisions/0035-large-values.md.
+The reasons are in docs/design/large-values.md.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@
     position: slot | word
 
 They are short, so they are keyed with a secret of the cluster. Otherwise a client could search for
-a name or a key that shares the rows of another's. See docs/decisions/0071-keyed-hashes.md.
+a name or a key that shares the rows of another's. See docs/design/storage.md#the-index.
 """
 
 from __future__ import annotations
