@@ -48,7 +48,7 @@ jobs:
         run: |
           sudo apt-get install -y --no-install-recommends wine wine64
           sudo ln -s "$MAMBA_EXE" /usr/local/bin/micromamba
-      - run: ./dev python -m pip install -c constraints.txt -e '.[bench]' kubernetes-validate
+      - run: ./dev python -m uv pip install -c constraints.txt --group bench kubernetes-validate
       - if: matrix.stage == 'object-store'
         run: |
           "$CONDA/bin/conda" create -y -p "$RUNNER_TEMP/minio" --override-channels -c conda-forge minio-server

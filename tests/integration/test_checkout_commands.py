@@ -81,7 +81,7 @@ def test_the_network_faults_make_a_table(checkout: Checkout, block: str) -> None
 
 
 def test_the_fuzzers_run(checkout: Checkout, block: str) -> None:
-    checkout.sh_in_venv(f"pip install -e '.[fuzz]'\n{block}")
+    checkout.sh_in_venv(f"uv pip install --group fuzz\n{block}")
     assert json.loads((checkout.path / "fuzz.json").read_text())
 
 

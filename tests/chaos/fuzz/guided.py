@@ -2,7 +2,7 @@
 
     python -m tests.chaos.fuzz.guided request --seconds 60 [--corpus DIR]
 
-Needs `pip install tiercluster[fuzz]` (Linux). Ends with the figures of libFuzzer on stderr, and
+Needs `uv pip install --group fuzz` (Linux). Ends with the figures of libFuzzer on stderr, and
 with another exit code than 0 and a `crash-...` file if anything was found.
 """
 

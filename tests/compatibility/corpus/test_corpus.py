@@ -36,7 +36,7 @@ def bench(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bench]:
 def test_only_the_decorator_is_needed(group: str, request: pytest.FixtureRequest) -> None:
     title, library = GROUPS[group]
     if find_spec(library) is None:
-        pytest.skip(f"{library} is not installed: pip install '.[corpus]'")
+        pytest.skip(f"{library} is not installed: uv pip install --group corpus")
     scores = request.getfixturevalue("bench").scores(group, OURS)
     surprises = [
         f"{case} {verdict.value} with {cache}. {said}"

@@ -105,7 +105,7 @@ class Project:
     def __init__(self, library: str, folder: Path) -> None:
         spec = find_spec(library)
         if spec is None or spec.origin is None:
-            pytest.skip(f"{library} is not installed: pip install '.[corpus]'")
+            pytest.skip(f"{library} is not installed: uv pip install --group corpus")
         self._suite = SUITES[library]
         self._folder = folder
         self._package = Path(spec.origin).parent

@@ -52,7 +52,7 @@ def test_the_wheel_runs_a_cluster_and_caches_functions(
     run(*install, wheel)
     run(python, "-I", ROOT / "tests" / "gates" / "smoke.py", "--installed", cwd=tmp_path)
 
-    run(*install, f"{wheel}[test]")
+    run(*install, "--group", "test")
     run("tar", "-xf", *wheel.parent.glob("*.tar.gz"), cwd=tmp_path)
     (source,) = tmp_path.glob("tiercluster-*")
     shutil.rmtree(source / "tiercluster")  # so that the tests import the wheel's files

@@ -48,7 +48,7 @@ def test_real_models_keep_their_keys_after_use_and_under_another_hash_seed_until
         "sentence_transformers",
     ):
         if find_spec(library) is None:
-            pytest.skip(f"{library} is not installed: pip install '.[stack]'")
+            pytest.skip(f"{library} is not installed: uv pip install --group stack")
     outputs = (python_output(real_models.__file__, timeout_s=900, PYTHONHASHSEED=n) for n in "12")
     first, second = (json.loads(output.splitlines()[-1]) for output in outputs)
     faults = []
