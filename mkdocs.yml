@@ -67,72 +67,91 @@ markdown_extensions:
   - pymdownx.highlight
   - pymdownx.superfences
 
-# For contributors: linked from the home page, and left out of the search results.
-not_in_nav: |
-  /design/
-  /protocol.md
-  /simulation.md
-
+# Each section is a folder of docs/.
 nav:
   - Home: README.md
   - Tutorials:
-      - Fail a tier, then a node: tutorial.md
-      - Cache large results: tutorial-large-results.md
+      - Fail a tier, then a node: tutorials/failover.md
+      - Cache large results: tutorials/large-results.md
   - How-to guides:
       - On your laptop:
-          - Running without a cluster: local.md
-          - Windows: windows.md
-          - Caching functions: caching-functions.md
-          - Caching batches: batches.md
-          - Using the client: client.md
-          - Testing your code: testing.md
+          - Running without a cluster: guides/laptop/local.md
+          - Windows: guides/laptop/windows.md
+          - Caching functions: guides/laptop/caching-functions.md
+          - Caching batches: guides/laptop/batches.md
+          - Using the client: guides/laptop/client.md
+          - Testing your code: guides/laptop/testing.md
       - In CI and with a team:
-          - Caching in CI: ci.md
-          - Running under SLURM: slurm.md
-          - Moving results between caches: archives.md
-          - One server for a team: one-server.md
+          - Caching in CI: guides/team/ci.md
+          - Running under SLURM: guides/team/slurm.md
+          - Moving results between caches: guides/team/archives.md
+          - One server for a team: guides/team/one-server.md
       - Running a cluster:
-          - Deploy a cluster: deployment.md
-          - Share a cluster: sharing.md
-          - Maintain a cluster: maintenance.md
-          - Observability: observability.md
-          - Dashboard: dashboard.md
-          - Troubleshooting: operations.md
-          - Use etcd instead of Raft: etcd.md
+          - Deploy a cluster: guides/cluster/deployment.md
+          - Share a cluster: guides/cluster/sharing.md
+          - Maintain a cluster: guides/cluster/maintenance.md
+          - Observability: guides/cluster/observability.md
+          - Dashboard: guides/cluster/dashboard.md
+          - Troubleshooting: guides/cluster/troubleshooting.md
+          - Use etcd instead of Raft: guides/cluster/etcd.md
       - With your tools:
-          - PyTorch: pytorch.md
-          - Dask: dask.md
-          - Ray: ray.md
-          - Spark: spark.md
-          - Streamlit: streamlit.md
-          - Jupyter: jupyter.md
-          - Calls to language models: language-models.md
-          - Framework integrations: frameworks.md
-          - Coming from diskcache and joblib: coming-from-diskcache.md
-          - Coming from Redis and memcached: coming-from.md
+          - PyTorch: guides/tools/pytorch.md
+          - Dask: guides/tools/dask.md
+          - Ray: guides/tools/ray.md
+          - Spark: guides/tools/spark.md
+          - Streamlit: guides/tools/streamlit.md
+          - Jupyter: guides/tools/jupyter.md
+          - Calls to language models: guides/tools/language-models.md
+          - Framework integrations: guides/tools/frameworks.md
+          - Coming from diskcache and joblib: guides/tools/coming-from-diskcache.md
+          - Coming from Redis and memcached: guides/tools/coming-from-redis.md
   - Reference:
-      - Cached functions in detail: cached-functions-reference.md
-      - Effects on your process and disk: footprint.md
+      - Cached functions in detail: reference/cached-functions.md
+      - Effects on your process and disk: reference/footprint.md
       - Python API:
-          - Overview: api.md
-          - Client: api-client.md
-          - AsyncClient: api-async-client.md
-          - Local cache: api-local.md
-          - Cached functions: api-functions.md
-          - Archives: api-archives.md
-          - Files and mappings: api-objects.md
-          - Result types: api-results.md
-          - Exceptions: api-errors.md
-          - Integrations: api-integrations.md
-          - Testing: api-testing.md
-          - Admin: api-admin.md
+          - Overview: reference/api/overview.md
+          - Client: reference/api/client.md
+          - AsyncClient: reference/api/async-client.md
+          - Local cache: reference/api/local.md
+          - Cached functions: reference/api/functions.md
+          - Archives: reference/api/archives.md
+          - Files and mappings: reference/api/objects.md
+          - Result types: reference/api/results.md
+          - Exceptions: reference/api/errors.md
+          - Integrations: reference/api/integrations.md
+          - Testing: reference/api/testing.md
+          - Admin: reference/api/admin.md
       - Cluster:
-          - Command line: cli.md
-          - Configuration: configuration.md
-          - Limits: limits.md
-          - Gateway for other languages: gateway.md
-          - Benchmarks: benchmarks.md
+          - Command line: reference/cluster/cli.md
+          - Configuration: reference/cluster/configuration.md
+          - Limits: reference/cluster/limits.md
+          - Gateway for other languages: reference/cluster/gateway.md
+          - Benchmarks: reference/cluster/benchmarks.md
   - Explanation:
-      - Consistency guarantees: consistency.md
-      - Reliability: reliability.md
-      - Security: security.md
+      - Consistency guarantees: explanation/consistency.md
+      - Reliability: explanation/reliability.md
+      - Security: explanation/security.md
+  # For contributors. A .meta.yml leaves these two folders out of the search results.
+  - Internals:
+      - Architecture: internals/architecture.md
+      - Protocol: internals/protocol.md
+      - Simulation: internals/simulation.md
+  - Design:
+      - Overview: design/README.md
+      - design/structure.md
+      - design/pysyncobj.md
+      - design/voters.md
+      - design/leases.md
+      - design/placement.md
+      - design/replication.md
+      - design/failover.md
+      - design/persistence.md
+      - design/storage.md
+      - design/eviction.md
+      - design/large-values.md
+      - design/connections.md
+      - design/values.md
+      - design/keys.md
+      - design/inputs.md
+      - design/calls.md
+      - design/local-store.md

@@ -113,7 +113,7 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
           securityContext: *confined
-          resources:  # docs/deployment.md says how much memory which sizes need
+          resources:  # docs/guides/cluster/deployment.md says how much memory which sizes need
             requests: {cpu: 500m, memory: 1Gi}
             limits: {memory: 1Gi}
           volumeMounts:

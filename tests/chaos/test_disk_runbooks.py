@@ -1,4 +1,4 @@
-"""The runbooks of docs/operations.md about disks, each from its broken state, on real mounts."""
+"""The troubleshooting runbooks about disks, each from its broken state, on real mounts."""
 
 from __future__ import annotations
 

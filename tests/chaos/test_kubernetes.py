@@ -1,4 +1,4 @@
-"""The Kubernetes guide of docs/deployment.md, on a real cluster, while applications work.
+"""The guide to deploying on Kubernetes, on a real cluster, while applications work.
 
     ./dev pytest -m "" tests/chaos/test_kubernetes.py
 

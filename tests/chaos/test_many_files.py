@@ -44,7 +44,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
 FILES = int(os.environ.get("MANY_FILES", "100000"))
 SIZES = {"hot": "64MiB", "warm": "64MiB", "cold": "20GiB"}  # a file counts as at least 128 KiB
-DOCUMENTED_BYTES = 110e6 + (1.9 + 1.15) * 64 * MiB  # docs/deployment.md
+DOCUMENTED_BYTES = 110e6 + (1.9 + 1.15) * 64 * MiB  # docs/guides/cluster/deployment.md
 PROGRAM = sys.executable, "-u", "-m", "tiercluster"  # not forked, which would share memory
 CONTENT = bytes(range(250)) * 4
 # A node that keeps the manifests whose files are yet to be planted.

@@ -1,4 +1,4 @@
-"""The runbooks of docs/operations.md about nodes and their clients, each from its broken state."""
+"""The troubleshooting runbooks about nodes and their clients, each from its broken state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What docs/operations.md says about voters and quorum, each from the state that it describes."""
+"""What the runbooks say about voters and quorum, each from the state that it describes."""
 
 from __future__ import annotations
 

@@ -20,8 +20,8 @@ from tests import ROOT
 from .process import WAIT_TIMEOUT_S
 
 DOCS = ROOT / "docs"
-FOR_CONTRIBUTORS = {DOCS / "protocol.md", DOCS / "simulation.md"}
-USER_PAGES = sorted({*DOCS.glob("*.md")} - FOR_CONTRIBUTORS)
+FOR_CONTRIBUTORS = {*DOCS.glob("internals/*.md"), *DOCS.glob("design/*.md")}
+USER_PAGES = sorted({*DOCS.rglob("*.md")} - FOR_CONTRIBUTORS)
 WITH_EXAMPLES = [ROOT / "README.md", *USER_PAGES]
 
 _BLOCK = re.compile(

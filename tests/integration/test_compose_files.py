@@ -68,5 +68,5 @@ def test_one_server_publishes_the_ports_that_it_tells_others_to_use() -> None:
 
 def test_no_guide_sends_a_signal_through_docker() -> None:
     """Docker would take it for a manual stop, and not restart the container after a crash."""
-    for file in [*COMPOSE.glob("*.*"), *(ROOT / "docs").glob("*.md")]:
+    for file in [*COMPOSE.glob("*.*"), *(ROOT / "docs").rglob("*.md")]:
         assert not re.search(r"docker (compose )?kill +-", file.read_text()), file

@@ -32,9 +32,13 @@ PAGES = [
     for page in WITH_EXAMPLES
     if any(block.is_run for block in blocks_of(page))
 ]
-HARMLESS = ["docs/client.md", "docs/caching-functions.md", "docs/cached-functions-reference.md"]
+HARMLESS = [
+    "docs/guides/laptop/client.md",
+    "docs/guides/laptop/caching-functions.md",
+    "docs/reference/cached-functions.md",
+]
 README = "README.md"
-MIGRATION = "docs/coming-from.md"
+MIGRATION = "docs/guides/tools/coming-from-redis.md"
 
 _opened: list[tiercluster.Client] = []
 

@@ -1,4 +1,4 @@
-"""A program changes in the ways that docs/footprint.md lists, and in no others."""
+"""A program changes in the ways that docs/reference/footprint.md lists, and in no others."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ print(json.dumps([is_stored, bool(predict.explain())]))
 
 def listed(heading: str) -> set[str]:
     """Return the names in the first column of a section's table."""
-    page = (ROOT / "docs/footprint.md").read_text("utf-8")
+    page = (ROOT / "docs/reference/footprint.md").read_text("utf-8")
     section = page.split(f"## {heading}\n")[1].split("\n## ")[0]
     return set(re.findall(r"`(.+?)`", "".join(re.findall(r"(?m)^\|(.+?)\|", section))))
 

@@ -165,7 +165,9 @@ def test_an_outage_is_an_error_and_not_a_miss() -> None:
 
 
 def test_the_guide_lists_exactly_the_commands() -> None:
-    rows = re.findall(r"^\| \w+ \| (`.*)", (DOCS / "gateway.md").read_text(), re.MULTILINE)
+    rows = re.findall(
+        r"^\| \w+ \| (`.*)", (DOCS / "reference/cluster/gateway.md").read_text(), re.MULTILINE
+    )
     assert set(re.findall(r"`([A-Z]+)`", " ".join(rows))) == set(map(str.upper, COMMANDS))
 
 

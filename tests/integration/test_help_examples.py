@@ -1,4 +1,4 @@
-"""Types every example of the help texts, as docs/cli.md lists them, into a terminal.
+"""Types every example of the help texts, as the reference lists them, into a terminal.
 
 They run in a sandbox, where the ports, addresses and paths that they name are free. An example
 runs on the shared cluster, in the order of the page, and must exit with 0, unless `CASES` says
@@ -193,7 +193,7 @@ CASES = {
 EXAMPLES = [
     *dict.fromkeys(
         example
-        for block in blocks_of(DOCS / "cli.md")
+        for block in blocks_of(DOCS / "reference/cluster/cli.md")
         for example in re.split(r"(?<!\\)\n", block.code.strip())
     )
 ]

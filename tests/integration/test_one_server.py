@@ -1,4 +1,4 @@
-"""A team follows docs/one-server.md. Each machine is a directory, with a port and a host name."""
+"""A team follows the one-server guide. Each machine is a directory, with a port and a host name."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ from tests.simulation.planted.planting_table import invariant_cell
 from tests.simulation.worlds.world import World
 
 HERE = Path(__file__).parent
-DOCS = HERE.parents[1] / "docs" / "simulation.md"
+DOCS = HERE.parents[1] / "docs" / "internals/simulation.md"
 MORE = 25  # worlds tried until a planted bug is found, from the one that found it first
 
 

@@ -77,7 +77,11 @@ ELSEWHERE |= {
 }
 GUIDES = "".join(
     (ROOT / "docs" / name).read_text()
-    for name in ("operations.md", "deployment.md", "maintenance.md")
+    for name in (
+        "guides/cluster/troubleshooting.md",
+        "guides/cluster/deployment.md",
+        "guides/cluster/maintenance.md",
+    )
 )
 HEADINGS = [*re.findall(r"^## (.+)$", GUIDES, re.MULTILINE), "Use etcd instead of Raft"]
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from tests import ROOT
-from tests.harness.pages import DOCS, FOR_CONTRIBUTORS, USER_PAGES
+from tests.harness.pages import DOCS, USER_PAGES
 from tests.harness.process import python_output
 from tiercluster import Client, errors, local
 from tiercluster.client.admin import Admin
@@ -50,14 +50,14 @@ def _linked_from(page: Path) -> set[Path]:
     return {page.parent / target for target, _ in LINK.findall(_prose(page))}
 
 
-def test_the_navigation_lists_every_user_page_once() -> None:
+def test_the_navigation_lists_every_page_once() -> None:
     nav = (ROOT / "mkdocs.yml").read_text().partition("\nnav:")[2]
     listed = [DOCS / name for name in re.findall(r" (\S+\.md)$", nav, re.MULTILINE)]
-    assert sorted(listed) == USER_PAGES, "add the page to `nav` in mkdocs.yml, or take it out there"
+    assert sorted(listed) == PAGES, "add the page to `nav` in mkdocs.yml, or take it out there"
 
 
 def test_the_home_page_leads_to_the_pages_for_contributors() -> None:
-    assert _linked_from(DOCS / "README.md") >= {*FOR_CONTRIBUTORS, DESIGN / "README.md"}
+    assert _linked_from(DOCS / "README.md") >= {*DOCS.glob("internals/*.md"), DESIGN / "README.md"}
 
 
 def test_the_index_of_the_design_pages_lists_each_with_its_title() -> None:
@@ -129,7 +129,7 @@ def test_the_site_loads_nothing_from_another_host(site: dict[str, str]) -> None:
 def test_the_search_finds_the_user_pages_and_no_others(site: dict[str, str]) -> None:
     entries = json.loads(site["search/search_index.json"])["docs"]
     found = {entry["location"].partition("#")[0].rstrip("/") or "README" for entry in entries}
-    assert found == {page.stem for page in USER_PAGES}
+    assert found == {page.relative_to(DOCS).with_suffix("").as_posix() for page in USER_PAGES}
 
 
 # --- the API reference ----------------------------------------------------------------------------
@@ -209,7 +209,8 @@ def _tree(error: type, start: str = "") -> Iterator[str]:
 
 def test_every_error_is_exported_and_in_its_place_in_the_tree() -> None:
     drawn, path = [], []
-    for line in FENCED.findall((DOCS / "api-errors.md").read_text())[0].splitlines()[1:-1]:
+    page = (DOCS / "reference/api/errors.md").read_text()
+    for line in FENCED.findall(page)[0].splitlines()[1:-1]:
         name = line.lstrip("│├└─ ")
         path[(len(line) - len(name)) // 4 :] = [name.split()[0]]
         drawn.append("/".join([*path[:-1], name]))

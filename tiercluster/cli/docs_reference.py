@@ -1,4 +1,4 @@
-"""Writes docs/cli.md from the commands' own help: `python -m tiercluster.cli.docs_reference`."""
+"""Prints docs/reference/cluster/cli.md from the commands' own help, when run as a module."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ WIDTH = 100
 
 _HEAD = """# Command line
 
-<!-- Generated: python -m tiercluster.cli.docs_reference > docs/cli.md -->
+<!-- Generated: python -m tiercluster.cli.docs_reference > docs/reference/cluster/cli.md -->
 <!-- page tested by: tests/integration/test_help_examples.py::test_the_examples_of_the_help_work -->
 
 This page has the same text as `tiercluster COMMAND --help`.
@@ -37,7 +37,7 @@ Where a command lists one of these without a description, it means:
 
 Commands that connect to a cluster accept these options. They may also come before the name of the
 command. For commands that list `--local`, see
-[Running without a cluster](local.md#use-the-command-line).
+[Running without a cluster](../../guides/laptop/local.md#use-the-command-line).
 
 {connection}
 
@@ -100,7 +100,7 @@ def _with_inner(
 
 
 def markdown() -> str:
-    """Return the text of docs/cli.md."""
+    """Return the text of docs/reference/cluster/cli.md."""
     every = list(commands())
     get = next(context for name, _, context in every if name == "get")
     connection = _options([param for param in get.command.params if param.name in _CONNECTION], get)

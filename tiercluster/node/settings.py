@@ -72,7 +72,7 @@ class RecoverySettings:
 class DetectorSettings:
     """Heartbeats, lease and failure detection."""
 
-    # docs/protocol.md says how they fit together.
+    # docs/internals/protocol.md says how they fit together.
     heartbeat_s: float = 0.1
     lease_s: float = 0.4
     down_after_s: float = 0.5

@@ -17,7 +17,7 @@ docs/design/failover.md#dead-disks):
 
     placed --DiskUnplaced, or a drain of cold--> unplaced --DiskPlaced--> placed
 
-docs/protocol.md compares the version stamps.
+docs/internals/protocol.md compares the version stamps.
 """
 
 from __future__ import annotations

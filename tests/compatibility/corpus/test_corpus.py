@@ -45,4 +45,7 @@ def test_only_the_decorator_is_needed(group: str, request: pytest.FixtureRequest
         if verdict is not (Verdict.MISSES if case in MISSES else Verdict.HITS)
     ]
     assert not surprises, "\n".join(surprises)
-    assert row(title, [*scores.values()], OURS) in (DOCS / "benchmarks.md").read_text()
+    assert (
+        row(title, [*scores.values()], OURS)
+        in (DOCS / "reference/cluster/benchmarks.md").read_text()
+    )

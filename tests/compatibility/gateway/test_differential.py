@@ -1,7 +1,7 @@
 """Sends the same random commands to a gateway and to Redis 7.0, and compares every reply.
 
 Redis is thus also an independent check of the client's calls, on both stores. The differences that
-are excused here are those that docs/gateway.md lists.
+are excused here are those that docs/reference/cluster/gateway.md lists.
 """
 
 from __future__ import annotations

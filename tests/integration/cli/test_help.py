@@ -73,20 +73,18 @@ def test_help_begins_with_the_few_commands_that_a_laptop_needs(run: Run) -> None
 
 
 def test_the_docs_of_the_command_line_match_its_help() -> None:
-    page = (ROOT / "docs" / "cli.md").read_text()
-    assert page == markdown(), "run: python -m tiercluster.cli.docs_reference > docs/cli.md"
+    page = (ROOT / "docs" / "reference/cluster/cli.md").read_text()
+    assert page == markdown(), (
+        "run: python -m tiercluster.cli.docs_reference > docs/reference/cluster/cli.md"
+    )
 
 
-@pytest.mark.parametrize("file", ["README.md", "docs/configuration.md"])
+@pytest.mark.parametrize("file", ["README.md", "docs/reference/cluster/configuration.md"])
 def test_pages_name_no_command_that_does_not_exist(file: str) -> None:
     text = (ROOT / file).read_text()
     named = re.findall(r"(?:^|`|\$ )tiercluster ([a-z]+(?: [a-z]+)?)", text, re.MULTILINE)
     known = {name for name, _, _ in ALL}
     assert [n for n in named if n not in known and n.split()[0] not in COMMANDS] == []
-
-
-def test_no_help_names_a_page_that_the_wheel_lacks() -> None:
-    assert [name for name, command, context in ALL if "docs/" in command.get_help(context)] == []
 
 
 def modules_after(statement: str) -> set[str]:

@@ -1,4 +1,4 @@
-"""The table of planted bugs, as docs/simulation.md has it: what finds each, and in how many worlds.
+"""The documented table of planted bugs: what finds each, and in how many worlds.
 
 python -m tests.simulation.planted.planting_table [NAME ...]      all bugs: some 6 minutes
 

@@ -50,7 +50,7 @@ def test_a_planted_lie_is_found(name: str) -> None:
 
 def test_every_invariant_has_a_planted_lie_and_the_docs_name_them_all() -> None:
     assert {bug.found for bug in BUGS.values()} == {DONE, WELL, NAMED, SAID}
-    text = (ROOT / "docs" / "simulation.md").read_text()
+    text = (ROOT / "docs" / "internals/simulation.md").read_text()
     rows = [f"| {name} | {bug.found} | {bug.seed} |" for name, bug in BUGS.items()]
     assert [row for row in rows if row not in text] == []
 

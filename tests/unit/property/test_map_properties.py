@@ -202,7 +202,7 @@ def check_state(state: MapState) -> None:
         assert set(member.lost_by) <= reporters
         # A member that is still backfilling, or is drained, also counts as out.
         is_full = sum(not m.serves for m in present if m is not member) >= allowed_out
-        is_saving = state.map.is_stopped and member.stopping  # docs/protocol.md
+        is_saving = state.map.is_stopped and member.stopping  # docs/internals/protocol.md
         counting = member.lost_by if is_full or is_saving else member.unreachable_by
         assert 2 * len(counting) < len(grantors) or not counting
         for record in member.tiers:

@@ -4,7 +4,7 @@ Python's audit hooks report files, listings and programs. They do not report a t
 reading of a variable or work that goes to another thread, so the functions in `PATCHES` are
 wrapped while any run is in progress. The hook stays, because Python cannot remove one.
 
-docs/footprint.md lists all this for users, and a test compares that list with the interpreter.
+docs/reference/footprint.md lists all this for users, and a test checks that list.
 
 When Python ends, it sets our globals to None while other objects' ``__del__`` still run. So the
 hook and the wrappers of `os` use no global before they have ruled that out.

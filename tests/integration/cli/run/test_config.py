@@ -245,7 +245,7 @@ def test_the_output_of_config_check_can_be_written_back(run: Run, tmp_path: Path
     assert load(None, {}, given).settings == load(tmp_path / "node.toml", {}, cold).settings
 
 
-PAGE = ROOT / "docs" / "configuration.md"
+PAGE = ROOT / "docs" / "reference/cluster/configuration.md"
 
 
 def test_the_docs_describe_the_settings_for_operators_with_their_defaults() -> None:

@@ -1,6 +1,6 @@
 """Builds the dashboard's JSON document: the tier map, members' statistics, and recent events.
 
-Its shape is in docs/dashboard.md. The changes are encoded once and not for each reader.
+Its shape is in docs/guides/cluster/dashboard.md. The changes are encoded once for all readers.
 """
 
 from __future__ import annotations

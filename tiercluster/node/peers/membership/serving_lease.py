@@ -5,7 +5,7 @@
 
 A node that is cut off stops serving when its lease ends, before the others give its slots away.
 WAITING and MINORITY differ only in what clients and operators are told.
-A pure core, the first of the three rules in docs/protocol.md. Times are monotonic seconds.
+A pure core, the first of three rules in docs/internals/protocol.md. Times are monotonic seconds.
 """
 
 from __future__ import annotations

@@ -7,8 +7,8 @@
 A node stops serving a slot as soon as it applies a map that names another owner. But nodes apply a
 map at different times, so the new owner first waits for the *lease handoff*: half of the grantors
 must confirm that no previous owner still serves on a lease from them (`grants`). This is the second
-rule in docs/protocol.md, and keeps invariant I1: at most one node answers for a slot at any
-instant.
+rule in docs/internals/protocol.md, and keeps invariant I1: at most one node answers for a slot
+at any instant.
 
 `TRANSITIONS` has every change of state. Which of a slot's entries the owner may serve is decided by
 `replication.replica_state`. A pure core.
