@@ -43,6 +43,7 @@ C = TypeVar("C", bound="Pool | Loops")
 
 FILE_BYTES: Final = 896 * 2**10  # above this, a disk takes a file sooner than an entry
 MAX_VOLATILE_BYTES: Final = 4 * 2**20  # up to this, memory alone takes an entry sooner still
+FAR_S: Final = 0.015  # with a longer round trip, an entry is quicker than a file of any size
 # Results that took this long to compute are persistent, since an fsync is cheap in comparison.
 PERSIST_FROM_S = 1.0
 PROBE_KEYS: Final = SLOTS  # the number of candidates among which `probe` picks a key per owner
@@ -241,13 +242,9 @@ class ClusterStore(Store):
         return is_for_disk and not self._is_far()  # a file takes more round trips
 
     def _is_far(self) -> bool:
-        """Return whether most links are slow. One alone may seem so after a pause of its node."""
-        slacks_s = [
-            link.path.slack_s
-            for session in self._sessions()
-            for link in list(session.members.by_node.values())
-        ]
-        return 2 * slacks_s.count(0) < len(slacks_s)
+        """Return whether no member has ever answered quickly, as a near one does unless busy."""
+        links = [link for session in self._sessions() for link in [*session.members.links.values()]]
+        return min(filter(None, [link.round_trip.least_s for link in links]), default=0) > FAR_S
 
     def store_large(self, key: bytes, value: Large, commit: Commit) -> Procedure[int]:
         return store(self._hasty_access if value.may_be_entry else self.access, key, value, commit)

@@ -14,11 +14,12 @@ from tests.harness.memory_parts import PIECE, Make, Nodes, is_write, keep_disks_
 from tiercluster.calls.files import open_file
 from tiercluster.cluster import store
 from tiercluster.cluster.large.transfer import MAX_UPLOADS, STALLED_S
-from tiercluster.cluster.large.upload import DISK_WAIT_S
+from tiercluster.cluster.large.upload import COPIED_POLL_S, DISK_WAIT_S
+from tiercluster.cluster.protocol.round_trip import RoundTrip
 from tiercluster.cluster.session.session import Pool
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
-from tiercluster.store.operations import GetOp, Path
+from tiercluster.store.operations import GetOp, Operation, Path
 from tiercluster.store.steps import Pause
 
 MEDIUM = value(1, PIECE + 1)
@@ -78,16 +79,31 @@ def test_text_that_compresses_well_stays_an_entry(node: Nodes) -> None:
     assert not is_set_as_file(node, "word " * PIECE)
 
 
-@pytest.mark.parametrize(("slacks_s", "is_file"), [([0.1], False), ([0.1, 0, 0], True)])
+@pytest.mark.parametrize(
+    ("trips_s", "is_file"),
+    [([[0.02]], False), ([[0.1], [0.001], [0.001]], True), ([[0.001, *[0.2] * 30]], True)],
+    ids=["far", "one node has paused", "near but busy"],
+)
 def test_a_far_client_writes_entries(
-    node: Nodes, monkeypatch: pytest.MonkeyPatch, slacks_s: list[float], is_file: bool
+    node: Nodes, monkeypatch: pytest.MonkeyPatch, trips_s: list[list[float]], is_file: bool
 ) -> None:
-    links = {at: SimpleNamespace(path=Path("", slack_s)) for at, slack_s in enumerate(slacks_s)}
-    session = SimpleNamespace(members=SimpleNamespace(by_node=links))
+    links = {at: SimpleNamespace(round_trip=RoundTrip()) for at in range(len(trips_s))}
+    for at, link in links.items():
+        for seconds in trips_s[at]:
+            link.round_trip.measure(seconds)
+    session = SimpleNamespace(members=SimpleNamespace(links=links))
     monkeypatch.setattr(Pool, "sessions", lambda _: [session])
     pool = node.api.store.connect()
     assert is_set_as_file(node) == is_file
     del pool
+
+
+def test_a_near_writer_sends_all_copies_itself_although_answers_are_slow(
+    node: Nodes, make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Operation, "path", Path("", 0.1))
+    assert is_set_as_file(three := make())
+    assert sum(step.seconds for step in three.steps if isinstance(step, Pause)) < COPIED_POLL_S
 
 
 def test_memory_takes_the_value_at_once_while_the_disk_is_out(node: Nodes) -> None:

@@ -277,7 +277,8 @@ class Upload:
             yield known
             self._disks = _Disks(known, self._access.disk_sizes)
             self._transfer = Transfer(self._access, known.router)
-            self._is_far = known.path.slack_s > 0
+            # Only a near writer is hasty, so its slow answers are those of a busy node.
+            self._is_far = known.path.slack_s > 0 and not self._access.is_hasty
         yield from self._disks.require(size_bytes)
 
     def _confirm(self, manifest: Manifest) -> Procedure[None]:

@@ -22,20 +22,22 @@ class RoundTrip:
     """An estimate of the round-trip time to one member, in seconds; 0 while unknown.
 
     Attributes:
+        least_s: The shortest round trip so far. Unlike the average, it does not grow with load.
         smoothed_s: The moving average of the round trips: SRTT in RFC 6298.
         slack_s: The time to add to timeouts that were chosen for a LAN. It is 0 for round trips of
             up to about 15 ms.
     """
 
-    __slots__ = ("_is_measured", "_variation_s", "slack_s", "smoothed_s")
+    __slots__ = ("_is_measured", "_variation_s", "least_s", "slack_s", "smoothed_s")
 
     def __init__(self) -> None:
-        self.smoothed_s = self._variation_s = self.slack_s = 0.0
+        self.least_s = self.smoothed_s = self._variation_s = self.slack_s = 0.0
         self._is_measured = False
 
     def guess(self, seconds: float) -> None:
         """Set a provisional estimate until the first measurement, unless there already is one."""
         if not self.smoothed_s:
+            self.least_s = seconds
             self._update(seconds, seconds / 2)
 
     def measure(self, seconds: float) -> None:
@@ -45,6 +47,7 @@ class RoundTrip:
         make a near member seem far, a long sample counts only as twice the timeout, and a very
         short one restarts the estimate.
         """
+        self.least_s = min(self.least_s or seconds, seconds)
         if not self._is_measured or seconds < self.smoothed_s / 2:
             self._is_measured = True
             self._update(seconds, seconds / 2)
