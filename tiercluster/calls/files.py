@@ -72,6 +72,7 @@ def open_file(
 def _open_to_read(api: Api, key: Key) -> Procedure[Reading]:
     encoded_key = api.space.encode_key(key)
     read = GetOp((encoded_key,), meta=True)
+    read.inline_bytes = api.store.inline_bytes
     entry = yield from api.or_miss(api.head(read, Use.HIT), None)
     if entry is None:
         raise KeyError(key)

@@ -62,6 +62,15 @@ def test_every_write_of_a_persistent_value_has_the_same_threshold(node: Nodes, w
         node.run(node.api.delete("k", None))
 
 
+def test_an_open_file_keeps_a_medium_value_that_is_deleted(node: Nodes) -> None:
+    assert is_set_as_file(node)
+    file = node.run(open_file(node.api, "k", "rb", None, (), 0))
+    node.run(node.api.delete("k", None))
+    node.wait(10)
+    assert node.files() == 0
+    assert node.run(file.read(-1)) == MEDIUM
+
+
 def test_results_have_that_threshold_too(node: Nodes, memory: Memory) -> None:
     caching = Caching(60, "{size}", True, None, 0.0, (), None, persist=True)
     cached = CachedCalls(memory.api, value, caching)
