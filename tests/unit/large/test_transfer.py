@@ -273,6 +273,15 @@ def test_a_lease_outlasts_a_restart_of_the_table(make: Make) -> None:
     assert one.get("k") == SHORT
 
 
+def test_a_restart_does_not_renew_the_lease_of_a_stored_value(make: Make) -> None:
+    one = make(nodes=1, replicas=1)
+    assert one.set("k", SHORT)
+    one.table().restore(SavedParts(one.table().saved()))
+    assert one.set("k", 1)
+    one.wait(SOON_S)
+    assert not one.files()
+
+
 @pytest.mark.slow
 def test_a_short_upload_that_lasts_goes_on_under_a_lease_entry(three: Nodes) -> None:
     three.before = lambda step: is_write(step) and three.wait(0.3)

@@ -650,9 +650,12 @@ class PartTable:
     # --- a restart --------------------------------------------------------------------------------
 
     def saved(self) -> PartPages | None:
-        """Return the rows to save for a restart (`SavedParts`); None if there never was a part."""
+        """Return the rows to save for a restart (`SavedParts`); None if there never was a part.
+
+        A value whose manifest is saved along with it needs no lease in the next process.
+        """
         rows = (
-            self.row_of(held)
+            (*self.row_of(held)[:-1], 0.0 if value in self.committed else value.lease_s)
             for value in self.values.values()
             for held in value.parts
             if held.is_stored and value not in self.ended
