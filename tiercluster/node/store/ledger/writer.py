@@ -330,8 +330,10 @@ class LedgerWriter:
         """Return whether caching a recomputed value could cost last copies on a failing disk.
 
         It would void a valid ledger. In a void one, it would trade the row for a copy in memory.
+        The reader of a file misses before any commit has failed.
         """
-        if not (self._is_failing and self._table.may_have(key, slot)):
+        is_failing = self._is_failing or self._store.parts.is_unreadable(key)
+        if not (is_failing and self._table.may_have(key, slot)):
             return False
         return self._view.map.relies_on_disk(self._view.node)
 

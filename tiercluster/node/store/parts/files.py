@@ -208,6 +208,7 @@ class PartFiles:
         if isinstance(order, ColdCreatePart):
             self._recovery.succeeded(COLD, is_write, now)
         elif outcome.is_complete:
+            self._table.are_reads_failing = False
             self._recovery.succeeded(COLD, is_write, now)
             self._store.tier_health.succeeded(COLD, now, operation.breaker_epoch, is_write=is_write)
             way = "part_bytes_direct" if order.ticket else "part_bytes_relayed"
@@ -227,6 +228,8 @@ class PartFiles:
             self._table.remove(held)
         elif failure.kind is FailureKind.CORRUPT:
             self.give_up([held])
+        elif failure.counts:
+            self._table.are_reads_failing = True
         self._recovery.failed(COLD, failure, now, operation)
 
     def give_up(self, damaged: Iterable[HeldPart]) -> None:

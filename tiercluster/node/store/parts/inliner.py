@@ -99,6 +99,8 @@ class Inliner:
         for answer in self._reading:
             if answer.entries and now >= answer.due:
                 self._send(answer)
+            if now >= answer.due + HUNG_S:
+                self._table.are_reads_failing = True
 
     def _read_next(self, answer: _Answer, now: float) -> None:
         while answer.unread:

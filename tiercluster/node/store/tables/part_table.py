@@ -293,6 +293,7 @@ class PartTable:
             that writes the change, or 0. Empty if there is no ledger.
         unsynced: The stored parts that a power cut may tear, the oldest first. Empty if there is no
             ledger.
+        are_reads_failing: A read has failed or hung since the last successful transfer.
         needs_listing: The disk may have other files than the table, or lack some.
         changes: Counts the parts that have come or gone; 0 if this disk has never had one.
     """
@@ -301,6 +302,7 @@ class PartTable:
         self._budget = budget
         self._ranking = budget.ranking
         self.changes = 0
+        self.are_reads_failing = False
         self.counts = Counter[str]()
         self._tombstones = OrderedDict[bytes, None]()
         self.on_removal: Callable[[HeldPart], None] = lambda held: None
@@ -374,6 +376,10 @@ class PartTable:
     def has_ended(self, id: bytes) -> bool:
         """Return whether the value with this id is known to be deleted, replaced or lost."""
         return id in self._tombstones
+
+    def is_unreadable(self, key: bytes) -> bool:
+        """Return whether the key has a file here, which the disk cannot deliver for now."""
+        return self.are_reads_failing and key in self._newest
 
     def value_for(self, part: Part, cost: float, hits: int = 0, lease_s: float = 0.0) -> LargeValue:
         """Return the record of the part's value, or a new record that `reserve` will add."""

@@ -9,11 +9,12 @@ import pytest
 from tests.harness.memory_parts import PIECE, Make, Nodes, is_read, value
 from tiercluster.cluster.protocol.messages import LEFT_OUT, Get
 from tiercluster.errors import DeadlineExceeded
-from tiercluster.node.common.cold_messages import ColdMovePart
-from tiercluster.node.common.failures import FailureKind
+from tiercluster.node.common.cold_messages import ColdFailed, ColdMovePart
+from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.store.entries import verbs
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.parts import inliner
+from tiercluster.values.serialization import NO_METADATA
 
 VALUE = value(1, 3 * PIECE)
 
@@ -78,12 +79,16 @@ def test_an_owner_in_trouble_leaves_the_read_to_a_replica(
     assert sources(three, key) in (["n2"], ["n3"])
 
 
-def hang_disk(three: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+def hang_disk(
+    three: Nodes, monkeypatch: pytest.MonkeyPatch, ends_with: FailureKind | None = None
+) -> None:
     cold = three.cluster["n1"].cold
     real = cold.do
 
     def hang(command: Any) -> Any:
-        return None if isinstance(command, ColdMovePart) else real(command)
+        if not isinstance(command, ColdMovePart):
+            return real(command)
+        return ends_with and ColdFailed(command.token, Failure(ends_with, "injected"), 0.0)
 
     monkeypatch.setattr(cold, "do", hang)
 
@@ -123,3 +128,31 @@ def test_reads_miss_at_once_when_the_only_disk_has_hung_for_a_while(
     three.steps.clear()
     assert three.get(key) is None
     assert not any(map(is_read, three.steps))
+
+
+@pytest.mark.parametrize("fault", ["hang", "error"])
+def test_a_recomputed_value_does_not_replace_a_file_on_its_only_and_sick_disk(
+    make: Make, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    def fill(key: str) -> bool:
+        return bool(one.run(one.api.put(key, 1, None, NO_METADATA, is_fill=True)))
+
+    def give_up(step: Any) -> None:
+        if is_read(step):
+            raise DeadlineExceeded("no answer")
+
+    one = make(nodes=1)
+    one.api.values = one.api.values.with_limit(PIECE)
+    one.set("k", VALUE)
+    one.set("small", 0, cost=60)
+    one.wait(1)
+    one.before = give_up
+    with monkeypatch.context() as patch:
+        hang_disk(one, patch, FailureKind.IO_ERROR if fault == "error" else None)
+        assert one.get("k") is None
+        one.wait(inliner.HUNG_S + 0.2)
+        assert not fill("k")
+        assert fill("small")
+    if fault == "error":  # the hung read never ends
+        assert one.get("k") == VALUE
+        assert fill("k")
