@@ -12,6 +12,7 @@ import os
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import permutations
@@ -31,6 +32,7 @@ BYTES_PER_S = 50e6 / 8
 TIERS = {"hot": "128MiB", "warm": "64MiB", "cold": "1GiB"}
 START_S = 60.0
 WRITES = 10
+ALARMS = ("waiting for heartbeats", "ReportUnreachable", "ReplicaOutOfSync")
 
 Figures = dict[str, object]
 
@@ -161,6 +163,31 @@ def slow_nodes(directory: Path, size_bytes: float) -> Figures:
             for number in range(WRITES):
                 assert cache.set(f"k{number}", value)
         return {"bytes": sent_bytes() - before, "of": WRITES * len(value)}
+
+
+def thin_links(directory: Path, size_bytes: float, bytes_per_s: float) -> Figures:
+    """What goes wrong in some writes, if a copy takes longer than a lease lasts."""
+    with laboratory(directory) as (cluster, network):
+
+        def alarms() -> Counter[str]:
+            logs = "".join(map(cluster.log, cluster.ids))
+            return Counter({alarm: logs.count(alarm) for alarm in ALARMS})
+
+        network.wire_hosts()
+        network.throttle_wires(bytes_per_s)
+        value = os.urandom(int(size_bytes))
+        before = alarms()
+        address = cluster.address("n1")
+        keys = cluster.client_keys
+        with tiercluster.Client(address, credentials=keys, timeout=START_S) as cache:
+            for number in range(WRITES):
+                began = time.monotonic()
+                assert cache.set(f"k{number}", value)
+                if raised := alarms() - before:
+                    return dict(raised)
+                assert time.monotonic() - began > size_bytes / bytes_per_s, "no copy took the link"
+                assert cache.get(f"k{number}") == value
+        return {}
 
 
 if __name__ == "__main__":

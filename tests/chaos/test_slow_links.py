@@ -48,6 +48,11 @@ def test_a_copy_crosses_a_slow_link_between_nodes_once(tmp_path: Path) -> None:
     assert sent["of"] < sent["bytes"] < MAX_COPIES * sent["of"]
 
 
+@pytest.mark.alone  # a starved node loses its lease on any link
+def test_large_entries_on_thin_links_cost_no_lease_and_no_replica(tmp_path: Path) -> None:
+    assert play("thin_links", tmp_path, 4_000_000, 20e6 / 8) == {}
+
+
 def test_doctor_names_a_node_that_is_too_far_for_its_lease(tmp_path: Path) -> None:
     said = play("far_node", tmp_path, 160)
     assert said["before"] == []

@@ -15,7 +15,7 @@ import subprocess
 import sys
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict
-from itertools import combinations
+from itertools import combinations, permutations
 
 from .emulator import Link
 from .sandbox import run
@@ -141,7 +141,6 @@ class BadLinks(Network):
         """Connect the hosts directly, so that only the operator's packets pass the switch.
 
         On a busy machine the switch carries only a few MB a second, unlike a local network.
-        Heartbeats then wait behind the copy of a large entry for longer than a lease lasts.
         """
         for host, other in combinations(self.hosts, 2):
             far_end = "peer", "name", f"to_{host}", "netns", other
@@ -150,6 +149,12 @@ class BadLinks(Network):
                 device = f"to_{target}"
                 run("ip", "-n", source, "link", "set", device, "up")
                 run("ip", "-n", source, "route", "add", address_of(target), "dev", device)
+
+    def throttle_wires(self, bytes_per_s: float) -> None:
+        """Have the kernel limit the rate of each direct connection (`wire_hosts`)."""
+        limit = "tbf", "rate", f"{bytes_per_s:.0f}bps", "burst", "64k", "latency", "20ms"
+        for source, target in permutations(self.hosts, 2):
+            run("tc", "-n", source, "qdisc", "add", "dev", f"to_{target}", "root", *limit)
 
     def cut(self, pairs: Pairs) -> None:
         self.link(Link(loss=1.0), pairs)

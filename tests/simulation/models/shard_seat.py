@@ -23,6 +23,7 @@ from tiercluster.node.common.cold_messages import (
     ColdMovePart,
 )
 from tiercluster.node.common.messages import ShardOrder, ShardReport, ShardStopped, UseMap
+from tiercluster.node.peers.membership.timeout_multiplier import MANY
 from tiercluster.node.shard.core import ShardCore, drive
 from tiercluster.node.shard.events import ChannelArrived, Event, Requested, TurnBegan
 from tiercluster.node.shard.loop import ShardLoop
@@ -35,7 +36,8 @@ from .network import Connection, Network
 if TYPE_CHECKING:
     from .node_model import SimNode
 
-PEER_TIMEOUT_S = 1.0  # HEARTBEAT_TIMEOUT_MS of node/workers/peer_links.py
+PEER_TIMEOUT_S = 2.0  # UNACKNOWLEDGED_MS of node/workers/peer_links.py
+PING_TIMEOUT_S = 1.0  # its HEARTBEAT_TIMEOUT_MS
 TURN_S = 0.001  # of the processor, for a slice of background work
 RING_S = 0.003  # of the processor, for a map by which keys have other owners
 _NOBODY = bytes(CLIENT_ID_BYTES)
@@ -60,6 +62,7 @@ class ShardSeat:
         self._checkers = checkers
         self._uses_wire = uses_wire
         self._links: dict[str, Connection] = {}
+        self._ping_links: dict[str, Connection] = {}
         self._orders: deque[ShardOrder] = deque()
         self._cold_answers: deque[ColdAnswer] = deque()
         self._replies: deque[tuple[str, Any]] = deque()
@@ -198,17 +201,24 @@ class ShardSeat:
             return False
         request = Request(kind, rid, version, 0, _NOBODY, retry=False, fields=fields, body=body)
         self._checkers.peer_asked(self._node, node, request)
+        if kind is Kind.PEER_PING and link.has_room:
+            link = self._ping_links.get(node, link)
         return link.send(encode_request(request) if self._uses_wire else request)
 
     def link_peers(self, tier_map: TierMap) -> None:
         wanted = {m.id: m.address for m in tier_map.members if m.id != self._node.name}
-        for node in [n for n in self._links if wanted.get(n) != self._links[n].address]:
-            self._links.pop(node).close()
+        quick = {*tier_map.grantors, *list(wanted)[:MANY]}
+        self._link(self._links, wanted, PEER_TIMEOUT_S)
+        self._link(self._ping_links, {n: wanted[n] for n in wanted if n in quick}, PING_TIMEOUT_S)
+
+    def _link(self, links: dict[str, Connection], wanted: dict[str, str], timeout_s: float) -> None:
+        for node in [n for n in links if wanted.get(n) != links[n].address]:
+            links.pop(node).close()
         for node, address in wanted.items():
-            if node not in self._links:
+            if node not in links:
                 says = self._node.bound(lambda message, node=node: self._peer_says(node, message))
-                self._links[node] = Connection(
-                    self._network, self._node, address, PEER_TIMEOUT_S, says, lambda state: None
+                links[node] = Connection(
+                    self._network, self._node, address, timeout_s, says, lambda state: None
                 )
 
     def tell_cold(self, command: ColdCommand) -> bool:

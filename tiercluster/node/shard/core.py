@@ -373,6 +373,8 @@ class ShardCore:
                 self._is_continued |= self._sender.is_pressed
                 self._sender.confirmed(node, confirmed, now)
             case _:
+                if reply.body or reply.kind is Kind.RECEIVING:
+                    self._sender.contact.note_transfer(node, now)
                 self._is_continued = True
                 self.engine.peers.finish(reply.rid, reply, now)
 

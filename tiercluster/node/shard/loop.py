@@ -146,6 +146,10 @@ class ShardLoop:
         self._is_behind = clients is not None and self._receive(
             clients, REQUEST_TURN, self._clock() + TURN_S
         )
+        # Only once the complete requests are read can the chores tell that a long one is arriving.
+        if now >= self._chores_at:
+            self._chores_at = now + CHORES_S
+            self._shell.do_chores(now)
         self._shell.serve_tcp(now)
         if (backlog.waiting or backlog.held) and not self._is_tick_pending:
             backlog.serve_some()
@@ -159,9 +163,6 @@ class ShardLoop:
         self._tell_time(now)
         for message in self._shell.worker_messages():
             self._step(message, self._clock())
-        if now >= self._chores_at:
-            self._chores_at = now + CHORES_S
-            self._shell.do_chores(now)
 
     def _tell_time(self, before: float) -> None:
         wall = self._wall_clock()
@@ -203,7 +204,7 @@ class ShardLoop:
             self.request_received(identity, request, sender, has_room)
 
     def frames_arriving(self, identity: bytes) -> None:
-        """Tell a client that more of its long request has arrived.
+        """Tell a client or a peer that more of its long request has arrived.
 
         The client cannot see that for itself, because a tunnel may buffer megabytes.
         """

@@ -1,4 +1,4 @@
-"""The shard's links to the other members: one DEALER socket each, for all requests between nodes.
+"""The shard's links to the other members: DEALER sockets for all requests between nodes.
 
 `tune` sets up these sockets and the client port alike. libzmq 4.3.5 ends the process ("Assertion
 failed: !_io_error") if a connection is lost while its queue of received messages is full, and a
@@ -6,16 +6,19 @@ heartbeat falls due or was received before the queue is read. So that queue is l
 connecting side sends heartbeats. They also tell the other side after how much silence it may
 consider the connection lost.
 
-Only the links to the grantors, and a few more, have quick heartbeats, or an idle member's work
-would grow with the cluster. The kernel ends the others when what they carry is not acknowledged.
+A large message can take longer than a lease lasts, and ZeroMQ's heartbeats mistake it for silence.
+So a member's main connection has rare heartbeats, and the kernel ends it when its bytes are not
+acknowledged. Pings take a second connection with quick heartbeats. Only the grantors and a few more
+members get one, or an idle member's work would grow with the cluster.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple
+from math import inf
 
 import zmq
 
@@ -28,11 +31,13 @@ from tiercluster.cluster.protocol.messages import (
     MAX_HEADER_BYTES,
     Fields,
     Kind,
+    NoteReads,
     OtherProtocol,
     Reply,
     Request,
     WireError,
 )
+from tiercluster.common.clock import monotonic
 from tiercluster.common.codec import other_protocol
 from tiercluster.node.access.security import KeyPair, NodeKeys
 from tiercluster.node.peers.membership.timeout_multiplier import MANY
@@ -50,15 +55,19 @@ HEARTBEAT_TIMEOUT_MS = 1000
 SILENT_MS = 5000  # after which the other side may close the connection
 RARE_HEARTBEAT_MS = 30_000
 UNACKNOWLEDGED_MS = 2000  # until the kernel ends a connection with rare heartbeats (Linux)
+EMPTY_REQUEST_S = 1.0  # between two on a main connection that carries no pings
 HANDSHAKE_MS = 3000  # even a member that is too far away must connect, so that `doctor` can say so
 BACKLOG = 512
 RECONNECT_MS = 50
 RECONNECT_MAX_MS = 500
+_PING = Kind.PEER_PING
 
 
-class _Link(NamedTuple):
+@dataclass(slots=True)
+class _Link:
     address: str
     dialer: Dialer
+    kept_alive_at: float = -inf
 
 
 class PeerLinks:
@@ -82,10 +91,10 @@ class PeerLinks:
         self._node = node
         self._keys = keys
         self._map = TierMap()
-        self._links: dict[str, _Link] = {}
+        self._links: dict[str, _Link] = {}  # by member, the main connection
+        self._ping_links: dict[str, _Link] = {}  # by member, if it has a second one
         self._incarnations: dict[str, str] = {}  # by member
         self._other_protocols: dict[str, int] = {}  # by member, the version that was logged
-        self._quick: set[str] = set()  # members whose links have quick heartbeats
         self.receivers: dict[object, Callable[[], bool]] = {}  # by socket; see `_receive`
         self._on_reply = on_reply
         self._on_bad_reply = on_bad_reply
@@ -93,29 +102,31 @@ class PeerLinks:
     def use_map(self, tier_map: TierMap) -> None:
         self._map = tier_map
         wanted = self._addresses()
-        for node in list(self._links):
-            if wanted.get(node) != self._links[node].address:
-                self._drop(node)
+        kept = [node for node in self._links if node in wanted]
+        quick = {*tier_map.grantors, *list(dict.fromkeys([*kept, *wanted]))[:MANY]}
+        pinged = {node: address for node, address in wanted.items() if node in quick}
+        _keep_only(self._links, wanted)
+        _keep_only(self._ping_links, pinged)
         before = self._incarnations
         now = {m.id: m.incarnation for m in tier_map.members}
         was = before.get(self._node, "")
         mine = now.get(self._node, "")
         is_back = was != mine and process_of(was) == process_of(mine)  # perhaps from a partition
         self._incarnations = now
-        were_quick = self._quick
-        self._quick = {*tier_map.grantors, *list(dict.fromkeys([*self._links, *wanted]))[:MANY]}
         for node, address in wanted.items():
             if node not in self._links:
-                self._connect(node, address)
-            elif is_back or before[node] != now[node] or node in self._quick - were_quick:
+                self._links[node] = self._connect(node, address, is_quick=False)
+            elif is_back or before[node] != now[node]:
                 # Writes wait for it from now on, and ZeroMQ may not try for RECONNECT_MAX_MS.
-                self._links[node].dialer.renew(self._opener(node), self._server_keys())
+                self._renew(node)
+            if node in pinged and node not in self._ping_links:
+                self._ping_links[node] = self._connect(node, address, is_quick=True)
 
     def use_keys(self, keys: NodeKeys | None) -> None:
         """Use these keys from now on; an old connection is closed once its successor works."""
         self._keys = keys
-        for node, link in self._links.items():
-            link.dialer.renew(self._opener(node), self._server_keys())
+        for node in self._links:
+            self._renew(node)
         self.use_map(self._map)
 
     def _addresses(self) -> dict[str, str]:
@@ -130,17 +141,23 @@ class PeerLinks:
         known = dict(self._keys.nodes)
         return {n: at for n, at in others.items() if n in known or first_member_of(n) in known}
 
-    def _connect(self, node: str, address: str) -> None:
+    def _connect(self, node: str, address: str, is_quick: bool) -> _Link:
         def opened(socket: zmq.Socket[bytes]) -> None:
             self.receivers[socket] = partial(self._receive, node, socket)
             self._poller.register(socket, zmq.POLLIN)
 
-        dialer = Dialer(self._opener(node), address, self._server_keys(), opened, self._closing)
-        self._links[node] = _Link(address, dialer)
+        dialer = Dialer(self._opener(is_quick), address, self._server_keys(), opened, self._closing)
+        return _Link(address, dialer)
 
-    def _opener(self, node: str) -> Open:
+    def _renew(self, node: str) -> None:
+        self._links[node].kept_alive_at = -inf
+        self._links[node].dialer.renew(self._opener(is_quick=False), self._server_keys())
+        if link := self._ping_links.get(node):
+            link.dialer.renew(self._opener(is_quick=True), self._server_keys())
+
+    def _opener(self, is_quick: bool) -> Open:
         pair = self._keys.own if self._keys else None
-        return partial(_dealer, self._context, pair, node in self._quick)
+        return partial(_dealer, self._context, pair, is_quick)
 
     def _server_keys(self) -> tuple[bytes | None, ...]:
         """Return the public keys that another node may present."""
@@ -149,9 +166,6 @@ class PeerLinks:
     def _closing(self, socket: zmq.Socket[bytes]) -> None:
         del self.receivers[socket]
         self._poller.unregister(socket)
-
-    def _drop(self, node: str) -> None:
-        self._links.pop(node).dialer.close()
 
     def send(
         self, node: str, kind: Kind, rid: int, version: int, fields: Fields, body: bytes = b""
@@ -163,7 +177,28 @@ class PeerLinks:
         # No deadline, no client, and no retry. Keywords would slow down every replicated write.
         request = Request(kind, rid, version, 0, bytes(CLIENT_ID_BYTES), False, fields, body)  # noqa: FBT003
         self._poller.used.update(link.dialer.sockets)
+        if kind is _PING and node in self._ping_links:
+            # No pings without the main connection: their answers would have us take back a replica
+            # that our writes cannot reach, again and again.
+            if not self._keep_alive(node, version):
+                return False
+            link = self._ping_links[node]
+            self._poller.used.update(link.dialer.sockets)
         return link.dialer.send(encode_request(request))
+
+    def _keep_alive(self, node: str, version: int) -> bool:
+        """Send an empty request on the main connection if one is due; False if that fails.
+
+        The kernel notices a dead connection only if it carries something. And the member treats a
+        connection as a stranger's until its first request.
+        """
+        link = self._links[node]
+        now = monotonic()
+        if now >= link.kept_alive_at + EMPTY_REQUEST_S:
+            if not self.send(node, Kind.NOTE_READS, 0, version, NoteReads(self._node, (), ())):
+                return False
+            link.kept_alive_at = now
+        return True
 
     def _receive(self, node: str, socket: zmq.Socket[bytes]) -> bool:
         """Read one reply from a member and pass it to ``on_reply``; return whether more wait."""
@@ -196,6 +231,8 @@ class PeerLinks:
             self._on_bad_reply()
         else:
             self._links[node].dialer.reconnect()
+            if link := self._ping_links.get(node):
+                link.dialer.reconnect()
         return None
 
     def _log_other_protocol(self, node: str, version: int) -> None:
@@ -205,8 +242,15 @@ class PeerLinks:
             log.error("no link: %s", other_protocol(node, version, "this node"))
 
     def close(self) -> None:
-        for node in list(self._links):
-            self._drop(node)
+        _keep_only(self._links, {})
+        _keep_only(self._ping_links, {})
+
+
+def _keep_only(links: dict[str, _Link], addresses: dict[str, str]) -> None:
+    """Close and remove the links of members that are not in ``addresses``, or have moved."""
+    for node in list(links):
+        if addresses.get(node) != links[node].address:
+            links.pop(node).dialer.close()
 
 
 def tune(socket: zmq.Socket[bytes], pair: KeyPair | None, server: bytes | None = None) -> None:

@@ -15,7 +15,7 @@ from tests.harness.cluster import wait_until
 from tests.harness.ports import free_ports
 from tiercluster.cluster.net.sockets import CONNECT_TIMEOUT_MS
 from tiercluster.cluster.protocol.codec import encode_reply
-from tiercluster.cluster.protocol.messages import Kind, Refusal, Reply, Status, StatusQuery
+from tiercluster.cluster.protocol.messages import Kind, Ping, Refusal, Reply, Status, StatusQuery
 from tiercluster.common.codec import PROTOCOL
 from tiercluster.node.access.security import KeyPair, NodeKeys
 from tiercluster.node.workers import peer_links
@@ -47,11 +47,35 @@ def test_a_reply_counts_only_if_it_is_from_the_node_that_was_asked(
     sender, *_ = node.recv_multipart()
     reply = Reply(Kind.STATUS, 1, 1, 0, Status.SHED, Refusal("busy"))
     node.send_multipart([sender, *encode_reply(reply)])
-    [socket] = links.receivers
+    socket, _for_pings = links.receivers
     assert socket.poll(60_000)
     links.receivers[socket]()
     assert replies.call_args_list == ([call("n2", reply)] if who == "n2" else [])
     assert not bad
+    links.close()
+    poller.close()
+    node.close(0)
+
+
+def test_pings_have_their_own_connection_and_stop_without_the_main_one(
+    context: zmq.Context[zmq.Socket[bytes]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(peer_links, "EMPTY_REQUEST_S", 0.0)
+    node = context.socket(zmq.ROUTER)
+    address = f"127.0.0.1:{node.bind_to_random_port('tcp://127.0.0.1')}"
+    poller = Poller()
+    links = PeerLinks(context, poller, "n1", None, Mock(), Mock())
+    links.use_map(TierMap(members=(Member("n2", address),)))
+    ping = partial(links.send, "n2", Kind.PEER_PING, 0, 1, Ping("n1", "x", 0, 1, "", False))
+    wait_until(ping, "connected")
+    senders = set[bytes]()
+    while len(senders) < 2:
+        assert node.poll(60_000)
+        senders.add(node.recv_multipart()[0])
+    main, _for_pings = links.receivers
+    main.disconnect(f"tcp://{address}")
+    wait_until(lambda: not main.poll(0, zmq.POLLOUT), "disconnected")
+    assert not ping()
     links.close()
     poller.close()
     node.close(0)
@@ -67,7 +91,7 @@ def test_a_member_with_an_older_protocol_is_named_once(
     links.use_map(TierMap(members=(Member("n2", f"127.0.0.1:{port}"),)))
     wait_until(lambda: links.send("n2", Kind.STATUS, 1, 1, StatusQuery()), "connected")
     sender, *_ = node.recv_multipart()
-    [socket] = links.receivers
+    socket, _for_pings = links.receivers
     for _ in range(2):
         node.send_multipart([sender, cbor2.dumps([PROTOCOL - 1, "whatever"])])
         assert socket.poll(60_000)
@@ -94,7 +118,7 @@ def test_a_member_that_has_restarted_is_dialled_at_once(
     poller.close()
 
 
-@pytest.mark.parametrize(("rejoined", "dialled"), [("", []), ("n1", [2, 3]), ("n2", [2])])
+@pytest.mark.parametrize(("rejoined", "dialled"), [("", []), ("n1", [2, 2, 3, 3]), ("n2", [2, 2])])
 def test_links_do_not_wait_for_the_kernel_after_a_partition(
     context: zmq.Context[zmq.Socket[bytes]], rejoined: str, dialled: list[int]
 ) -> None:
@@ -132,10 +156,10 @@ def test_there_is_no_link_to_the_shards_of_a_revoked_node(
     links = PeerLinks(context, poller, "n1", keys, Mock(), Mock())
     members = (Member(id_, f"127.0.0.1:{n}") for n, id_ in enumerate(("n2", "n3", "n3.1"), 1))
     links.use_map(TierMap(members=tuple(members)))
-    assert len(links.receivers) == 3
+    assert len(links.receivers) == 2 * 3
     links.use_keys(replace(keys, nodes=nodes[:2]))
-    assert [socket.last_endpoint for socket in links.receivers] == [b"tcp://127.0.0.1:1"]
+    assert [socket.last_endpoint for socket in links.receivers] == 2 * [b"tcp://127.0.0.1:1"]
     links.use_keys(keys)
-    assert len(links.receivers) == 3
+    assert len(links.receivers) == 2 * 3
     links.close()
     poller.close()

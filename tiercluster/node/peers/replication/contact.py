@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable
 
-CATCHING_UP = 8.0  # times the usual timeout, for a replica whose map may differ from ours
+CATCHING_UP = 8.0  # times the usual timeout, for a replica with another map or a busy link
 _NO_MAP = 0, -math.inf
 
 
@@ -25,6 +25,7 @@ class Contact:
         self._asked: set[str] = set()  # members whose answer to a ping is outstanding
         self._incarnations: dict[str, str] = {}
         self._maps: dict[str, tuple[int, float]] = {}  # by member: its version, and since when
+        self._transfers: dict[str, float] = {}  # by member: when one last made progress
         self._offsets: dict[str, float] = {}  # by member: its clock minus ours
         # This node's tier map version, and when that map was applied.
         self._version, self._version_at = _NO_MAP
@@ -51,6 +52,7 @@ class Contact:
         }
         self._heard = {node: at for node, at in self._heard.items() if node in same}
         self._asked &= same
+        self._transfers = {node: at for node, at in self._transfers.items() if node in same}
         self.has_suspended = {node: has for node, has in self.has_suspended.items() if node in same}
         self.commits = {node: commit for node, commit in self.commits.items() if node in same}
         self.expect([node for node in incarnations if node not in same], now)
@@ -111,6 +113,16 @@ class Contact:
             if map_version > self._maps.get(node, _NO_MAP)[0]:
                 self._maps[node] = map_version, now
 
+    def note_transfer(self, node: str, now: float) -> None:
+        """Record that a member is receiving a long message of ours, or has answered with values.
+
+        It is alive, and its confirmations may be waiting behind such messages. So may its pongs, if
+        it has no second connection for pings.
+        """
+        self._transfers[node] = now
+        if node in self._heard:
+            self._heard[node] = now
+
     def note_clock(
         self, node: str, incarnation: str, clock: float, asked_at: float, now: float
     ) -> None:
@@ -138,12 +150,12 @@ class Contact:
 
         A replica refuses messages while its map differs from ours. Marking it out of sync for that
         would create yet another map for members to lag behind. So it gets more time while either
-        node's map has changed recently, or ours is the older one.
+        node's map has changed recently, or ours is the older one. It also does while a transfer
+        makes progress, because a backfill would only add to the load on the link.
         """
         version, version_at = self._maps.get(node, _NO_MAP)
-        is_catching_up = (
-            now - max(version_at, self._version_at) < after_s or version > self._version
-        )
+        progress_at = max(version_at, self._version_at, self._transfers.get(node, -math.inf))
+        is_catching_up = now - progress_at < after_s or version > self._version
         return now - sent_at > after_s * (CATCHING_UP if is_catching_up else 1.0)
 
     def stalled(self, now: float) -> None:

@@ -3,9 +3,9 @@
     queued --> in the open message --flush--> sent --confirmed--> gone; its answers are released
 
 Silence does not mean that a message is lost: a large one may still be under way, or the replica
-may be busy. More copies would only hold up the pings on the same connection, and cost the node its
-lease. So the stream first sends a *query*, an empty message without a number. The connection keeps
-the order, so whatever the answer to the query does not confirm is lost, and only that is resent.
+may be busy. More copies would only fill the link, and hold up everything else that is sent on that
+connection. So the stream first sends a *query*, an empty message without a number. Messages keep
+their order, so whatever the answer to the query does not confirm is lost, and only that is resent.
 
     SENDING --silence, or a refusal--> QUERYING --a query is answered--> RESENDING
        ^                                                                    |

@@ -23,6 +23,16 @@ def test_it_has_more_time_while_maps_change(ours: int, theirs: int, factor: floa
     assert contact.is_overdue("n2", 9.99 - factor * AFTER_S, 10.0, AFTER_S)
 
 
+def test_a_transfer_gives_it_more_time_up_to_a_limit_and_only_while_it_moves() -> None:
+    contact = Contact()
+    contact.use_members({"n2": "x"}, 5, 0.0)
+    contact.note_transfer("n2", 10.0)
+    assert not contact.silent(10.0, AFTER_S)
+    assert not contact.is_overdue("n2", 9.0, 10.0, AFTER_S)
+    assert contact.is_overdue("n2", 9.99 - CATCHING_UP * AFTER_S, 10.0, AFTER_S)
+    assert contact.is_overdue("n2", 9.0, 10.01 + AFTER_S, AFTER_S)
+
+
 def test_it_has_more_time_while_we_are_behind() -> None:
     contact = Contact()
     contact.use_members({"n2": "x"}, 5, 0.0)
