@@ -52,6 +52,7 @@ from tiercluster.store.steps import (
 )
 from tiercluster.values.keys import Key, Space, spare_id
 from tiercluster.values.numbers import integer
+from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import (
     DEFAULT,
     ENVELOPE,
@@ -236,13 +237,21 @@ class Api:
         values are written with it. For a value with tags, use `prepare` instead.
         """
         if not isinstance(data, Large) and len(data) > self.store.file_bytes:
-            persists = self.persists(metadata.persist, metadata.cost_s)
-            is_quicker = self.store.prefers_file(len(data), persists=persists, is_bulk=is_bulk)
-            if is_quicker and not _compresses_well(data, flags):
-                data = Large((data,), flags, may_be_entry=True)
-                flags = ENVELOPE
+            data = Large((data,), flags, may_be_entry=True)
+            flags = ENVELOPE
+        if isinstance(data, Large) and self._is_better_entry(data, metadata, is_bulk):
+            flags = data.flags
+            data = b"".join(data.buffers)
         data, flags = seal(data, flags, metadata)
         return data, self.mark(flags, metadata, isinstance(data, Large))
+
+    def _is_better_entry(self, value: Large, metadata: Metadata, is_bulk: bool) -> bool:
+        persists = self.persists(metadata.persist, metadata.cost_s)
+        return value.may_be_entry and (
+            value.size_bytes <= self.store.file_bytes
+            or not self.store.prefers_file(value.size_bytes, persists=persists, is_bulk=is_bulk)
+            or _compresses_well(value.buffers[0], value.flags)
+        )
 
     def prepare(
         self, data: bytes | Large, flags: int, metadata: Metadata
@@ -1068,7 +1077,7 @@ class Api:
         return True
 
 
-def _compresses_well(data: bytes, flags: int) -> bool:
+def _compresses_well(data: Buffer, flags: int) -> bool:
     """Return whether text or records would take twice the room as a file, which is uncompressed."""
     middle = len(data) // 2
     sample = data[middle : middle + SAMPLE_BYTES]

@@ -406,10 +406,13 @@ class ValueCodec:
             data = self._serialize(value)
             flags = int(self._encoding)
             if type(data) is _InSections:
-                return as_entry(*data, self.max_entry_bytes)
+                return self._assembled(*data)
         if len(data) > self.max_entry_bytes:
             return Large((data,), flags), ENVELOPE
         return data, flags
+
+    def _assembled(self, buffers: Sequence[Buffer], flags: int) -> tuple[bytes | Large, int]:
+        return as_entry(buffers, flags, self.max_entry_bytes)
 
     def encode_buffers(self, value: Any, encoded_key: bytes = b"") -> tuple[Sequence[Buffer], int]:
         """Encode a value of any size into a sequence of buffers, and its flags.

@@ -32,12 +32,14 @@ from tiercluster.platforms.paths import SEPARATORS, is_remote, os_path
 from tiercluster.values import signed
 from tiercluster.values.classes import WouldBeLost, current_scope, module_of
 from tiercluster.values.sections import Buffer
-from tiercluster.values.serialization import SIGNED, Large, ValueCodec, as_entry
+from tiercluster.values.serialization import ENVELOPE, SIGNED, Large, ValueCodec
 from tiercluster.values.signed import VARIABLE, Binding, Pickled, Secret
 
 from . import pickling
 from .credentials import credential_in
 
+# Buffers of a smaller mean size are quicker to join than to send one by one.
+MIN_UNJOINED_BYTES: Final = 2**16
 MAX_FAILURES: Final = 100  # failed reads that are remembered for explanations
 # Bytes at each end of a native object's state that are searched for paths.
 MAX_SEARCHED_BYTES: Final = 64 * 1024
@@ -176,9 +178,15 @@ class ResultCodec(ValueCodec):
 
         def sign(trace: bytes) -> tuple[bytes | Large, int]:
             buffers = signed.sign(pickled, secret, Binding(encoded_key, trace))
-            return as_entry(buffers, SIGNED, self.max_entry_bytes)
+            return self._assembled(buffers, SIGNED)
 
         return Draft([dump.stream, *dump.arrays], inputs, sign)
+
+    def _assembled(self, buffers: Sequence[Buffer], flags: int) -> tuple[bytes | Large, int]:
+        """Leave large arrays uncopied. `Api.entry` joins them unless they go to a file."""
+        if len(buffers) * MIN_UNJOINED_BYTES <= sum(map(len, buffers)) <= self.max_entry_bytes:
+            return Large(buffers, flags, may_be_entry=True), ENVELOPE
+        return super()._assembled(buffers, flags)
 
     def _usable_secret(self) -> Secret:
         if self._secret is None:
