@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import _socket
 import errno
+from typing import TYPE_CHECKING
 
-from tiercluster.cluster.protocol.framing import Body
 from tiercluster.platforms.sockets import AT_ONCE, NO_SIGNAL
+
+if TYPE_CHECKING:  # the disk process needs TLS, but not the protocol, which is slow to import
+    from tiercluster.cluster.protocol.framing import Body
 
 READ_BYTES = 127 * 1024  # glibc maps and unmaps a buffer of 128 KiB, which takes 25 us
 _SEND = AT_ONCE | NO_SIGNAL

@@ -14,11 +14,14 @@ import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
+from typing import TYPE_CHECKING
 
-from tiercluster.cluster.protocol.framing import Body
 from tiercluster.platforms.sockets import AT_ONCE
 
 from .stream import READ_BYTES, Stream
+
+if TYPE_CHECKING:  # the disk process needs TLS, but not the protocol, which is slow to import
+    from tiercluster.cluster.protocol.framing import Body
 
 CURVE = "prime256v1"  # of the key exchange
 RECORD_BYTES = 16 * 1024  # TLS encrypts at most this much in one piece
