@@ -7,13 +7,18 @@ G. DeCandia et al.: Dynamo. SOSP 2007, 4.6. Parts are immutable, so this costs n
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 from xxhash import xxh3_64_intdigest
 
 from tiercluster.cluster.protocol.routing import SLOTS, holders, ring_of, slot_of
 from tiercluster.store.parts import Part
 from tiercluster.tiermap import Member, NodeState, Tier, TierMap, has_working_disk
 
+RECENT_PARTS = 256  # a round of the replicator asks for the slot of each part a dozen times
 
+
+@lru_cache(RECENT_PARTS)
 def slot_of_part(part: Part) -> int:
     """Return a part's slot. The first part is with its key, and the others are scattered."""
     return xxh3_64_intdigest(part.id, part.number) % SLOTS if part.number else slot_of(part.key)
