@@ -215,9 +215,10 @@ class ShardCore:
         ledger = self.engine.ledger
         if self.engine.store.ledger.is_used and (now >= self.due or ledger.is_urgent):
             ledger.tick(now)
-        self._is_working = self.engine.is_working
+        works_from = self.engine.works_from
+        self._is_working = now >= works_from
         is_busy = self._is_working or self._sender.is_busy
-        self.due = self._ticked_at + TICK_S if is_busy else self._pulse.due
+        self.due = self._ticked_at + TICK_S if is_busy else min(self._pulse.due, works_from)
         if (is_due and turn.is_long) or (self._is_working and self.engine.is_ready(now)):
             self.due = now
 

@@ -14,6 +14,7 @@ several components at once. ``now`` is in monotonic seconds.
 from __future__ import annotations
 
 from dataclasses import replace
+from math import inf
 
 from tiercluster.cluster.protocol.messages import (
     Ack,
@@ -478,11 +479,16 @@ class ShardEngine:
     @property
     def is_working(self) -> bool:
         """Whether any background work is in progress, so that `tick` must be called frequently."""
+        return self.works_from < inf
+
+    @property
+    def works_from(self) -> float:
+        """The time from which background work needs frequent ticks; infinity if there is none."""
         is_disk_idle = self.cold_queue.unanswered == self.parts.moving  # those need no ticks
         is_answered = is_disk_idle and self.peers.is_idle and self.writer.is_idle
-        if self._is_repairing or not is_answered:
-            return True
-        return (self.store.ledger.is_used and not self.ledger.is_idle) or self._has_other_work
+        if self._is_repairing or not is_answered or self._has_other_work:
+            return -inf
+        return inf if self.ledger.is_idle else self.ledger.rests_until
 
     @property
     def allows_brief_tick(self) -> bool:

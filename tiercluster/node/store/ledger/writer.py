@@ -64,6 +64,7 @@ from tiercluster.tiermap import TierMap
 from tiercluster.values.serialization import PERSISTENT
 
 BATCH_S = 0.2  # between two commits for which nobody waits
+MAX_RESTING_BYTES = 2**16  # with more changes pending, a commit may soon be due for their size
 MAX_LAG_S = 0.6  # writers of new keys wait while a commit has been under way for longer
 ROW_S = 0.0005  # added to a commit's deadline for each row
 PAUSE_S = 0.1  # after a failure
@@ -356,6 +357,14 @@ class LedgerWriter:
             return True
         is_out = COLD not in self._store.tier_health.writable
         return not self._held and (is_out or self.is_flushed)
+
+    @property
+    def rests_until(self) -> float:
+        """The time until which the writer only collects small changes for its next commit."""
+        is_needed = self.is_urgent or self._store.is_sealed or self._budget.wanted_bytes
+        if is_needed or self._table.pending_bytes > MAX_RESTING_BYTES:
+            return -inf
+        return self._sent_at + BATCH_S
 
     # --- answers ----------------------------------------------------------------------------------
 

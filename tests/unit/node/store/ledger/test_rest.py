@@ -1,0 +1,23 @@
+"""Between two commits for which nobody waits, the shard sleeps."""
+
+from __future__ import annotations
+
+from tiercluster.node.shard.core import TICK_S
+from tiercluster.node.store.ledger.writer import BATCH_S
+
+from .world import Node
+
+
+def test_a_small_change_needs_no_ticks_until_its_commit_is_due() -> None:
+    node = Node()
+    node.set("first", b"1")
+    node.wait(0.5)
+    engine = node.core.engine
+    commits = engine.ledger.commits
+    node.set("second", b"2")
+    while engine.ledger.commits == commits:
+        node.wait(0.1)
+    node.set("third", b"3")
+    assert node.now + TICK_S < engine.works_from <= node.now + BATCH_S
+    node.wait(BATCH_S + 0.1)
+    assert engine.ledger.is_flushed
