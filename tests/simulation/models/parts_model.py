@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from .cold_model import ColdModel
 
 # A fifth of the product's timeouts.
+CREATION_S = 3.0
 DISK_S = 1.0
 IDLE_S = 2.0
 FULL_S = 0.5  # after a write has found no space, in which evictions count as its consequence
@@ -89,6 +90,7 @@ class PartsModel:
         self._host = host
         self._in_order: deque[ColdCreatePart | ColdRemoveParts | ColdListParts] = deque()
         self._threads: dict[int, Thread[None]] = {}  # by the token of their first command
+        self._created: dict[int, bytes | Failure] = {}  # by the token of the transfer
         self.sockets: dict[int, End] = {}
         self._idle = IdleChannels(End.close)
 
@@ -102,6 +104,8 @@ class PartsModel:
             self._answer(command, failure)
             self._hang_up(command.token)
         elif isinstance(command, ColdMovePart):
+            if command.creates:
+                self.carry_out(ColdCreatePart(-command.token, command.part), None)
             self._start(command.token, self._transfer(command))
         elif isinstance(command, ColdCheckParts):
             names = [read_part(packed).name for packed in cbor2.loads(command.parts)]
@@ -158,7 +162,11 @@ class PartsModel:
             yield self._cold.service_s()
             command = self._in_order.popleft()
             failure = self._cold.failure(writes=isinstance(command, ColdCreatePart))
-            self._answer(command, failure or self._change(command))
+            outcome = failure or self._change(command)
+            if command.token < 0:  # on behalf of a transfer
+                self._created[-command.token] = outcome
+            else:
+                self._answer(command, outcome)
 
     def _change(self, command: ColdCreatePart | ColdRemoveParts | ColdListParts) -> bytes | Failure:
         files = self._disk.files
@@ -193,7 +201,12 @@ class PartsModel:
 
     def _transfer(self, order: ColdMovePart) -> Thread[None]:
         try:
-            end = (yield from self._open_channel(order)) if order.ticket else None
+            try:
+                end = (yield from self._open_channel(order)) if order.ticket else None
+            except OSError:
+                yield from self._await_file(order)
+                raise
+            yield from self._await_file(order)
             data = yield from self._move(order, end)
             if end and (order.to or order.is_write):
                 end.send(MAGIC) if order.is_write else (yield from end.receive(IDLE_S))
@@ -207,6 +220,15 @@ class PartsModel:
             was_opened = not isinstance(error, NotOpened)
             self._tell(ColdPartDone(order.token, b"", is_complete=False, was_opened=was_opened))
         self._hang_up(order.token)
+
+    def _await_file(self, order: ColdMovePart) -> Thread[None]:
+        until = self._loop.now + CREATION_S
+        while order.creates and order.token not in self._created:
+            if self._loop.now > until:
+                raise _DiskError(Failure(FailureKind.TIMEOUT, "it hangs"))
+            yield PIECE_S
+        if failure := self._created.pop(order.token, None):
+            raise _DiskError(failure)
 
     def _open_channel(self, order: ColdMovePart) -> Thread[End]:
         ticket = read_ticket(order.ticket)

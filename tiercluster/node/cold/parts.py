@@ -17,7 +17,7 @@ import re
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from functools import lru_cache
 from socket import socket
@@ -60,6 +60,7 @@ MAX_THREADS = 2 * MAX_TRANSFERS  # includes aborted transfers that still hang in
 MAX_IDLE_CHANNELS = 256
 WATCH_S = 0.1  # between two looks of the watchdog, and of an injected delay
 DISK_S = 5.0  # the timeout for disk I/O on one piece; clients try another node long before
+CREATION_S = 30.0  # for a new file, which waits for the unlinking of those that it replaces
 IDLE_S = 10.0  # without a byte from the other side
 PIECE_S = 60.0  # for the other side to send or take one piece
 FLUSHED_PIECES = 4  # the pieces written between two flushes
@@ -102,6 +103,8 @@ class PartWorkers:
         running = self._running()
         with suppress(RuntimeError):  # the system allows no more threads
             if len(running) < MAX_THREADS:
+                if command.creates:
+                    transfer.creation = self._in_order.submit(self._create, command)
                 self._movers.submit(transfer.run)
                 self._transfers = [*running, transfer]
                 self._has_begun.set()
@@ -147,7 +150,8 @@ class PartWorkers:
     def _change_directory(self, command: ColdPartCommand) -> None:
         data = b""
         try:
-            self.faults.before_io(writes=isinstance(command, ColdCreatePart))
+            if not isinstance(command, ColdCreatePart):
+                self.faults.before_io(writes=False)
             match command:
                 case ColdCreatePart():
                     self._create(command)
@@ -165,7 +169,8 @@ class PartWorkers:
         else:
             self.send(ColdPartDone(command.token, data))
 
-    def _create(self, command: ColdCreatePart) -> None:
+    def _create(self, command: ColdCreatePart | ColdMovePart) -> None:
+        self.faults.before_io(writes=True)
         part = read_part(command.part)
         self._unlink(part.name)  # never reuse a file: somebody may have mapped it
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
@@ -268,6 +273,7 @@ class _Transfer:
         self._idle = workers.idle
         self.secret = b""  # of its ticket, once the channel is open
         self.token = order.token
+        self.creation: Future[None] | None = None  # of its file
         self.has_ended = threading.Event()
 
     # --- for other threads ------------------------------------------------------------------------
@@ -327,7 +333,10 @@ class _Transfer:
         with ExitStack() as stack:
             stack.callback(self.has_ended.set)
             try:
-                self._open_channel()
+                try:
+                    self._open_channel()
+                finally:  # any answer but a failure tells the node that the file exists
+                    self._await_file()
                 work = self._verify if self._order.is_scrub else self._move
                 work(self._open_file(stack))
                 self._keep_channel()
@@ -356,6 +365,14 @@ class _Transfer:
             tls = _server_context(order.identity) if order.identity and not order.channel else None
             self._channel.accept(tls, ticket.secret, IDLE_S)
         self.secret = ticket.secret
+
+    def _await_file(self) -> None:
+        if self.creation is None:
+            return
+        try:
+            self.creation.result(CREATION_S)
+        except OSError as error:
+            raise _DiskError(from_oserror(error) if self.creation.done() else _HUNG) from error
 
     def _keep_channel(self) -> None:
         with self._lock:

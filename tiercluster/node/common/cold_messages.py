@@ -173,6 +173,7 @@ class ColdMovePart:
         identity: The certificate and key for TLS on an incoming channel.
         channel: The name of the idle channel to use instead of a new one.
         is_scrub: The pieces are only verified, on the disk itself and not in the page cache.
+        creates: The file is first created, as by `ColdCreatePart`.
     """
 
     token: int
@@ -187,6 +188,7 @@ class ColdMovePart:
     identity: _Copied = field(default=b"", repr=False)
     channel: _Copied = field(default=b"", repr=False)
     is_scrub: bool = False
+    creates: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -330,6 +330,19 @@ def test_a_file_for_which_there_is_no_space_is_removed(
 
 
 @only_plain
+def test_a_write_creates_its_file_or_fails_even_if_its_channel_is_gone(
+    disk: Disk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    order = replace(WRITE, creates=True, ticket=disk.ticket.pack(), channel=b"gone")
+    disk.file.unlink()
+    assert disk.ask(order) == replace(BROKEN_OFF, was_opened=False)
+    assert disk.file.exists()
+    monkeypatch.setattr(os, "pwrite", Mock(side_effect=OSError(errno.ENOSPC, "")))
+    assert disk.ask(order) is FailureKind.NO_SPACE
+    assert not disk.file.exists()
+
+
+@only_plain
 def test_a_flush_that_has_failed_fails_the_next_write(
     disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -131,7 +131,6 @@ class PartFiles:
 
         The callback gets a `ColdPartDone`, or None on failure.
         """
-        self.unlink(now)
         self._submit(ColdCreatePart(0, held.part.pack()), held, done, now, sender)
 
     def move(
@@ -169,8 +168,9 @@ class PartFiles:
         sender: Sender,
     ) -> None:
         is_write = isinstance(order, ColdCreatePart) or order.is_write
-        had_room = isinstance(order, ColdCreatePart)
-        operation = self._recovery.operation(COLD, is_write=is_write, had_room=had_room)
+        if creates := isinstance(order, ColdCreatePart) or order.creates:
+            self.unlink(now)
+        operation = self._recovery.operation(COLD, is_write=is_write, had_room=creates)
 
         def finish(outcome: ColdResult, now: float) -> None:
             del self.moving[token]

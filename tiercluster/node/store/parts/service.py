@@ -7,6 +7,8 @@ The shard decides on each request, and the cold process moves the bytes.
         |--by CHANNEL--> a ticket --its connection arrives--> the cold process takes that over
         '--by RELAY--> the cold process reads or writes a few pieces --> the answer
 
+A small part that comes on an open channel gets its ticket at once; the transfer creates the file.
+
 These requests need no lease and no ownership: a part never changes, so any copy of it is right.
 """
 
@@ -362,6 +364,11 @@ class PartService:
             if answer:
                 self._answer_late(origin, _with_costs(answer, evicted, rest_ms))
 
+        # A write that is over in a moment creates its file itself, which saves a command.
+        is_brief = not args.start and args.end == part.size_bytes <= bytes_of(RELAYED_PIECES)
+        if is_brief and args.via == Via.CHANNEL and args.channel and self._offer.port:
+            ticketed = self._transfer(args, held, body, sender, origin, now)
+            return ticketed and _with_costs(ticketed, evicted, rest_ms)
         self._files.create(held, created, now, sender)
         return None
 
@@ -390,7 +397,8 @@ class PartService:
             return answer()
         order = ColdMovePart(0, args.part, args.start, args.end, args.is_write, body)
         if args.via == Via.CHANNEL:
-            ticket = self._ticket(held, replace(order, channel=args.channel), sender, now)
+            order = replace(order, channel=args.channel, creates=not held.has_file)
+            ticket = self._ticket(held, order, sender, now)
             return Status.OK, PartMoved(PartState.READY, 0, ticket), b""
         is_begun = self._files.move(held, order, moved, now, sender)
         return None if is_begun else _moved(PartState.FAILED)

@@ -258,6 +258,16 @@ def test_a_ticket_opens_one_channel_in_time_and_under_the_same_credentials() -> 
     assert not shard.connect(too_late)
 
 
+def test_a_small_part_on_an_open_channel_gets_its_ticket_without_waiting_for_the_disk() -> None:
+    shard = Shard()
+    shard.hold_cold = True
+    fields, _ = write(ABSENT._replace(size_bytes=PIECE), via=Via.CHANNEL)
+    fields = replace(fields, channel=bytes(16))
+    assert shard.ask(fields).ticket
+    assert shard.ask(fields).state == PartState.BUSY, "the file must be created only once"
+    assert shard.shard.parts.moving == 1
+
+
 def test_transfers_and_tickets_share_a_limit_and_give_their_places_back() -> None:
     shard = Shard()
     for _ in range(2):
