@@ -1,4 +1,4 @@
-"""Mapped files, and advice to the kernel about mapped memory."""
+"""Buffers, mapped files, and advice to the kernel about mapped memory."""
 
 from __future__ import annotations
 
@@ -8,11 +8,31 @@ import os
 import sys
 import weakref
 from contextlib import suppress
-from ctypes import c_int, c_long, c_size_t, c_void_p
+from ctypes import c_int, c_long, c_size_t, c_ssize_t, c_void_p
 from functools import cache
+from typing import TypeVar
 
 MADV_POPULATE_READ = 22  # since Linux 5.14
 _MAP_FAILED = c_void_p(-1).value
+MIN_UNCLEARED_BYTES = 2**16  # fewer are cleared sooner than a C function is called
+_CONSTRUCTOR = ctypes.PYFUNCTYPE(ctypes.py_object, c_void_p, c_ssize_t)
+_CONSTRUCTORS = {
+    bytes: _CONSTRUCTOR(("PyBytes_FromStringAndSize", ctypes.pythonapi)),
+    bytearray: _CONSTRUCTOR(("PyByteArray_FromStringAndSize", ctypes.pythonapi)),
+}
+
+B = TypeVar("B", bytes, bytearray)
+
+
+def uncleared(kind: type[B], size_bytes: int) -> B:
+    """Allocate a buffer without zeroing it, which would cost as much as a copy.
+
+    It holds what the process has freed, so the caller must overwrite all of it before any use.
+    """
+    if size_bytes < MIN_UNCLEARED_BYTES:
+        return kind(size_bytes)
+    buffer: B = _CONSTRUCTORS[kind](None, size_bytes)
+    return buffer
 
 
 def map_file(fd: int, size_bytes: int, is_writable: bool) -> tuple[memoryview, bool, bool]:

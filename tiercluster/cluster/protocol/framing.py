@@ -10,6 +10,8 @@ import struct
 from dataclasses import dataclass, field
 from io import BytesIO
 
+from tiercluster.platforms.memory import uncleared
+
 from .messages import MAX_BODY_BYTES, MAX_HEADER_BYTES, WireError
 
 LARGE_BYTES = 64 * 1024  # a body of this size is not worth copying
@@ -74,7 +76,7 @@ class Body:
         self.header = header
         self.size = self.missing = size
         # Unlike a bytearray, a BytesIO gives its memory away without a copy, once no view is left.
-        self._buffer = BytesIO(bytes(size))
+        self._buffer = BytesIO(uncleared(bytes, size))
 
     def free(self) -> memoryview:
         """Return a view of the unfilled end of the buffer. The caller must not keep the view."""

@@ -21,6 +21,7 @@ import cbor2
 from tiercluster.common.codec import Convert, from_plain, to_plain
 from tiercluster.node.common.blocks import Buffer
 from tiercluster.node.common.cold_messages import ColdAnswer, ColdCommand, ColdNote
+from tiercluster.platforms.memory import uncleared
 from tiercluster.platforms.sockets import AT_ONCE
 
 LENGTH = struct.Struct("=Q")
@@ -98,7 +99,7 @@ class ColdFrameReader:
         self._expect(LENGTH.size, is_length=True)
 
     def _expect(self, size: int, *, is_length: bool) -> None:
-        self._buffer = bytearray(size)
+        self._buffer = uncleared(bytearray, size)
         self._have = 0
         self._is_length = is_length
 

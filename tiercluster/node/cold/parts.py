@@ -47,6 +47,7 @@ from tiercluster.node.common.cold_messages import (
 from tiercluster.node.common.failures import Failure, FailureKind, from_oserror
 from tiercluster.node.store.tiers.injected_faults import Faults
 from tiercluster.platforms.files import drop_cached, sync_file
+from tiercluster.platforms.memory import uncleared
 from tiercluster.store.part_files import DamagedFile, PartFile, file_bytes
 from tiercluster.store.parts import RELAYED_PIECES, SUFFIX, bytes_of, pieces, read_part
 
@@ -391,7 +392,7 @@ class _Transfer:
         order = self._order
         channel = self._channel
         size_bytes = min(order.end - order.start, bytes_of(1 if channel else RELAYED_PIECES))
-        buffer = memoryview(order.data or bytearray(size_bytes))
+        buffer = memoryview(order.data or uncleared(bytearray, size_bytes))
         for start in pieces(order.start, order.end):
             at = 0 if channel else start - order.start
             piece = buffer[at : at + min(order.end - start, bytes_of(1))]
