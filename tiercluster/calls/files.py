@@ -80,10 +80,10 @@ def _open_to_read(api: Api, key: Key) -> Procedure[Reading]:
     if (manifest or entry).flags != RAW:
         error = NotBytes(f"the value of {key!r} is not bytes: read it with get")
         error.size_bytes = manifest.size_bytes if manifest else len(entry.data)
-        error.encoded = None if manifest else (entry.data, entry.flags)
+        error.encoded = None if manifest else (bytes(entry.data), entry.flags)
         raise error
     if manifest is None:
-        return Reading(entry.data)
+        return Reading(bytes(entry.data))
     download = api.store.download(read, encoded_key, manifest)
     try:
         return Reading((yield from api.or_miss(download.open(), None)) or download)

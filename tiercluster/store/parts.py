@@ -104,7 +104,7 @@ class Manifest(NamedTuple):
         return _MANIFEST.pack(*self)
 
 
-def read_manifest(data: bytes) -> Manifest:
+def read_manifest(data: bytes | memoryview) -> Manifest:
     """Parse a packed manifest. Raise SerializationError if the bytes are invalid."""
     if len(data) == _MANIFEST.size:
         manifest = Manifest(*_MANIFEST.unpack(data))

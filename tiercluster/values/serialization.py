@@ -571,7 +571,7 @@ class Envelope(NamedTuple):
     """A stored entry, split into its metadata (such as tags) and the value's bytes and flags."""
 
     metadata: Metadata
-    data: bytes
+    data: bytes | memoryview
     flags: int
 
 
@@ -734,8 +734,9 @@ def unseal(sealed: bytes) -> Envelope:
         raise SerializationError("stored bytes are not a valid envelope") from None
     if len(tokens) != count or count > MAX_TAGS or flags == ENVELOPE or not cost_s >= 0:
         raise SerializationError("stored bytes are not a valid envelope")
+    data = memoryview(sealed) if flags in IN_SECTIONS else sealed  # decoding copies each section
     if not is_traced:
-        return Envelope(Metadata(tokens, cost_s), sealed[end:], flags)
+        return Envelope(Metadata(tokens, cost_s), data[end:], flags)
     start = end + _SIZE.size
     metadata = Metadata(tokens, cost_s, trace=sealed[start + size_bytes :])
-    return Envelope(metadata, sealed[start : start + size_bytes], flags)
+    return Envelope(metadata, data[start : start + size_bytes], flags)

@@ -292,7 +292,7 @@ class _Export:
         space = contents.api.space
         encoded_key = read.keys[at]
         (metadata, data, encoding) = envelope
-        value: bytes | int = data
+        value: bytes | int = bytes(data)
         size_bytes = len(data)
         if encoding == MANIFEST:
             with suppress(SerializationError):

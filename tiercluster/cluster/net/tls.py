@@ -51,6 +51,7 @@ class TlsStream(Stream):
     """
 
     __slots__ = ("_encrypted", "_incoming", "_outgoing", "_tls", "_unsent")
+    _feed_bytes = FEED_BYTES
 
     def __init__(self, connection: _socket.socket, context: ssl.SSLContext) -> None:
         super().__init__(connection)
@@ -70,12 +71,12 @@ class TlsStream(Stream):
         self.is_over = self.is_over or not data
         rest: list[bytes] = []
         try:
-            if len(data) <= FEED_BYTES:
+            if len(data) <= self._feed_bytes:
                 self._decrypt(data, body, rest)
             else:
                 view = memoryview(data)
-                for at in range(0, len(data), FEED_BYTES):
-                    self._decrypt(view[at : at + FEED_BYTES], body, rest)
+                for at in range(0, len(data), self._feed_bytes):
+                    self._decrypt(view[at : at + self._feed_bytes], body, rest)
         finally:
             if self._outgoing.pending:
                 # Still deliver what the peer has sent.
@@ -160,6 +161,7 @@ class PinnedStream(TlsStream):
     """
 
     __slots__ = ("_fingerprint",)
+    _feed_bytes = READ_BYTES  # a client has few connections
 
     def __init__(self, connection: _socket.socket, fingerprint: bytes) -> None:
         super().__init__(connection, client_context())
