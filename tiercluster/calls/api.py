@@ -381,11 +381,8 @@ class Api:
             _, data, flags = valid[index]
             read.put(index, self.values.with_trace(data, flags, metadata[index].trace), flags)
         for index in [index for index in valid if index not in metadata]:
-            began = monotonic()
             if (yield from self._download(read, index, valid[index])):
                 metadata[index] = valid[index].metadata
-                if self.on_download is not None:
-                    self.on_download(monotonic() - began, metadata[index].cost_s)
             else:
                 metadata |= yield from self._read_again(read, index, sealed[index], tries - 1)
         return metadata
@@ -400,6 +397,8 @@ class Api:
         except SerializationError:  # decoding raises it again, for this value only
             read.put(index, entry.data, MANIFEST)
             return True
+        began = monotonic()
+        suits_disk_cache = not manifest.is_inlined(self.store.inline_bytes)
         download = self.store.download(read, read.keys[index], manifest)
         is_writable = manifest.flags in IN_SECTIONS or self.values.signs
         try:
@@ -408,6 +407,8 @@ class Api:
             return False
         except MemoryError:
             raise out_of_memory(manifest.size_bytes) from None
+        if self.on_download is not None and suits_disk_cache:
+            self.on_download(monotonic() - began, entry.metadata.cost_s)
         data = self.values.with_trace(whole, manifest.flags, entry.metadata.trace)
         read.put(index, data, manifest.flags)
         return True

@@ -486,7 +486,8 @@ class ShardEngine:
         """The time from which background work needs frequent ticks; infinity if there is none."""
         is_disk_idle = self.cold_queue.unanswered == self.parts.moving  # those need no ticks
         is_answered = is_disk_idle and self.peers.is_idle and self.writer.is_idle
-        if self._is_repairing or not is_answered or self._has_other_work:
+        is_waiting = not (is_answered and self.parts.inliner.is_idle)
+        if self._is_repairing or is_waiting or self._has_other_work:
             return -inf
         return inf if self.ledger.is_idle else self.ledger.rests_until
 
@@ -534,6 +535,7 @@ class ShardEngine:
         small step would cost the clients more than that work does.
         """
         self.cold_queue.tick(now)
+        self.parts.inliner.tick(now)
         self.store.watch_tiers()
         self.peers.tick(now)
         self.reconciler.tick(now)

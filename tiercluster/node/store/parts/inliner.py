@@ -3,6 +3,8 @@
 A value's first part belongs to its key's slot, so the key's owner usually has the file of a value
 of one part. If it has not, or its disk is slow or busy, the manifest stays in the answer, and the
 client downloads the value. The answer is final by then: a part never changes.
+
+Values that are read repeatedly are kept in the memory that waiting answers do not need.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from tiercluster.cluster.protocol.messages import MAX_READ_BYTES, Sender, Status
 from tiercluster.node.common.cold_messages import ColdMovePart, ColdPartDone
 from tiercluster.node.common.effects import Origin, Outbox, Release
 from tiercluster.node.store.entries.lookup import until_of
-from tiercluster.node.store.tables.part_table import PartTable
+from tiercluster.node.store.tables.part_table import HeldPart, PartTable, room_for
 from tiercluster.store.parts import Manifest
 from tiercluster.values.serialization import Large, in_one_entry, unseal
 
@@ -24,7 +26,7 @@ from .files import PartFiles
 
 FILE_S = 0.1  # the longest wait for one file; a little later, the client would repeat its request
 HUNG_S = 1.0  # a shorter delay of a file makes no reader miss
-MAX_WAITING_BYTES = 2 * MAX_READ_BYTES  # of all answers that wait for files
+MAX_WAITING_BYTES = 2 * MAX_READ_BYTES  # of all answers that wait for files, and the kept values
 
 
 @dataclass(slots=True, eq=False)
@@ -68,10 +70,20 @@ class Inliner:
         self._has_place = has_place
         self._note_hit = note_hit
         self._reading: list[_Answer] = []  # until the disk answers, even if they have been sent
+        # By the file and its manifest's entry; the least recently read first.
+        self._kept: dict[tuple[HeldPart, bytes], bytes] = {}
 
     @property
     def is_idle(self) -> bool:
         return not any(answer.entries for answer in self._reading)
+
+    @property
+    def _free_bytes(self) -> int:
+        return MAX_WAITING_BYTES - sum(answer.size_bytes for answer in self._reading)
+
+    @property
+    def _kept_bytes(self) -> int:
+        return sum(room_for(held.part) + 2 * len(manifest) for held, manifest in self._kept)
 
     def is_hung(self, origin: Origin, now: float) -> bool:
         """Return whether a file is overdue by more than the sender of this request would wait."""
@@ -89,7 +101,7 @@ class Inliner:
             origin, fields, entries, unread, size_bytes, min(now + FILE_S, latest), latest
         )
         is_slow = any(now >= other.due for other in self._reading)
-        is_full = size_bytes + sum(other.size_bytes for other in self._reading) > MAX_WAITING_BYTES
+        is_full = size_bytes > self._free_bytes
         if is_slow or is_full or not self._has_place(origin.sender, now):
             self._send(answer)
         else:
@@ -107,27 +119,46 @@ class Inliner:
             index, manifest = answer.unread.popitem()
             part = manifest.part(answer.origin.keys[index], 0)
             held = self._table.held.get(part)
+            if not (held and held.is_stored and self._files.is_readable):
+                continue
+            if entry := self._kept.pop((held, answer.entries[index]), None):
+                self._insert(answer, index, held, entry, now)
+                continue
             order = ColdMovePart(0, part.pack(), 0, part.size_bytes)
-            done = partial(self._was_read, answer, index, manifest)
-            sender = answer.origin.sender
-            if held and held.is_stored and self._files.move(held, order, done, now, sender):
-                self._reading.append(answer)
-                return
+            done = partial(self._was_read, answer, index, held, manifest.flags)
+            self._files.move(held, order, done, now, answer.origin.sender)
+            self._reading.append(answer)
+            while self._kept and self._kept_bytes > self._free_bytes:
+                del self._kept[next(iter(self._kept))]
+            return
         self._send(answer)
 
     def _was_read(
-        self, answer: _Answer, index: int, manifest: Manifest, read: ColdPartDone | None, now: float
+        self,
+        answer: _Answer,
+        index: int,
+        held: HeldPart,
+        flags: int,
+        read: ColdPartDone | None,
+        now: float,
     ) -> None:
         self._reading.remove(answer)
         if not answer.entries:
             return
         if read and read.is_complete:
-            value = Large((read.data,), manifest.flags, unseal(answer.entries[index]).metadata)
+            value = Large((read.data,), flags, unseal(answer.entries[index]).metadata)
             if entry := in_one_entry(value):
-                answer.entries[index] = entry
-                self._note_hit(manifest.id, now)
+                self._insert(answer, index, held, entry, now)
         answer.due = min(now + FILE_S, answer.latest)
         self._read_next(answer, now)
+
+    def _insert(
+        self, answer: _Answer, index: int, held: HeldPart, entry: bytes, now: float
+    ) -> None:
+        if self._table.values[held.part.id].hits:
+            self._kept[held, answer.entries[index]] = entry
+        answer.entries[index] = entry
+        self._note_hit(held.part.id, now)
 
     def _send(self, answer: _Answer) -> None:
         entries, answer.entries = answer.entries, []

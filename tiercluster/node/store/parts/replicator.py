@@ -449,8 +449,10 @@ class Replicator:
         if slot_of_part(held.part) in self._rule.extra:
             table.extra[held] = None
         if table.has_ended(held.part.id) or self._order_copies(held, placement, states):
+            # A few rechecks wait for the regular round, or each hit would cause a round of its own.
+            if held in table.unverified or len(self._rechecks) >= ROUND_PARTS:
+                self._round_at = 0.0
             table.unverified.pop(held, None)
-            self._round_at = 0.0
             if not repair.refused and self._repair_of(held).state is not _Search.STRANDED:
                 self._record(held, None)
         elif not is_retry:

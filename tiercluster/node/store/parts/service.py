@@ -195,7 +195,7 @@ class PartService:
 
     @property
     def is_idle(self) -> bool:
-        if self._files.is_listing or not self.inliner.is_idle:
+        if self._files.is_listing:
             return False
         return self.room.is_idle and (not self._table.held or self.replicator.is_idle)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -156,3 +157,47 @@ def test_a_recomputed_value_does_not_replace_a_file_on_its_only_and_sick_disk(
     if fault == "error":  # the hung read never ends
         assert one.get("k") == VALUE
         assert fill("k")
+
+
+@pytest.mark.parametrize(
+    ("reads", "others", "is_kept"), [(1, 0, False), (2, 1, True), (2, 2, False)]
+)
+def test_a_value_that_is_read_repeatedly_stays_in_memory_while_there_is_room(
+    three: Nodes, key: str, monkeypatch: pytest.MonkeyPatch, reads: int, others: int, is_kept: bool
+) -> None:
+    monkeypatch.setattr(inliner, "MAX_WAITING_BYTES", 3 * len(VALUE))
+    for _ in range(reads):
+        assert sources(three, key) == []
+    for number in range(others):
+        three.set(other := three.cluster.key_of("n1", 100 * (number + 1)), VALUE)
+        assert sources(three, other) == sources(three, other) == []
+    hang_disk(three, monkeypatch)
+    assert (sources(three, key) == []) == is_kept
+
+
+def test_a_kept_value_does_not_hide_a_newer_one(three: Nodes, key: str) -> None:
+    assert three.get(key) == three.get(key) == VALUE
+    three.set(key, newer := value(2, len(VALUE)))
+    assert three.get(key) == newer
+
+
+def test_a_disk_cache_is_not_recommended_for_values_that_bypass_it(three: Nodes, key: str) -> None:
+    timed = []
+    three.api.on_download = lambda *times: timed.append(times)
+    three.lose(three.sent_parts()[0], "n1")
+    assert sources(three, key)
+    assert not timed
+    three.set(key, value(2))
+    assert three.get(key)
+    assert timed
+
+
+def test_many_hits_are_told_to_the_replica_in_few_requests(three: Nodes, key: str) -> None:
+    three.wait(1.0)
+    replicator = three.cluster["n1"].core.engine.parts.replicator
+    with patch.object(replicator, "find", wraps=replicator.find) as find:
+        for _ in range(100):
+            assert three.get(key) == VALUE
+            three.now += 0.02
+            three.cluster.turn()
+    assert 0 < find.call_count <= 10
