@@ -35,6 +35,18 @@ def uncleared(kind: type[B], size_bytes: int) -> B:
     return buffer
 
 
+def keep_pages_for_copy(size_bytes: int) -> None:
+    """Let the allocator reuse the pages of a buffer of this size and of one copy of it.
+
+    glibc returns free memory to the system once that exceeds twice the largest block ever freed
+    (mallopt(3)). Two equal buffers just do, so each next pair would take a fault for every page.
+    Freeing a larger block, which is never touched, raises that limit and overrides no setting.
+    """
+    if sys.platform == "linux":
+        libc = _libc()
+        libc.free(c_void_p(libc.malloc(c_size_t(size_bytes * 3 // 2))))
+
+
 def map_file(fd: int, size_bytes: int, is_writable: bool) -> tuple[memoryview, bool, bool]:
     """Map a file into memory, copy-on-write. It is unmapped when no view of it is left.
 
@@ -86,4 +98,5 @@ def _libc() -> ctypes.CDLL:
     libc.mmap.restype = c_void_p
     libc.munmap.argtypes = c_void_p, c_size_t
     libc.mincore.argtypes = c_void_p, c_size_t, c_void_p
+    libc.malloc.restype = c_void_p
     return libc

@@ -10,7 +10,7 @@ import struct
 from dataclasses import dataclass, field
 from io import BytesIO
 
-from tiercluster.platforms.memory import uncleared
+from tiercluster.platforms.memory import keep_pages_for_copy, uncleared
 
 from .messages import MAX_BODY_BYTES, MAX_HEADER_BYTES, WireError
 
@@ -75,6 +75,7 @@ class Body:
     def __init__(self, header: bytes, size: int) -> None:
         self.header = header
         self.size = self.missing = size
+        keep_pages_for_copy(size)  # decoding makes one
         # Unlike a bytearray, a BytesIO gives its memory away without a copy, once no view is left.
         self._buffer = BytesIO(uncleared(bytes, size))
 
