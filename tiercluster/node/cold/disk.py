@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import threading
 from collections import deque
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 from tiercluster.platforms.files import sync_file, write_back
@@ -40,6 +41,7 @@ class Flusher:
 
     def __init__(self) -> None:
         self.flushes = 0
+        self._thread = ThreadPoolExecutor(1, "flusher")
         self._changed = threading.Condition()
         self._waiting: deque[_Extent] = deque()
         self._unsynced = 0
@@ -68,7 +70,7 @@ class Flusher:
             self._waiting.append(_Extent(os.dup(fd), start, size, is_last))
             self._unsynced += size
             if not self._is_running:
-                threading.Thread(target=self._run, name="flusher", daemon=True).start()
+                self._thread.submit(self._run)
                 self._is_running = True
             self._changed.wait_for(lambda: self._unsynced <= UNSYNCED_LIMIT)
 
