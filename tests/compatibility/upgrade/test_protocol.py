@@ -22,6 +22,7 @@ DIGESTS = {
     4: "cb72cfc07539f4c7",
     5: "a79a61f23f0825fd",
     6: "268290961a661252",
+    7: "898668c9acad21e7",
 }
 EXCHANGED_FORMATS = "map", "parts", "raft", "values"
 
