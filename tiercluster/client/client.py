@@ -103,7 +103,7 @@ class Client(Handle[Connection]):
             ``"miss"`` is like ``"compute"``, but reads return their default and writes return
             False; a failed delete or overwrite is retried in the background, as a delete, until it
             is confirmed.
-        disk_cache: A directory on a local disk, in which to keep copies of the large values
+        disk_cache: A directory on a local disk, in which to keep copies of the values above 4 MiB
             that are read. Later reads ask the cluster only whether the copy is current, and map it.
             All processes of a user can share the directory. If it fails, reads go to the cluster.
         disk_cache_size: The most that those copies may take, in bytes or as a string.
