@@ -638,10 +638,11 @@ def seal(data: bytes | Large, flags: int, metadata: Metadata) -> tuple[bytes | L
 
 
 def in_envelope(data: bytes, flags: int, metadata: Metadata) -> bytes:
-    return _head(flags, metadata, len(data)) + data + metadata.trace
+    return envelope_head(flags, metadata, len(data)) + data + metadata.trace
 
 
-def _head(flags: int, metadata: Metadata, size_bytes: int) -> bytes:
+def envelope_head(flags: int, metadata: Metadata, size_bytes: int) -> bytes:
+    """Return what precedes a value of this size in its envelope. Only the trace follows it."""
     count = len(metadata.tokens)
     tokens = b"".join([_TAG.pack(*pair) for pair in metadata.tokens])
     if not metadata.trace:
@@ -656,7 +657,7 @@ def in_one_entry(value: Large) -> bytes | None:
     """
     if value.size_bytes > MAX_VALUE_BYTES:
         return None
-    head = _head(value.flags, value.metadata, value.size_bytes)
+    head = envelope_head(value.flags, value.metadata, value.size_bytes)
     entry = b"".join((head, *value.buffers, value.metadata.trace))
     return entry if len(entry) <= MAX_VALUE_BYTES else None
 

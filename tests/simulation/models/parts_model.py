@@ -210,7 +210,7 @@ class PartsModel:
             data = yield from self._move(order, end)
             if end and (order.to or order.is_write):
                 end.send(MAGIC) if order.is_write else (yield from end.receive(IDLE_S))
-            self._answer(order, b"" if end or order.is_write else data)
+            self._answer(order, b"" if end or order.is_write else order.head + data + order.tail)
             if kept := self.sockets.pop(order.token, None):
                 self._idle.add(read_ticket(order.ticket).secret, kept, self._loop.now)
         except _DiskError as error:

@@ -186,7 +186,7 @@ class FakeCold:
             return ColdPartDone(order.token)
         if self.failing is FailureKind.CORRUPT or file.startswith(ROT, order.start):
             return FailureKind.CORRUPT
-        return ColdPartDone(order.token, bytes(file[order.start : order.end]))
+        return ColdPartDone(order.token, order.head + file[order.start : order.end] + order.tail)
 
     def _do_trim(self, token: int, capacity: float) -> ColdWritten:
         while self.size_bytes > capacity:

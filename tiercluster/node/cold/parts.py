@@ -392,9 +392,9 @@ class _Transfer:
         order = self._order
         channel = self._channel
         size_bytes = min(order.end - order.start, bytes_of(1 if channel else RELAYED_PIECES))
-        buffer = memoryview(order.data or uncleared(bytearray, size_bytes))
+        buffer = memoryview(order.data or _room_between(order.head, size_bytes, order.tail))
         for start in pieces(order.start, order.end):
-            at = 0 if channel else start - order.start
+            at = 0 if channel else len(order.head) + start - order.start
             piece = buffer[at : at + min(order.end - start, bytes_of(1))]
             if channel and order.is_write:
                 channel.receive(piece)
@@ -456,6 +456,13 @@ class _Transfer:
         finally:
             self._is_at_disk = False
             self._waited_s = 0.0
+
+
+def _room_between(head: bytes, size_bytes: int, tail: bytes) -> bytearray:
+    buffer = uncleared(bytearray, len(head) + size_bytes + len(tail))
+    buffer[: len(head)] = head
+    buffer[len(head) + size_bytes :] = tail
+    return buffer
 
 
 @lru_cache(1)

@@ -174,6 +174,7 @@ class ColdMovePart:
         channel: The name of the idle channel to use instead of a new one.
         is_scrub: The pieces are only verified, on the disk itself and not in the page cache.
         creates: The file is first created, as by `ColdCreatePart`.
+        head: Put before the bytes in the answer, and ``tail`` after them, which saves a copy.
     """
 
     token: int
@@ -189,6 +190,8 @@ class ColdMovePart:
     channel: _Copied = field(default=b"", repr=False)
     is_scrub: bool = False
     creates: bool = False
+    head: _Copied = field(default=b"", repr=False)
+    tail: _Copied = field(default=b"", repr=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -185,6 +185,8 @@ def test_a_piece_is_written_and_read_without_a_channel(disk: Disk) -> None:
     last = CONTENT[3 * PIECE :]
     assert disk.ask(replace(WRITE, start=3 * PIECE, data=last)) == DONE
     assert disk.ask(replace(READ, start=3 * PIECE)) == ColdPartDone(1, last)
+    wrapped = replace(READ, start=3 * PIECE, head=b"<<", tail=b">")
+    assert disk.ask(wrapped) == ColdPartDone(1, b"<<" + last + b">")
 
 
 def test_a_copy_to_another_disk_is_complete_only_if_that_has_stored_it(

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import cast
 
 from tiercluster.cluster.protocol.codec import values_of
 from tiercluster.cluster.protocol.messages import MAX_READ_BYTES, Sender, Status, Values
@@ -20,7 +21,8 @@ from tiercluster.node.common.effects import Origin, Outbox, Release
 from tiercluster.node.store.entries.lookup import until_of
 from tiercluster.node.store.tables.part_table import HeldPart, PartTable, room_for
 from tiercluster.store.parts import Manifest
-from tiercluster.values.serialization import Large, in_one_entry, unseal
+from tiercluster.values.limits import MAX_VALUE_BYTES
+from tiercluster.values.serialization import envelope_head, unseal
 
 from .files import PartFiles
 
@@ -124,8 +126,10 @@ class Inliner:
             if entry := self._kept.pop((held, answer.entries[index]), None):
                 self._insert(answer, index, held, entry, now)
                 continue
-            order = ColdMovePart(0, part.pack(), 0, part.size_bytes)
-            done = partial(self._was_read, answer, index, held, manifest.flags)
+            metadata = unseal(answer.entries[index]).metadata
+            head = envelope_head(manifest.flags, metadata, part.size_bytes)
+            order = ColdMovePart(0, part.pack(), 0, part.size_bytes, head=head, tail=metadata.trace)
+            done = partial(self._was_read, answer, index, held)
             self._files.move(held, order, done, now, answer.origin.sender)
             self._reading.append(answer)
             while self._kept and self._kept_bytes > self._free_bytes:
@@ -134,21 +138,13 @@ class Inliner:
         self._send(answer)
 
     def _was_read(
-        self,
-        answer: _Answer,
-        index: int,
-        held: HeldPart,
-        flags: int,
-        read: ColdPartDone | None,
-        now: float,
+        self, answer: _Answer, index: int, held: HeldPart, read: ColdPartDone | None, now: float
     ) -> None:
         self._reading.remove(answer)
         if not answer.entries:
             return
-        if read and read.is_complete:
-            value = Large((read.data,), flags, unseal(answer.entries[index]).metadata)
-            if entry := in_one_entry(value):
-                self._insert(answer, index, held, entry, now)
+        if read and read.is_complete and len(read.data) <= MAX_VALUE_BYTES:
+            self._insert(answer, index, held, cast(bytes, read.data), now)  # sockets take views
         answer.due = min(now + FILE_S, answer.latest)
         self._read_next(answer, now)
 
@@ -164,6 +160,6 @@ class Inliner:
         entries, answer.entries = answer.entries, []
         pairs = zip(entries, answer.fields.sizes, strict=True)
         fields = replace(answer.fields, sizes=tuple(len(entry) or size for entry, size in pairs))
-        self._outbox.append(
-            Release(answer.origin, (Status.OK, fields, b"".join(entries)), is_good=True)
-        )
+        found = [*filter(None, entries)]
+        body = found[0] if len(found) == 1 else b"".join(found)
+        self._outbox.append(Release(answer.origin, (Status.OK, fields, body), is_good=True))
