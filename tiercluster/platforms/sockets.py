@@ -11,6 +11,8 @@ import _socket  # gevent replaces `socket.socket` by one that never waits in the
 import errno
 import struct
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 # Plain numbers: combining the enums of `socket` is slower than a send.
@@ -28,6 +30,16 @@ def prevent_sigpipe(connection: _socket.socket) -> None:
     """
     if sys.platform == "darwin":
         connection.setsockopt(_socket.SOL_SOCKET, _SO_NOSIGPIPE, 1)
+
+
+@contextmanager
+def corked(connection: _socket.socket) -> Iterator[None]:
+    """Have Linux gather the block's sends into full packets. After an error, close the socket."""
+    if sys.platform == "linux":
+        connection.setsockopt(_socket.IPPROTO_TCP, _socket.TCP_CORK, 1)
+    yield
+    if sys.platform == "linux":
+        connection.setsockopt(_socket.IPPROTO_TCP, _socket.TCP_CORK, 0)
 
 
 def tcp_socket(family: int) -> _socket.socket:

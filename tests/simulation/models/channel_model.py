@@ -7,7 +7,7 @@ carries nothing while its path is cut, and breaks when the process at its other 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterable
 from typing import Any, TypeVar, cast
 
 from tiercluster.cluster.large.channels import Channel, NotOpened, Timeouts
@@ -141,7 +141,9 @@ class _ClientChannel:
         self.received = self.received[size_bytes:]
         self.moved_bytes += len(into)
 
-    def await_stored(self) -> None:
+    def store(self, views: Iterable[memoryview]) -> None:
+        for view in views:
+            self.send(view)
         self.receive(found := memoryview(bytearray(len(MAGIC))))
         assert found == MAGIC
 

@@ -21,12 +21,14 @@ import hmac
 import math
 import socket
 import struct
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from tiercluster.cluster.protocol.round_trip import RECEIVING_S
 from tiercluster.common.addresses import split
 from tiercluster.common.clock import monotonic
+from tiercluster.platforms.sockets import corked
 
 from .tickets import MAGIC, ChannelTicket
 
@@ -145,6 +147,13 @@ class Channel:
         self.receive(found := memoryview(bytearray(len(expected))))
         if not hmac.compare_digest(found, expected):
             raise ConnectionAbortedError("the other side has sent something unexpected")
+
+    def store(self, views: Iterable[memoryview]) -> None:
+        """Send a part's bytes, and wait until the other side has written them."""
+        with corked(self._socket):  # or each TLS record would wake the other side
+            for view in views:
+                self.send(view)
+        self.await_stored()
 
     def await_stored(self) -> None:
         """Wait until the other side has written all that was sent."""

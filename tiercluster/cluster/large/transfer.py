@@ -15,7 +15,7 @@ import threading
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import lru_cache, partial
 from operator import methodcaller
 
 from tiercluster.cluster.protocol.messages import (
@@ -71,6 +71,11 @@ _NOT_YET_KNOWN = PartState.ARRIVING, PartState.BUSY
 
 def _as_stalled(error: TierclusterError) -> TierclusterError:
     return Stalled(str(error)) if isinstance(error, DeadlineExceeded) else error
+
+
+@lru_cache(1)
+def _placement_of(router: Router) -> Placement:
+    return Placement(router.tier_map)
 
 
 class DiskSizes:
@@ -221,7 +226,7 @@ class Transfer:
     def __init__(self, access: Access, router: Router | None) -> None:
         assert router is not None
         self._access = access
-        self.placement = Placement(router.tier_map)
+        self.placement = _placement_of(router)
         self._failures = Counter[str]()
         self._paths: dict[str, Path] = {}
         self._reused: dict[bytes, Channel] = {}  # by the ticket that was issued for each
@@ -312,7 +317,7 @@ class Transfer:
     def use_router(self, router: Router | None) -> None:
         """Switch to the router's tier map if that is newer than the transfer's map."""
         if router is not None and router.version > self.placement.map.version:
-            self.placement = Placement(router.tier_map)
+            self.placement = _placement_of(router)
 
     @property
     def knows_all_members(self) -> bool:
@@ -410,13 +415,16 @@ class Transfer:
         self._access.detours.note(node, monotonic(), was_opened=False)
         return None
 
-    def run(self, jobs: Sequence[Job], keep: Callable[[], Procedure[None]]) -> Procedure[None]:
+    def run(
+        self, jobs: Sequence[Job], keep: Callable[[], Procedure[None]], is_brief: bool = False
+    ) -> Procedure[None]:
         """Run the jobs concurrently, and record their failures.
 
         On a slow link that takes minutes, so ``keep`` runs periodically to stop the nodes from
-        removing the value.
+        removing the value. If ``is_brief``, the calling thread runs one of the jobs instead.
         """
-        running = (yield ChannelWork(partial(_run_together, jobs))) if jobs else None
+        work = partial(_run_together, jobs, own=1 if is_brief else 0)
+        running = (yield ChannelWork(work)) if jobs else None
         while running:
             yield from keep()
             running = yield ChannelWork(partial(_wait_for, running))
@@ -529,15 +537,15 @@ class Transfer:
         return ask.result.states
 
 
-def _run_together(jobs: Sequence[Job]) -> list[threading.Thread]:
-    """Start a thread for each job, and return the threads still running after SLICE_S.
+def _run_together(jobs: Sequence[Job], own: int) -> list[threading.Thread]:
+    """Run ``own`` jobs here and the others in threads; return those still running after SLICE_S.
 
     If the call fails or is interrupted, the threads finish their parts and their results are
     ignored.
     """
-    ours = []
+    ours = [*jobs[:own]]
     threads = []
-    for job in jobs:
+    for job in jobs[own:]:
         thread = threading.Thread(target=job.run, name="tiercluster-transfer", daemon=True)
         try:
             thread.start()

@@ -70,6 +70,7 @@ LEASE_S = 30.0  # a crashed writer's parts are removed when its lease expires
 RENEW_S = 4.0  # less than the time for which nodes spare a new part from eviction
 DISK_WAIT_S = 0.5  # the timeout for disks if the value could be stored as an entry instead
 MAX_SHORT_PARTS = 3  # with more, a lease entry takes fewer requests than telling their holders
+BRIEF_PIECES = 2  # a near writer has sent this much long before its lease needs a renewal
 MAX_UNCOPIED_S = 2.0  # how long a distant writer waits while the holders copy none of its parts
 COPIED_POLL_S = 0.1
 DISK_SHARE = 0.8  # the largest fraction of the cluster's disk space that one value may take
@@ -174,9 +175,7 @@ class _Outgoing:
         return self.content.views(self.part.offset + start, self.part.offset + end)
 
     def send(self, channel: Channel) -> None:
-        for view in self.views(0, self.part.size_bytes):
-            channel.send(view)
-        channel.await_stored()
+        channel.store(self.views(0, self.part.size_bytes))
 
 
 class Upload:
@@ -414,7 +413,8 @@ class Upload:
                     jobs.append((job, outgoing))
             if any(self._transfer.via(node) is Via.RELAY for node in nodes):
                 break  # relay one part at a time, or the reservations of waiting parts would expire
-        yield from self._transfer.run([job for job, _ in jobs], self._while_sending)
+        is_brief = self._access.is_hasty and self.size_bytes <= bytes_of(BRIEF_PIECES)
+        yield from self._transfer.run([job for job, _ in jobs], self._while_sending, is_brief)
         for job, outgoing in jobs:
             self._note_moved(job.node, outgoing, job.moved_bytes)
             if job.error is None:
