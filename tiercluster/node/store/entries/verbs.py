@@ -236,6 +236,8 @@ class Verbs:
             if args.inline_bytes:
                 origin.manifests = gathering.make_room_for_files(args, MAX_READ_BYTES)
             answered = gathering.answer(now, MAX_READ_BYTES)  # which may leave out more
+            if self._store.parts.changes and COLD in self._store.tier_health.writable:
+                self._count_evicted_files(gathering, args)
             self.reads.note(args.keys, gathering.sizes)
             return answered
 
@@ -243,6 +245,18 @@ class Verbs:
         rounds = 0 if args.at_once else MAX_ROUNDS
         query = Query(wanted, answer, origin, until, rounds=rounds, max_bytes=MAX_READ_BYTES)
         return self._lookup.run(query, now)
+
+    def _count_evicted_files(self, answered: Gathering, args: Get) -> None:
+        """Count a manifest as a miss if its first part, which belongs on this disk, is gone.
+
+        Its reader then asks again for the manifest alone, which is not counted.
+        """
+        for index, manifest in enumerate(map(manifest_in, answered.values, answered.flags)):
+            if manifest is None or manifest.id in self._store.parts.values:
+                continue
+            answered.sizes[index] = MISS if args.inline_bytes else LEFT_OUT
+            if args.inline_bytes:
+                self.misses += 1
 
     def _note_read(
         self, key: bytes, slot: int, outcome: Outcome, max_promoted: int, now: float

@@ -8,12 +8,13 @@ from unittest.mock import patch
 import pytest
 
 from tests.harness.memory_parts import PIECE, Make, Nodes, is_read, value
-from tiercluster.cluster.protocol.messages import LEFT_OUT, Get
+from tiercluster.cluster.protocol.messages import LEFT_OUT, MISS, Get
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.node.common.cold_messages import ColdFailed, ColdMovePart
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.store.entries import verbs
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
+from tiercluster.node.store.entries.reads import ReadCounts
 from tiercluster.node.store.parts import inliner
 from tiercluster.values.serialization import NO_METADATA
 
@@ -44,6 +45,15 @@ def sizes(three: Nodes, *keys: str, at_once: bool = False) -> tuple[int, ...]:
 def test_a_hit_takes_one_request_and_counts_against_eviction(three: Nodes, key: str) -> None:
     assert (sources(three, key), len(three.steps)) == ([], 1)
     assert [large.hits for large in three.table().values.values()] == [1]
+
+
+def test_the_read_of_an_evicted_value_counts_as_one_miss(three: Nodes, key: str) -> None:
+    for node in three.having(part := three.sent_parts()[0]):
+        three.table(node).remove_value(three.table(node).values[part.id])
+    with patch.object(ReadCounts, "note") as note:
+        assert three.get(key) is None
+    assert [call.args[1] for call in note.call_args_list] == [[MISS], [LEFT_OUT]]
+    assert three.count("misses") == 1
 
 
 def test_the_value_keeps_its_tags(three: Nodes, key: str) -> None:
