@@ -220,8 +220,7 @@ class NodeState(StrEnum):
 class MemberState(StrEnum):
     """Where a member is in its lifecycle.
 
-    The first five states divide `NodeState.UP`. `lifecycle.py` has the diagram and the table of
-    transitions.
+    The first five states divide `NodeState.UP`. `machine/nodes.py` has the diagram.
 
     Attributes:
         BACKFILLING: Receives copies of the slots that it will hold, and owns no slot yet.
@@ -363,8 +362,7 @@ TierRecords = Annotated[tuple[TierRecord, ...], Size(len(TIERS)), _check_tiers]
 class Member:
     """One node as the map records it: its addresses, its state, and its three tiers.
 
-    The tiers are in the order of TIERS. `lifecycle` combines the stored flags into one named state,
-    and `lifecycle.LEGAL_FLAGS` says in which states each flag may be set.
+    The tiers are in the order of TIERS. `lifecycle` combines the stored flags into one named state.
     """
 
     id: NodeId

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
+from tests.harness.lifecycle import violations
 from tests.simulation.models.loop import Loop
 from tests.simulation.models.network import Network
 from tests.simulation.worlds.plan import RECOVERY, Plan
@@ -51,7 +52,6 @@ from tiercluster.tiermap import (
     TierRef,
     process_of,
 )
-from tiercluster.tiermap.lifecycle import violations
 
 from . import ledger_checkers
 from .copies import EACH, ReplicationReceiver

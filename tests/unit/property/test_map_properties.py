@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.harness.lifecycle import violations
 from tiercluster.cluster.protocol.routing import holders
 from tiercluster.tiermap import (
     TIERS,
@@ -33,7 +34,6 @@ from tiercluster.tiermap import (
     encode_state,
     patch,
 )
-from tiercluster.tiermap.lifecycle import violations
 from tiercluster.tiermap.machine.guard import Guard, unavailable
 
 from .map_plans import STARTS, Plan, applied, history, plans

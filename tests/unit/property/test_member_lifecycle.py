@@ -9,6 +9,7 @@ from typing import Any, get_args
 
 import pytest
 
+from tests.harness.lifecycle import violations
 from tiercluster.tiermap import (
     TIERS,
     Barrier,
@@ -25,7 +26,6 @@ from tiercluster.tiermap import (
     Whereabouts,
     apply,
 )
-from tiercluster.tiermap.lifecycle import violations
 from tiercluster.tiermap.machine.verdicts import with_member
 
 from .map_plans import started

@@ -1,6 +1,22 @@
 """The rules for nodes that join, stop, are removed, or are readmitted.
 
-lifecycle.py has the diagram of a member's states, and the table of their transitions.
+`MemberState` describes each state. The usual path runs along the top:
+
+    (not in the map)
+       | NodeJoined                           NodeStopping,
+       v            NodeBackfilled            Drain               HandedOver
+    BACKFILLING -------------------> SERVING ----------> LEAVING -----------> HANDED_OVER
+     ^   ^                            |   ^---Restore-------'                     |
+     |   |                            | TierFailed, of the last tier              |
+     |   +--TierRecovered-- NO_TIER <-'                                           |
+     |   '--TierRecovered, after a Restore----------------------------------------'
+     |
+     '--NodeJoined-- DOWN <--NodeStopped, or enough reports-- (any state above)
+                     |  ^
+          RemoveNode v  | Restore
+                     LEFT
+
+tests/harness/lifecycle.py has all legal transitions, and the flags that each state allows.
 """
 
 from __future__ import annotations

@@ -1,25 +1,11 @@
 """The lifecycle of a member: the legal transitions between its states, and the legal flags.
 
-`MemberState` describes each state. The usual path runs along the top:
-
-    (not in the map)
-       | NodeJoined                           NodeStopping,
-       v            NodeBackfilled            Drain               HandedOver
-    BACKFILLING -------------------> SERVING ----------> LEAVING -----------> HANDED_OVER
-     ^   ^                            |   ^---Restore-------'                     |
-     |   |                            | TierFailed, of the last tier              |
-     |   +--TierRecovered-- NO_TIER <-'                                           |
-     |   '--TierRecovered, after a Restore----------------------------------------'
-     |
-     '--NodeJoined-- DOWN <--NodeStopped, or enough reports-- (any state above)
-                     |  ^
-          RemoveNode v  | Restore
-                     LEFT
+`MemberState` describes each state, and `tiermap/machine/nodes.py` has their diagram.
 
 `TRANSITIONS` is complete. Its central rule is that a member which may have missed writes passes
 through BACKFILLING before it owns keys; `_may_skip_backfill` has the two exceptions.
 
-The commands in `machine/` set the fields from which the state is derived. Tests and the
+The commands in `tiermap/machine/` set the fields from which the state is derived. Tests and the
 simulation compare each result with this module. Nodes do not: all nodes apply the same commands,
 so a failed assertion would stop the entire cluster (docs/design/structure.md#invariants).
 """
@@ -30,7 +16,7 @@ from collections.abc import Iterator, Set
 from types import UnionType
 from typing import NamedTuple
 
-from .commands import (
+from tiercluster.tiermap.commands import (
     Command,
     Drain,
     Drained,
@@ -47,7 +33,7 @@ from .commands import (
     TierFailed,
     TierRecovered,
 )
-from .types import HOLDING, OWNING, Member, MemberState, TierMap
+from tiercluster.tiermap.types import HOLDING, OWNING, Member, MemberState, TierMap
 
 BACKFILLING = MemberState.BACKFILLING
 SERVING = MemberState.SERVING
