@@ -9,7 +9,6 @@ from tests import ROOT
 
 PACKAGE = ROOT / "tiercluster"
 PUBLIC_FOLDERS = (PACKAGE, PACKAGE / "contrib", PACKAGE / "testing")
-WRITES_THE_DOCS = PACKAGE / "cli" / "docs_reference.py"
 
 NOT_IN_THE_WHEEL = (
     *("docs/", "compose/", "deploy/", "examples/", "benchmarks/", "tests/", "./dev"),
@@ -28,7 +27,7 @@ def _shown_to_users(path: Path) -> str:
 def test_messages_help_and_docstrings_point_to_nothing_that_the_wheel_lacks() -> None:
     found = []
     for path in PACKAGE.rglob("*.*"):
-        if path.suffix in (".py", ".js", ".html") and path != WRITES_THE_DOCS:
+        if path.suffix in (".py", ".js", ".html"):
             text = _shown_to_users(path)
             found += [f"{path}: {name}" for name in NOT_IN_THE_WHEEL if name in text]
     assert not found, "say the remedy instead; a pointer for contributors belongs in a comment"

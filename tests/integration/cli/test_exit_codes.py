@@ -7,9 +7,9 @@ from pathlib import Path
 import click
 import pytest
 
+from tests.harness.docs_reference import commands
 from tests.harness.memory_cluster import failed
 from tiercluster import Client, errors
-from tiercluster.cli.docs_reference import commands
 
 from .conftest import Run
 from .staged import UNREACHABLE, StagedCluster, raising

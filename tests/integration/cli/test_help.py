@@ -7,8 +7,8 @@ import re
 import pytest
 
 from tests import ROOT
+from tests.harness.docs_reference import commands, markdown
 from tests.harness.process import python_output
-from tiercluster.cli.docs_reference import commands, markdown
 from tiercluster.cli.main import COMMANDS, load
 
 from .conftest import Run
@@ -75,7 +75,7 @@ def test_help_begins_with_the_few_commands_that_a_laptop_needs(run: Run) -> None
 def test_the_docs_of_the_command_line_match_its_help() -> None:
     page = (ROOT / "docs" / "reference/cluster/cli.md").read_text()
     assert page == markdown(), (
-        "run: python -m tiercluster.cli.docs_reference > docs/reference/cluster/cli.md"
+        "run: python -m tests.harness.docs_reference > docs/reference/cluster/cli.md"
     )
 
 

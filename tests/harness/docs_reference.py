@@ -9,13 +9,13 @@ from collections.abc import Iterator
 
 import click
 
-from .main import COMMANDS, cli
+from tiercluster.cli.main import COMMANDS, cli
 
 WIDTH = 100
 
 _HEAD = """# Command line
 
-<!-- Generated: python -m tiercluster.cli.docs_reference > docs/reference/cluster/cli.md -->
+<!-- Generated: python -m tests.harness.docs_reference > docs/reference/cluster/cli.md -->
 <!-- page tested by: tests/integration/test_help_examples.py::test_the_examples_of_the_help_work -->
 
 This page has the same text as `tiercluster COMMAND --help`.
