@@ -22,7 +22,6 @@ class Pattern:
 
     Attributes:
         prefix: The literal start of every match.
-        is_prefix: The whole pattern is ``prefix*``.
         rest: The pattern for what follows the prefix.
     """
 
@@ -35,7 +34,6 @@ class Pattern:
         self.prefix = "".join(takewhile(bool, map(_literal, tokens)))
         others = tokens[len(self.prefix) :]
         self.rest = "".join("*" if token["star"] else token[0] for token in others)
-        self.is_prefix = self.rest == "*"
         self._expression = compiled(text)
 
     def matches(self, key: str) -> bool:

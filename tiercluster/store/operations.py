@@ -200,12 +200,12 @@ class GetOp(Operation):
         self.datas[index] = cast(bytes, data)
         self.flags[index] = flags
 
-    def take_over(self, index: int, later: GetOp, at: int = 0) -> None:
-        """Replace the result at ``index`` by the result of a later read, at its index ``at``."""
-        self.datas[index] = later.datas[at]
-        self.flags[index] = later.flags[at]
-        if at in later._metas:
-            self._metas[index] = later._metas[at]
+    def take_over(self, index: int, later: GetOp) -> None:
+        """Replace the result at ``index`` by the result of a later read of that key alone."""
+        self.datas[index] = later.datas[0]
+        self.flags[index] = later.flags[0]
+        if 0 in later._metas:
+            self._metas[index] = later._metas[0]
 
     def hide(self, index: int) -> None:
         """Turn the result for one key into a miss."""

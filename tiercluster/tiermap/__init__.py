@@ -21,7 +21,6 @@ from .encoding import (
     event_to_json,
 )
 from .types import (
-    DEFAULT_MAX_UNAVAILABLE,
     DEFAULT_REPLICAS,
     FORCED,
     GIVEN_UP,
@@ -50,12 +49,10 @@ from .types import (
     Loss,
     MapState,
     Member,
-    MemberState,
     NodeState,
     Outcome,
     OutcomeCode,
     Places,
-    Saved,
     Tier,
     TierMap,
     TierRecord,
@@ -85,7 +82,6 @@ if TYPE_CHECKING:
         Barrier,
         ChangeVoters,
         Command,
-        CommandHeader,
         DiskPlaced,
         DiskReadOnly,
         DiskUnplaced,
@@ -139,7 +135,6 @@ else:
 
 
 __all__ = [
-    "DEFAULT_MAX_UNAVAILABLE",
     "DEFAULT_REPLICAS",
     "FORCED",
     "GIVEN_UP",
@@ -169,7 +164,6 @@ __all__ = [
     "ChangeVoters",
     "ClusterStop",
     "Command",
-    "CommandHeader",
     "DiskPlaced",
     "DiskReadOnly",
     "DiskUnplaced",
@@ -188,7 +182,6 @@ __all__ = [
     "MapDelta",
     "MapState",
     "Member",
-    "MemberState",
     "NodeBackfilled",
     "NodeJoined",
     "NodeSaved",
@@ -209,7 +202,6 @@ __all__ = [
     "ResolveSplitBrain",
     "Restore",
     "ResumeCluster",
-    "Saved",
     "StopCluster",
     "Tier",
     "TierFailed",

@@ -55,7 +55,7 @@ def test_a_pattern_matches_the_same_keys_as_in_redis(pieces: list[str], key: str
     assert pattern.matches(key) == matches(glob, key)
     if pattern.matches(key):
         assert key.startswith(pattern.prefix)
-    if pattern.is_prefix:
+    if pattern.rest == "*":
         assert pattern.matches(key) == key.startswith(pattern.prefix)
 
 
@@ -73,7 +73,7 @@ def test_a_pattern_matches_the_same_keys_as_in_redis(pieces: list[str], key: str
 def test_the_part_before_the_first_wildcard_is_known(
     glob: str, prefix: str, is_prefix: bool
 ) -> None:
-    assert (Pattern(glob).prefix, Pattern(glob).is_prefix) == (prefix, is_prefix)
+    assert (Pattern(glob).prefix, Pattern(glob).rest == "*") == (prefix, is_prefix)
 
 
 @pytest.mark.parametrize("glob", ["", "a[b", "x" * 1025])

@@ -106,12 +106,11 @@ def check_directory(directory: str | os.PathLike[str]) -> None:
         raise ValueError("expected a credentials directory, but this looks like a key")
 
 
-def load_client_keys(credentials: str | os.PathLike[str], name: str = CLIENT) -> CurveKeys:
+def load_client_keys(credentials: str | os.PathLike[str]) -> CurveKeys:
     """Load a client's key pair and the cluster's public keys.
 
     Args:
         credentials: A key directory, or a one-line credential string.
-        name: The name of the client's key files in the directory.
 
     Raises:
         ValueError: The string is invalid, or a file is missing or invalid.
@@ -120,7 +119,7 @@ def load_client_keys(credentials: str | os.PathLike[str], name: str = CLIENT) ->
         return _keys_of(parse_line(text))
     check_directory(text)
     directory = os.path.expanduser(text)
-    if not is_present(own := Path(directory) / f"{name}.key_secret"):
+    if not is_present(own := Path(directory) / f"{CLIENT}.key_secret"):
         raise ValueError(
             f"cannot read {own}: no such file; ask the cluster's operator for the token that "
             f"{HOW_TO_GET} prints, or for that client's directory"
@@ -128,7 +127,7 @@ def load_client_keys(credentials: str | os.PathLike[str], name: str = CLIENT) ->
     public, secret = read_pair(own)
     server, *others = server_keys(Path(directory))
     absolute = os.path.abspath(directory)
-    reload = partial(load_client_keys, absolute, name)
+    reload = partial(load_client_keys, absolute)
     return CurveKeys(public, secret, server, tuple(others), absolute, reload)
 
 

@@ -59,7 +59,7 @@ def events_of(before: TierMap, after: TierMap, command: Command) -> Iterator[Eve
     earlier = {member.id: member for member in before.members}
     evidence: Evidence = getattr(command, "evidence", ())
     if before.is_stopped != after.is_stopped:
-        yield _stop_event(before, after, command)
+        yield _stop_event(after, command)
     if isinstance(command, ValuesLost):
         unit = "slots" if command.cause is Loss.UNACCOUNTED else "values"
         yield _loss_event(after, command, command.by, command.cause, ((unit, command.count),))
@@ -97,7 +97,7 @@ def _is_written_off(member: Member) -> bool:
     return member.state is NodeState.LEFT or member.tier(Tier.COLD).admin is AdminState.OUT
 
 
-def _stop_event(before: TierMap, after: TierMap, command: Command) -> Event:
+def _stop_event(after: TierMap, command: Command) -> Event:
     """Build the event for a cluster that has just stopped or resumed."""
     if after.is_stopped:
         why = "asked to stop" if after.stop.ordered else "all members have stopped, or are stopping"

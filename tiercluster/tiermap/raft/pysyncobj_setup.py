@@ -43,7 +43,6 @@ if VERSION != "0.3.17":
 log = logging.getLogger(__name__)
 
 FOLLOWER = 0
-CANDIDATE = 1
 LEADER = 2
 REGULAR = b"\x00"
 NO_OP = b"\x01"
