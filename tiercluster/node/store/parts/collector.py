@@ -47,7 +47,6 @@ from .replicator import Replicator
 from .tasks import Steps, Task, ask
 
 ROUND_VALUES = 128  # in a sample, and checked at once
-CALM_VALUES = 32  # sampled in the average round, while there is no garbage and no copy lacks room
 MAX_SUSPECTS = 1024  # new values that one round checks, and as many deleted ones
 GARBAGE_SHARE = 16  # a sample is clean if at most 1 / GARBAGE_SHARE of its bytes have ended
 MAX_CLEAN_CHANGES = 512  # parts that may come or go before another sample is due
@@ -91,7 +90,6 @@ class Collector:
         self._clean_since = -inf
         self._hurried_at = 0.0  # when the last hurried round began
         self._samples = _samples_of(table)
-        self._sample_at = -inf
         self._garbage = 0.0  # the share of the last sample's bytes that had ended
         self._clean_until = 0  # in terms of `PartTable.changes`
 
@@ -143,11 +141,7 @@ class Collector:
             self._clean_since = began
 
     def _routine_round(self) -> Steps[None]:
-        sample = []
-        if self._garbage or self._replicator.without_room or self._ticked_at >= self._sample_at:
-            sample = next(self._samples)
-            self._sample_at = self._ticked_at + BUSY_PAUSE_S * (len(sample) // CALM_VALUES)
-        alive = yield from self._round(sample)
+        alive = yield from self._round(next(self._samples))
         parts = [part for value, manifest in alive.items() for part in _to_seek(value, manifest)]
         for value in alive:
             self._replicator.recheck(value)

@@ -56,18 +56,6 @@ def test_a_write_to_a_full_disk_has_only_a_few_values_checked(node: Nodes) -> No
     assert sum(len(call.args[1]) for call in checks.call_args_list) < 5 * 50
 
 
-def test_samples_are_rarer_while_they_find_no_garbage(node: Nodes) -> None:
-    fill(node, "k", 16)
-    node.wait(SOON_S)
-    check = Collector._check  # noqa: SLF001 - no counter shows this work
-    with (
-        patch.object(collector, "CALM_VALUES", 4),
-        patch.object(Collector, "_check", autospec=True, side_effect=check) as checks,
-    ):
-        node.wait(8 * collector.BUSY_PAUSE_S)
-    assert sum(len(call.args[1]) for call in checks.call_args_list) == 8 * 4
-
-
 def test_a_small_part_is_copied_by_one_request(three: Nodes) -> None:
     three.set("k", value(0, 12 * PIECE + 100))
     three.wait(2 * SOON_S)
