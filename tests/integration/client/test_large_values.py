@@ -91,7 +91,7 @@ def test_an_overwrite_that_fails_in_silence_hides_the_old_value(triple: ServedCl
     with Client(triple.address, on_error="miss", timeout=0.1) as client:
         wait_until(lambda: client.set_many({"a": 1, "b": 2}) == [], "they are stored")
         for node in triple.nodes.values():
-            node.script(Kind.TOUCH, lambda request: None)
+            node.script(Kind.MOVE_PART, lambda request: None)
         assert client.set_many({"a": OTHER, "b": OTHER}) == ["a", "b"]
         assert client.get_many(["a", "b"]) == {}
 

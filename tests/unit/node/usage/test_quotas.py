@@ -298,11 +298,13 @@ def test_many_large_values_are_evicted_in_batches(make: Make) -> None:
 @pytest.mark.slow
 def test_a_write_evicts_nothing_for_the_parts_that_move_to_a_new_member(make: Make) -> None:
     # A member joins this cluster without a backfill, so the manifests must stay at n1.
+    # Each first part stays with its manifest, so it must be a small share of its value.
     tag = make(nodes=2, replicas=1).cluster.key_of("n1")
     nodes = make(nodes=1, replicas=1)
     limit_large(nodes, 16)
-    for number in range(10):
-        assert nodes.set(f"{{{tag}}}{number}", value(number, LARGE))
+    with patch("tiercluster.cluster.large.upload.PART_PIECES", 1):
+        for number in range(10):
+            assert nodes.set(f"{{{tag}}}{number}", value(number, LARGE))
     nodes.cluster.commit(replace(joined("n2"), replicas=1))
     with patch.object(Replicator, "_start_copies"):
         nodes.wait(2)
