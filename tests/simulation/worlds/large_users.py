@@ -32,9 +32,11 @@ from tiercluster.errors import TierclusterError
 from tiercluster.node.store.parts import collector
 from tiercluster.node.store.parts import files as part_files
 from tiercluster.node.store.tables import part_table
+from tiercluster.store.operations import StoreOp
 from tiercluster.store.parts import Part, read_part
 from tiercluster.store.steps import Pause, Procedure
 from tiercluster.values.keys import Space
+from tiercluster.values.serialization import is_manifest
 
 from .plan import Plan
 
@@ -281,6 +283,8 @@ class LargeUsers:
             if isinstance(step, transfer.PartOp) and isinstance(step.fields, MovePart):
                 parts[read_part(step.fields.part)] = None
                 is_move = True
+            elif isinstance(step, StoreOp) and _replaces(step, parts):
+                parts.clear()
             try:
                 error = yield step
             except TierclusterError as raised:
@@ -356,3 +360,9 @@ class LargeUsers:
         has_ended = any(c.is_brief or not c.is_done or not (c.value or c.has_tag) for c in seen)
         if seen and not (has_ended or is_invalid):
             raise Violation(KEPT, f"{key} is absent in [{began:.4f}, {ended:.4f}], beside {seen}")
+
+
+def _replaces(write: StoreOp, parts: dict[Part, None]) -> bool:
+    """Return whether this stores the value of these parts as an entry, since no disk took them."""
+    has_their_key = any(part.key == write.keys[0] for part in parts)
+    return has_their_key and not is_manifest(write.datas[0], write.flags[0])
