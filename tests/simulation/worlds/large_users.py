@@ -29,6 +29,7 @@ from tiercluster.cluster import store as cluster_store
 from tiercluster.cluster.large import download, transfer, upload
 from tiercluster.cluster.protocol.messages import MovePart
 from tiercluster.errors import TierclusterError
+from tiercluster.node.peers.replication import peering
 from tiercluster.node.store.parts import collector
 from tiercluster.node.store.parts import files as part_files
 from tiercluster.node.store.tables import part_table
@@ -79,6 +80,7 @@ def scaled_down(loop: Loop) -> AbstractContextManager[None]:
         (part_files, "ABANDONED_S", 2.0),
         (part_files, "LISTING_AGAIN_S", 0.3),
         (part_table, "WRITER_S", 1.0),
+        (peering, "LINGER_S", 5.0),  # until then, a lost manifest may still return
         (collector, "BUSY_PAUSE_S", 0.2),
         (collector, "READER_S", 0.1),
         (collector, "ROUND_VALUES", 8),
