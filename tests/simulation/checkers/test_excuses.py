@@ -21,6 +21,7 @@ class Story:
         plan = replace(plan_of(0), nodes=3, replicas=2, stop_grace_s=8.0)
         plan = replace(plan, is_roomy=False, late=0, clients=0, places=places)
         self.world = world = World(0, plan=plan)
+        world.consensus.snapshots = 0.0  # a skipped map would be a fault that no story tells
         self.n1, self.n2, self.n3 = world.nodes
         self.excuses = world.checkers.excuses
 
