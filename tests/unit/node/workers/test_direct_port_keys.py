@@ -189,7 +189,11 @@ def test_strangers_give_way_to_a_client_and_never_take_its_place(
     assert works(node, early)
 
 
-def test_strangers_wait_once_their_time_is_spent_and_clients_do_not(stack: ExitStack) -> None:
+def test_strangers_wait_once_their_time_is_spent_and_clients_do_not(
+    stack: ExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Each step then costs MIN_STEP_S, even if a garbage collection falls into it.
+    monkeypatch.setattr("time.thread_time", lambda: 0.0)
     node = stack.enter_context(closing(Node(KEYS, limit=999)))
     direct = node.ready()
     for _ in range(100):
