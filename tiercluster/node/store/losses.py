@@ -1,7 +1,7 @@
 """Finds out whether the valuable copies that this node has lost were the last ones.
 
     a row that could not be read    --its slot is backfilled, and it has not come--> lost
-    a row that made room for a copy --the move is over, and its owner lacks it-----> lost
+    a row that was forced out       --any move is over, and its owner lacks it-----> lost
     a part                          --no member has it, and its value is current---> lost
     a slot whose rows are unknown   --no holder has it, nor may an absent member---> may be lost
 

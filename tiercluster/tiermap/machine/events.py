@@ -37,7 +37,7 @@ from .voters import voters_text
 _LOSSES = {
     Loss.DAMAGED: "their last copies were corrupt, or their files were gone",
     Loss.GIVEN_UP: "their last copies were on a disk or in a ledger that was given up",
-    Loss.EVICTED: "their last copies were evicted for those that a repair or a move brought",
+    Loss.EVICTED: "their last copies were evicted by a full file system, a repair or a move",
     Loss.HOLDERS_GONE: "no member has one of their parts any more",
     Loss.UNVERIFIED: "a member returned with them, but nobody knew whether their keys had changed",
     Loss.UNACCOUNTED: "slots lost their last complete copy, and no member brought one back",

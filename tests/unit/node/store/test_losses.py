@@ -9,6 +9,7 @@ import pytest
 from tests.harness.memory_parts import Make, Nodes, make, three, value
 from tiercluster.cli.admin import doctor
 from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.node.common.cold_messages import ColdSpace
 from tiercluster.node.common.messages import ShardTurn
 from tiercluster.node.control.loss_reports import PAUSE_S, LossReports
 from tiercluster.node.monitoring.health.view import View
@@ -111,7 +112,7 @@ def test_a_value_that_an_absent_member_may_have_is_only_unreachable(three: Nodes
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("size", [9_000, 90_000], ids=["rows", "parts"])
 @pytest.mark.parametrize("room_for", ["copies", "too many copies", "old copies", "mostly writes"])
-def test_an_eviction_is_a_loss_only_if_copies_have_caused_it(
+def test_an_eviction_is_a_loss_if_copies_have_caused_it(
     make: Make, monkeypatch: pytest.MonkeyPatch, size: int, room_for: str
 ) -> None:
     if room_for == "too many copies":
@@ -127,6 +128,27 @@ def test_an_eviction_is_a_loss_only_if_copies_have_caused_it(
     assert len(evicted) > 1
     expected = {"copies": len(evicted), "too many copies": 1}.get(room_for, 0)
     assert alone.count("costly_values_lost") == expected
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("size", [90_000, 9_000], ids=["parts", "rows"])
+def test_a_full_file_system_loses_what_the_tier_would_have_kept(make: Make, size: int) -> None:
+    alone = make(1, 1, MiB)
+
+    def write(prefix: str, total_bytes: int) -> list[str]:
+        keys = [f"{prefix}{number}" for number in range(total_bytes // size)]
+        for key in keys:
+            alone.set(key, value(0, size), cost=HOUR_S)
+        alone.wait(5)
+        return keys
+
+    keys = write("old", MiB * 3 // 4)
+    alone.cluster["n1"].step(ColdSpace(MiB * 5 // 8))
+    keys += write("last", size)
+    alone.wait(5)
+    assert alone.count("costly_values_lost") == sum(not alone.has(key) for key in keys) > 0
+    write("new", MiB)
+    assert alone.count("costly_values_lost") * size < MiB // 2
 
 
 @pytest.mark.slow

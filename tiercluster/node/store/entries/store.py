@@ -654,10 +654,11 @@ class EntryStore:
         self._watch_room()
 
     def _watch_room(self) -> None:
-        """Have evicted entries fetched from other nodes once the disk has its full capacity again.
+        """Track a shortage of disk space, and fetch evicted entries again once it is over.
 
         That may be well after the space has returned, because a shrunk tier grows at its own pace.
         """
+        self.missing.note_shortage(max(self.budget.own_bytes - self.budget.limit, 0))
         was_short = self._is_short
         self._is_short = self.budget.is_short
         if was_short and not self._is_short and self.completeness.thinned:

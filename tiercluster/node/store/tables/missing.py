@@ -50,13 +50,12 @@ class Missing:
     Attributes:
         slots: By slot, the persistent entries that were damaged, not restored, or discarded with
             their ledger.
-        evicted: By key, the expiries of the entries that were evicted to make room for incoming
-            replicas.
+        evicted: By key, the expiries of the entries whose eviction was forced; see `blame`.
         parts: The missing parts of large values, each with the cause.
         known: The slots of which this node has all persistent entries, or knows which it lacks.
         has_kept_rows: Whether the ledger has set rows aside for an absence, and given up none.
         excused: The number of costly values that ordinary writes have evicted meanwhile. As many
-            evictions for replicas are not counted as losses.
+            forced evictions are not counted as losses.
         lost: The losses that are certain, since the process started.
     """
 
@@ -71,6 +70,8 @@ class Missing:
         self.lost = Counter[Loss]()
         self._copied_bytes = 0  # the bytes of incoming copies not yet matched with evictions
         self._copied_at = -inf
+        self._shortage_bytes = 0
+        self._yielded_bytes = 0  # the evictions that were matched with this shortage
 
     def note_parts(self, parts: Iterable[Part], band: int, cause: Loss) -> None:
         """Record a large value's parts as missing, if the value is costly or often read.
@@ -138,7 +139,7 @@ class Missing:
         ]
         return Counter(causes), searched
 
-    # --- evictions for copies ---------------------------------------------------------------------
+    # --- forced evictions -------------------------------------------------------------------------
 
     def note_copy(self, size_bytes: int, now: float, *, is_offer: bool = False) -> None:
         """Record an incoming replica's size, so that the next evictions are attributed to it.
@@ -154,8 +155,21 @@ class Missing:
             self._copied_bytes += size_bytes
         self._copied_at = now
 
-    def blame_copies(self, size_bytes: int, band: int, now: float) -> bool:
-        """Count an eviction, and return whether an incoming replica displaced a costly value."""
+    def note_shortage(self, size_bytes: int) -> None:
+        """Record by how much the file system keeps the tier below its configured size."""
+        self._shortage_bytes = size_bytes
+        if not size_bytes:
+            self._yielded_bytes = 0
+
+    def blame(self, size_bytes: int, band: int, now: float) -> bool:
+        """Count an eviction, and return whether it was forced on a costly value.
+
+        A full file system and incoming replicas force as many bytes of evictions as they take away.
+        Further ones would have happened anyway.
+        """
+        if self._yielded_bytes < self._shortage_bytes:
+            self._yielded_bytes += size_bytes
+            return is_valuable(band)
         if self._copied_bytes > 0 and now <= self._copied_at + BLAME_S:
             self._copied_bytes -= size_bytes
             return is_valuable(band)
@@ -164,16 +178,16 @@ class Missing:
         return False
 
     def note_evicted(self, key: bytes, worth: int, expires: float, now: float) -> None:
-        """Count an eviction, and track a costly entry that a replica displaced as possibly lost."""
-        is_for_copy = self.blame_copies(bytes_in(worth), band_in(worth), now)
-        if is_for_copy and len(self.evicted) < MAX_MISSING:
+        """Count an eviction, and track a costly entry as possibly lost if it was forced out."""
+        is_forced = self.blame(bytes_in(worth), band_in(worth), now)
+        if is_forced and len(self.evicted) < MAX_MISSING:
             self.evicted[key] = expires
 
     def lose(self, cause: Loss) -> None:
         """Count a value as permanently lost, by cause.
 
-        An eviction to make room for a replica is not counted if clients' writes have since evicted
-        another costly value (``excused``), because this one would have gone anyway.
+        A forced eviction is not counted if clients' writes have since evicted another costly value
+        (``excused``), because this one would have gone anyway.
         """
         if cause is Loss.EVICTED and self.excused:
             self.excused -= 1
