@@ -139,12 +139,11 @@ def test_a_full_file_system_loses_what_the_tier_would_have_kept(make: Make, size
         keys = [f"{prefix}{number}" for number in range(total_bytes // size)]
         for key in keys:
             alone.set(key, value(0, size), cost=HOUR_S)
-        alone.wait(5)
+        fill(alone)
         return keys
 
     keys = write("old", MiB * 3 // 4)
     alone.cluster["n1"].step(ColdSpace(MiB * 5 // 8))
-    keys += write("last", size)
     alone.wait(5)
     assert alone.count("costly_values_lost") == sum(not alone.has(key) for key in keys) > 0
     write("new", MiB)
