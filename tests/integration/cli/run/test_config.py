@@ -104,6 +104,7 @@ def _spelled(value: Any) -> str:
             "host (FILE): this is the name of the machine, not an address; pass '0.0.0.0' to",
         ),
         ("replicas = 4", "replicas must be from 1 to 3"),
+        (f"peers = {[f'p{n}=h{n}:1' for n in range(7)]}", "at most 7 nodes can vote"),
         ("replicas = 1.5", "replicas (FILE): 1.5 is not a whole number"),
         ('weight = "heavy"', "weight (FILE): 'heavy' is not a number"),
         ("weight = -1", "weight (FILE): -1 is out of range"),
