@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tiercluster.node.shard.core import TICK_S
-from tiercluster.node.store.ledger.writer import BATCH_S
+from tiercluster.node.store.ledger.writer import BATCH_S, MAX_RESTING_BYTES
 
 from .world import Node
 
@@ -21,3 +21,5 @@ def test_a_small_change_needs_no_ticks_until_its_commit_is_due() -> None:
     assert node.now + TICK_S < engine.works_from <= node.now + BATCH_S
     node.wait(BATCH_S + 0.1)
     assert engine.ledger.is_flushed
+    node.set("large", bytes(MAX_RESTING_BYTES))
+    assert engine.works_from <= node.now
