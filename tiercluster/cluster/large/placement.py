@@ -60,6 +60,7 @@ class Placement:
         self._ring = ring_of(tier_map)
         self._takers: dict[int, list[str]] = {}  # by slot
         self.up = {member.id: member for member in tier_map.members if member.state is NodeState.UP}
+        self.counted = {node for node, member in self.up.items() if counts_as_copy(member)}
         self._open = {
             node
             for node, member in self.up.items()

@@ -27,7 +27,6 @@ from itertools import islice
 
 from tiercluster.cluster.large.placement import (
     Placement,
-    counts_as_copy,
     others_needed,
     slot_of_part,
     takes_parts,
@@ -449,8 +448,10 @@ class Replicator:
         if slot_of_part(held.part) in self._rule.extra:
             table.extra[held] = None
         if table.has_ended(held.part.id) or self._order_copies(held, placement, states):
-            # A few rechecks wait for the regular round, or each hit would cause a round of its own.
-            if held in table.unverified or len(self._rechecks) >= ROUND_PARTS:
+            # A few new parts and rechecks wait for the regular round, or writes and hits would keep
+            # the shard ticking.
+            is_repair = held in table.unverified and not held.is_active(self._task.now, NEW_S)
+            if is_repair or max(len(table.unverified), len(self._rechecks)) >= ROUND_PARTS:
                 self._round_at = 0.0
             table.unverified.pop(held, None)
             if not repair.refused and self._repair_of(held).state is not _Search.STRANDED:
@@ -475,11 +476,7 @@ class Replicator:
     def _likely(self, part: Part, placement: Placement) -> list[str]:
         """Return the other members that probably have the part, and count as its replicas."""
         takers = placement.takers(part)[: len(placement.holders(part)) + MAX_STAND_INS]
-        return [
-            node
-            for node in takers
-            if node != self._view.node and counts_as_copy(placement.up[node])
-        ]
+        return [node for node in takers if node != self._view.node and node in placement.counted]
 
     def _is_short(self, part: Part, placement: Placement, states: States) -> bool:
         found = [states.get((node, part)) for node in self._likely(part, placement)]

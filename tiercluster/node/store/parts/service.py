@@ -365,8 +365,8 @@ class PartService:
                 self._answer_late(origin, _with_costs(answer, evicted, rest_ms))
 
         # A write that is over in a moment creates its file itself, which saves a command.
-        is_brief = not args.start and args.end == part.size_bytes <= bytes_of(RELAYED_PIECES)
-        if is_brief and args.via == Via.CHANNEL and args.channel and self._offer.port:
+        is_small = not args.start and args.end == part.size_bytes <= bytes_of(RELAYED_PIECES)
+        if is_small and args.via == Via.CHANNEL and args.channel and self._offer.port:
             ticketed = self._transfer(args, held, body, sender, origin, now)
             return ticketed and _with_costs(ticketed, evicted, rest_ms)
         self._files.create(held, created, now, sender)

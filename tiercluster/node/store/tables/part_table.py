@@ -378,7 +378,7 @@ class PartTable:
         return id in self._tombstones
 
     def is_unreadable(self, key: bytes) -> bool:
-        """Return whether the key has a file here, which the disk cannot deliver for now."""
+        """Return whether the key has a file here, which the disk cannot deliver at present."""
         return self.are_reads_failing and key in self._newest
 
     def value_for(self, part: Part, cost: float, hits: int = 0, lease_s: float = 0.0) -> LargeValue:

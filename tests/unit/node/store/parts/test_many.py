@@ -66,6 +66,29 @@ def test_a_small_part_is_copied_by_one_request(three: Nodes) -> None:
     assert (len(three.having(part)), requests.call_count) == (2, 1)
 
 
+def test_a_stream_of_writes_leaves_the_replicator_idle_between_its_rounds(make: Make) -> None:
+    two = make(nodes=2)
+    idle = []
+    for number in range(40):
+        assert two.set(f"k{number}", value(0, 9 * PIECE))
+        two.now += 0.04
+        two.cluster.turn()
+        idle.append(two.cluster["n1"].core.engine.parts.replicator.is_idle)
+    assert all(idle[10:])
+
+
+def test_more_deleted_values_than_one_round_suspects_all_make_room(
+    node: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(collector, "MAX_SUSPECTS", 4)
+    monkeypatch.setattr(collector, "MAX_CLEAN_CHANGES", 4)
+    fill(node, "old", FITTING)
+    node.wait(SOON_S)
+    node.run(node.api.delete_many([f"old{number}" for number in range(100, 140)]))
+    fill(node, "new", 40)
+    assert node.count("large_values_evicted") == 0
+
+
 def test_a_start_needs_no_more_memory_than_the_table_reports() -> None:
     table = PartTable(DiskBudget(2**40))
     for number in range(6000):
