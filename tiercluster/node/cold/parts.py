@@ -21,12 +21,12 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from functools import lru_cache
 from socket import socket
-from typing import TYPE_CHECKING
 
 import cbor2
 
 from tiercluster.cluster.large.channels import Channel, NotOpened, Timeouts, connect
 from tiercluster.cluster.large.tickets import MAGIC, REUSE_S, IdleChannels, read_ticket
+from tiercluster.cluster.net.tls import server_context
 from tiercluster.common.clock import monotonic
 from tiercluster.common.files import sync_directory
 from tiercluster.errors import ProtocolError
@@ -54,9 +54,6 @@ from tiercluster.store.parts import RELAYED_PIECES, SUFFIX, bytes_of, pieces, re
 from .directory import NAME
 from .disk import Flusher
 
-if TYPE_CHECKING:
-    from ssl import SSLContext
-
 MAX_THREADS = 2 * MAX_TRANSFERS  # includes aborted transfers that still hang in disk I/O
 MAX_IDLE_CHANNELS = 256
 WATCH_S = 0.1  # between two looks of the watchdog, and of an injected delay
@@ -69,6 +66,8 @@ FLUSHED_PIECES = 4  # the pieces written between two flushes
 _FILE_NAME = re.compile(rf"[0-9a-f]+-[0-9]+{re.escape(SUFFIX)}")
 _SHED = Failure(FailureKind.SHED, "too many transfers")
 _HUNG = Failure(FailureKind.TIMEOUT, f"a read or write of a part has taken over {DISK_S:g} s")
+
+_server_context = lru_cache(1)(server_context)
 
 
 class PartWorkers:
@@ -463,10 +462,3 @@ def _room_between(head: bytes, size_bytes: int, tail: bytes) -> bytearray:
     buffer[: len(head)] = head
     buffer[len(head) + size_bytes :] = tail
     return buffer
-
-
-@lru_cache(1)
-def _server_context(identity: bytes) -> SSLContext:
-    from tiercluster.cluster.net.tls import server_context  # noqa: PLC0415 - slow to import
-
-    return server_context(identity)
