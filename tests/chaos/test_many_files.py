@@ -46,6 +46,7 @@ FILES = int(os.environ.get("MANY_FILES", "100000"))
 SIZES = {"hot": "64MiB", "warm": "64MiB", "cold": "20GiB"}  # a file counts as at least 128 KiB
 DOCUMENTED_BYTES = 110e6 + (1.9 + 1.15) * 64 * MiB  # docs/guides/cluster/deployment.md
 PROGRAM = sys.executable, "-u", "-m", "tiercluster"  # not forked, which would share memory
+POLL_S = 1.0  # more frequent statuses would take a fifth of the CPU time of a repair
 CONTENT = bytes(range(250)) * 4
 # A node that keeps the manifests whose files are yet to be planted.
 KEEPING_ORPHANS = """
@@ -120,6 +121,7 @@ def peak_bytes(pid: int) -> int:
 
 
 def has_all_copies(cluster: ClusterUnderTest) -> bool:
+    time.sleep(POLL_S)
     held = sum(count(cluster, node, "parts_held") for node in cluster.ids)
     is_all = held == min(len(cluster.ids), 2) * FILES
     return is_all and not any(count(cluster, node, "parts_to_copy") for node in cluster.ids)

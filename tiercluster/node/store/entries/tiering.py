@@ -47,8 +47,7 @@ MAX_DEMOTED = 250  # between two ticks; then writers wait for the next
 DEMOTION_US = 50  # the estimated work of one demotion
 DEMOTED_BYTES = 8192  # this many bytes of a value count as one more demotion
 FREE_INDEX_BYTES = 2**19  # roughly the size of an empty index
-WARM_INDEX_SHARE = 0.75  # the most that warm gives up for the index
-HOT_INDEX_SHARE = 0.5  # the most that hot gives up for it
+INDEX_SHARE = 0.75  # the most that each memory tier gives up for the index
 HOT_SPARE_SHARE = 0.25  # the most that hot is charged for unused rows
 CLAIMED_SHARE = 4 * PINNED_SHARE  # a claimed value above 1 / CLAIMED_SHARE of hot is not pinned
 
@@ -121,11 +120,12 @@ class Tiering:
     def _charge_index(self) -> None:
         hot = self._store.hot
         left = max(0, self._index_bytes - FREE_INDEX_BYTES)
-        self._index_in_warm = min(left, int(self._packed.warm.capacity * WARM_INDEX_SHARE))
+        self._index_in_warm = min(left, int(self._packed.warm.capacity * INDEX_SHARE))
         left -= self._index_in_warm
-        self._index_in_hot = min(left, int(hot.capacity * HOT_INDEX_SHARE))
-        self._index_beyond = left - self._index_in_hot
-        self._index_in_hot += min(hot.spare_bytes, int(hot.capacity * HOT_SPARE_SHARE))
+        most_bytes = int(hot.capacity * INDEX_SHARE)
+        spare_bytes = min(hot.spare_bytes, int(hot.capacity * HOT_SPARE_SHARE))
+        self._index_in_hot = min(left + spare_bytes, most_bytes)
+        self._index_beyond = max(left - most_bytes, 0)
 
     def spend(self, work_us: int) -> None:
         """Deduct a request's microseconds of work from this tick's budget for demoting entries.

@@ -333,7 +333,8 @@ class Replicator:
             return
         table = self._table
         self._round_at = now + RETRY_S
-        if not (self._view.others_up or self._is_leaving or table.at_risk.amount.values):
+        is_needed = self._view.others_up or self._is_leaving or table.at_risk.amount.values
+        if not (is_needed and table.unverified):  # only this frees the memory of an emptied dict
             table.unverified.clear()
         due = (held for held in table.unverified if not held.is_active(now, WRITER_S))
         # Deferred parts do not wait for their next turn. Otherwise:

@@ -84,7 +84,7 @@ def test_an_entry_of_a_kibibyte_on_disk_takes_at_most_32_bytes_of_memory() -> No
     assert index.size_bytes + log.table_bytes == pytest.approx(size_bytes, rel=0.1)
 
 
-@pytest.mark.parametrize(("index_mib", "excess_mib"), [(0.5, 0), (1.2, 0), (2.0, 0.75)])
+@pytest.mark.parametrize(("index_mib", "excess_mib"), [(0.5, 0), (1.2, 0), (2.0, 0.5)])
 def test_the_index_takes_its_room_from_the_tiers(index_mib: float, excess_mib: float) -> None:
     world = World()  # a MiB of hot, and one of warm
     store = world.shard.store
