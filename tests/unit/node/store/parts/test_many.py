@@ -68,13 +68,13 @@ def test_a_small_part_is_copied_by_one_request(three: Nodes) -> None:
 
 def test_a_stream_of_writes_leaves_the_replicator_idle_between_its_rounds(make: Make) -> None:
     two = make(nodes=2)
-    idle = []
-    for number in range(40):
-        assert two.set(f"k{number}", value(0, 9 * PIECE))
-        two.now += 0.04
-        two.cluster.turn()
-        idle.append(two.cluster["n1"].core.engine.parts.replicator.is_idle)
-    assert all(idle[10:])
+    engine = two.cluster["n1"].core.engine
+    with patch.object(engine, "tick", wraps=engine.tick) as tick:
+        for number in range(100):
+            assert two.set(f"k{number}", value(0, 9 * PIECE))
+            two.now += 0.02
+            two.cluster.turn()
+    assert tick.call_count < 40
 
 
 def test_more_deleted_values_than_one_round_suspects_all_make_room(
