@@ -23,6 +23,7 @@ SENSITIVE_TESTS = (
     "tests/unit/platforms",
     "tests/unit/values",
     "tests/compatibility/upgrade",
+    "--deselect=tests/unit/memoize/test_bookkeeping.py::test_real",  # the weekly stage `stack`
 )
 LISTED_SKIP = re.compile(  # these libraries take gigabytes for each Python
     "could not import '(torch|xarray|sentence_transformers|streamlit)|pathlib was rewritten"
