@@ -20,7 +20,7 @@ from typing import Any
 from tiercluster import Client
 
 Place = tuple[str, int]
-HANG_S = 250
+HANG_S = 120  # for each interruption; the time for all of them depends on the host
 
 
 class Cut(BaseException):
@@ -84,6 +84,7 @@ def use_twice(client: Client) -> None:
 
 def main(address: str, kind: str, every: int) -> None:
     def work(place: Place | None = None) -> None:
+        faulthandler.dump_traceback_later(HANG_S, exit=True)
         with Client(address, timeout=30) as client:
             name = f"{kind} {place}"
             if place is None:
@@ -102,5 +103,4 @@ def main(address: str, kind: str, every: int) -> None:
 
 
 if __name__ == "__main__":
-    faulthandler.dump_traceback_later(HANG_S, exit=True)
     main(sys.argv[1], sys.argv[2], int(sys.argv[3]))

@@ -19,4 +19,4 @@ def test_a_client_stays_usable_wherever_it_was_interrupted(
     single: ServedCluster, kind: str, every: int
 ) -> None:
     """It answers, it can be closed, and no descriptor is left."""
-    assert python_output(PROGRAM, single.address, kind, str(every), timeout_s=300) == "True 0\n"
+    assert python_output(PROGRAM, single.address, kind, str(every), timeout_s=900) == "True 0\n"
