@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import os
 import pickle
 import subprocess
@@ -136,8 +137,9 @@ def test_a_pool_that_outlives_a_miss_works_for_the_next(run: Any) -> None:
 
 
 def test_a_wrapper_that_was_imported_during_a_miss_stands_for_the_original(
-    run: Any, project: Project, caplog: Log
+    run: Any, project: Project, caplog: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(os, "stat", inspect.unwrap(os.stat))  # the imitation of macOS wraps it
     app = defined(project, "return stat('data').st_ino", above="from os import stat")
     app.f()
     run(lambda: setattr(app, "stat", os.stat))
