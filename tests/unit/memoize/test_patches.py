@@ -136,10 +136,10 @@ def test_a_pool_that_outlives_a_miss_works_for_the_next(run: Any) -> None:
         assert notices(run, lambda: pool.submit(is_done).result())
 
 
+@mock.patch.object(os, "stat", inspect.unwrap(os.stat))  # the imitation of macOS wraps it
 def test_a_wrapper_that_was_imported_during_a_miss_stands_for_the_original(
-    run: Any, project: Project, caplog: Log, monkeypatch: pytest.MonkeyPatch
+    run: Any, project: Project, caplog: Log
 ) -> None:
-    monkeypatch.setattr(os, "stat", inspect.unwrap(os.stat))  # the imitation of macOS wraps it
     app = defined(project, "return stat('data').st_ino", above="from os import stat")
     app.f()
     run(lambda: setattr(app, "stat", os.stat))
