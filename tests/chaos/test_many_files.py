@@ -46,7 +46,7 @@ FILES = int(os.environ.get("MANY_FILES", "100000"))
 SIZES = {"hot": "64MiB", "warm": "64MiB", "cold": "20GiB"}  # a file counts as at least 128 KiB
 DOCUMENTED_BYTES = 110e6 + (1.9 + 1.15) * 64 * MiB  # docs/guides/cluster/deployment.md
 PROGRAM = sys.executable, "-u", "-m", "tiercluster"  # not forked, which would share memory
-POLL_S = 1.0  # more frequent statuses would take a fifth of the CPU time of a repair
+POLL_S = 1.0  # more frequent statuses would slow the repair down
 CONTENT = bytes(range(250)) * 4
 # A node that keeps the manifests whose files are yet to be planted.
 KEEPING_ORPHANS = """
@@ -121,7 +121,6 @@ def peak_bytes(pid: int) -> int:
 
 
 def has_all_copies(cluster: ClusterUnderTest) -> bool:
-    time.sleep(POLL_S)
     held = sum(count(cluster, node, "parts_held") for node in cluster.ids)
     is_all = held == min(len(cluster.ids), 2) * FILES
     return is_all and not any(count(cluster, node, "parts_to_copy") for node in cluster.ids)
@@ -132,7 +131,7 @@ def within_memory(cluster: ClusterUnderTest, step: str) -> Iterator[None]:
     """Check after a step that all values are there, and that full tiers fit beside the files."""
     began = time.monotonic()
     yield
-    wait_until(lambda: has_all_copies(cluster), "all copies", 3000.0)
+    wait_until(lambda: has_all_copies(cluster), "all copies", 3000.0, POLL_S)
     print(f"{step}: {time.monotonic() - began:.1f} s")
     noise = Random(0).randbytes(100_000)
     with cluster.client(serializer="bytes") as client:

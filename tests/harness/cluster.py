@@ -273,7 +273,10 @@ def _is_in_doubt(member: Member) -> bool:
 
 
 def wait_until(
-    condition: Callable[[], bool], what: str, timeout_s: float = WAIT_TIMEOUT_S
+    condition: Callable[[], bool],
+    what: str,
+    timeout_s: float = WAIT_TIMEOUT_S,
+    poll_s: float = 0.05,
 ) -> float:
     """Poll until the condition holds, and return the seconds that it took.
 
@@ -283,7 +286,7 @@ def wait_until(
     began = time.monotonic()
     while not _holds(condition):
         assert time.monotonic() - began < timeout_s, f"not within {timeout_s} s: {what}"
-        time.sleep(0.05)
+        time.sleep(poll_s)
     return time.monotonic() - began
 
 
