@@ -34,7 +34,10 @@ def prevent_sigpipe(connection: _socket.socket) -> None:
 
 @contextmanager
 def corked(connection: _socket.socket) -> Iterator[None]:
-    """Have Linux gather the block's sends into full packets. After an error, close the socket."""
+    """Have Linux gather the block's sends into full packets.
+
+    If the block raises, the socket stays corked, and the caller must close it.
+    """
     if sys.platform == "linux":
         connection.setsockopt(_socket.IPPROTO_TCP, _socket.TCP_CORK, 1)
     yield

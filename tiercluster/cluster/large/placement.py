@@ -52,7 +52,12 @@ def others_needed(me: Member | None, tier_map: TierMap) -> int:
 
 
 class Placement:
-    """Says which nodes should store each part of a large value, by one tier map."""
+    """Says which nodes should store each part of a large value, by one tier map.
+
+    Attributes:
+        up: The members that are UP, by ID.
+        durable: The IDs of those that count as a copy; see `counts_as_copy`.
+    """
 
     def __init__(self, tier_map: TierMap) -> None:
         self.map = tier_map
@@ -60,7 +65,7 @@ class Placement:
         self._ring = ring_of(tier_map)
         self._takers: dict[int, list[str]] = {}  # by slot
         self.up = {member.id: member for member in tier_map.members if member.state is NodeState.UP}
-        self.counted = {node for node, member in self.up.items() if counts_as_copy(member)}
+        self.durable = {node for node, member in self.up.items() if counts_as_copy(member)}
         self._open = {
             node
             for node, member in self.up.items()

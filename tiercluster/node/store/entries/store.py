@@ -140,7 +140,7 @@ class EntryStore:
         self.unpacked_bytes = 0
         self.is_sealed = False
         self.is_redundant = False
-        self._is_short = False  # see `_watch_room`
+        self._was_short = False  # at the last `_watch_room`, which acts when a shortage ends
         self._live = [NOT_LIVE] * 3
         self._generations = [0] * 3  # by place; see `watch_tiers`
         tier_health.on_trip = self.watch_tiers  # or its slots would seem complete until a tick
@@ -659,9 +659,9 @@ class EntryStore:
         That may be well after the space has returned, because a shrunk tier grows at its own pace.
         """
         self.missing.note_shortage(max(self.budget.own_bytes - self.budget.limit, 0))
-        was_short = self._is_short
-        self._is_short = self.budget.is_short
-        if was_short and not self._is_short and self.completeness.thinned:
+        has_ended = self._was_short and not self.budget.is_short
+        self._was_short = self.budget.is_short
+        if has_ended and self.completeness.thinned:
             self.completeness.lose(self.completeness.thinned.keys() & self.directory.kept)
 
     def drop(self, slot: int, now: float) -> None:

@@ -333,9 +333,10 @@ class Replicator:
             return
         table = self._table
         self._round_at = now + RETRY_S
-        is_needed = self._view.others_up or self._is_leaving or table.at_risk.amount.values
-        if not (is_needed and table.unverified):  # only this frees the memory of an emptied dict
-            table.unverified.clear()
+        if not table.unverified:
+            table.unverified.clear()  # a dict that was emptied item by item keeps its memory
+        elif not (self._view.others_up or self._is_leaving or table.at_risk.amount.values):
+            table.unverified.clear()  # there is no member to ask, and no risk to report
         due = (held for held in table.unverified if not held.is_active(now, WRITER_S))
         # Deferred parts do not wait for their next turn. Otherwise:
         # 1. A full member says BUSY, and looks for ended values before it evicts or refuses.
@@ -477,7 +478,7 @@ class Replicator:
     def _likely(self, part: Part, placement: Placement) -> list[str]:
         """Return the other members that probably have the part, and count as its replicas."""
         takers = placement.takers(part)[: len(placement.holders(part)) + MAX_STAND_INS]
-        return [node for node in takers if node != self._view.node and node in placement.counted]
+        return [node for node in takers if node != self._view.node and node in placement.durable]
 
     def _is_short(self, part: Part, placement: Placement, states: States) -> bool:
         found = [states.get((node, part)) for node in self._likely(part, placement)]

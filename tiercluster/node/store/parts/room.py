@@ -320,7 +320,7 @@ class Room:
         highest = max([victim.priority for victim in victims], default=0.0)
         self._budget.ranking.age(min(highest, self._budget.ranking.newest))
         for victim in victims:
-            if self._store.missing.blame(victim.size_bytes, victim.band, now):
+            if self._store.missing.count_eviction(victim.size_bytes, victim.band, now):
                 self._store.note_missing(victim, Loss.EVICTED)
         ids = [victim.id for victim in victims if not self._is_extra(victim)]
         self.tell_lacking([victim.id for victim in victims if self._is_extra(victim)])

@@ -50,7 +50,7 @@ class Missing:
     Attributes:
         slots: By slot, the persistent entries that were damaged, not restored, or discarded with
             their ledger.
-        evicted: By key, the expiries of the entries whose eviction was forced; see `blame`.
+        evicted: By key, the expiries of the entries that `count_eviction` found forced out.
         parts: The missing parts of large values, each with the cause.
         known: The slots of which this node has all persistent entries, or knows which it lacks.
         has_kept_rows: Whether the ledger has set rows aside for an absence, and given up none.
@@ -161,7 +161,7 @@ class Missing:
         if not size_bytes:
             self._yielded_bytes = 0
 
-    def blame(self, size_bytes: int, band: int, now: float) -> bool:
+    def count_eviction(self, size_bytes: int, band: int, now: float) -> bool:
         """Count an eviction, and return whether it was forced on a costly value.
 
         A full file system and incoming replicas force as many bytes of evictions as they take away.
@@ -179,7 +179,7 @@ class Missing:
 
     def note_evicted(self, key: bytes, worth: int, expires: float, now: float) -> None:
         """Count an eviction, and track a costly entry as possibly lost if it was forced out."""
-        is_forced = self.blame(bytes_in(worth), band_in(worth), now)
+        is_forced = self.count_eviction(bytes_in(worth), band_in(worth), now)
         if is_forced and len(self.evicted) < MAX_MISSING:
             self.evicted[key] = expires
 
