@@ -10,7 +10,6 @@ from tiercluster.common.units import check_tier_size
 from tiercluster.tiermap import (
     DEFAULT_REPLICAS,
     MAX_REPLICAS,
-    MAX_VOTERS,
     ON_ETCD,
     Voters,
     check_domain_name,
@@ -238,8 +237,6 @@ class NodeSettings:
             raise ValueError(f"node id {self.id!r}: 1 to 64 letters, digits, '-', '_' or '.'")
         for node, _ in self.peers:
             check_node_id(node)  # they go into the map
-        if len({self.id, *dict(self.peers)}) > MAX_VOTERS:
-            raise ValueError(f"at most {MAX_VOTERS} nodes can vote: start the others with --join")
         check_domain_name(self.host)
         check_domain_name(self.zone)
         if not 0 < self.max_unavailable <= 1:

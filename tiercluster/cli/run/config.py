@@ -35,7 +35,7 @@ from tiercluster.common.units import (
 from tiercluster.common.urls import refuse_url
 from tiercluster.node.settings import NOT_CONFIGURABLE, NodeSettings
 from tiercluster.node.workers.etcd_gateway import EtcdPlace, load_secrets
-from tiercluster.tiermap import check_domain_name
+from tiercluster.tiermap import MAX_VOTERS, check_domain_name
 
 from . import disk_size, layout
 
@@ -532,6 +532,8 @@ def _conflicts(settings: NodeSettings) -> Iterable[str]:
     ids = [node for node, _ in settings.peers]
     if len(set(ids)) < len(ids):
         yield "peers lists the same node twice"
+    if len({settings.id, *ids}) > MAX_VOTERS:
+        yield f"at most {MAX_VOTERS} nodes can vote: start the others with --join"
 
 
 def _is_beside(direct: str, settings: NodeSettings) -> bool:
