@@ -130,6 +130,7 @@ def words_plan(seed: int, scene: Scene) -> Plan:
     is_for_all = scene.command.startswith(("node drain", "node restore"))
     has_shards = is_for_all and Random(f"words' shards {seed}").random() < 0.5
     has_non_voter |= has_shards
+    voters = 3 if has_non_voter and not is_on_etcd else 0
     random = Random(f"words' plan {seed}")
     return Plan(
         seed=seed,
@@ -146,7 +147,8 @@ def words_plan(seed: int, scene: Scene) -> Plan:
         is_on_etcd=is_on_etcd,
         places=("/h1", "/h2", "/h3", "/h2") if has_shards else (),
         has_shards=has_shards,
-        voters=3 if has_non_voter and not is_on_etcd else 0,
+        voters=voters,
+        has_autopilot=bool(voters),
     )
 
 
