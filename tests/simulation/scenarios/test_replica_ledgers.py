@@ -13,6 +13,7 @@ from unittest.mock import patch
 import pytest
 
 from tests.simulation.checkers import internals
+from tests.simulation.models import cold_model
 from tests.simulation.models.scripts import Scripts
 from tests.simulation.worlds.absences import BACK_S
 from tiercluster.calls import api, gate, holds
@@ -164,6 +165,8 @@ def test_a_replicas_hung_ledger_delays_no_read_and_no_new_result(
     Scripts(cluster.network).start(cluster.clients[0], overwrite())
     assert longest_round_s(VOIDED_S) < usual_s + QUICK_S
     assert hung_at + 1.0 < changed_at[0] < hung_at + VOIDED_S
+    # The delete waits for the owner's own fsync, which the model sometimes makes slow.
+    monkeypatch.setattr(cold_model, "SYNC_S", [min(cold_model.SYNC_S)])
     assert seconds_of(cluster, cluster.api.delete(read, None), expected=True) < QUICK_S
 
 
