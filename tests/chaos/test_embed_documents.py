@@ -17,4 +17,4 @@ def test_only_new_documents_are_computed_after_a_broken_disk_and_a_crash() -> No
         pytest.skip("needs the dependency group stack")
     said = python_output(ROOT / "examples" / "embed_documents.py", timeout_s=900)
     assert re.findall(r"(\d+) documents, (\d+) computed", said) == [("400", "400"), ("440", "40")]
-    assert float(re.findall(r"saved ([\d.]+) s", said)[0]) > 0
+    assert float(re.findall(r"had taken ([\d.]+) s", said)[0]) > 0
