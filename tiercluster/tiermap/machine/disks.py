@@ -64,7 +64,7 @@ def disk_unplaced(tier_map: TierMap, command: DiskUnplaced) -> Verdict:
     if refusal := guard.refusal_of_unplacing(tier_map, member.id):
         return refused(f"refused by the guard: {refusal}")
     after = with_member(tier_map, replace(member, unplaced_in=tier_map.version + 1))
-    return done(after, f"{member.id}/cold has {UNPLACED}")
+    return done(after, f"{member.id}/cold is {UNPLACED}")
 
 
 def disk_placed(tier_map: TierMap, command: DiskPlaced) -> Verdict:
