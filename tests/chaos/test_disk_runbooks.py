@@ -6,7 +6,10 @@ import os
 import shutil
 import signal
 import subprocess
+import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from itertools import cycle, islice
 from pathlib import Path
 
@@ -259,6 +262,29 @@ def test_with_all_disks_full_the_cluster_decides_and_the_tier_makes_room(site: S
         )
         site.do("tier", "drain", REF, "--force", *WAIT)
         assert not list(site.cold.glob("*.blocks"))
+
+
+@pytest.mark.usefixtures("shared_disks")
+def test_a_tier_returns_after_a_runaway_log_has_taken_all_that_it_freed(site: Site) -> None:
+    """The free space is zero at every look, although the tier's share of the disk has shrunk."""
+
+    def run_away() -> None:
+        with (site.data("n2") / "runaway.log").open("wb", buffering=0) as log:
+            while not is_over.is_set():
+                with suppress(OSError):
+                    log.write(bytes(2**20))
+
+    is_over = threading.Event()
+    with site, ThreadPoolExecutor() as pool:
+        writer = pool.submit(run_away)
+        try:
+            site.wait_state(REF, "DOWN")
+            wait_until(lambda: site.shows("take its copies", "events"), "it has been out for long")
+        finally:
+            is_over.set()
+        writer.result()
+        site.wait_state(REF, "UP")
+        assert site.found() == len(site.values)
 
 
 # --- A slow disk --------------------------------------------------------------------------------

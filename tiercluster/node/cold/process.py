@@ -290,6 +290,8 @@ class ColdWorker:
         store = self._store
         failure = store.probe(commits)
         self._next_check = 0.0
+        if failure is not None and failure.kind is FailureKind.NO_SPACE:
+            self._gauge.note_full(started)
         if failure is not None:
             self._finish(token, failure, started)
         else:

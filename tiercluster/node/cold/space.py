@@ -12,6 +12,9 @@ from .directory import NAME
 
 CHANGE_SHARE = 16  # a change of the free space by 1 / CHANGE_SHARE causes a new measurement
 REST_FACTOR = 20  # times the CPU time of a measurement, before the next
+# Each measurement of a full disk evicts. A program that takes all that is freed must not get the
+# whole cache before an operator can stop it.
+FULL_EVERY_S = 30.0
 
 _LOGS = "-wal", "-shm"  # SQLite's; the store does not count them, so they are no room for it
 
@@ -30,6 +33,7 @@ class SpaceGauge:
         self._report = report
         self._thread: threading.Thread | None = None
         self._free_bytes: int | None = None  # at the last measurement
+        self._full_due = 0.0  # when `note_full` may next cause a measurement
 
     def poll(self) -> None:
         """Start a background measurement if the free space has changed by over 1 / CHANGE_SHARE.
@@ -44,6 +48,19 @@ class SpaceGauge:
             if before is None or abs(free_bytes - before) > before // CHANGE_SHARE:
                 self._thread = threading.Thread(target=self._measure, name="gauge", daemon=True)
                 self._thread.start()
+
+    def note_full(self, now: float) -> None:
+        """Have the next `poll` measure, at most every FULL_EVERY_S, since a write found no space.
+
+        The free space alone can hide that the sum has fallen:
+
+        1. The disk is full, so the tier evicts.
+        2. Another program takes what was freed, before the next `poll`.
+        3. The free space is zero, as before. The tier would stay out, and never evict again.
+        """
+        if now >= self._full_due:
+            self._full_due = now + FULL_EVERY_S
+            self._free_bytes = None
 
     def _measure(self) -> None:
         identity = os.path.join(self._directory, NAME)

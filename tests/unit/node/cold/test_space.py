@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from tiercluster.node.cold.directory import LEDGER, NAME
-from tiercluster.node.cold.space import SpaceGauge
+from tiercluster.node.cold.space import FULL_EVERY_S, SpaceGauge
 
 
 def measure(gauge: SpaceGauge) -> None:
@@ -43,6 +43,19 @@ def test_the_room_is_measured_whenever_the_free_space_has_changed_much(
     for free_bytes in (1600, 1510, 1400, 0, 0, 1):
         poll(free_bytes)
     assert reports == [1800, 1600, 200, 201]
+
+
+def test_a_disk_that_stays_full_is_measured_again_after_each_pause(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "statvfs", file_system(0))
+    reports = list[int]()
+    gauge = SpaceGauge(str(tmp_path), reports.append)
+    for pauses, size_bytes in ((0, 400), (0.9, 300), (1, 200), (1.9, 100)):
+        (tmp_path / NAME).write_bytes(bytes(size_bytes))
+        gauge.note_full(pauses * FULL_EVERY_S)
+        measure(gauge)
+    assert reports == [400, 200]
 
 
 @pytest.mark.parametrize(
