@@ -37,7 +37,7 @@ from .verdicts import (
 )
 
 UNPLACED = "still out of service: other nodes take its copies"
-PLACED = "refilled: it has all its copies again"
+PLACED = "refilled: it counts as a replica again"
 
 
 def disk_read_only(tier_map: TierMap, command: DiskReadOnly) -> Verdict:
