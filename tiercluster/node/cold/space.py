@@ -12,8 +12,8 @@ from .directory import NAME
 
 CHANGE_SHARE = 16  # a change of the free space by 1 / CHANGE_SHARE causes a new measurement
 REST_FACTOR = 20  # times the CPU time of a measurement, before the next
-# Each measurement of a full disk evicts. A program that takes all that is freed must not get the
-# whole cache before an operator can stop it.
+# The pause between the measurements that failed probes cause. Each one evicts, and another program
+# may take all that is freed.
 FULL_EVERY_S = 30.0
 
 _LOGS = "-wal", "-shm"  # SQLite's; the store does not count them, so they are no room for it
@@ -50,7 +50,7 @@ class SpaceGauge:
                 self._thread.start()
 
     def note_full(self, now: float) -> None:
-        """Have the next `poll` measure, at most every FULL_EVERY_S, since a write found no space.
+        """Have the next `poll` measure, at most every FULL_EVERY_S, since a probe found no space.
 
         The free space alone can hide that the sum has fallen:
 
