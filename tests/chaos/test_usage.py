@@ -61,6 +61,8 @@ def test_each_entry_counts_once_also_when_a_node_dies(tmp_path: Path) -> None:
         labelled = {name or "(default)": count for name, count in ENTRIES.items()}
         wait_until(lambda: scraped(cluster, "tiercluster_namespace_entries") == labelled, "shown")
         assert scraped(cluster, "tiercluster_namespace_hits_total") == {"(default)": 5}
+        # A stall during the writes leaves replicas incomplete, and the kill would then lose values.
+        assert cluster.order("status", "--wait").code == 0
         cluster.kill("n3")
         cluster.wait_state("n3", "DOWN")
         # A count is no snapshot: an entry that the backfill pushes out of hot may be met twice.
