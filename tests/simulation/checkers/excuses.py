@@ -323,6 +323,8 @@ class Excuses:
 
         A node whose disk is out gives up the entries there that a change may concern.
         """
+        if request.kind in WRITES:
+            self._note_late_write(node, keys_of(request))
         if self._plan.has_persistence:
             self._durability.disks.changed(self._changed_by(request))
         is_well = internals.uses_disk(node) and node.disk.plan is None
@@ -335,6 +337,22 @@ class Excuses:
         elif request.kind in WRITES:
             hidden = filter(self._lacks_replica, keys_of(request))
             self._evicted_at.update(dict.fromkeys(hidden, self._loop.now))
+
+    def _note_late_write(self, node: SimNode, keys: Sequence[bytes]) -> None:
+        """Record a write of the only copy on a node that has been removed by force.
+
+        The node takes writes until its lease ends. The next owner may answer before the node learns
+        of its removal, and so before `applied` records the loss.
+        """
+        member = self.map.member(node.name)
+        if member is None or member.state is not NodeState.LEFT or node.core is None:
+            return
+        believed = node.core.view.map
+        if believed.copies > 1:
+            return
+        for number in self._slots.keys() & map(slot_of, keys):
+            if holders(believed)[number] == (node.name,):
+                self._lose(self._slots[number])
 
     def _changed_by(self, request: Request) -> Sequence[bytes]:
         """Return the keys that a request may change.
