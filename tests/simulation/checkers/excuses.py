@@ -79,6 +79,7 @@ class _Slot:
     is_spread: tuple[bool, bool] = (False, False)  # it could be then: over domains, over machines
     has_fault: bool = False
     is_single: bool = False
+    moved_in: int = 0  # the version of the map in which its only copy last changed owners
     lost_at: float = -INF
     destroyed_at: float = -INF  # lost, and not for lack of room
     unreachable_at: float = -INF
@@ -245,6 +246,7 @@ class Excuses:
             slot.out |= gone.intersection(before[number]).difference(self.holders[number])
             is_single = slot.is_single or old.copies == 1 or new.copies == 1
             if is_single and before[number][:1] != self.holders[number][:1]:
+                slot.moved_in = new.version
                 self._lose(slot)
         self.look(clears=False)
 
@@ -293,21 +295,6 @@ class Excuses:
             if is_ousted and not internals.has_let_go(node):
                 self._stopped.discard(node.name)
 
-    def applied(self, node: SimNode, old: TierMap, new: TierMap) -> None:
-        """Record that a node has applied a new map.
-
-        A process takes writes for a slot until it learns that the slot has moved, or ends.
-        """
-        me = old.member(node.name)
-        if old.is_stopped or new.is_stopped:
-            return
-        if old.copies == 1 and me is not None and me.process == node.token:
-            before = holders(old)
-            after = holders(new)
-            for number, slot in self._slots.items():
-                if before[number] == (node.name,) != after[number][:1]:
-                    self._lose(slot)
-
     def struck(self, name: str) -> None:
         """Record that a fault has cost this node copies just now."""
         self._faulty_until[name] = max(self._faulty_until[name], self._loop.now)
@@ -339,20 +326,19 @@ class Excuses:
             self._evicted_at.update(dict.fromkeys(hidden, self._loop.now))
 
     def _note_late_write(self, node: SimNode, keys: Sequence[bytes]) -> None:
-        """Record a write of the only copy on a node that has been removed by force.
+        """Record a write of the only copy on a former owner.
 
-        The node takes writes until its lease ends. The next owner may answer before the node learns
-        of its removal, and so before `applied` records the loss.
+        A process takes writes for a slot until it learns that the slot has moved, or ends.
         """
-        member = self.map.member(node.name)
-        if member is None or member.state is not NodeState.LEFT or node.core is None:
-            return
+        assert node.core is not None
         believed = node.core.view.map
-        if believed.copies > 1:
+        me = believed.member(node.name)
+        if believed.copies > 1 or me is None or me.process != node.token:
             return
         for number in self._slots.keys() & map(slot_of, keys):
-            if holders(believed)[number] == (node.name,):
-                self._lose(self._slots[number])
+            slot = self._slots[number]
+            if believed.version < slot.moved_in and holders(believed)[number] == (node.name,):
+                self._lose(slot)
 
     def _changed_by(self, request: Request) -> Sequence[bytes]:
         """Return the keys that a request may change.

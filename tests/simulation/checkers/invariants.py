@@ -236,7 +236,6 @@ class Checkers:
 
     def _judge_map(self, node: SimNode, old: TierMap, new: TierMap) -> None:
         self._loop.note(node.name, f"uses map {new.version}")
-        self.excuses.applied(node, old, new)
         if old.version and not new.follows(old):  # it cannot trust its replicas any more
             self.excuses.struck(node.name)
             self._judge_skip(node, old, new)

@@ -185,11 +185,8 @@ class SimNode:
 
     def _end(self) -> None:
         assert self.cold is not None
-        assert self.core is not None
         self.is_up = self.is_running = False
-        excuses = self._checkers.excuses
-        excuses.look()
-        excuses.applied(self, self.core.view.map, excuses.map)
+        self._checkers.excuses.look()
         self.cold.die()
         self.core = self.control = self.cold = None
         self._network.died(self)
