@@ -100,10 +100,13 @@ class SecondCopies:
                 return False
             return sound[node].weight >= me.weight or slot not in self.filled_first(node)
 
+        short = {
+            nodes for nodes in set(usual) if me.id not in nodes and not sound.keys() >= set(nodes)
+        }
         return {
             slot
             for slot, nodes in enumerate(usual)
-            if me.id not in nodes + future[slot] and not sound.keys() >= set(nodes)
+            if nodes in short and me.id not in future[slot]
             if any(keeps(node, slot) for node in nodes)
         }
 
@@ -181,6 +184,7 @@ def _handing_back(tier_map: TierMap) -> set[tuple[str, int]]:
     return {
         (node, slot)
         for slot, nodes in enumerate(present)
+        if nodes != future[slot]
         for node in nodes
         if node not in future[slot]
     }

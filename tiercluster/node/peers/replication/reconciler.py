@@ -538,7 +538,7 @@ class _Offers:
             before = [()] * SLOTS
         for slot, (was, current) in enumerate(zip(before, self._disks, strict=True)):
             # If one copy is enough, it may have been on the holder that has gone.
-            if not set(was).issuperset(current) or (current != was and not self._needs_all):
+            if current != was and not (self._needs_all and set(was).issuperset(current)):
                 self._doubted.add(slot)
         self.is_leaving = is_leaving
         self._needs_all = needs_all
