@@ -18,9 +18,10 @@ A pure core. Times are monotonic seconds.
 
 from __future__ import annotations
 
-from math import exp, inf
+from math import inf
 from typing import NamedTuple
 
+from tiercluster.node.common.rates import RecentRate
 from tiercluster.node.store.entries.block_reads import PORTION, PORTION_BYTES
 from tiercluster.node.store.progress import Progress
 from tiercluster.tiermap import TierMap
@@ -71,22 +72,6 @@ def step_of(*, is_small: bool) -> Step:
     if is_small:
         return Step(min(SMALL_STEP_ENTRIES, PORTION), min(SMALL_STEP_BYTES, PORTION_BYTES))
     return Step(PORTION, PORTION_BYTES)
-
-
-class RecentRate:
-    """An amount per second, as an exponential average over about ``window_s``."""
-
-    def __init__(self, window_s: float) -> None:
-        self._window_s = window_s
-        self._rate = 0.0
-        self._added_at = -inf
-
-    def add(self, amount: float, now: float) -> None:
-        self._rate = self.at(now) + amount / self._window_s
-        self._added_at = now
-
-    def at(self, now: float) -> float:
-        return self._rate * exp(min(self._added_at - now, 0.0) / self._window_s)
 
 
 class BackgroundBudget:
