@@ -17,7 +17,6 @@ from tests.harness.promise import Oracle
 from tests.harness.traffic import owned_by, write
 from tiercluster import Client
 
-HANG_MS = 1000
 READING_S = 10.0
 SMALL = {"hot": "2MiB", "warm": "1MiB", "cold": "64MiB"}
 
@@ -85,7 +84,7 @@ def test_a_hung_disk_costs_hot_hits_at_most_a_tenth(tmp_path: Path) -> None:
         HotReads(client, control, hot).run(0.5)
         before = HotReads(client, control, hot).run(READING_S)
         memory = memory_bytes(cluster.processes["n1"].pid)
-        hang = ("fault", "inject", "n1/cold", "--kind", "hang", "--ms", str(HANG_MS))
+        hang = ("fault", "inject", "n1/cold", "--kind", "hang")
         assert cluster.order(*hang).code == 0
         injected = time.monotonic()
         during = HotReads(client, control, hot)
@@ -102,7 +101,6 @@ def test_a_hung_disk_costs_hot_hits_at_most_a_tenth(tmp_path: Path) -> None:
     slowdown = during.against_control() / before.against_control()
     report(
         "hung_disk",
-        hang_ms=HANG_MS,
         before_p50_us=before.microseconds(0.5),
         during_p50_us=during.microseconds(0.5),
         before_p99_us=before.microseconds(0.99),

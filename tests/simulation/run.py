@@ -14,6 +14,7 @@ from tests.simulation.worlds.caps import CAPS
 from tests.simulation.worlds.plan import (
     Plan,
     absences_plan,
+    busy_plan,
     claims_plan,
     clocks_plan,
     crashes_plan,
@@ -77,6 +78,7 @@ KINDS: dict[str, tuple[Kind, str]] = {
     "users": (_varied(users_plan), "all kinds of calls, work by the book"),
     "mixed": (_varied(mixed_plan), "all kinds of calls, and of faults"),
     "idle": (idle_plan, "tiers fail while nobody calls"),
+    "busy": (busy_plan, "healthy disks with long queues"),
     "claims": (_persistent(claims_plan), "cached functions and their invalidation"),
     "clocks": (_persistent(clocks_plan), "wall clocks jump, machines reboot"),
     "large": (large_plan, "values in parts"),

@@ -19,6 +19,7 @@ ELSEWHERE = {
         "chaos/test_rotation.py::test_all_keys_are_rotated",
     ],
     "Nodes are too far apart": ["chaos/test_slow_links.py::test_doctor_names_a_node_that_is_too"],
+    "A saturated disk": ["chaos/test_busy_disks.py::test_a_job_that_saturates_the_disks"],
     "Start a cluster": ["integration/test_secrets.py::test_no_secret_is_shown_by_a_running"],
     "Two clusters share an address": ["chaos/test_directories.py::test_a_stranger_is_critical"],
     "Add a node": [

@@ -195,7 +195,7 @@ class Admin:
             tier: ``"hot"``, ``"warm"`` or ``"cold"``.
             kind: ``"eio"``, ``"enospc"``, ``"slow"``, ``"corrupt"`` or ``"hang"``; ``""`` clears
                 the fault.
-            ms: For ``"slow"`` and ``"hang"``, the delay in milliseconds.
+            ms: For ``"slow"``, the delay in milliseconds. A hang lasts as long as the fault.
             rate: The fraction of operations affected, from 0 to 1.
             for_ms: Milliseconds until the fault clears itself. With 0 it lasts until it is cleared.
 

@@ -76,6 +76,12 @@ def drop_cached(fd: int) -> None:
         os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
+def stop_readahead(fd: int) -> None:
+    """Have reads of this open file fetch only what they ask for."""
+    if sys.platform == "linux":
+        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_RANDOM)
+
+
 def read_cached(fd: int, start: int, size: int) -> memoryview | None:
     """Return a range of a file if it is in the page cache; else start readahead and return None."""
     if sys.platform != "linux":

@@ -70,11 +70,31 @@ def map_file(fd: int, size_bytes: int, is_writable: bool) -> tuple[memoryview, b
         raise OSError(number, os.strerror(number))
     memory = (ctypes.c_ubyte * size_bytes).from_address(address)
     weakref.finalize(memory, libc.munmap, address, size_bytes).atexit = False
-    pages = ctypes.create_string_buffer(-(-size_bytes // mmap.PAGESIZE))
-    was_in_memory = not libc.mincore(address, size_bytes, pages) and 0 not in pages.raw
+    was_in_memory = _is_in_memory(address, size_bytes)
     is_loaded = _load_pages(address, size_bytes)
     view = memoryview(memory).cast("B")
     return view if is_writable else view.toreadonly(), was_in_memory, is_loaded
+
+
+def is_cached(fd: int, start: int, size_bytes: int) -> bool:
+    """Return whether a range of a file is in the page cache, without starting to read it.
+
+    ``start`` is a multiple of the page size. The result is False if the system cannot tell.
+    """
+    if sys.platform == "win32":
+        return False
+    libc = _libc()
+    address = libc.mmap(None, size_bytes, mmap.PROT_READ, mmap.MAP_SHARED, fd, start)
+    if address == _MAP_FAILED:
+        return False
+    is_in_memory = _is_in_memory(address, size_bytes)
+    libc.munmap(address, size_bytes)
+    return is_in_memory
+
+
+def _is_in_memory(address: int, size_bytes: int) -> bool:
+    pages = ctypes.create_string_buffer(-(-size_bytes // mmap.PAGESIZE))
+    return not _libc().mincore(address, size_bytes, pages) and 0 not in pages.raw
 
 
 def _load_pages(address: int, size_bytes: int) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import _socket  # gevent replaces `socket.socket` by one that never waits in the kernel
 import errno
+import select
 import struct
 import sys
 from collections.abc import Iterator
@@ -43,6 +44,15 @@ def corked(connection: _socket.socket) -> Iterator[None]:
     yield
     if sys.platform == "linux":
         connection.setsockopt(_socket.IPPROTO_TCP, _socket.TCP_CORK, 0)
+
+
+def has_room(connection: _socket.socket) -> bool:
+    """Return whether a short send would return at once. Always False on Windows."""
+    if sys.platform == "win32":
+        return False
+    poll = select.poll()
+    poll.register(connection, select.POLLOUT)
+    return bool(poll.poll(0))
 
 
 def tcp_socket(family: int) -> _socket.socket:

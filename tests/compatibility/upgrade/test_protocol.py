@@ -23,6 +23,7 @@ DIGESTS = {
     5: "a79a61f23f0825fd",
     6: "268290961a661252",
     7: "898668c9acad21e7",
+    8: "466d202bde634cff",
 }
 EXCHANGED_FORMATS = "map", "parts", "raft", "values"
 

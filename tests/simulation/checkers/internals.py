@@ -20,7 +20,7 @@ from tiercluster.node.store.tables.key_hashes import ALL_WORDS
 from tiercluster.node.store.tables.ledger_table import address_of, id_at
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, UNCHECKED, WARM
 from tiercluster.store.parts import Part
-from tiercluster.tiermap import TIERS
+from tiercluster.tiermap import TIERS, Tier
 
 if TYPE_CHECKING:
     from tests.simulation.models.node_model import SimNode
@@ -42,6 +42,12 @@ def parts(node: SimNode) -> Collection[Part]:
     """Return the parts that the node believes it has or is receiving."""
     held: Collection[Part] = _engine(node).store.parts.held
     return held
+
+
+def has_memory_fault(node: SimNode, tier: Tier) -> bool:
+    """Return whether a fault is injected into the hot or the warm tier."""
+    core: Any = node.core
+    return bool(getattr(core.engine.store, tier).faults.is_on)
 
 
 def has_parts_without_room(node: SimNode) -> bool:

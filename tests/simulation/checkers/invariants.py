@@ -47,6 +47,7 @@ from tiercluster.tiermap import (
     ReportUnreachable,
     Restore,
     Tier,
+    TierFailed,
     TierMap,
     TierRecovered,
     TierRef,
@@ -56,6 +57,7 @@ from tiercluster.tiermap import (
 from . import ledger_checkers
 from .copies import EACH, ReplicationReceiver
 from .excuses import Excuses
+from .internals import has_memory_fault
 from .misses import Misses
 from .promises import INF, Call, Promises, Violation
 
@@ -66,6 +68,9 @@ __all__ = ["Call", "Checkers", "Violation"]
 
 NO_LEASE = "voted out means without a lease"
 GAPS_ARE_KNOWN = "gaps are known"
+STAYS_UP = "a healthy tier stays up"
+FAULT_SHOWS_S = 1.5  # from a fault to the trip that it causes
+SLOWNESS_SHOWS_S = 6.0  # the same for a slow tier, until its ejection is committed
 _NO_MAP = TierMap()
 
 
@@ -122,6 +127,9 @@ class Checkers:
             return  # it may follow an earlier map than the newest
         if new.version != old.version + 1 or new.ring_version < old.ring_version:
             raise Violation("versions grow", f"map {old.version} then {new.version}")
+        if isinstance(command, TierFailed) and command.is_slow:
+            (node,) = [node for node in self.nodes if node.name == command.ref.node]
+            self._judge_failover(node, command.ref.tier, SLOWNESS_SHOWS_S, command.reason)
         if isinstance(command, ReportUnreachable):
             self._judge_vote(old, new, command)
         if new.displaced_in < new.version and not new.is_stopped:
@@ -208,6 +216,16 @@ class Checkers:
         if isinstance(report, TierTripped):
             self._loop.note(node.name, f"trips {report.tier} @{report.generation} {report.kind}")
             self._out_since[TierRef(node.name, report.tier)] = self._loop.now
+            self._judge_failover(node, report.tier, FAULT_SHOWS_S, str(report.evidence))
+
+    def _judge_failover(self, node: SimNode, tier: Tier, within_s: float, why: str) -> None:
+        """Check that a fault has hit a tier lately, since that is being taken out of service."""
+        if tier is Tier.COLD:
+            is_healthy = node.disk.faulty_at < self._loop.now - within_s
+        else:
+            is_healthy = not has_memory_fault(node, tier)
+        if is_healthy:
+            raise Violation(STAYS_UP, f"{node.name}/{tier} is taken out: {why}")
 
     # --- a node's steps -------------------------------------------------------------------------
 
@@ -326,7 +344,7 @@ class Checkers:
                 self._is_moment("taken", node.name)
 
     def replied(self, node: SimNode, identity: bytes, reply: Reply) -> None:
-        if reply.kind not in DATA:
+        if reply.kind not in DATA or reply.status is Status.WAITING:
             return
         client = _client_of(identity)
         if reply.status in (Status.MOVED, Status.UNKNOWN_OUTCOME):

@@ -44,6 +44,14 @@ class End:
         self._is_closed = False
         self.other = self
         self.name = b""
+        self.has_had_notice = False
+        self._noticed_at = 0.0
+
+    def notify(self) -> None:
+        """Send a notice, which restarts the other end's timeout."""
+        if not self._is_closed and self._network.is_free(self._host, self.other._host):
+            self.other._noticed_at = self._network.loop.now
+            self.other.has_had_notice = True
 
     def send(self, data: bytes) -> None:
         if self._is_closed:
@@ -69,7 +77,7 @@ class End:
                     if self._inbox[0][1] == _HUNG_UP:
                         break
                     return self._inbox.popleft()[1]
-            if loop.now >= began + idle_s:
+            if loop.now >= max(began, self._noticed_at) + idle_s:
                 raise TimeoutError("timed out")
             yield min(MIN_POLL_S + (loop.now - began) / 2, MAX_POLL_S)
         raise ConnectionResetError("the other side has hung up")
@@ -94,6 +102,7 @@ def connect(
         ours.close()
         raise NotOpened(str(error)) from error
     ours.name = ticket.secret
+    ours.has_had_notice = False
     return ours
 
 
@@ -140,6 +149,8 @@ class _ClientChannel:
         into[:] = self.received[:size_bytes]
         self.received = self.received[size_bytes:]
         self.moved_bytes += len(into)
+
+    receive_piece = receive
 
     def store(self, views: Iterable[memoryview]) -> None:
         for view in views:

@@ -3,6 +3,7 @@
 Behaves as `node/cold/process.py`: commands one after the other, a marker only after a clean close,
 the oldest blocks go when there is no more room. The blocks outlive the process, and so do the
 files of parts (`parts_model`) and the ledger (`ledger_model`), which has a thread of its own.
+All of them share the disk's one queue, which is served in order and at the disk's rate.
 """
 
 from __future__ import annotations
@@ -15,9 +16,11 @@ from dataclasses import dataclass, field
 import cbor2
 
 from tests.simulation.checkers.internals import keys_in
+from tiercluster.node.cold.activity import REPORT_S
 from tiercluster.node.cold.process import CHECK_S
 from tiercluster.node.common.blocks import Packer
 from tiercluster.node.common.cold_messages import (
+    ColdActivity,
     ColdAnswer,
     ColdBlocks,
     ColdClose,
@@ -57,6 +60,7 @@ SERVICE_S = (0.00005, 0.0008)  # of one operation on a disk that is well
 SYNC_S = (0.001, 0.001, 0.01, 0.04)  # the most that the ledger takes before and after a commit
 STALL_STEP_S = 0.05
 READS_FASTER = 8  # than writes, on a slow disk
+ORDINARY_BYTES_PER_S = 125e6  # values are tiny here, so a disk reports its work as if at this rate
 APPLIED_ANYWAY = 0.2  # of the commits that fail
 
 _PACKER = Packer()
@@ -77,6 +81,9 @@ class Disk:
     plan: FaultPlan | None = None
     capacity_bytes: int = 0  # as the last write said
     bytes_per_s: float = math.inf  # written
+    free_at: float = 0.0  # when its queue will be empty
+    worked_s: float = 0.0  # the length of all work that was ever queued
+    faulty_at: float = -math.inf  # when a fault last hit one of its operations
     sync_s: float = 0.0  # only the probe of a tier that is out waits for that
     commit_s: float = 0.0  # added to each commit of the ledger
     doubtful_commits: float = 0.0  # the share that take effect, and are reported as failed
@@ -100,6 +107,20 @@ class Disk:
     @property
     def used_bytes(self) -> int:
         return self.size_bytes + self.file_bytes + (self.ledger.used_bytes if self.ledger else 0)
+
+    def enqueue(self, work_s: float, now: float) -> float:
+        """Queue some work, and return the seconds until it is done."""
+        self.free_at = max(self.free_at, now) + work_s
+        self.worked_s += work_s
+        return self.free_at - now
+
+    def move(self, size_bytes: float, now: float) -> float:
+        """Queue a write of this size, and return the seconds until it is done."""
+        return self.enqueue(size_bytes / self.bytes_per_s, now)
+
+    def done_s(self, now: float) -> float:
+        """Return the length of all work that the disk has done."""
+        return self.worked_s - max(self.free_at - now, 0.0)
 
     def block(self, number: int, heads: bool = False) -> bytes | None:
         """Return a block of the log, or of the ledger if the number is negative."""
@@ -150,9 +171,11 @@ class ColdModel:
         self._loop = network.loop
         self._slow_close_s = slow_close_s
         self.disk = disk
-        self._tell = tell
+        self._to_shard = tell
         self._host = host
-        self.parts = PartsModel(self, network, host, tell)
+        self.parts = PartsModel(self, network, host, self._tell)
+        self._is_reporting = False
+        self.reported_at = 0.0
         self.waiting: deque[ColdCommand] = deque()
         self._ledger_work: Thread[None] | None = None
         self._is_busy = False
@@ -178,7 +201,42 @@ class ColdModel:
         self.waiting.append(command)
         self.longest = max(self.longest, len(self.waiting))
         self.resume()
+        if not self._is_reporting:
+            self._is_reporting = True
+            self.reported_at = self._loop.now
+            self._run(self._report())
         return True
+
+    def _run(self, thread: Thread[None]) -> None:
+        run_thread(self._loop, thread, lambda: self._host.is_running or self._is_dead)
+
+    def _tell(self, answer: ColdAnswer) -> None:
+        if isinstance(answer, ColdFailed | ColdDied) or getattr(answer, "damaged", None):
+            self.disk.faulty_at = self._loop.now
+        self._to_shard(answer)
+
+    def _report(self) -> Thread[None]:
+        """Send signs of life as `ActivityReporter` does."""
+        loop = self._loop
+        disk = self.disk
+        while True:
+            began = loop.now
+            done_s = disk.done_s(began)
+            yield REPORT_S
+            is_idle = self.parts.is_idle and not (self._is_busy or self._ledger_work)
+            if self._is_dead or is_idle:
+                break
+            asked_at = loop.now
+            while disk.plan and loop.now < asked_at + disk.plan.stall_s and not self._is_dead:
+                disk.faulty_at = loop.now
+                yield STALL_STEP_S
+            yield disk.move(0, loop.now)
+            if self._is_dead:
+                break
+            moved_bytes = int((disk.done_s(loop.now) - done_s) * ORDINARY_BYTES_PER_S)
+            self.reported_at = loop.now
+            self._tell(ColdActivity(loop.now - began, 0, max(moved_bytes, 0), is_awaited=True))
+        self._is_reporting = False
 
     def _kill(self) -> None:
         """Kill the cold process. The next command starts another."""
@@ -225,22 +283,30 @@ class ColdModel:
         if isinstance(first, ColdOpen) and not first.wipe and self.disk.ledger:
             self._tell(ColdOpening(len(self.disk.index) if self.disk.marker else 0))
         self._is_busy = True
-        began = self._loop.now
-        command = self.waiting.popleft()
-        took_s = self.service_s() + self._moved_bytes(command) / self.disk.bytes_per_s
-        if self._slow_close_s and isinstance(command, ColdClose):
-            took_s += self._loop.uniform(0.0, self._slow_close_s)
-        if may_reopen:
-            took_s += self.disk.sync_s
-            began += self.disk.sync_s
-        self._loop.after(took_s, self._finish, command, began, self._kills)
+        self._loop.after(0.0, self._run, self._serve(self.waiting.popleft(), may_reopen))
 
-    def service_s(self) -> float:
-        took_s = self._loop.uniform(*SERVICE_S)
-        plan = self.disk.plan
+    def _serve(self, command: ColdCommand, may_reopen: bool) -> Thread[None]:
+        kills = self._kills
+        began = self._loop.now
+        yield from self.operation(self._moved_bytes(command))
+        if self._slow_close_s and isinstance(command, ColdClose):
+            yield self._loop.uniform(0.0, self._slow_close_s)
+        if may_reopen:
+            began += self.disk.sync_s
+            yield self.disk.sync_s
+        self._finish(command, began, kills)
+
+    def operation(self, size_bytes: float = 0.0, more_s: float = 0.0) -> Thread[None]:
+        """Wait for the disk to move so many bytes. An injected hang ends with its fault."""
+        loop = self._loop
+        disk = self.disk
+        plan = disk.plan
         if plan is not None and plan.delay_s and plan.hits(self._count):
-            took_s += plan.delay_s
-        return took_s
+            until = loop.now + plan.delay_s
+            while disk.plan is plan and loop.now < until and not self._is_dead:
+                disk.faulty_at = loop.now
+                yield min(STALL_STEP_S, until - loop.now)
+        yield loop.uniform(*SERVICE_S) + more_s + disk.move(size_bytes, loop.now)
 
     def _moved_bytes(self, command: ColdCommand) -> float:
         match command:
@@ -254,10 +320,6 @@ class ColdModel:
 
     def _finish(self, command: ColdCommand, began: float, kills: int) -> None:
         if self._is_dead or kills != self._kills:
-            return
-        if not self._host.is_running:  # a stopped process does not go on; `resume` comes later
-            self._is_busy = False
-            self.waiting.appendleft(command)
             return
         answer = self._carry_out(command, self._loop.now - began)
         self._is_busy = False
@@ -436,7 +498,7 @@ class ColdModel:
         is_commit = isinstance(command, ColdCommit)
         began = loop.now
         sync_s = loop.random.choice(SYNC_S)
-        yield self.service_s() + loop.uniform(0.0, sync_s)
+        yield from self.operation(more_s=loop.uniform(0.0, sync_s))
         result: object = self.failure(writes=is_commit)
         if not isinstance(command, ColdCommit):
             slots = cbor2.loads(command.slots)
@@ -444,8 +506,9 @@ class ColdModel:
         elif result is None or (disk.is_mounted and loop.chance(APPLIED_ANYWAY)):
             stalled_at = loop.now
             while loop.now < stalled_at + disk.commit_s:  # healing ends the stall
+                disk.faulty_at = loop.now
                 yield STALL_STEP_S
-            yield (len(command.data) + sum(map(len, command.values))) / disk.bytes_per_s
+            yield disk.move(len(command.data) + sum(map(len, command.values)), loop.now)
             committed = self._commit(Commit.decode(command.data, command.values))
             is_doubtful = disk.doubtful_commits and loop.chance(disk.doubtful_commits)
             result = result or (_DOUBTFUL if is_doubtful else committed)

@@ -8,7 +8,7 @@ stays usable while open.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from math import inf
 from typing import TYPE_CHECKING
@@ -17,10 +17,11 @@ import cbor2
 
 from tiercluster.cluster.large.channels import NotOpened, Timeouts
 from tiercluster.cluster.large.tickets import MAGIC, IdleChannels, read_ticket
+from tiercluster.node.cold.parts import WATCH_S
 from tiercluster.node.common.cold_messages import (
+    SILENT_S,
     ColdAnswer,
     ColdCheckParts,
-    ColdCreatePart,
     ColdCutChannels,
     ColdFailed,
     ColdListParts,
@@ -40,10 +41,7 @@ from .network import Host, Network
 if TYPE_CHECKING:
     from .cold_model import ColdModel
 
-# A fifth of the product's timeouts.
-CREATION_S = 3.0
-DISK_S = 1.0
-IDLE_S = 2.0
+IDLE_S = 2.0  # a fifth of the product's
 FULL_S = 0.5  # after a write has found no space, in which evictions count as its consequence
 SYNC_S = 0.2  # the most that a sync takes
 PIECE_S = 0.004  # the most that a piece takes longer than a block
@@ -88,7 +86,7 @@ class PartsModel:
         self._network = network
         self._loop = network.loop
         self._host = host
-        self._in_order: deque[ColdCreatePart | ColdRemoveParts | ColdListParts] = deque()
+        self._in_order: deque[ColdMovePart | ColdRemoveParts | ColdListParts] = deque()
         self._threads: dict[int, Thread[None]] = {}  # by the token of their first command
         self._created: dict[int, bytes | Failure] = {}  # by the token of the transfer
         self.sockets: dict[int, End] = {}
@@ -105,7 +103,7 @@ class PartsModel:
             self._hang_up(command.token)
         elif isinstance(command, ColdMovePart):
             if command.creates:
-                self.carry_out(ColdCreatePart(-command.token, command.part), None)
+                self._queue_in_order(-command.token, command)
             self._start(command.token, self._transfer(command))
         elif isinstance(command, ColdCheckParts):
             names = [read_part(packed).name for packed in cbor2.loads(command.parts)]
@@ -114,9 +112,14 @@ class PartsModel:
         elif isinstance(command, ColdSyncParts):
             self._start(command.token, self._sync(command))
         else:
-            self._in_order.append(command)
-            if len(self._in_order) == 1:
-                self._start(command.token, self._change_directory())
+            self._queue_in_order(command.token, command)
+
+    def _queue_in_order(
+        self, thread: int, command: ColdMovePart | ColdRemoveParts | ColdListParts
+    ) -> None:
+        self._in_order.append(command)
+        if len(self._in_order) == 1:
+            self._start(thread, self._change_directory())
 
     def interrupt(self) -> None:
         """Break the channels of the transfers under way, and the idle ones."""
@@ -159,19 +162,19 @@ class PartsModel:
 
     def _change_directory(self) -> Thread[None]:
         while self._in_order:
-            yield self._cold.service_s()
+            yield from self._cold.operation()
             command = self._in_order.popleft()
-            failure = self._cold.failure(writes=isinstance(command, ColdCreatePart))
+            failure = self._cold.failure(writes=isinstance(command, ColdMovePart))
             outcome = failure or self._change(command)
-            if command.token < 0:  # on behalf of a transfer
-                self._created[-command.token] = outcome
+            if isinstance(command, ColdMovePart):
+                self._created[command.token] = outcome
             else:
                 self._answer(command, outcome)
 
-    def _change(self, command: ColdCreatePart | ColdRemoveParts | ColdListParts) -> bytes | Failure:
+    def _change(self, command: ColdMovePart | ColdRemoveParts | ColdListParts) -> bytes | Failure:
         files = self._disk.files
         match command:
-            case ColdCreatePart():
+            case ColdMovePart():
                 part = read_part(command.part)
                 files.pop(part.name, None)
                 if failure := self._cold.no_room(self._disk.used_bytes + file_bytes(part)):
@@ -191,7 +194,7 @@ class PartsModel:
 
     def _sync(self, command: ColdSyncParts) -> Thread[None]:
         files = [*filter(None, map(self._disk.files.get, command.names.split()))]
-        yield self._cold.service_s() + self._loop.uniform(0.0, SYNC_S)
+        yield from self._cold.operation(more_s=self._loop.uniform(0.0, SYNC_S))
         failure = self._cold.failure(writes=False)
         for file in files:
             file.is_synced |= file.is_whole and not failure
@@ -222,11 +225,8 @@ class PartsModel:
         self._hang_up(order.token)
 
     def _await_file(self, order: ColdMovePart) -> Thread[None]:
-        until = self._loop.now + CREATION_S
         while order.creates and order.token not in self._created:
-            if self._loop.now > until:
-                raise _DiskError(Failure(FailureKind.TIMEOUT, "it hangs"))
-            yield PIECE_S
+            yield from self._with_notices(order, iter([PIECE_S]))
         if failure := self._created.pop(order.token, None):
             raise _DiskError(failure)
 
@@ -255,7 +255,7 @@ class PartsModel:
             size_bytes = min(bytes_of(1), order.end - start)
             while end and order.is_write and len(data) < size_bytes:
                 data += yield from end.receive(IDLE_S)
-            yield from self._at_disk(order.is_write)
+            yield from self._at_disk(order, size_bytes)
             if order.is_write:
                 file.pieces[start] = data[:size_bytes]
                 data = data[size_bytes:]
@@ -270,10 +270,22 @@ class PartsModel:
             self._note(f"has all of {name}")
         return data
 
-    def _at_disk(self, is_write: bool) -> Thread[None]:
+    def _at_disk(self, order: ColdMovePart, size_bytes: int) -> Thread[None]:
         self._disk.moves_piece()
-        took_s = self._cold.service_s() + self._loop.uniform(0.0, PIECE_S)
-        yield min(took_s, DISK_S)
-        failure = self._cold.failure(writes=is_write, reads=not is_write)
-        if failure or took_s > DISK_S:
-            raise _DiskError(failure or Failure(FailureKind.TIMEOUT, "it hangs"))
+        operation = self._cold.operation(size_bytes, self._loop.uniform(0.0, PIECE_S))
+        yield from self._with_notices(order, operation)
+        if failure := self._cold.failure(writes=order.is_write, reads=not order.is_write):
+            raise _DiskError(failure)
+
+    def _with_notices(self, order: ColdMovePart, waits: Iterator[float]) -> Thread[None]:
+        """Wait for the disk, and send notices on the transfer's channel as the watchdog does."""
+        loop = self._loop
+        for wait_s in waits:
+            until = loop.now + wait_s
+            while (left_s := until - loop.now) > 1e-9:
+                yield min(left_s, WATCH_S)
+                end = self.sockets.get(order.token)
+                is_working = loop.now < self._cold.reported_at + SILENT_S
+                may_wait = loop.now < self._disk.free_at or (order.is_patient and is_working)
+                if end and may_wait and not order.to:
+                    end.notify()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from itertools import count
 from typing import Any
 
@@ -17,6 +19,7 @@ from .loop import Loop
 from .network import Network
 
 CALL_S = 1.0
+SLICE_S = 0.1  # a tenth of the product's, like the times of an upload's lease
 
 
 class Traced(Swallowed):
@@ -38,6 +41,7 @@ class Scripts:
         self._network = network
         self._working = 0
         self._steps = count()
+        self._running: dict[int, Callable[[], None]] = {}  # what each job calls at its end, by id
 
     def start(self, client: SimClient, procedure: Procedure[None]) -> None:
         self._working += 1
@@ -48,26 +52,44 @@ class Scripts:
         while self._working:
             self._loop.run(self._loop.now + 0.1)
 
-    def _run_jobs(self, client: SimClient, procedure: Any, together: Any) -> None:
-        """Run transfers concurrently, in place of `transfer._run_together`."""
-        (jobs,) = together.args
-        ended = count(1)
+    def _run_jobs(self, client: SimClient, procedure: Any, work: Any) -> None:
+        """Run transfers concurrently, in place of `transfer._run_together` and `_wait_for`."""
+        (jobs,) = work.args
 
         def thread(job: transfer.Job) -> Thread[None]:
             yield from run_job(self._network, client, job)
             self._loop.note(client.name, f"channel to {job.node}: {job.moved_bytes} {job.error!r}")
-            if next(ended) == len(jobs):
-                self._go_on(client, procedure)
+            self._running.pop(id(job))()
 
+        def resume(is_due: bool) -> None:
+            running = [job for job in jobs if id(job) in self._running]
+            if waits and (is_due or not running):
+                waits.clear()
+                self._go_on(client, procedure, answer=running)
+
+        waits = [self._loop.now]  # emptied once the procedure has been resumed
+        self._loop.after(SLICE_S, partial(resume, is_due=True))
+        is_new = "own" in work.keywords
         for job in jobs:
-            run_thread(self._loop, thread(job), lambda: client.is_running)
+            if is_new or id(job) in self._running:
+                self._running[id(job)] = partial(resume, is_due=False)
+        if is_new:
+            for job in jobs:
+                run_thread(self._loop, thread(job), lambda: client.is_running)
+        resume(is_due=False)
 
-    def _go_on(self, client: SimClient, procedure: Any, error: BaseException | None = None) -> None:
+    def _go_on(
+        self,
+        client: SimClient,
+        procedure: Any,
+        error: BaseException | None = None,
+        answer: object = None,
+    ) -> None:
         if not client.is_running:
-            self._loop.after(0.05, self._go_on, client, procedure, error)
+            self._loop.after(0.05, self._go_on, client, procedure, error, answer)
             return
         try:
-            step = procedure.send(None) if error is None else procedure.throw(error)
+            step = procedure.send(answer) if error is None else procedure.throw(error)
         except StopIteration:
             self._working -= 1
             return

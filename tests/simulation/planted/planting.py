@@ -19,6 +19,7 @@ from tests.simulation.worlds.plan import (
     SMALL_TIER_BYTES,
     Plan,
     absences_plan,
+    busy_plan,
     crashes_plan,
     directories_plan,
     domains_plan,
@@ -140,12 +141,15 @@ class Bug(NamedTuple):
     has_directories: bool = False  # likewise
     has_ordeals: bool = False  # likewise
     is_single: bool = False  # likewise
+    has_busy_disks: bool = False  # likewise
     changes: Mapping[str, Any] = MappingProxyType({})  # to the plan, of whichever kind
 
     def plan(self, seed: int) -> Plan:
         return replace(self._plan_of_its_kind(seed), **self.changes)
 
     def _plan_of_its_kind(self, seed: int) -> Plan:
+        if self.has_busy_disks:
+            return busy_plan(plan_of(seed))
         if self.has_ordeals:
             return replace(precious_plan(plan_of(2 * seed)), seed=seed)
         if self.is_single:

@@ -1,11 +1,13 @@
-"""Bugs that only an idle cluster shows."""
+"""Bugs in judging tiers, most of which only an idle cluster shows."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from typing import Any
 
+from tests.simulation.checkers.invariants import STAYS_UP
 from tests.simulation.worlds.idle import BACK, CLOSED, OUT
+from tiercluster.node.failover import disk_activity
 from tiercluster.node.failover.tier_health import TierHealth
 from tiercluster.node.store import probes
 from tiercluster.node.store.entries.block_writer import BlockWriter
@@ -28,6 +30,9 @@ PROBE_BUGS = {
         set_to(RoutineProbes, "tick", lambda self, now: None), 1, only(OUT), is_idle=True
     ),
     "a probe has no time to sync": Bug(set_to(probes, "SYNC_S", 0.0), 1, only(BACK), is_idle=True),
+    "a late disk counts as hung": Bug(
+        set_to(disk_activity, "HUNG_S", 0.1), 0, only(STAYS_UP), has_busy_disks=True
+    ),
     "a full disk keeps its blocks": Bug(
         set_to(BlockWriter, "give_way", lambda self, now: None),
         8,

@@ -272,10 +272,10 @@ class LargeUsers:
     ) -> Procedure[Any]:
         """Note the parts that it sends. After so many steps its process crashes."""
         is_slow = self._random.random() < SLOW
-        error = None
+        error = answer = None
         while (steps := steps - 1) >= 0:
             try:
-                step = procedure.send(None) if error is None else procedure.throw(error)
+                step = procedure.send(answer) if error is None else procedure.throw(error)
             except StopIteration as end:
                 return end.value
             except TierclusterError as raised:
@@ -288,7 +288,8 @@ class LargeUsers:
             elif isinstance(step, StoreOp) and _replaces(step, parts):
                 parts.clear()
             try:
-                error = yield step
+                answer = yield step
+                error = None
             except TierclusterError as raised:
                 error = raised
             if is_slow and self._is_on and (not is_move or self._random.random() < SLOW_MOVES):

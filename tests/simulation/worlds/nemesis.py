@@ -27,6 +27,7 @@ DOUBT_S = 1.5  # until a member learns the outcome of its report
 IN_A_CHECK = ("stop", "come_back", "crash", "disk", "cut")
 IN_A_TRANSFER = ("crash", "crash", "disk", "disk", "fill", "pause", "stop", "isolate", "cut_client")
 VOTED_S = (2.5, 6.0)  # before and after grantors that have just started vote a member out
+MAX_QUEUE_S = 1.5  # of another program's work at a disk
 LOOK_S = 0.02  # between two checks of a condition
 
 
@@ -536,6 +537,21 @@ class Nemesis:
             node.disk.plan = None
 
         self._heal_after(well, 2.0)
+
+    def _backup(self) -> None:
+        """Have another program keep a disk's queue long for some seconds. That is no fault."""
+        loop = self._loop
+        disk = self._node().disk
+        until = loop.now + loop.uniform(1.0, 8.0)
+        queue_s = loop.uniform(0.1, MAX_QUEUE_S)
+
+        def write() -> None:
+            if self._is_on and loop.now < until:
+                backlog_s = max(disk.free_at - loop.now, 0.0)
+                disk.enqueue(max(queue_s - backlog_s, 0.0), loop.now)
+                loop.after(queue_s / 4, write)
+
+        write()
 
     def _fill(self) -> None:
         """Fill all free space of a disk for a while, as another program might."""

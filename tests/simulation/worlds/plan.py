@@ -423,6 +423,33 @@ def users_plan(plan: Plan) -> Plan:
     return replace(plan, stock=420, memory_bytes=18_000, largest_bytes=largest, cold_bytes=2**23)
 
 
+def busy_plan(plan: Plan) -> Plan:
+    """Plan one server or three, whose disks are slow and shared with other programs.
+
+    Nothing is broken, so nothing excuses a miss or a failover. Odd seeds have large values.
+    """
+    has_large_values = plan.seed % 2 == 1
+    nodes = 1 if plan.seed % 3 == 0 else 3
+    plan = replace(
+        users_plan(plan),
+        nodes=nodes,
+        voters=0,
+        late=0,
+        replicas=2,
+        has_persistence=True,
+        disk_bytes_per_s=SLOW_DISK,
+        work=(),
+        faults=(("backup", 1),),
+        fault_every_s=2.0,
+        rough_s=10.0,
+        compares=True,
+    )
+    if not has_large_values:
+        return plan
+    plan = replace(plan, has_large_values=True, channels=CHANNELS[:1] * nodes, has_users=False)
+    return replace(plan, keys=plan.keys[:8], has_surges=False, call_every_s=0.3, cold_bytes=2**23)
+
+
 def returns_plan(plan: Plan) -> Plan:
     """Plan a world in which nodes repeatedly stop cleanly and return with their disks.
 
@@ -988,8 +1015,14 @@ def settings_of(plan: Plan, name: str) -> NodeSettings:
         cold=tiers[2],
         recovery=replace(RECOVERY, routine_probe_s=_routine_probe_s(plan)),
         detector=DetectorSettings(rejoin_max_s=1.0),
-        slowness=HASTY if plan.compares else QUIET,
+        slowness=_slowness(plan),
     )
+
+
+def _slowness(plan: Plan) -> SlownessSettings:
+    if not plan.compares:
+        return QUIET
+    return HASTY if plan.disk_bytes_per_s == math.inf else SlownessSettings(samples=2)
 
 
 def _small(settings: TierSettings, capacity_bytes: int) -> TierSettings:

@@ -23,6 +23,8 @@ WITH_N2 = replace(
 class CoreWorld:
     """n1 with a lease from n2 for as long as `granted` was called not long ago."""
 
+    told_to_wait: tuple[int, ...] = ()  # the id of a request, for each of its signs of life
+
     def __init__(
         self,
         tier_map: TierMap = WITH_N2,
@@ -67,7 +69,10 @@ class CoreWorld:
     # --- effects --------------------------------------------------------------------------------
 
     def reply(self, identity: bytes, reply: Reply) -> bool:
-        self.replies[identity, reply.rid] = reply
+        if reply.status is Status.WAITING:
+            self.told_to_wait += (reply.rid,)
+        else:
+            self.replies[identity, reply.rid] = reply
         return True
 
     def send_peer(

@@ -19,7 +19,6 @@ from tiercluster.node.common.cold_messages import (
     ColdClose,
     ColdCommand,
     ColdCommit,
-    ColdCreatePart,
     ColdDied,
     ColdDone,
     ColdFailed,
@@ -157,12 +156,6 @@ class FakeCold:
 
     def _do_part(self, command: ColdPartCommand) -> ColdPartDone | FailureKind:
         match command:
-            case ColdCreatePart():
-                part = read_part(command.part)
-                self.files.pop(part.name, None)
-                if self.size_bytes + self.file_bytes + part.size_bytes > self.room_bytes:
-                    return FailureKind.NO_SPACE
-                self.files[part.name] = bytearray(part.size_bytes)
             case ColdMovePart():
                 return self._move(command)
             case ColdRemoveParts():
@@ -177,6 +170,12 @@ class FakeCold:
         return ColdPartDone(command.token)
 
     def _move(self, order: ColdMovePart) -> ColdPartDone | FailureKind:
+        if order.creates:
+            part = read_part(order.part)
+            self.files.pop(part.name, None)
+            if self.size_bytes + self.file_bytes + part.size_bytes > self.room_bytes:
+                return FailureKind.NO_SPACE
+            self.files[part.name] = bytearray(part.size_bytes)
         if order.ticket:
             return ColdPartDone(order.token, is_complete=False, was_opened=False)
         if (file := self.files.get(read_part(order.part).name)) is None:

@@ -29,7 +29,8 @@ from tiercluster.cluster.protocol.messages import (
     Via,
 )
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
-from tiercluster.node.common.cold_messages import ColdCommand
+from tiercluster.node.cold.activity import REPORT_S
+from tiercluster.node.common.cold_messages import ColdActivity, ColdCommand
 from tiercluster.node.common.effects import (
     Answer,
     Effect,
@@ -231,6 +232,15 @@ class World:
     def _release_peer(self) -> None:
         effect = self.peers_waiting.popleft()
         self.shard.peers.finish(effect.token, self.peer.do(effect, self.now), self.now)
+
+    def work(self, seconds: float, bytes_per_s: float = 0.0, longest_s: float = 0.0) -> None:
+        """Let time pass, while the disk shows signs of life."""
+        for _ in range(round(seconds / REPORT_S)):
+            moved_bytes = int(bytes_per_s * REPORT_S)
+            self.shard.cold_answer(
+                ColdActivity(REPORT_S, 0, moved_bytes, True, longest_s), self.now
+            )
+            self.tick(REPORT_S)
 
     def release_cold(self, count: int = 1) -> None:
         for _ in range(min(count, len(self.cold_waiting))):

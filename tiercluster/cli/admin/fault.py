@@ -40,7 +40,7 @@ def fault() -> None:
     default=DEFAULT_MS,
     show_default=True,
     metavar="N",
-    help="Duration of each operation, for the kinds slow and hang.",
+    help="Duration of each operation, for the kind slow. A hang lasts as long as the fault.",
 )
 @click.option(
     "--rate",

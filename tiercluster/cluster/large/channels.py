@@ -4,8 +4,9 @@
     caller --MAGIC, number--> direct port     the shard passes the socket to its cold process
     caller <--TLS, if the node has keys-->    the caller checks the certificate's fingerprint
     caller --secret-->  <--MAGIC--            the channel is open
-    the bytes, in either direction; during a write <--NOTICE-- now and then, as they arrive,
-                                    and after it <--MAGIC--, once all are in the file
+    a write:  --the bytes-->  <--MAGIC-- once all are in the file
+    a read:   <--PIECE, 1 MiB-- for each piece
+    <--NOTICE-- now and then, while bytes arrive or the transfer waits for a working disk
 
 A ticket allows one transfer, within a few seconds. Only its number travels in the clear. The disk
 process reports a failure by hanging up. Channels block, and raise OSError.
@@ -28,7 +29,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from tiercluster.cluster.protocol.round_trip import RECEIVING_S
 from tiercluster.common.addresses import split
 from tiercluster.common.clock import monotonic
-from tiercluster.platforms.sockets import corked
+from tiercluster.platforms.sockets import corked, has_room
 
 from .tickets import MAGIC, ChannelTicket
 
@@ -37,9 +38,10 @@ if TYPE_CHECKING:
 
 MAX_OPENING_S = 1.0  # per handshake step; a firewall that drops packets costs this long
 SEND_BYTES = 2**18  # the most bytes passed to one `socket.send`
-# Tells the writer that its bytes are arriving. The writer cannot see that for itself, because
-# socket buffers may hold megabytes.
+# A sign of life. A writer cannot see for itself that its bytes are arriving, because socket buffers
+# may hold megabytes.
 NOTICE = b"\0"
+PIECE = b"\1"  # ends the notices before a piece
 MAX_NOTICES = 4096  # the most notices that one system call reads
 _NO_LINGER = struct.pack("ii", 1, 0)
 
@@ -64,20 +66,22 @@ class Timeouts(NamedTuple):
 
     @property
     def opening_s(self) -> float:
-        return min(self.idle_s, MAX_OPENING_S) + self.slack_s
+        """The timeout of each step of the handshake. After it, the bytes take a slow detour."""
+        return min(max(self.idle_s, self.longest_s), MAX_OPENING_S) + self.slack_s
 
 
 class Channel:
     """One end of a TCP connection that carries a part of a large value to or from a node.
 
     ``moved_bytes`` counts what this end has sent and received. ``name`` is the secret of the latest
-    ticket that it has presented.
+    ticket that it has presented. ``has_had_notice`` says that the node has sent a NOTICE since.
     """
 
     def __init__(self, connection: socket.socket) -> None:
         self._socket = connection
         self.name = b""
         self.moved_bytes = 0
+        self.has_had_notice = False
         self._timeouts = Timeouts(0.0)
         self._opened_at = self._moved_at = monotonic()
         self._notice_at = math.inf
@@ -105,6 +109,27 @@ class Channel:
                 self._notice_at = self._moved_at + RECEIVING_S
                 self._socket.send(NOTICE)
         self.moved_bytes += size_bytes
+
+    def send_piece(self, piece: memoryview) -> None:
+        """Send the next piece to a reader."""
+        with corked(self._socket):
+            self.send(PIECE)
+            self.send(piece)
+
+    def receive_piece(self, into: memoryview) -> None:
+        """Fill the buffer with the next piece, waiting for as long as notices come."""
+        found = memoryview(bytearray(1))
+        while self._receive_some(found) and found == NOTICE:
+            self.has_had_notice = True
+        if found != PIECE:
+            raise ConnectionAbortedError("the other side has sent something unexpected")
+        self.receive(into)
+
+    def send_notice(self) -> None:
+        """Send a NOTICE if that takes no wait. No other thread may use the channel meanwhile."""
+        with suppress(OSError):  # the transfer's own thread will find that out
+            if has_room(self._socket):
+                self._socket.send(NOTICE)
 
     def _receive_some(self, into: memoryview) -> int:
         while True:
@@ -135,12 +160,15 @@ class Channel:
         """
         timeout_s = self._socket.gettimeout()
         self._socket.settimeout(0.0)
+        has_any = False
         try:
-            return bool(self._socket.recv(MAX_NOTICES))
-        except OSError:  # none have come; TLS has an error of its own for that
-            return False
+            while self._socket.recv(MAX_NOTICES):  # TLS returns them one at a time
+                has_any = self.has_had_notice = True
+        except OSError:  # no more have come; TLS has an error of its own for that
+            pass
         finally:
             self._socket.settimeout(timeout_s)
+        return has_any
 
     def expect(self, expected: bytes = MAGIC) -> None:
         """Receive exactly these bytes."""
@@ -160,7 +188,9 @@ class Channel:
         found = b""
         buffer = memoryview(bytearray(MAX_NOTICES))
         while len(found) < len(MAGIC):
-            found = (found + buffer[: self._receive_some(buffer)]).lstrip(NOTICE)
+            found += buffer[: self._receive_some(buffer)]
+            self.has_had_notice |= found.startswith(NOTICE)
+            found = found.lstrip(NOTICE)
         if found != MAGIC:
             raise ConnectionAbortedError("the other side has sent something unexpected")
 
@@ -208,6 +238,7 @@ class Channel:
         self._timeouts = timeouts
         self._opened_at = monotonic()
         self.moved_bytes = 0
+        self.has_had_notice = False
 
     def interrupt(self) -> None:
         """Shut the socket down, so that the transfer fails at both ends.

@@ -58,7 +58,7 @@ class _Range:
 
     def receive(self, channel: Channel) -> None:
         while self.into:
-            channel.receive(self.piece)
+            channel.receive_piece(self.piece)
             self.advance(len(self.piece))
 
 
@@ -202,6 +202,6 @@ class Download:
             wanted.into[:size_bytes] = body
             wanted.advance(size_bytes)
             self._transfer.note_progress()
-        elif answer.state not in (PartState.BUSY, PartState.FAILED):
+        elif answer.state not in (PartState.BUSY, PartState.QUEUED, PartState.FAILED):
             wanted.lacking.add(node)
         return answer.state

@@ -5,8 +5,9 @@ The bytes of a part take the first of these ways that works (`Via`):
     CHANNEL   a connection to the member's disk process (`channels.py`), in a thread
     RELAY     a few pieces in each request or reply, through the member's shard
 
-A member that fails is tried last from then on. A transfer fails when it has made no progress for
-the client's timeout.
+A member that fails is tried last from then on. A transfer fails when it has had neither progress
+nor a sign of life for the client's timeout. A member whose queue stands still is left quickly the
+first time. After that, or if there is no other, the transfer waits while that member's disk works.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import process
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
 from tiercluster.store.interface import Stalled
-from tiercluster.store.operations import NEAR, Operation, Path
+from tiercluster.store.operations import NEAR, Path
 from tiercluster.store.parts import RELAYED_PIECES, Manifest, Part, bytes_of
 from tiercluster.store.steps import ChannelWork, Pause, Procedure
 from tiercluster.tiermap import TierMap
@@ -243,12 +244,13 @@ class Transfer:
         """Restart the timeout."""
         self._progress_at = monotonic()
         self._pause_s = 0.0
+        self._unanswered_s = 0.0  # spent on requests since the latest answer of any member
         self._until = self._progress_at + self._access.timeout
 
     def _note_queued(self) -> None:
         """Extend the timeout for a member that is alive, but busy evicting or transferring."""
         latest = self._progress_at + MAX_QUEUED_S
-        self._until = min(monotonic(), latest) + self._access.timeout
+        self._until = max(self._until, min(monotonic(), latest) + self._access.timeout)
 
     def note_failure(self, node: str, error: TierclusterError) -> None:
         if self._access.is_hasty:
@@ -268,12 +270,15 @@ class Transfer:
         self._pause_s = min(max(2 * self._pause_s, MIN_PAUSE_S), MAX_PAUSE_S)
 
     def _patience_s(self, node: str) -> float:
-        """Return how long to wait for the member: longer after a failure, as it may be slow."""
+        """Return how long to wait for the member: briefly at first, if another could be tried.
+
+        If the previous member was silent too, the cause is more likely a busy host than a fault.
+        """
         timeout = self._access.timeout
-        if len(self.placement.up) == 1 or self._access.is_hasty:
-            return timeout
-        first_s = min(timeout / PATIENCE_SHARE, MAX_PATIENCE_S)
-        return min(first_s * (1 + self._failures[node]), timeout)
+        is_only_choice = len(self.placement.up) == 1 or self._access.is_hasty
+        if is_only_choice or self.has_failed(node) or self._unanswered_s:
+            return max(timeout - self._unanswered_s, 0.0)
+        return min(timeout / PATIENCE_SHARE, MAX_PATIENCE_S)
 
     def has_failed(self, node: str) -> bool:
         return node in self._failures
@@ -287,32 +292,31 @@ class Transfer:
     def _ask(self, ask: PartOp) -> Procedure[bool]:
         """Send a request to one member, and return whether the member has answered.
 
-        A member that has failed before gets only the transfer's remaining time. Otherwise each part
-        of the value would wait for that member in turn.
+        An answer gives the transfer back all the time that it has waited for one. Otherwise a few
+        slow answers would add up to an outage.
         """
         assert ask.node is not None
-        until = monotonic() + self._patience_s(ask.node)
-        ask.until = until = min(until, self._until) if self.has_failed(ask.node) else until
+        began = monotonic()
+        patience_s = self._patience_s(ask.node)
+        ask.until = until = began + patience_s
         try:
-            yield from self._waiving(ask)
+            yield ask
         except (DeadlineExceeded, Unavailable) as error:
             if ask.until < until and monotonic() >= ask.until:  # the deadline of the whole call
                 raise
+            waited_s = monotonic() - began
+            self._until += max(waited_s - patience_s, 0.0)  # for a slow link or a working disk
+            self._unanswered_s += min(waited_s, patience_s)
             if self.has_failed(ask.node) and monotonic() >= self._until:
-                raise _as_stalled(error) from None
+                raise _as_stalled(error) from None  # or each part would wait for it in turn
             self.note_failure(ask.node, error)
             return False
+        self._until += monotonic() - began + self._unanswered_s
+        self._unanswered_s = 0.0
         self._paths[ask.node] = ask.path
         self._newest_version = max(self._newest_version, ask.map_version)
         self.use_router(ask.router)
         return True
-
-    def _waiving(self, operation: Operation) -> Procedure[None]:
-        """Run the operation, and extend the timeout by the delay that a slow link caused."""
-        try:
-            yield operation
-        finally:
-            self._until += operation.waived_s
 
     def use_router(self, router: Router | None) -> None:
         """Switch to the router's tier map if that is newer than the transfer's map."""
@@ -337,13 +341,15 @@ class Transfer:
         is_stuck = self._pause_s > MIN_PAUSE_S and bool(self._failures)
         if is_stuck or not self.knows_all_members:
             newest = MapOp()
-            newest.until = until = self._until
+            began = monotonic()
+            newest.until = until = began + self._access.timeout
             try:
-                yield from self._waiving(newest)
+                yield newest
             except DeadlineExceeded as error:
                 if newest.until < until:  # the deadline of the whole call
                     raise
                 raise _as_stalled(error) from None
+            self._until += monotonic() - began
             self.use_router(newest.router)
         if self.placement.map.is_stopped:
             self._error = Unavailable(self.placement.map.why_stopped)
@@ -380,7 +386,13 @@ class Transfer:
         began = monotonic()
         channels = self._access.channels
         idle = channels.take((process(), node), began) if fields.via == Via.CHANNEL else None
-        ask = PartOp(node, replace(fields, channel=idle.name) if idle else fields, body)
+        is_patient = bool(self._failures) or len(self.placement.up) == 1
+        fields = replace(
+            fields,
+            channel=idle.name if idle else b"",
+            is_patient=is_patient and not self._access.is_hasty,
+        )
+        ask = PartOp(node, fields, body)
         if not (yield from self._ask(ask)):
             return PartMoved(PartState.FAILED), b""
         answer = ask.result
@@ -391,7 +403,9 @@ class Transfer:
             channels.add((process(), node), idle, began)
         if body:
             self._note_relayed(ask.path, len(body), monotonic() - began)
-        if answer.state == PartState.BUSY and not self._access.is_hasty:
+        if answer.state == PartState.QUEUED:
+            self._until = monotonic() + self._access.timeout
+        elif answer.state == PartState.BUSY and not self._access.is_hasty:
             self._note_queued()
         elif answer.state == PartState.FAILED:
             self.note_failure(node, Unavailable(f"the disk of {node} is failing or overloaded"))
@@ -442,6 +456,9 @@ class Transfer:
             self._access.channels.discard((process(), job.node), now)  # most likely dead, too
             self._note_queued()  # a new channel or the detour needs time of its own
         elif job.error is not None:
+            # One late transfer is no outage: there is time to ask the member what has happened.
+            if not self.has_failed(job.node) or (job.channel and job.channel.has_had_notice):
+                self._until = now + self._access.timeout
             kind = DeadlineExceeded if isinstance(job.error, TimeoutError) else Unavailable
             self.note_failure(job.node, kind(f"a transfer with {job.node} failed: {job.error}"))
         elif job.channel is not None:

@@ -108,6 +108,7 @@ class Status(IntEnum):
     FENCED = 11  # not applied: like RETRY, and the cause is that the node has lost its quorum
     MOVED = 12  # applied, but the key moved before its new owner confirmed the write
     DENIED = 13  # not applied: the credential lacks the right to a namespace
+    WAITING = 14  # no answer yet, but a sign of life: the request waits for a disk that is working
 
 
 OK = Status.OK  # for the data path: on Python 3.11 the lookup of a member costs more than a call
@@ -124,7 +125,7 @@ class PartState(IntEnum):
     STORED = 2
     OUT = 3  # it is on a disk that is out of service
     ENDED = 4  # its value was evicted, or nobody can read it any more
-    BUSY = 5  # ask again: the node is starting or making room, or has too many transfers
+    BUSY = 5  # ask again: the node is starting, making room, or waiting for something else
     # Only in the answer to a MovePart:
     READY = 6  # the bytes have been moved, or may be
     FAILED = 7  # an error of the disk
@@ -132,6 +133,7 @@ class PartState(IntEnum):
     NO_ROOM = 9
     NOT_WORTH_IT = 10  # it would evict values that took much longer to compute
     OVER_QUOTA = 11  # no room in this node's share of the namespace's limit
+    QUEUED = 12  # ask again: the disk is at work on as many transfers as the node allows
 
 
 class Via(IntEnum):
@@ -838,6 +840,7 @@ class MovePart(Fields):
         is_copy: A holder is copying the part in the background, and no client is waiting.
         lease_s: For how long to keep the part although its value has no manifest yet.
         channel: The name of an idle channel on which the ticket will be presented, if any.
+        is_patient: The sender would rather wait for a late disk than turn to another member.
     """
 
     part: bytes
@@ -852,6 +855,7 @@ class MovePart(Fields):
     is_copy: bool = False
     lease_s: Ttl = 0.0
     channel: bytes = b""
+    is_patient: bool = False
 
 
 @message

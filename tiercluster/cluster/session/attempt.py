@@ -16,8 +16,9 @@ Retries have a budget (`RetryBudget`). Once it is spent, a call that needs a ret
 and a call whose answer may still come waits for it.
 
 The timeout bounds the time without progress. So the deadline moves on while a long message or a
-handshake is under way, and by the round trips of a far member (`allow`). Each request carries the
-deadline as it is then. A write is not retried after its *horizon*, when the nodes forget it.
+handshake is under way, by the round trips of a far member (`allow`), and while a node says that the
+request waits for its disk (WAITING). Each request carries the deadline as it is then. A write is
+not retried after its *horizon*, when the nodes forget it.
 
 The shell calls `step` whenever something may have changed, and sends what it returns. It
 reports back through `note_sent` and `note_reply`. Nothing here touches a socket or a clock; times
@@ -57,6 +58,7 @@ MAX_UNKNOWN = 2  # UNKNOWN_OUTCOME answers of one node to one subcall of a SET, 
 MAX_ASKED = 64  # subcalls of a call that one node has not answered; the others wait
 MAX_RESTARTS = 3  # after more restarts of a subcall, its progress no longer extends the deadline
 MAX_SLOW_TRIES = 16  # the same limit, for all requests of a subcall
+MAX_REFUSED_S = 20.0  # the same limit in seconds, for a call that a busy node keeps refusing
 BACKOFF_S = 0.004
 MAX_BACKOFF_S = 0.06
 SILENCE_S = 0.15  # the shortest wait before a request is repeated; doubles each time
@@ -173,8 +175,17 @@ class Attempt:
         """
         self._slack_s = pace.slack_s
         self._quiet_at = pace.quiet_at
-        self._progress_at = max(self._progress_at, pace.progress_at)
-        due = self._progress_at + self._timeout_s + pace.slack_s
+        self._note_progress(pace.progress_at, now)
+
+    def _note_waiting(self, subcall: Subcall, now: float) -> None:
+        """Restart the timeout, because the node says that the request waits for a working disk."""
+        subcall.postpone(now + self._silence)
+        if not subcall.polls or now < self.began + MAX_REFUSED_S:
+            self._note_progress(now, now)
+
+    def _note_progress(self, progress_at: float, now: float) -> None:
+        self._progress_at = max(self._progress_at, progress_at)
+        due = self._progress_at + self._timeout_s + self._slack_s
         self.deadline = self.operation.until = max(self.deadline, due)
         self.operation.waived_s = min(self.deadline - self._timeout_s, now) - self.began
 
@@ -376,6 +387,9 @@ class Attempt:
         if subcall not in self.subcalls:
             return
         status = reply.status
+        if status is Status.WAITING:
+            self._note_waiting(subcall, now)
+            return
         node = subcall.node
         text = reply.fields.text if isinstance(reply.fields, Refusal) else ""
         # A late repetition proves a refusal only while the node would still remember the write.

@@ -593,9 +593,13 @@ class Session:
         if pending is not None and reply.kind is not kind_of(pending[0].operation):
             self._bad_answer(link, f"a {reply.kind.name} reply does not match the request")
             return
-        self._pending.pop(reply.rid, None)
-        if pending is not None and pending[1].rid == reply.rid:
+        is_final = reply.status is not Status.WAITING
+        if is_final:
+            self._pending.pop(reply.rid, None)
+        if pending is not None and pending[1].rid == reply.rid and is_final:
             self._handle_answer(link, reply, *pending, now)
+        elif pending is not None and pending[1].rid == reply.rid:
+            pending[0].note_reply(pending[1], reply, now)
         elif reply.rid == 0:
             self._handle_push(link, reply)
             self.members.note_quorum(link, reply, now)

@@ -1,4 +1,8 @@
-"""Flushes the cold store's written data to disk in a background thread.
+"""Keeps bulk work waiting in this process, so that the disk's own queue stays short.
+
+The kernel would take all of it at once, and a small read or a sync would wait behind it for
+seconds. So written data is flushed one range at a time (`Flusher`), and only a few large reads are
+at the disk together (`Turns`). ScyllaDB's I/O scheduler keeps its queue for the same reason.
 
 Disk errors are raised as OSError.
 """
@@ -8,12 +12,15 @@ from __future__ import annotations
 import os
 import threading
 from collections import deque
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 from tiercluster.platforms.files import sync_file, write_back
 
 UNSYNCED_LIMIT = 32 * 2**20  # writes block while more bytes than this wait to be flushed
+MAX_READS = 3  # of pieces, at the disk together: one at work, and the next ones ready
 
 
 class Damaged(Exception):
@@ -37,14 +44,16 @@ class Flusher:
 
     Attributes:
         flushes: Counts the flushes that have ended.
+        flushing: Identifies the flush that is at the disk; None if there is none.
     """
 
     def __init__(self) -> None:
         self.flushes = 0
+        self.flushing: object = None
         self._thread = ThreadPoolExecutor(1, "flusher")
         self._changed = threading.Condition()
         self._waiting: deque[_Extent] = deque()
-        self._unsynced = 0
+        self._added_bytes = self._flushed_bytes = 0
         self._error: OSError | None = None
         self._is_running = False
 
@@ -60,7 +69,7 @@ class Flusher:
             raise error
 
     def add(self, fd: int, start: int, size: int, *, is_last: bool) -> None:
-        """Queue this range of a file for flushing; blocks while too much is unsynced."""
+        """Queue this range of a file for flushing; blocks while too much is ahead of it."""
         with self._changed:
             # The thread gets a descriptor of its own. If it shared the caller's:
             # 1. The log queues a range of a segment.
@@ -68,11 +77,12 @@ class Flusher:
             # 3. The thread flushes a closed descriptor and reports a disk error where there is
             #    none; or the number is in use again, and it flushes another file.
             self._waiting.append(_Extent(os.dup(fd), start, size, is_last))
-            self._unsynced += size
+            self._added_bytes += size
+            due_bytes = self._added_bytes - UNSYNCED_LIMIT
             if not self._is_running:
                 self._thread.submit(self._run)
                 self._is_running = True
-            self._changed.wait_for(lambda: self._unsynced <= UNSYNCED_LIMIT)
+            self._changed.wait_for(lambda: self._flushed_bytes >= due_bytes)
 
     def finish(self) -> None:
         """Wait until everything is on disk."""
@@ -87,10 +97,12 @@ class Flusher:
     def _run(self) -> None:
         """Flush until the queue is empty."""
         while (extent := self._next()) is not None:
+            self.flushing = object()
             error = _flush(extent)
+            self.flushing = None
             with self._changed:
                 self._error = self._error or error
-                self._unsynced -= extent.size
+                self._flushed_bytes += extent.size
                 self.flushes += 1
                 self._changed.notify_all()
 
@@ -101,6 +113,43 @@ class Flusher:
             self._is_running = False
             self._changed.notify_all()
             return None
+
+
+class Turns:
+    """A semaphore for MAX_READS holders that serves its waiters in order, as Python's does not.
+
+    Attributes:
+        ended: Counts the turns that have ended.
+    """
+
+    def __init__(self) -> None:
+        self.ended = 0
+        self._lock = threading.Lock()
+        self._line: list[threading.Event] = []  # the holders first
+
+    @property
+    def is_full(self) -> bool:
+        return len(self._line) >= MAX_READS
+
+    @contextmanager
+    def taken(self) -> Iterator[threading.Event]:
+        """Join the line, and yield an event that is set once it is the caller's turn."""
+        turn = threading.Event()
+        with self._lock:
+            self._line.append(turn)
+            self._admit()
+        try:
+            yield turn
+        finally:
+            with self._lock:
+                if turn.is_set():
+                    self.ended += 1
+                self._line.remove(turn)
+                self._admit()
+
+    def _admit(self) -> None:
+        for turn in self._line[:MAX_READS]:
+            turn.set()
 
 
 def _flush(extent: _Extent) -> OSError | None:

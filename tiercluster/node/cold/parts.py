@@ -3,7 +3,7 @@
     one thread           creates, unlinks and lists files, in the order of the commands
     one                  syncs the files that the ledger is to record as durable, and checks sizes
     one for a transfer   moves pieces between a file and a channel, with a buffer of one piece
-    the watchdog         fails a transfer whose read, write or flush does not return
+    the watchdog         tells a caller that its transfer waits for a disk that is working
 
 Each command is answered once. A thread owns its file and its channel; others only interrupt it.
 An idle channel has no thread and no buffer, and is not read until a command names it.
@@ -19,6 +19,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
+from enum import Enum, auto
 from functools import lru_cache
 from socket import socket
 
@@ -32,9 +33,9 @@ from tiercluster.common.files import sync_directory
 from tiercluster.errors import ProtocolError
 from tiercluster.node.common.cold_messages import (
     MAX_TRANSFERS,
+    SILENT_S,
     ColdAnswer,
     ColdCheckParts,
-    ColdCreatePart,
     ColdCutChannels,
     ColdFailed,
     ColdListParts,
@@ -46,26 +47,24 @@ from tiercluster.node.common.cold_messages import (
 )
 from tiercluster.node.common.failures import Failure, FailureKind, from_oserror
 from tiercluster.node.store.tiers.injected_faults import Faults
-from tiercluster.platforms.files import drop_cached, sync_file
-from tiercluster.platforms.memory import uncleared
+from tiercluster.platforms.files import drop_cached, stop_readahead, sync_file
+from tiercluster.platforms.memory import is_cached, uncleared
 from tiercluster.store.part_files import DamagedFile, PartFile, file_bytes
 from tiercluster.store.parts import RELAYED_PIECES, SUFFIX, bytes_of, pieces, read_part
 
 from .directory import NAME
-from .disk import Flusher
+from .disk import Flusher, Turns
 
 MAX_THREADS = 2 * MAX_TRANSFERS  # includes aborted transfers that still hang in disk I/O
 MAX_IDLE_CHANNELS = 256
-WATCH_S = 0.1  # between two looks of the watchdog, and of an injected delay
-DISK_S = 5.0  # the timeout for disk I/O on one piece; clients try another node long before
-CREATION_S = 30.0  # for a new file, which waits for the unlinking of those that it replaces
+WATCH_S = 0.05  # between two looks of the watchdog, and of an injected delay
 IDLE_S = 10.0  # without a byte from the other side
-PIECE_S = 60.0  # for the other side to send or take one piece
+PIECE_S = 60.0  # for the other side to send or take one piece, and for the disk's queue to move
 FLUSHED_PIECES = 4  # the pieces written between two flushes
 
 _FILE_NAME = re.compile(rf"[0-9a-f]+-[0-9]+{re.escape(SUFFIX)}")
 _SHED = Failure(FailureKind.SHED, "too many transfers")
-_HUNG = Failure(FailureKind.TIMEOUT, f"a read or write of a part has taken over {DISK_S:g} s")
+_HUNG = Failure(FailureKind.TIMEOUT, f"a read or write of a part has taken over {PIECE_S:g} s")
 
 _server_context = lru_cache(1)(server_context)
 
@@ -75,13 +74,18 @@ class PartWorkers:
 
     Args:
         send: Takes the answers. It is called from any thread.
+        signs_of_life: Returns a number that grows while the disk is working.
     """
 
-    def __init__(self, directory: str, send: Callable[[ColdAnswer], None]) -> None:
+    def __init__(
+        self, directory: str, send: Callable[[ColdAnswer], None], signs_of_life: Callable[[], int]
+    ) -> None:
+        self._signs_of_life = signs_of_life
         self.directory = directory
         self.send = send
         self.faults = Faults(self._delay)
         self.flusher = Flusher()
+        self.turns = Turns()
         self.idle = _idle_channels()
         self._in_order = ThreadPoolExecutor(1, "parts")
         self._syncing = ThreadPoolExecutor(1, "syncs")
@@ -113,6 +117,16 @@ class PartWorkers:
 
     def _running(self) -> list[_Transfer]:
         return [transfer for transfer in self._transfers if not transfer.has_ended.is_set()]
+
+    @property
+    def at_network(self) -> int:
+        """The number of transfers that are not waiting for the disk."""
+        return sum(transfer.step is _Step.AT_NETWORK for transfer in self._running())
+
+    @property
+    def operations(self) -> list[object]:
+        """Identifies each read, write or flush that is at the disk; None stands for none."""
+        return [self.flusher.flushing, *(transfer.operation for transfer in self._transfers)]
 
     def take_idle(self, name: bytes) -> Channel:
         """Return the idle channel of this name; `NotOpened` if it has been closed."""
@@ -150,11 +164,8 @@ class PartWorkers:
     def _change_directory(self, command: ColdPartCommand) -> None:
         data = b""
         try:
-            if not isinstance(command, ColdCreatePart):
-                self.faults.before_io(writes=False)
+            self.faults.before_io(writes=False)
             match command:
-                case ColdCreatePart():
-                    self._create(command)
                 case ColdRemoveParts():
                     for name in command.names.split():
                         self._unlink(name)
@@ -169,7 +180,7 @@ class PartWorkers:
         else:
             self.send(ColdPartDone(command.token, data))
 
-    def _create(self, command: ColdCreatePart | ColdMovePart) -> None:
+    def _create(self, command: ColdMovePart) -> None:
         self.faults.before_io(writes=True)
         part = read_part(command.part)
         self._unlink(part.name)  # never reuse a file: somebody may have mapped it
@@ -214,17 +225,20 @@ class PartWorkers:
             os.unlink(os.path.join(self.directory, name))
 
     def _watch(self) -> None:
-        """Check the running transfers for hangs, for ever.
+        """Check the running transfers, for ever.
 
         The watchdog counts its own checks, not the time, so a pause of the process fails nothing.
         """
         while self._has_begun.wait():
             self._has_begun.clear()
+            silent_s = 0.0
             while running := self._running():
-                flushes = self.flusher.flushes
+                signs_of_life = self._signs_of_life()
+                moves = [transfer.queue_moves for transfer in running]
                 time.sleep(WATCH_S)
-                for transfer in running:
-                    transfer.watch(self.flusher.flushes > flushes)
+                silent_s = 0.0 if self._signs_of_life() > signs_of_life else silent_s + WATCH_S
+                for transfer, before in zip(running, moves, strict=True):
+                    transfer.watch(transfer.queue_moves > before, silent_s < SILENT_S)
 
     def _delay(self, seconds: float) -> None:
         """Sleep for an injected delay, but wake early if the fault ends or is replaced."""
@@ -257,6 +271,14 @@ class _DiskError(Exception):
     """Tells a failure of the disk from one of the channel, which is an OSError too."""
 
 
+class _Step(Enum):
+    """What a transfer is waiting for."""
+
+    AT_NETWORK = auto()
+    IN_LINE = auto()  # for its file to be created, for its turn to read, or for earlier flushes
+    AT_DISK = auto()
+
+
 class _Transfer:
     """A read or write of a large value's part (`ColdMovePart`), run in its own thread."""
 
@@ -268,7 +290,9 @@ class _Transfer:
         self._part = read_part(order.part)
         self._channel = None if connection is None else Channel(connection)
         self._lock = threading.Lock()  # so that a channel is not closed while it is interrupted
-        self._is_answered = self._is_at_disk = self._is_flushing = self._is_interrupted = False
+        self._is_answered = self._is_interrupted = False
+        self.step = _Step.AT_NETWORK
+        self.operation: object = None  # identifies its read or write, while that is at the disk
         self._waited_s = 0.0
         self._idle = workers.idle
         self.secret = b""  # of its ticket, once the channel is open
@@ -282,16 +306,27 @@ class _Transfer:
         self._answer(_SHED)
         self._close()
 
-    def watch(self, has_flushed: bool) -> None:
-        """Count one check of the watchdog, and abort the transfer if it has hung for too long.
+    @property
+    def queue_moves(self) -> int:
+        """Counts the work that the disk has finished, of the kind that this transfer has."""
+        return self._workers.flusher.flushes if self._order.is_write else self._workers.turns.ended
 
-        A long wait behind the flushes of other transfers is no hang, as long as those end.
+    def watch(self, has_queue_moved: bool, is_disk_working: bool) -> None:
+        """Count one check of the watchdog: ask the caller to wait, or abort after too long a wait.
+
+        A caller that can turn to another member is kept waiting only by a queue that moves.
         """
-        self._waited_s = 0.0 if self._is_flushing and has_flushed else self._waited_s + WATCH_S
-        if self._is_at_disk and self._waited_s > DISK_S:
-            self._answer(_HUNG)
-            self.interrupt()
-        elif self._waited_s > PIECE_S:
+        with self._lock:  # so that the transfer's own thread stays away from the channel
+            step = self.step
+            has_caller = self.secret and not self._order.to
+            may_wait = has_queue_moved or (self._order.is_patient and is_disk_working)
+            if self._channel and has_caller and may_wait and step is not _Step.AT_NETWORK:
+                self._channel.send_notice()
+        is_advancing = step is _Step.IN_LINE and has_queue_moved
+        self._waited_s = 0.0 if is_advancing else self._waited_s + WATCH_S
+        if self._waited_s > PIECE_S:
+            if step is not _Step.AT_NETWORK:
+                self._answer(_HUNG)
             self.interrupt()
 
     def interrupt(self) -> None:
@@ -370,9 +405,10 @@ class _Transfer:
         if self.creation is None:
             return
         try:
-            self.creation.result(CREATION_S)
+            with self._in_step(_Step.IN_LINE):
+                self.creation.result()
         except OSError as error:
-            raise _DiskError(from_oserror(error) if self.creation.done() else _HUNG) from error
+            raise _DiskError(from_oserror(error)) from error
 
     def _keep_channel(self) -> None:
         with self._lock:
@@ -384,7 +420,8 @@ class _Transfer:
         path = os.path.join(self._workers.directory, self._part.name)
         with self._at_disk():
             descriptor = os.open(path, os.O_WRONLY if self._order.is_write else os.O_RDONLY)
-        stack.callback(os.close, descriptor)
+            stack.callback(os.close, descriptor)
+            stop_readahead(descriptor)  # which would read megabytes out of turn
         return PartFile(self._part, descriptor)
 
     def _move(self, file: PartFile) -> None:
@@ -399,7 +436,7 @@ class _Transfer:
                 channel.receive(piece)
             (self._write if order.is_write else self._read)(file, start, piece)
             if channel and not order.is_write:
-                channel.send(piece)
+                (channel.send if order.to else channel.send_piece)(piece)
         if channel and order.to:
             channel.await_stored()
         self._answer(ColdPartDone(order.token, b"" if channel or order.is_write else buffer))
@@ -421,7 +458,7 @@ class _Transfer:
         self._answer(ColdPartDone(order.token))
 
     def _read(self, file: PartFile, start: int, piece: memoryview) -> None:
-        with self._at_disk():
+        with self._in_turn(file, start, len(piece)), self._at_disk():
             self._workers.faults.before_io(writes=False)
             file.read(start, piece)
             if self._workers.faults.after_read(piece) is not piece:
@@ -437,24 +474,48 @@ class _Transfer:
         first = start - start % bytes_of(FLUSHED_PIECES)
         is_last = end == self._part.size_bytes
         if is_last or not end % bytes_of(FLUSHED_PIECES):
-            self._is_flushing = True
-            with self._at_disk():
+            with self._at_disk(_Step.IN_LINE):
                 flusher.add(file.descriptor, first, end - first, is_last=is_last)
-            self._is_flushing = False
 
     @contextmanager
-    def _at_disk(self) -> Iterator[None]:
-        if self._is_interrupted and self._channel is not None:
-            raise ConnectionAbortedError
-        self._waited_s = 0.0
-        self._is_at_disk = True
-        try:
+    def _in_turn(self, file: PartFile, start: int, size_bytes: int) -> Iterator[None]:
+        """Wait for a turn to read, unless the bytes are in the page cache."""
+        turns = self._workers.turns
+        if turns.is_full and is_cached(file.descriptor, start, size_bytes):
             yield
+            return
+        with turns.taken() as turn:
+            with self._in_step(_Step.IN_LINE):
+                while not turn.wait(WATCH_S):
+                    self._check_interrupted()
+            yield
+
+    @contextmanager
+    def _at_disk(self, step: _Step = _Step.AT_DISK) -> Iterator[None]:
+        self._check_interrupted()
+        try:
+            with self._in_step(step):
+                yield
         except OSError as error:
             raise _DiskError(self._workers.failure_of(error, self._order.is_write)) from error
+
+    def _check_interrupted(self) -> None:
+        if self._is_interrupted and (self._channel is not None or self._is_answered):
+            raise ConnectionAbortedError
+
+    @contextmanager
+    def _in_step(self, step: _Step) -> Iterator[None]:
+        self._enter(step)
+        try:
+            yield
         finally:
-            self._is_at_disk = False
-            self._waited_s = 0.0
+            self._enter(_Step.AT_NETWORK)
+
+    def _enter(self, step: _Step) -> None:
+        with self._lock:
+            self.step = step
+        self.operation = object() if step is _Step.AT_DISK else None
+        self._waited_s = 0.0
 
 
 def _room_between(head: bytes, size_bytes: int, tail: bytes) -> bytearray:

@@ -4,6 +4,7 @@ Commands run one at a time, in order. An I/O error becomes an answer and never e
 Faults arrive on their own socket, so that injecting or clearing one takes effect at once, ahead of
 the queued commands. Commands about parts are passed on to threads (`parts.py`); the connections for
 their transfers arrive on a third socket. The ledger has a thread too, so no read waits for a sync.
+Another thread reports that the disk is alive (`activity.py`).
 """
 
 from __future__ import annotations
@@ -55,6 +56,7 @@ from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.store.tables.batches import Commit
 from tiercluster.node.store.tiers.injected_faults import FaultPlan, Faults
 
+from .activity import ActivityReporter, Work
 from .frames import ColdFrameReader, Message, decode, encode, send
 from .parts import PartWorkers
 from .space import SpaceGauge
@@ -95,6 +97,10 @@ class ColdWorker:
         self._gone: Failure | None = None
         self._ledger_gone: Failure | None = None
         self._next_check = 0.0
+        self._unanswered: set[int] = set()  # tokens
+        self._reporter = ActivityReporter(
+            directory, self._work, lambda: self._faults.stall_s, self._send_unless_gone
+        )
 
     def run(self) -> None:
         """Run until ColdStop, or until the node is gone, which drops the queued commands.
@@ -127,8 +133,16 @@ class ColdWorker:
         command: ColdCommand = decode(frame)
         if isinstance(command, ColdStop):
             return False
+        self._unanswered.add(getattr(command, "token", UNASKED))
+        self._reporter.wake()
         self._carry_out(command)
         return True
+
+    def _work(self) -> Work:
+        parts = self._parts
+        operations = {self._store.flusher.flushing, *(parts.operations if parts else ())}
+        at_network = parts.at_network if parts else 0
+        return Work(len(self._unanswered), at_network, frozenset(operations - {None}))
 
     def _wait(self, source: socket, timeout_s: float) -> bool:
         """Whether this socket is readable, or becomes so in time; EOFError if the node is gone."""
@@ -256,7 +270,9 @@ class ColdWorker:
 
     def _part_workers(self) -> PartWorkers:
         if self._parts is None:
-            self._parts = PartWorkers(self._directory, self._send_unless_gone)
+            self._parts = PartWorkers(
+                self._directory, self._send_unless_gone, lambda: self._reporter.reports
+            )
             self._parts.faults.follow(self._faults)
         return self._parts
 
@@ -328,6 +344,7 @@ class ColdWorker:
         self._send(ColdFailed(token, failure, took_s) if failure else ColdDone(token, took_s))
 
     def _send(self, message: Message) -> None:
+        self._unanswered.discard(getattr(message, "token", UNASKED))
         try:
             with self._sending:
                 send(self._socket, deque(encode(message)))

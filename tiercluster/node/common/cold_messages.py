@@ -17,6 +17,7 @@ from .blocks import Buffer
 from .failures import Failure
 
 MAX_TRANSFERS = 64  # the most concurrent transfers of large values' parts
+SILENT_S = 2.0  # without a `ColdActivity`; from then on, callers are not asked to wait for the disk
 
 # Bytes arrive as views of their frame (`cold/frames.py`).
 _Copied = Annotated[bytes, Form(bytes)]
@@ -127,7 +128,7 @@ class ColdFault:
 
     Attributes:
         kind: One of eio, enospc, slow, corrupt and hang; "" clears the fault.
-        ms: The delay, for slow and hang.
+        ms: The delay, for slow.
         rate: The share of operations that are affected, from 0 to 1.
         for_ms: How long the fault lasts; 0 means until it is cleared.
     """
@@ -151,14 +152,6 @@ class ColdKill:
 
 
 @dataclass(frozen=True, slots=True)
-class ColdCreatePart:
-    """Create and preallocate the file of a part; ``part`` is from `Part.pack`."""
-
-    token: int
-    part: _Copied
-
-
-@dataclass(frozen=True, slots=True)
 class ColdMovePart:
     """Read or write the bytes from ``start`` to ``end`` of a large value's part.
 
@@ -166,6 +159,7 @@ class ColdMovePart:
     which is called a channel.
 
     Attributes:
+        part: From `Part.pack`.
         data: The bytes to write, if there is no channel.
         ticket: The channel's ticket (`ChannelTicket.pack`), if there is a channel.
         to: The address of the member to which to open the channel.
@@ -173,7 +167,8 @@ class ColdMovePart:
         identity: The certificate and key for TLS on an incoming channel.
         channel: The name of the idle channel to use instead of a new one.
         is_scrub: The pieces are only verified, on the disk itself and not in the page cache.
-        creates: The file is first created, as by `ColdCreatePart`.
+        creates: The file is first created, and its space allocated.
+        is_patient: As in `MovePart`.
         head: Put before the bytes in the answer, and ``tail`` after them, which saves a copy.
     """
 
@@ -190,6 +185,7 @@ class ColdMovePart:
     channel: _Copied = field(default=b"", repr=False)
     is_scrub: bool = False
     creates: bool = False
+    is_patient: bool = False
     head: _Copied = field(default=b"", repr=False)
     tail: _Copied = field(default=b"", repr=False)
 
@@ -262,8 +258,7 @@ class ColdLoad:
 
 
 ColdPartCommand = (
-    ColdCreatePart
-    | ColdMovePart
+    ColdMovePart
     | ColdCutChannels
     | ColdRemoveParts
     | ColdListParts
@@ -376,6 +371,24 @@ class ColdSpace:
 
 
 @dataclass(frozen=True, slots=True)
+class ColdActivity:
+    """An unasked report that the disk has just answered a read, and of its work in ``took_s``.
+
+    Attributes:
+        reads: The number of reads, by all programs if the system tells that.
+        moved_bytes: The bytes read and written, likewise.
+        is_awaited: Some work of the process was waiting for the disk.
+        longest_s: The age of the oldest read, write or flush of bulk data that has not ended.
+    """
+
+    took_s: float
+    reads: int = 0
+    moved_bytes: int = 0
+    is_awaited: bool = False
+    longest_s: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
 class ColdPartDone:
     """The answer to a command about a large value's parts, if no disk error occurred.
 
@@ -431,6 +444,7 @@ ColdAnswer = (
     | ColdStarted
     | ColdOpening
     | ColdSpace
+    | ColdActivity
     | ColdOpened
     | ColdFailed
     | ColdDied

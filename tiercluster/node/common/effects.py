@@ -67,6 +67,7 @@ class Origin:
     sender: Sender = UNBOUND  # of a `Get`
     # The manifests in the answer that are to be replaced by their values, each with its index.
     manifests: Sequence[tuple[int, Manifest]] = ()
+    waits_until: float = 0.0  # the sender's deadline after the last WAITING, if it was sent one
     counted_at: float = 0.0  # when it came, if the background budget has counted it
 
 

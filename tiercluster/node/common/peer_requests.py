@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from math import inf
 
 from tiercluster.cluster.protocol.messages import Fields, Kind, Reply
 
@@ -38,6 +39,7 @@ class PeerRequests:
         self._bytes = 0
         self._token = 0
         self.failures = self.refused = 0
+        self._waits_until = -inf
 
     def send(
         self,
@@ -84,6 +86,16 @@ class PeerRequests:
         if reply is None:
             self.failures += 1
         asked.finish(reply, now)
+
+    def note_waiting(self, token: int, now: float) -> None:
+        """Restart a request's timeout, because the peer says that it waits for a working disk."""
+        if asked := self._asked.get(token):
+            self._waits_until = now + self._deadline_s
+            asked.due = max(asked.due, self._waits_until)
+
+    def waits_for_disk(self, now: float) -> bool:
+        """Return whether a peer has just said that a request waits for its disk."""
+        return now < self._waits_until
 
     def give_up(self, is_gone: Callable[[str], bool], now: float) -> None:
         """Fail the outstanding requests to each node for which ``is_gone`` returns True."""

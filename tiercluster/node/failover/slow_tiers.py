@@ -22,7 +22,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median
 
-from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.common.latency import Pace
 from tiercluster.node.common.messages import PeerLatency
 from tiercluster.node.common.proposals import Proposal
@@ -38,7 +37,6 @@ from tiercluster.tiermap import (
     Tier,
     TierFailed,
     TierMap,
-    TierRecord,
     TierRef,
     brief,
     evidence,
@@ -168,23 +166,11 @@ class SlowTiers:
             tier = record.tier
             if record.is_usable:
                 self._limits.pop(tier, None)
-            elif tier in self._limits or self._is_out_as_slow(tier_map, record, now):
+            elif tier in self._limits or record.reason.startswith(SLOW):
                 bar_ms = dict(record.evidence).get("bar_ms")
                 then_s = bar_ms / 1000 if isinstance(bar_ms, float) else 0.0
                 now_s = self._bar_s(tier_map, tier, now)
                 self._limits[tier] = max(self._limits.get(tier, 0.0), then_s, now_s)
-
-    def _is_out_as_slow(self, tier_map: TierMap, record: TierRecord, now: float) -> bool:
-        """Return whether a tier was ejected, or has timed out and can be compared with its peers.
-
-        Requests queue up, so they miss their deadline on a disk where a lone probe meets it.
-        """
-        if self._settings.eject and ("kind", FailureKind.TIMEOUT) in record.evidence:
-            paces = (
-                self._peer_latencies(tier_map, record.tier, at, now) for at in range(len(WORK))
-            )
-            return max(map(len, paces)) >= PEERS_TO_ACT
-        return record.reason.startswith(SLOW)
 
     def _refusal(self, slow: Slow, tier_map: TierMap) -> str:
         """Why a slow tier has to stay in service; empty if it may be taken out."""

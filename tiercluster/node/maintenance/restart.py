@@ -58,6 +58,7 @@ from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.messages import ArrearsFound, ColdAwaited, ColdReady, StoreClosed
 from tiercluster.node.common.wall_clock import WallClock
+from tiercluster.node.failover.disk_activity import SLOWEST_BYTES_PER_S
 from tiercluster.node.peers.membership.slots import SlotOwnership
 from tiercluster.node.peers.replication.peering import Peering
 from tiercluster.node.peers.replication.receiver import ReplicationReceiver
@@ -66,7 +67,6 @@ from tiercluster.node.peers.replication.sender import ReplicationSender
 from tiercluster.node.store.entries.block_writer import BlockWriter
 from tiercluster.node.store.entries.cold_queue import (
     SERVICE_DEADLINE_S,
-    SLOWEST_BYTES_PER_S,
     SYNC_S,
     ColdQueue,
     ColdResult,

@@ -18,9 +18,12 @@ from tiercluster.cluster.protocol.messages import (
     Confirmed,
     Fields,
     Kind,
+    MovePart,
     Paced,
     Ping,
     Pong,
+    Refusal,
+    ReplicaGet,
     Replicate,
     Reply,
     Request,
@@ -30,6 +33,7 @@ from tiercluster.cluster.protocol.messages import (
     StatusQuery,
 )
 from tiercluster.cluster.protocol.node_status import AWAITS_DISK
+from tiercluster.cluster.protocol.round_trip import RECEIVING_S
 from tiercluster.node.common.cold_messages import (
     ColdAnswer,
     ColdCommand,
@@ -89,7 +93,6 @@ TICK_S = 0.01  # while the shard has work under way
 TIDY_S = 0.25
 # The interval for other background work while a node with clients needs only brief ticks.
 WHOLE_TICK_S = 0.1
-LONG_TURN_S = 2 * TICK_S  # the most that one turn counts towards a deadline of the disk
 ADMIN_TIMEOUT_S = 10.0  # by then the caller of an admin request has given up
 MAX_ADMIN_REQUESTS = 256  # waiting at one time
 
@@ -133,7 +136,7 @@ class ShardCore:
         self._last_moment = now
         self._stall_s = detector.longest_gap_s
         self._pulse = Pulse(detector, now)
-        self._next_stats = self._next_tidy = self._ticked_at = 0.0
+        self._next_stats = self._next_tidy = self._next_notice = self._ticked_at = 0.0
         self._reported_serving: tuple[bool, str] | None = None
         self._reported_turn: object = None
         self._whole_tick_at = 0.0
@@ -158,7 +161,7 @@ class ShardCore:
         """Handle one event. Its effects must be carried out in order, before the next event."""
         gap_s = now - self._last_moment
         self._last_moment = now
-        if gap_s > LONG_TURN_S:
+        if gap_s > self._stall_s:
             self._was_suspended(gap_s, now)
         if type(event) is events.Requested:
             self._request(event.identity, event.request, now, event.has_room)
@@ -194,10 +197,8 @@ class ShardCore:
 
     def _was_suspended(self, gap_s: float, now: float) -> None:
         """Extend timeouts after a pause of this process, so as not to blame the disk or peers."""
-        self.engine.cold_queue.held_up(gap_s - LONG_TURN_S)
-        if gap_s > self._stall_s:
-            self._sender.stalled(now)
-            self.engine.held_up(gap_s - self._stall_s)
+        self._sender.stalled(now)
+        self.engine.held_up(gap_s - self._stall_s)
 
     def _end_turn(self, now: float, turn: events.TurnEnded) -> None:
         """End an iteration of the event loop: run due timers, flush writes, and schedule the next.
@@ -217,7 +218,7 @@ class ShardCore:
             ledger.tick(now)
         works_from = self.engine.works_from
         self._is_working = now >= works_from
-        is_busy = self._is_working or self._sender.is_busy
+        is_busy = self._is_working or self._sender.is_busy or self._replies.deferred
         self.due = self._ticked_at + TICK_S if is_busy else min(self._pulse.due, works_from)
         if (is_due and turn.is_long) or (self._is_working and self.engine.is_ready(now)):
             self.due = now
@@ -242,6 +243,10 @@ class ShardCore:
             stats = self.reports.counted(self.engine.stats(now))
             self._outbox.append(ToControl(replace(stats, usage=self.engine.usage(now))))
             self._heartbeats.send_latencies(stats)
+        if self._replies.deferred and now >= self._next_notice:
+            self._next_notice = now + RECEIVING_S
+            if now < self._lease.held_until and self.engine.waits_for_disk(now):
+                self._replies.tell_waiting(now)
         is_untidy = now >= self._next_tidy
         if is_untidy:
             self._next_tidy = now + TIDY_S
@@ -293,6 +298,8 @@ class ShardCore:
             case Route.ENGINE:
                 if answer := self.engine.handle(request, origin, now):
                     self._replies.send(origin, *answer, now)
+                elif _is_patient(request.fields):
+                    self._replies.defer(origin, now)
             case Route.HEARTBEATS:
                 self._answer_peer(origin, request, now)
             case Route.SUBSCRIBERS:
@@ -373,6 +380,8 @@ class ShardCore:
                 # Each write is confirmed. During a repair, a tick for each would slow them all.
                 self._is_continued |= self._sender.is_pressed
                 self._sender.confirmed(node, confirmed, now)
+            case Refusal() if reply.status is Status.WAITING:
+                self.engine.peers.note_waiting(reply.rid, now)
             case _:
                 if reply.body or reply.kind is Kind.RECEIVING:
                     self._sender.contact.note_transfer(node, now)
@@ -617,6 +626,11 @@ class ShardCore:
         if lost := self.engine.store.missing.lost:
             turn = replace(turn, lost=tuple(lost.items()))
         self._outbox.append(ToControl(turn))
+
+
+def _is_patient(fields: Fields) -> bool:
+    """Return whether the sender of a request that needs no lease would wait for a late disk."""
+    return isinstance(fields, ReplicaGet) or (isinstance(fields, MovePart) and fields.is_patient)
 
 
 class PendingAdmin:

@@ -48,6 +48,7 @@ from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.messages import ShardStats, TierStats
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.common.wall_clock import WallClock
+from tiercluster.node.failover.disk_activity import DiskActivity
 from tiercluster.node.failover.recovery import Recovery, Sized
 from tiercluster.node.failover.tier_health import TierHealth
 from tiercluster.node.maintenance.drain import Drains
@@ -110,10 +111,12 @@ class ShardEngine:
         self.wall = WallClock()
         self.background = background = BackgroundBudget()
         cold_s = settings.cold.deadline_s
-        pace_s = settings.slowness.pace_window_s
         self.tier_health = health = TierHealth(settings, view, outbox)
         self._recovery = recovery = Recovery(settings, health, outbox)
-        self.cold_queue = queue = ColdQueue(cold_s, health, recovery, outbox, pace_s)
+        self._disk = disk = DiskActivity(view)
+        self.cold_queue = queue = ColdQueue(
+            cold_s, disk, health, recovery, outbox, settings.slowness
+        )
         self.store = store = EntryStore(settings, health)
         self.peers = peers = PeerRequests(settings.id, cold_s, outbox)
         self.replica_state = ReplicaState(settings.id, token, store.completeness)
@@ -130,7 +133,7 @@ class ShardEngine:
         self.replica_reads = replicas = ReplicaReads(
             sender, self.replica_state, tiering, peers, store.hashes, settings.detector.down_after_s
         )
-        lookup = Lookup(store, self._reads, replicas, outbox)
+        self._lookup = lookup = Lookup(store, self._reads, queue, replicas, outbox)
         walk = Walk(store, self._reads, replicas)
         self._purge = Purge(store, walk)
         self.verbs = Verbs(
@@ -379,10 +382,11 @@ class ShardEngine:
         self.ledger.tick(now)
 
     def held_up(self, seconds: float) -> None:
-        """Extend the timeouts of startup, shutdown and drains by the length of a process pause.
+        """Extend the timeouts of the disk, startup, shutdown and drains by a process pause.
 
         Otherwise the pause could make them time out, and discard entries.
         """
+        self.cold_queue.held_up(seconds)
         self.startup.held_up(seconds)
         self.shutdown.held_up(seconds)
         self._drains.held_up(seconds)
@@ -453,6 +457,12 @@ class ShardEngine:
         if may_free_room or self.tiering.held_writers:
             self._second_chance.tick(now)
             self.tiering.rebalance(now)
+
+    def waits_for_disk(self, now: float) -> bool:
+        """Return whether a disk that is working, here or on a replica, is holding requests up."""
+        if self.cold_queue.is_behind(now) or self.peers.waits_for_disk(now):
+            return True
+        return self.sender.waits_for_disk
 
     def seal(self) -> None:
         """Freeze the store for a stop: accept no more changes, and keep all entries for later."""
@@ -535,6 +545,7 @@ class ShardEngine:
         small step would cost the clients more than that work does.
         """
         self.cold_queue.tick(now)
+        self._lookup.tick(now)
         self.parts.inliner.tick(now)
         self.store.watch_tiers()
         self.peers.tick(now)
@@ -549,6 +560,7 @@ class ShardEngine:
         self._recovery.tick(now)
         self._readonly.tick(now)
         self.cold_queue.tick(now)
+        self._lookup.tick(now)
         is_closed = self.startup.is_awaited or self.startup.is_reading(now)  # a probe would fail
         if not (self.shutdown.is_begun or is_closed):
             self._routine.tick(now)
@@ -591,7 +603,7 @@ class ShardEngine:
         self.store.watch_tiers()
         return ShardStats(
             tiers=tuple(map(self._tier_stats, (HOT, WARM, COLD))),
-            counters=(*self.counters(), *self._repair_counters(now)),
+            counters=(*self.counters(), *self._repair_counters(now), *self._disk.counters(now)),
             breakers=tuple(str(tier.breaker.state(now)) for tier in self.tier_health.tiers),
             # Hot and warm answer within the request, as fast as the process runs.
             paces=(IDLE, IDLE, self.cold_queue.paces(now)),

@@ -11,13 +11,15 @@
                    v                                                                 |
                 the answer is saved for a retry, and sent <--------------------------'
 
-An answer that has waited is sent only if its keys have kept their owner meanwhile.
+An answer that has waited is sent only if its keys have kept their owner meanwhile. While a working
+disk causes the wait, the sender is told so (`Replies.tell_waiting`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from itertools import takewhile
 
 from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
@@ -39,6 +41,7 @@ from tiercluster.cluster.protocol.messages import (
     Values,
     kinds_for,
 )
+from tiercluster.cluster.protocol.round_trip import RECEIVING_S
 from tiercluster.cluster.protocol.routing import slot_of, slots_of
 from tiercluster.node.common.effects import (
     Answer,
@@ -74,6 +77,10 @@ _REFUSED_BEFORE = SavedAnswer(Status.RETRY, Refusal("a duplicate of this request
 _MAY_ADD = Kind.STORE, Kind.INCR
 _OVER_QUOTA = "the namespace is above its quota, and is written faster than it can be evicted"
 _SERVED = int(SlotState.SERVED)
+_RETRY = Status.RETRY  # avoids a slow enum lookup
+_WAITING = Refusal("")
+
+MAX_DEFERRED_S = 150.0  # a request that has waited for longer gets no further signs of life
 
 
 class Requests:
@@ -102,10 +109,11 @@ class Requests:
     def expire(self, now: float) -> None:
         self.retries.expire(now)
         self._bodies.expire(now)
+        self._replies.expire(now)
         self._again = {
             idempotency_key: o
             for idempotency_key, o in self._again.items()
-            if self.retries.answers.knows(*idempotency_key)
+            if self.retries.answers.knows(*idempotency_key) or self._replies.holds(*idempotency_key)
         }
 
     # --- requests ---------------------------------------------------------------------------------
@@ -113,12 +121,17 @@ class Requests:
     def serve(self, origin: Origin, request: Request, now: float, has_room: bool = True) -> None:
         """Handle a data request, whose keys are in ``origin``."""
         is_write = request.kind in WRITES
-        if is_write and self.retries.answers.knows(request.client, request.rid):
+        # A write that waits for a disk may outlast the record of its id.
+        if is_write and (
+            self.retries.answers.knows(request.client, request.rid)
+            or (request.retry and self._replies.holds(request.client, request.rid))
+        ):
             known = self.retries.answers.answer(request.client, request.rid)
             if known is not None:
                 self._say(origin, known, now)
             else:  # not answered yet; the connection of the first attempt may be gone
                 self._again[request.client, request.rid] = origin
+                self._replies.defer(origin, now)
             return
         if is_write:
             origin.deadline = origin.kept_until = origin.deadline or now + MAX_CALL_S
@@ -194,6 +207,8 @@ class Requests:
             answer = self._verbs.handle(request, slots, origin, now)
         if answer:
             self._answer(origin, answer, now)
+        else:
+            self._replies.defer(origin, now)
 
     def _retry_set(
         self, origin: Origin, request: Request, slots: Sequence[int], now: float
@@ -262,6 +277,7 @@ class Requests:
         disk keeps it true even if all nodes die.
         """
         if self._ledger.is_used and self._engine.ledger.holds(origin, answer, now):
+            self._replies.defer(origin, now)
             return
         status, fields, body = answer
         if origin.done:
@@ -272,6 +288,7 @@ class Requests:
         # 3. This node dies before the change arrives. The replica takes over, and B reads x = 1.
         if self._sender.must_wait(origin):
             self._sender.hold(origin, (status, fields, body))
+            self._replies.defer(origin, now)
             return
         if origin.claims and type(fields) is Values and MISS in fields.sizes:
             fields = self._with_claims(origin, fields, now)
@@ -381,6 +398,8 @@ class Requests:
         if origin.manifests and type(fields) is Values:
             self._engine.parts.inliner.complete(origin, fields, body, now)
             return
+        if status is _RETRY and self._engine.waits_for_disk(now):
+            self._replies.send_waiting(origin, now)
         if origin.client:
             slot = slot_of(origin.keys[0]) if len(origin.keys) == 1 else -1
             answered = SavedAnswer(status, fields, slot, self._engine.replica_state.epoch)
@@ -494,14 +513,50 @@ class Gate:
 
 
 class Replies:
-    """Sends replies and pushes, each stamped with this node's map version and clock."""
+    """Sends replies and pushes, each stamped with this node's map version and clock.
+
+    Attributes:
+        deferred: The requests whose answers have to wait, by connection and id, with the time since
+            which they do; the oldest first.
+    """
 
     def __init__(self, view: MapView, outbox: Outbox, background: BackgroundBudget) -> None:
         self._view = view
         self._outbox = outbox
         self._background = background
+        self.deferred: dict[tuple[bytes, int], tuple[Origin, float]] = {}
+
+    def defer(self, origin: Origin, now: float) -> None:
+        """Note that the answer to a request will be sent later."""
+        self.deferred.setdefault((origin.identity, origin.rid), (origin, now))
+
+    def holds(self, client: bytes, rid: int) -> bool:
+        """Return whether the answer to this write is deferred."""
+        origins = (origin for origin, _ in self.deferred.values())
+        return any(origin.rid == rid and origin.client == client for origin in origins)
+
+    def tell_waiting(self, now: float) -> None:
+        """Send a sign of life for each request that has waited for RECEIVING_S or longer."""
+        for origin, since in self.deferred.values():
+            if now < since + RECEIVING_S:
+                return
+            origin.waits_until = now + origin.deadline - since
+            self.send_waiting(origin, now)
+
+    def send_waiting(self, origin: Origin, now: float) -> None:
+        """Tell the sender of a request to restart its timeout."""
+        if origin.identity is not _ITSELF:
+            head = origin.kind, origin.rid, self._view.version, int(now * 1000)
+            self._outbox.append(ToClient(origin.identity, Reply(*head, Status.WAITING, _WAITING)))
+
+    def expire(self, now: float) -> None:
+        oldest = now - MAX_DEFERRED_S
+        for name in [*takewhile(lambda name: self.deferred[name][1] < oldest, self.deferred)]:
+            del self.deferred[name]
 
     def send(self, origin: Origin, status: Status, fields: Result, body: bytes, now: float) -> None:
+        if self.deferred:
+            self.deferred.pop((origin.identity, origin.rid), None)
         if origin.counted_at:
             self._background.note_answer(origin.counted_at, len(body), now)
         version = self._view.version

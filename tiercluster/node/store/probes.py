@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 
 from tiercluster.node.common.blocks import Packer, Record, record_at
 from tiercluster.node.common.cold_messages import ColdCommand, ColdDone, ColdProbe, ColdRead
@@ -221,7 +222,7 @@ class RoutineProbes:
         end = partial(self._end, place, watch)
         if place == COLD:
             probe = partial(ColdProbe, is_routine=True)
-            self._queue.submit(probe, end, now, self._limits[COLD].deadline_s)
+            self._queue.submit(probe, end, now, inf)
         else:
             end(probe_memory(self._store, place), now)
 
@@ -272,7 +273,6 @@ class ReadOnlyProber:
         self._store = store
         self._queue = queue
         self._recovery = recovery
-        self._deadline_s = settings.cold.deadline_s
         self._interval_s = settings.recovery.probe_interval_s
         self._is_proven = False
         self._is_waiting = False
@@ -296,7 +296,7 @@ class ReadOnlyProber:
 
     def _submit(self, command: Callable[[int], ColdCommand], finish: Finish, now: float) -> None:
         self._is_waiting = True
-        self._queue.submit(command, finish, now, self._deadline_s)
+        self._queue.submit(command, finish, now, inf)
 
     def _read(self, outcome: ColdResult, now: float) -> None:
         self._is_waiting = False

@@ -24,6 +24,7 @@ from tiercluster.node.common.blocks import Buffer
 from tiercluster.node.common.cold_messages import (
     MAX_TRANSFERS,
     UNASKED,
+    ColdActivity,
     ColdAnswer,
     ColdCommand,
     ColdDied,
@@ -129,7 +130,7 @@ class ColdProcess:
                         getattr(log, level)(event, **dict(fields))
                     case ColdDied(reason):
                         child.cause_of_death = reason  # reported together with the exit code
-                    case ColdStarted() | ColdOpening() | ColdSpace() as news:
+                    case ColdStarted() | ColdOpening() | ColdSpace() | ColdActivity() as news:
                         answers.append(news)
                     case ColdOpened() as opened:
                         del frame  # the node is about to unpack the index, and needs the memory

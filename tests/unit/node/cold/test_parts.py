@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import replace
+from itertools import count, repeat
 from pathlib import Path
 from queue import SimpleQueue
 from random import Random
@@ -22,7 +23,7 @@ import pytest
 
 from tests.harness.small_parts import small_parts
 from tiercluster.cluster.large import channels
-from tiercluster.cluster.large.channels import Channel, NotOpened, Timeouts, connect
+from tiercluster.cluster.large.channels import NOTICE, Channel, NotOpened, Timeouts, connect
 from tiercluster.cluster.large.tickets import (
     MAGIC,
     MAX_REUSED,
@@ -38,7 +39,6 @@ from tiercluster.node.cold.parts import PartWorkers
 from tiercluster.node.common.cold_messages import (
     ColdAnswer,
     ColdCheckParts,
-    ColdCreatePart,
     ColdCutChannels,
     ColdFailed,
     ColdListParts,
@@ -58,8 +58,16 @@ PART = Part(b"i" * 16, 0, 0, len(CONTENT), b"\0key")
 READ = ColdMovePart(1, PART.pack(), 0, len(CONTENT))
 WRITE = replace(READ, is_write=True)
 DONE, BROKEN_OFF = ColdPartDone(1), ColdPartDone(1, is_complete=False)
+CREATE = ColdMovePart(1, PART.pack(), 0, 0, is_write=True, creates=True)
 
 only_plain = pytest.mark.parametrize("certificate", ["plain"], indirect=True)
+
+
+def read_pieces(channel: Channel, size_bytes: int) -> bytes:
+    found = memoryview(bytearray(size_bytes))
+    for start in range(0, size_bytes, PIECE):
+        channel.receive_piece(found[start : start + PIECE])
+    return bytes(found)
 
 
 class Disk:
@@ -70,11 +78,14 @@ class Disk:
         (directory / NAME).write_text("ours")
         self.file, self._identity = directory / PART.name, identity
         self._answers = SimpleQueue[ColdAnswer]()
-        self.workers = PartWorkers(str(directory), self._answers.put)
+        self.signs_of_life: Iterator[int] = count()
+        self.workers = PartWorkers(
+            str(directory), self._answers.put, lambda: next(self.signs_of_life)
+        )
         self.port = socket.create_server(("127.0.0.1", 0))
         self.port.settimeout(WAIT_S)
         self.ticket = ChannelTicket(self.port.getsockname()[1], b"n" * 16, b"s" * 16, fingerprint)
-        assert self.ask(ColdCreatePart(1, PART.pack())) == DONE
+        assert self.ask(CREATE) == DONE
 
     def close(self) -> None:
         self.workers.finish()
@@ -118,8 +129,7 @@ class Disk:
         order = replace(READ, ticket=ticket.pack(), identity=self._identity, channel=channel.name)
         self.workers.carry_out(order, None)
         connect(ADDRESS, ticket._replace(**forged), Timeouts(WAIT_S), channel)
-        channel.receive(found := memoryview(bytearray(len(CONTENT))))
-        return bytes(found)
+        return read_pieces(channel, len(CONTENT))
 
     def store(self) -> None:
         with self.idle_channel():
@@ -164,7 +174,7 @@ def test_what_a_channel_has_written_is_read_from_any_piece_on(disk: Disk) -> Non
     disk.store()
     for start, end in ((0, len(CONTENT)), (PIECE, 2 * PIECE), (3 * PIECE, len(CONTENT))):
         with disk.channel(replace(READ, start=start, end=end)) as channel:
-            channel.expect(CONTENT[start:end])
+            assert read_pieces(channel, end - start) == CONTENT[start:end]
             assert (disk.answer(), channel.moved_bytes) == (DONE, end - start)
             disk.workers.finish()
             assert_hung_up(channel)
@@ -210,7 +220,7 @@ def test_a_copy_to_another_disk_is_complete_only_if_that_has_stored_it(
 def test_files_are_listed_and_removed_but_never_reused(disk: Disk) -> None:
     disk.store()
     with disk.file.open("rb") as earlier:
-        assert disk.ask(ColdCreatePart(1, PART.pack())) == DONE
+        assert disk.ask(CREATE) == DONE
         assert (earlier.read(9), disk.file.read_bytes()[:9]) == (CONTENT[:9], bytes(9))
     disk.file.with_name("notes.part").touch()
     assert disk.ask(ColdListParts(1)).data == PART.name.encode()
@@ -306,7 +316,7 @@ def test_no_byte_of_a_damaged_piece_is_sent(disk: Disk) -> None:
     with disk.file.open("r+b") as file:
         os.pwrite(file.fileno(), b"damage", 3 * PIECE - 6)
     with disk.channel(READ) as channel:
-        channel.expect(CONTENT[: 2 * PIECE])
+        assert read_pieces(channel, 2 * PIECE) == CONTENT[: 2 * PIECE]
         assert_hung_up(channel)
     assert disk.answer() is FailureKind.CORRUPT
 
@@ -327,7 +337,7 @@ def test_a_file_for_which_there_is_no_space_is_removed(
     disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "pwrite", Mock(side_effect=OSError(errno.ENOSPC, "")))
-    assert disk.ask(ColdCreatePart(1, PART.pack())) is FailureKind.NO_SPACE
+    assert disk.ask(CREATE) is FailureKind.NO_SPACE
     assert not disk.file.exists()
 
 
@@ -364,10 +374,76 @@ def test_a_call_that_hangs_fails_its_transfer_and_holds_up_nothing_else(
     with disk.channel(READ if call == "preadv" else WRITE) as channel:
         channel.send(b"" if call == "preadv" else CONTENT)
         assert hangs.wait(WAIT_S)
-        monkeypatch.setattr(parts, "DISK_S", 0.01)
+        monkeypatch.setattr(parts, "PIECE_S", 0.01)
         assert disk.answer() is FailureKind.TIMEOUT
         assert_hung_up(channel)
     assert disk.ask(ColdRemoveParts(1, PART.name)) == DONE
+
+
+@pytest.mark.parametrize("is_write", [False, True])
+def test_a_patient_caller_gets_notices_while_the_disk_shows_signs_of_life(
+    disk: Disk, is_write: bool, mended: threading.Event, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk.store()
+    call = "pwritev" if is_write else "preadv"
+    real = getattr(os, call)
+    monkeypatch.setattr(os, call, lambda *its: (mended.wait(), real(*its))[-1])
+    order = replace(WRITE if is_write else READ, end=PIECE, is_patient=True)
+    with disk.channel(order) as channel:
+        channel.send(CONTENT[:PIECE] if is_write else b"")
+        channel.expect(3 * NOTICE)
+        mended.set()
+        if is_write:
+            channel.await_stored()
+        else:
+            assert read_pieces(channel, PIECE) == CONTENT[:PIECE]
+    assert disk.answer() == DONE
+
+
+@only_plain
+@pytest.mark.parametrize("is_patient", [False, True])
+def test_a_queue_that_stands_still_gives_no_notices_unless_patience_and_life_are_there(
+    disk: Disk, is_patient: bool, mended: threading.Event, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    real = os.preadv
+    monkeypatch.setattr(os, "preadv", lambda *its: (mended.wait(), real(*its))[-1])
+    monkeypatch.setattr(parts, "PIECE_S", 4 * parts.WATCH_S)
+    if is_patient:
+        disk.signs_of_life = repeat(0)
+        monkeypatch.setattr(parts, "SILENT_S", parts.WATCH_S)
+    with disk.channel(replace(READ, is_patient=is_patient)) as channel:
+        with pytest.raises(ConnectionResetError):
+            read_pieces(channel, PIECE)
+        assert (disk.answer(), channel.has_had_notice) == (FailureKind.TIMEOUT, False)
+
+
+@only_plain
+def test_only_a_few_pieces_are_read_at_once_but_cached_ones_wait_for_no_turn(
+    disk: Disk, mended: threading.Event, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def read(*its: Any) -> int:
+        begun.release()
+        mended.wait()
+        return real(*its)
+
+    def is_cached(fd: int, start: int, size_bytes: int) -> bool:
+        looked.release()
+        return start > 0
+
+    disk.store()
+    real, begun, looked = os.preadv, threading.Semaphore(0), threading.Semaphore(0)
+    monkeypatch.setattr(os, "preadv", read)
+    monkeypatch.setattr(parts, "is_cached", is_cached)
+    for _ in range(disk_module.MAX_READS):
+        disk.workers.carry_out(replace(READ, end=PIECE), None)
+        assert begun.acquire(timeout=WAIT_S)
+    for start in 0, 0, PIECE:
+        disk.workers.carry_out(replace(READ, start=start, end=start + PIECE), None)
+        assert looked.acquire(timeout=WAIT_S)
+    assert begun.acquire(timeout=WAIT_S)
+    assert not begun.acquire(timeout=parts.WATCH_S)
+    mended.set()
+    assert all(disk.answer().is_complete for _ in range(disk_module.MAX_READS + 3))
 
 
 @only_plain
@@ -377,7 +453,7 @@ def test_a_long_wait_for_a_disk_that_keeps_flushing_is_no_failure(
 ) -> None:
     monkeypatch.setattr(os, "fsync", lambda _: time.sleep(0.05))
     monkeypatch.setattr(disk_module, "UNSYNCED_LIMIT", 0)
-    monkeypatch.setattr(parts, "DISK_S", 0.5)
+    monkeypatch.setattr(parts, "PIECE_S", 0.5)
     for _ in range(30):
         disk.workers.carry_out(replace(WRITE, start=3 * PIECE, data=CONTENT[3 * PIECE :]), None)
     assert {disk.answer() for _ in range(30)} == {DONE}

@@ -365,18 +365,3 @@ def test_a_slow_tier_returns_once_its_peers_are_as_slow() -> None:
         for probe in world.of(RunProbe):
             world.tell(Probed(probe.tier, None, SICK.p95_s))
     assert world.tier().health is Health.UP
-
-
-@pytest.mark.parametrize(
-    ("peers", "stays_out"), [((FAST, FAST), True), ((SICK, SICK), False), ((), False)]
-)
-def test_a_disk_that_timed_out_stays_out_while_its_probes_are_far_slower_than_its_peers(
-    peers: tuple[Pace, ...], stays_out: bool
-) -> None:
-    ref, facts = TierRef("n1", Tier.COLD), (("kind", "timeout"),)
-    out = TierFailed(id="late", by="n1", ref=ref, generation=1, reason="timeout", evidence=facts)
-    judge = Judge("n2", "n3")
-    judge.second(SICK, *peers)
-    judge.core.tick(apply(cluster("n1", "n2", "n3"), out).map, judge.now)
-    assert bool(judge.core.too_slow(Tier.COLD, SICK.p95_s)) is stays_out
-    assert not judge.core.too_slow(Tier.COLD, FAST.p95_s)

@@ -144,11 +144,15 @@ def started(committed: Committed, disk: FakeCold) -> World:
 
 def found_after_a_start(committed: Committed, disk: FakeCold, name: bytes) -> bytes | None:
     world = started(committed, disk)
+
+    def catch_up() -> None:
+        while world.cold:
+            if answer := disk.do(world.cold.pop(0)):
+                world.step(answer)
+
+    catch_up()  # or the disk would be late, and the read would go to a replica
     read = world.get(1, name)
-    for command in world.cold:
-        answer = disk.do(command)
-        if answer is not None:
-            world.step(answer)
+    catch_up()
     reply = read()
     assert reply is not None
     assert reply.status is Status.OK

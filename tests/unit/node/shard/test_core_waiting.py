@@ -37,6 +37,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.blocks import Packer
 from tiercluster.node.common.cold_messages import ColdBlocks, ColdClose, ColdRead
+from tiercluster.node.failover.disk_activity import HUNG_S
 from tiercluster.node.shard.events import Requested
 from tiercluster.tiermap import Health, Member, NodeState, Tier
 
@@ -160,14 +161,14 @@ def test_a_request_whose_key_goes_to_another_owner_while_it_is_read_is_not_carri
     assert status(waits) is answer
 
 
-@pytest.mark.parametrize(("turns", "is_given_up"), [(1, False), (28, True)])
+@pytest.mark.parametrize(("turns", "is_given_up"), [(1, False), (300, True)])
 def test_a_stall_of_the_shard_does_not_count_against_the_disk(
     turns: int, is_given_up: bool
 ) -> None:
     world = World()
     world.begin(1, put(key_of("n1", "n2"), LARGE), LARGE)
     for _ in range(turns):
-        world.now += 0.28 / turns
+        world.now += (HUNG_S + 0.1) / turns
         world.tick()
     assert (
         world.core.engine.writer.blocks_under_way == 0 or len(world.writes()) > 1

@@ -96,6 +96,7 @@ class FindingKind(StrEnum):
     NODE_DRAINED = auto()
     TIER_DRAINED = auto()
     UNPLACED = auto()
+    SATURATED = auto()
     DROPPED = auto()
     TOO_LARGE = auto()
     LOST = auto()
@@ -161,6 +162,7 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.NODE_DRAINED: Rule(Level.NOTE, "node {}"),
     FindingKind.TIER_DRAINED: Rule(Level.NOTE, "tier {}", is_awaited=False),
     FindingKind.UNPLACED: Rule(Level.NOTE, "copies of {}", is_awaited=False),
+    FindingKind.SATURATED: Rule(Level.NOTE, "disk of {}", is_awaited=False),
     FindingKind.DROPPED: Rule(Level.NOTE, "disk of {}", is_awaited=False),
     FindingKind.TOO_LARGE: Rule(Level.NOTE, "sizes of {}", is_awaited=False),
     FindingKind.LOST: Rule(Level.NOTE, "losses at {}", is_awaited=False),
@@ -905,6 +907,11 @@ def _of_counts(node: str, status: NodeStatus) -> Iterator[Finding]:
             "provide"
         )
         yield Finding(FindingKind.INDEX_TOO_LARGE, node, text, "increase --warm, or reduce --cold")
+    if status.count("disk_saturated"):
+        rate = short_size(status.count("disk_bytes_per_second"))
+        text = f"the disk of {node} is saturated at {rate}/s, so calls wait for it"
+        advice = "nothing is broken; if this lasts, use a faster disk, or add disks or nodes"
+        yield Finding(FindingKind.SATURATED, node, text, advice)
     if dropped := status.count("dropped_disk_too_slow"):
         text = (
             f"{node} has dropped {dropped:,} entries since it started, because its disk was too "

@@ -612,6 +612,11 @@ class ReplicationSender:
 
     # --- answers --------------------------------------------------------------------------------
 
+    @property
+    def waits_for_disk(self) -> bool:
+        """Whether answers are held, or writes refused, because a replica's disk is behind."""
+        return self.is_pressed or any(barrier.due for barrier in self._barriers.raised)
+
     def must_wait(self, origin: Origin) -> bool:
         """Whether the answer to this request could show a change that a replica may lack."""
         if origin.kind in _OF_OWNERS:

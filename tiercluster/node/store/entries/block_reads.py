@@ -37,6 +37,7 @@ class Reading:
         until: No further portion starts after this time.
         heads: Keep only the metadata of each value; see `head_of`.
         max_bytes: No further portion starts once the results are this large.
+        is_urgent: The reads go ahead of others that wait for the disk.
     """
 
     wanted: Sequence[NeedsFetch]
@@ -45,6 +46,7 @@ class Reading:
     until: float
     heads: bool = False
     max_bytes: int = MAX_HELD_BYTES
+    is_urgent: bool = False
     begun: int = 0  # how many of the wanted entries have been requested
     waiting: int = 0  # how many of those still wait for the disk
     held_bytes: int = 0
@@ -121,7 +123,9 @@ class BlockReads:
         self._on_disk[reading.heads].update(dict.fromkeys(addresses, others))
         deliver = partial(self._arrived, reading, batch, others)
         where = [*batch.values()], [address % MAX_ENTRIES for address in addresses]
-        if not self._queue.read(*where, deliver, now, reading.until, size_bytes, reading.heads):
+        if not self._queue.read(
+            *where, deliver, now, reading.until, size_bytes, reading.heads, reading.is_urgent
+        ):
             deliver(SHED, now)
 
     def _arrived(

@@ -1,11 +1,10 @@
-"""The shard's queue of requests to the cold process, with deadlines and limits.
+"""The shard's queue of requests to the cold process, with their limits.
 
-    block requested --the window has room--> in flight --answered, or too late--> finished
-                    \\--waited too long, or the tier is out--> shed (never counts against the tier)
+    block requested --the window has room--> in flight --answered--> finished
+          '--the disk is silent for too long, or the tier is out--> given up
 
-Reads requested within one turn of the shard are batched. A message's deadline runs from when it is
-sent. The window keeps that close to when the process starts on it, so a long queue does not look
-like a slow disk.
+Reads requested within one turn of the shard are batched. Work waits for as long as the disk shows
+signs of life, and lateness alone never counts against the tier (`failover/disk_activity.py`).
 """
 
 from __future__ import annotations
@@ -14,10 +13,13 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 
 from tiercluster.node.common.blocks import Buffer
 from tiercluster.node.common.cold_messages import (
+    SILENT_S,
     UNASKED,
+    ColdActivity,
     ColdAnswer,
     ColdBlocks,
     ColdClose,
@@ -34,24 +36,26 @@ from tiercluster.node.common.cold_messages import (
 from tiercluster.node.common.effects import Outbox
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.latency import LatencyMeter, Pace
+from tiercluster.node.failover.disk_activity import DiskActivity
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.failover.tier_health import TierHealth
-from tiercluster.node.store.tiers.entry import COLD, NEVER
+from tiercluster.node.settings import SlownessSettings
+from tiercluster.node.store.tiers.entry import COLD
 
 WINDOW = 8  # read messages in flight
 WINDOW_BYTES = 8 * 2**20  # of all messages in flight
 BATCH = 64  # entries per read message
 BATCH_BYTES = 2**20  # per read message; a single block may be larger
-SLOWEST_BYTES_PER_S = 16 * 2**20  # a deadline grows by this for more than BATCH_BYTES in flight
 MAX_WAITING = 2**17  # blocks or entries that wait to be read
-TIMEOUT_S = 2.0  # how long a reader without a deadline waits for room in the window
-SHED_EACH_S = 0.05  # between checks for overdue reads
+TIMEOUT_S = 2.0  # for a reader without a deadline
 SYNC_S = 2.0  # for a command that waits for a sync, on top of the deadline of an operation
 SERVICE_DEADLINE_S = 5.0  # opening, wiping, closing
+TRANSFER_S = 3600.0  # for a command that may take long whatever the disk does, and delays no answer
+BEHIND_S = 0.03  # a disk is behind while any other command is older than this
 
 SHED = Failure(FailureKind.SHED, "too much cold work is waiting")
+GIVEN_UP = Failure(FailureKind.TIMEOUT, "the disk has not answered in time")
 _OUT = Failure(FailureKind.SHED, "the cold tier is out of service")
-_LATE = Failure(FailureKind.TIMEOUT, "the cold store missed the deadline of an operation")
 
 ColdResult = ColdAnswer | Failure
 Finish = Callable[[ColdResult, float], None]
@@ -66,54 +70,67 @@ class _Sent:
     """A command that was sent to the disk process, and is not answered yet.
 
     Attributes:
+        finish: None once the command is given up. It still occupies the disk process then.
+        patience_s: How long a silence of the disk it outlasts; infinite: until the verdict.
         breaker_epoch: The epoch of the tier's circuit breaker when the command was sent.
         shrinks: How often the tier had been shrunk for lack of space by then.
+        reads: The reads that the command was sent for, if any.
     """
 
-    finish: Finish
-    due: float
+    finish: Finish | None
+    sent_at: float
+    patience_s: float
     kind: int
     breaker_epoch: int = 0
     shrinks: int = 0
     size_bytes: int = 0
+    reads: Sequence[_Wanted] = ()
 
 
 @dataclass(slots=True)
 class _Wanted:
     numbers: Sequence[int]
     ordinals: Sequence[int]
-    deliver: Deliver
-    until: float
+    deliver: Deliver | None  # None once it has been called
+    asked_at: float
+    patience_s: float
     size_bytes: int
     heads: bool
 
+    def finish(self, read: Excerpts | Failure, now: float) -> None:
+        deliver, self.deliver = self.deliver, None
+        if deliver is not None:
+            deliver(read, now)
+
 
 class ColdQueue:
-    """Sends commands to the cold process, matches its answers, and enforces their deadlines.
+    """Sends commands to the cold process, matches its answers, and notices a disk that hangs.
 
     Attributes:
+        deadline_s: A read that takes longer is late, so a replica may answer in its place.
         sheds: Counts the operations that never reached the process.
     """
 
     def __init__(
         self,
         deadline_s: float,
+        disk: DiskActivity,
         tier_health: TierHealth,
         recovery: Recovery,
         outbox: Outbox,
-        pace_window_s: float = 4.0,
+        slowness: SlownessSettings,
     ) -> None:
-        self._deadline_s = deadline_s
+        self.deadline_s = deadline_s
+        self.disk = disk
         self._tier_health = tier_health
         self._recovery = recovery
         self._outbox = outbox
         self._wanted: deque[_Wanted] = deque()
         self.waiting = 0  # blocks or entries that `flush` has yet to send
-        self._in_flight: dict[int, _Sent] = {}
-        self._reading = 0  # the number of read commands in flight
+        self._in_flight: dict[int, _Sent] = {}  # the oldest first
         self._token = 0  # 0 is that of `Startup`
-        self._meters = (LatencyMeter(pace_window_s), LatencyMeter(pace_window_s))
-        self._shed_at = 0.0
+        self._meters = LatencyMeter(slowness.pace_window_s), LatencyMeter(slowness.pace_window_s)
+        self._never_slow_s = slowness.floor_s / 2
         self.sheds = 0
 
     # --- requests ---------------------------------------------------------------------------------
@@ -127,6 +144,7 @@ class ColdQueue:
         until: float,
         size_bytes: int = 0,
         heads: bool = False,
+        is_urgent: bool = False,
     ) -> bool:
         """Queue a read of one entry from each of some blocks.
 
@@ -135,10 +153,11 @@ class ColdQueue:
             ordinals: The position of the entry in each block.
             deliver: Called with the entries or a Failure, and the time.
             now: The monotonic time.
-            until: While the disk responds, the read may stay queued until then, but at least for
-                one operation's deadline.
+            until: The read fails if the disk is silent for as long as from now until then, and for
+                SILENT_S at least.
             size_bytes: The total size of the blocks.
             heads: Only the entries' metadata is needed.
+            is_urgent: Put it at the head of the queue.
 
         Returns:
             False if the queue is full. Then ``deliver`` is never called.
@@ -147,8 +166,9 @@ class ColdQueue:
             self.sheds += len(numbers)
             return False
         self.waiting += len(numbers)
-        until = max(until, now + self._deadline_s)
-        self._wanted.append(_Wanted(numbers, ordinals, deliver, until, size_bytes, heads))
+        patience_s = max(until - now, SILENT_S)
+        wanted = _Wanted(numbers, ordinals, deliver, now, patience_s, size_bytes, heads)
+        (self._wanted.appendleft if is_urgent else self._wanted.append)(wanted)
         return True
 
     def write(
@@ -156,7 +176,7 @@ class ColdQueue:
     ) -> None:
         """Write these blocks; ``finish`` gets ColdWritten or a Failure."""
         size_bytes = sum([len(data) for _, data in blocks])
-        token = self._begin(finish, now + self._deadline_s, _WRITES, size_bytes)
+        token = self._begin(finish, now, inf, _WRITES, size_bytes)
         self._outbox.cold(ColdWrite(token, blocks, capacity_bytes))
 
     def submit(
@@ -164,7 +184,7 @@ class ColdQueue:
         command: Callable[[int], ColdCommand],
         finish: Finish,
         now: float,
-        deadline_s: float = SERVICE_DEADLINE_S,
+        patience_s: float = SERVICE_DEADLINE_S,
     ) -> int:
         """Send a command whose result the breaker does not count, such as a probe or a wipe.
 
@@ -172,12 +192,13 @@ class ColdQueue:
             command: Builds the command from its token.
             finish: Called with the answer or a Failure, and the time.
             now: The monotonic time.
-            deadline_s: How long to wait for the answer.
+            patience_s: How long a silence of the disk to wait through. With infinity the command
+                is never given up, but the disk counts as hung if the command takes too long.
 
         Returns:
             The token that identifies the command.
         """
-        token = self._begin(finish, now + deadline_s, _SERVICE)
+        token = self._begin(finish, now, patience_s, _SERVICE)
         self._outbox.cold(command(token))
         return token
 
@@ -185,13 +206,21 @@ class ColdQueue:
         """Close the store without waiting for it. If that fails, the next probe finds out."""
         self.submit(ColdClose, lambda outcome, at: None, now)
 
-    def _begin(self, finish: Finish, due: float, kind: int, size_bytes: int = 0) -> int:
+    def _begin(
+        self, finish: Finish, now: float, patience_s: float, kind: int, size_bytes: int = 0
+    ) -> int:
+        if not self._in_flight:
+            self.disk.heard_at = now
         self._token += 1
         epoch = self._tier_health.tiers[COLD].breaker.epoch
         shrinks = self._recovery.begun(COLD)
-        due += max(0, self._bytes_in_flight + size_bytes - BATCH_BYTES) / SLOWEST_BYTES_PER_S
-        self._in_flight[self._token] = _Sent(finish, due, kind, epoch, shrinks, size_bytes)
+        sent = _Sent(finish, now, patience_s, kind, epoch, shrinks, size_bytes)
+        self._in_flight[self._token] = sent
         return self._token
+
+    @property
+    def _reading(self) -> int:
+        return len([sent for sent in self._in_flight.values() if sent.kind == _READS])
 
     @property
     def _bytes_in_flight(self) -> int:
@@ -208,8 +237,8 @@ class ColdQueue:
     def flush(self, now: float) -> None:
         """Send queued reads to the disk process in batches, up to the limit on reads in flight."""
         queued = self._wanted
-        while queued and self._reading < WINDOW:
-            if self._reading and self._bytes_in_flight >= WINDOW_BYTES:
+        while queued and (reading := self._reading) < WINDOW:
+            if reading and self._bytes_in_flight >= WINDOW_BYTES:
                 return
             batch = [first := queued.popleft()]
             numbers = [*first.numbers]
@@ -223,22 +252,43 @@ class ColdQueue:
                 ordinals += wanted.ordinals
                 size += wanted.size_bytes
             self.waiting -= len(numbers)
-            self._reading += 1
-            token = self._begin(partial(self._deliver, batch), now + self._deadline_s, _READS, size)
+            token = self._begin(partial(_deliver, batch), now, inf, _READS, size)
+            self._in_flight[token].reads = batch
             self._outbox.cold(ColdRead(token, tuple(numbers), tuple(ordinals), first.heads))
 
-    def _deliver(self, batch: list[_Wanted], answer: ColdResult, now: float) -> None:
-        assert isinstance(answer, ColdBlocks | Failure)
-        self._reading -= 1
-        end = 0
-        for wanted in batch:
-            start, end = end, end + len(wanted.numbers)
-            wanted.deliver(answer if isinstance(answer, Failure) else answer.blocks[start:end], now)
+    # --- how the disk is doing --------------------------------------------------------------------
+
+    def silent_s(self, now: float) -> float:
+        """Return for how long commands have waited without a sign of life from the disk."""
+        return now - self.disk.heard_at if self._in_flight else 0.0
+
+    def is_behind(self, now: float) -> bool:
+        """Return whether the disk is working, and commands wait for it."""
+        commands = (sent for sent in self._in_flight.values() if sent.patience_s != TRANSFER_S)
+        is_waiting = bool(self._wanted) or any(now >= sent.sent_at + BEHIND_S for sent in commands)
+        return is_waiting and self.silent_s(now) < SILENT_S
+
+    def is_late(self, now: float) -> bool:
+        """Return whether a new read would wait behind work that is overdue."""
+        ahead = [sent.sent_at for sent in self._in_flight.values() if sent.kind != _SERVICE]
+        if self._wanted:
+            ahead.append(self._wanted[0].asked_at)
+        return now >= min(ahead, default=now) + self.deadline_s or self.silent_s(now) >= SILENT_S
+
+    def note_bypass(self, now: float) -> None:
+        """Count a read that goes to a replica, in the comparison with the peers' disks."""
+        self._measure(_READS, self.deadline_s, now)
+
+    def _measure(self, kind: int, took_s: float, now: float) -> None:
+        """Record a latency for the comparison with peers. Load does not make a disk slow."""
+        if took_s > self._never_slow_s and self.disk.is_loaded(now):
+            took_s = self._never_slow_s
+        self._meters[kind].record(took_s, now)
 
     # --- answers ----------------------------------------------------------------------------------
 
     def receive(self, answer: ColdAnswer, now: float) -> None:
-        """Handle an answer of the process; one that comes after its deadline changes nothing."""
+        """Handle an answer of the process; one for a command that was given up changes nothing."""
         match answer:
             case ColdDied(reason):
                 dead = Failure(FailureKind.DEAD, reason)
@@ -249,11 +299,13 @@ class ColdQueue:
                 self._tier_health.trip(COLD, failure, now)
             case ColdFailed(token, failure):
                 self._end(token, failure, now)
+            case ColdActivity():
+                self.disk.note_report(answer, now)
             case ColdStarted() | ColdOpening() | ColdSpace():
                 pass
             case _:
                 sent = self._in_flight.pop(answer.token, None)
-                if sent is not None:
+                if sent is not None and sent.finish is not None:
                     self._succeeded(sent, answer, now)
                     sent.finish(answer, now)
 
@@ -263,7 +315,7 @@ class ColdQueue:
             return
         is_write = sent.kind == _WRITES
         # A large value must not make this disk look slower than those of the peers.
-        self._meters[sent.kind].record(answer.took_s / max(1, sent.size_bytes / BATCH_BYTES), now)
+        self._measure(sent.kind, answer.took_s / max(1, sent.size_bytes / BATCH_BYTES), now)
         if isinstance(answer, ColdBlocks) and answer.damaged is not None:
             operation = FailedOperation(is_write, sent.breaker_epoch, sent.shrinks)
             self._recovery.failed(COLD, answer.damaged, now, operation)
@@ -274,11 +326,9 @@ class ColdQueue:
     def _end(self, token: int, failure: Failure, now: float) -> None:
         """Finish an operation that failed or was abandoned."""
         sent = self._in_flight.pop(token, None)
-        if sent is None:
+        if sent is None or sent.finish is None:
             return
         if sent.kind != _SERVICE:
-            if failure.kind is FailureKind.TIMEOUT:
-                self._meters[sent.kind].record(self._deadline_s, now)
             operation = FailedOperation(sent.kind == _WRITES, sent.breaker_epoch, sent.shrinks)
             self._recovery.failed(COLD, failure, now, operation)
         sent.finish(failure, now)
@@ -293,40 +343,81 @@ class ColdQueue:
     # --- time -------------------------------------------------------------------------------------
 
     def held_up(self, seconds: float) -> None:
-        """Extend all deadlines: the shard stalled for this long, which is not the disk's fault."""
+        """Discount a stall of the shard, which is not the disk's fault."""
+        self.disk.heard_at += seconds
         for sent in self._in_flight.values():
-            sent.due += seconds
+            sent.sent_at += seconds
 
     def tick(self, now: float) -> None:
-        late = [token for token, sent in self._in_flight.items() if sent.due <= now]
-        for token in late:
-            self._end(token, _LATE, now)
+        """Take a hung disk out of service, and give up the work that has waited long enough."""
+        tier = self._tier_health.tiers[COLD]
+        if tier.is_readable:
+            self._judge(now)
+        is_out = not tier.is_readable
+        if is_out:
+            self.disk.forget()
+            for meter in self._meters:  # latencies from before an outage are obsolete
+                meter.forget()
         if self._tier_health.is_emergency:
             # No tier is left, so nobody waits for the disk.
             for token in [t for t, sent in self._in_flight.items() if sent.kind != _SERVICE]:
                 self._end(token, _OUT, now)
-        is_out = not self._tier_health.tiers[COLD].is_readable
-        if is_out:
-            for meter in self._meters:  # latencies from before an outage are obsolete
-                meter.forget()
-        if self._wanted and (is_out or late):
-            self._shed(NEVER, _OUT if is_out else _LATE, now)
-        elif self._wanted and now >= self._shed_at:
-            self._shed(now, SHED, now)
+        self._give_up_commands(now, is_out)
+        silent_s = self.silent_s(now)
+        if is_out or silent_s >= SILENT_S:
+            self._give_up_reads(silent_s, now, is_out)
         self.flush(now)
 
-    def _shed(self, before: float, why: Failure, now: float) -> None:
-        """Fail the queued reads whose deadlines are before ``before``, with the failure ``why``."""
-        self._shed_at = now + SHED_EACH_S
-        waited = self._wanted
-        self._wanted = deque([wanted for wanted in waited if wanted.until >= before])
-        for wanted in waited:
-            if wanted.until < before:
-                self.waiting -= len(wanted.numbers)
-                self.sheds += len(wanted.numbers)
-                wanted.deliver(why, now)
+    def _judge(self, now: float) -> None:
+        judged = (sent.sent_at for sent in self._in_flight.values() if sent.patience_s == inf)
+        if hung := self.disk.verdict(self.silent_s(now), now - next(judged, now)):
+            self._tier_health.trip(COLD, hung, now)
+            for token in list(self._in_flight):
+                self._end(token, hung, now)
+
+    def _give_up_commands(self, now: float, is_out: bool) -> None:
+        """Fail the commands whose patience has ended.
+
+        While the tier is in service they stay in flight, since their age decides the verdict.
+        """
+        for token, sent in list(self._in_flight.items()):
+            age_s = now - sent.sent_at
+            patience_s = SYNC_S if is_out and sent.patience_s == inf else sent.patience_s
+            if age_s < patience_s:
+                continue
+            is_lost = age_s >= self.disk.longest_s
+            if not (is_lost or now >= self.disk.heard_at + patience_s):
+                continue
+            finish, sent.finish = sent.finish, None
+            if is_out or is_lost:
+                self._in_flight.pop(token, None)
+            if finish is not None:
+                finish(GIVEN_UP, now)
+
+    def _give_up_reads(self, silent_s: float, now: float, is_out: bool) -> None:
+        sent = [wanted for command in self._in_flight.values() for wanted in command.reads]
+        queued = self._wanted
+        self._wanted = deque()
+        shed: list[_Wanted] = []
+        for wanted in queued:
+            (shed if is_out or wanted.patience_s <= silent_s else self._wanted).append(wanted)
+        for wanted in shed:
+            self.waiting -= len(wanted.numbers)
+            self.sheds += len(wanted.numbers)
+            wanted.finish(_OUT if is_out else GIVEN_UP, now)
+        for wanted in sent:
+            if wanted.patience_s <= silent_s:
+                wanted.finish(GIVEN_UP, now)
 
     def paces(self, now: float) -> tuple[Pace, Pace]:
         """How long reads and writes took in the store, without their wait in the queue."""
         read, write = self._meters
         return read.pace(now), write.pace(now)
+
+
+def _deliver(batch: list[_Wanted], answer: ColdResult, now: float) -> None:
+    assert isinstance(answer, ColdBlocks | Failure)
+    end = 0
+    for wanted in batch:
+        start, end = end, end + len(wanted.numbers)
+        wanted.finish(answer if isinstance(answer, Failure) else answer.blocks[start:end], now)

@@ -3,6 +3,7 @@
     in memory --> at once
     on disk --> read, then look again: it may have changed meanwhile
     unreadable, or missing from an incomplete slot --> ask the replicas, then look again
+    on a disk that is late --> ask the replicas, and wait for the disk only if they lack it
 
 This lets the verbs be written as if everything were in memory: nothing can happen between the last
 look at an entry and its change.
@@ -12,13 +13,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Protocol
 
-from tiercluster.cluster.protocol.messages import Refusal, Status
+from tiercluster.cluster.protocol.messages import WRITES, Refusal, Status
 from tiercluster.node.common.effects import Answer, Origin, Outbox
 
 from .block_reads import MAX_HELD_BYTES, BlockReads, Reading
-from .cold_queue import TIMEOUT_S
+from .cold_queue import TIMEOUT_S, ColdQueue
 from .store import (
     FAILED,
     LACKING,
@@ -48,7 +50,7 @@ Outcome = Found | Unknown | None
 Listed = Callable[[tuple[list[bytes], int] | None, float], None]
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Query:
     """A request to look up some keys, and to act on their entries.
 
@@ -60,6 +62,7 @@ class Query:
         shows_out: Report an entry in a tier that is out of service as OUT, not as absent.
         doubts_absence: Ask the replicas for an absent key even if its slot is complete.
         is_background: No client is waiting, and ``max_bytes`` also limits the replicas' answers.
+        waits: Counts its waits. The end of any but the latest does not run the query.
     """
 
     keys: Keys
@@ -74,6 +77,7 @@ class Query:
     is_background: bool = False
     fetched: Fetched = field(default_factory=dict)
     from_replicas: ReplicaEntries = field(default_factory=dict)
+    waits: int = 0
 
 
 def until_of(origin: Origin, now: float) -> float:
@@ -81,16 +85,35 @@ def until_of(origin: Origin, now: float) -> float:
     return origin.deadline or now + TIMEOUT_S
 
 
+def _is_write(origin: Origin | None) -> bool:
+    return origin is not None and origin.kind in WRITES
+
+
 class Lookup:
     """Looks up keys for requests, fetching entries from the disk or the replicas as needed."""
 
     def __init__(
-        self, store: EntryStore, reads: BlockReads, replicas: Replicas, outbox: Outbox
+        self,
+        store: EntryStore,
+        reads: BlockReads,
+        queue: ColdQueue,
+        replicas: Replicas,
+        outbox: Outbox,
     ) -> None:
         self._store = store
         self._reads = reads
+        self._queue = queue
         self._replicas = replicas
         self._outbox = outbox
+        # The queries that wait for the disk, with the time and the keys for asking the replicas.
+        self._impatient: dict[Query, tuple[float, Keys]] = {}
+
+    def tick(self, now: float) -> None:
+        """Turn to the replicas for the reads that the disk has not answered in time."""
+        for query, (due, keys) in list(self._impatient.items()):
+            if now >= due and query in self._impatient:
+                del self._impatient[query]
+                self._bypass_disk(query, keys, now)
 
     def run(self, query: Query, now: float) -> Answer | None:
         """Look up the query's keys, and call its ``act`` once their entries are in memory.
@@ -120,19 +143,50 @@ class Lookup:
         self, query: Query, results: list[LookupResult], unsure: list[int], now: float
     ) -> bool:
         """Start fetching unresolved keys from the disk or replicas. Return whether it began."""
-
-        def again(now: float) -> None:
-            self._again(query, now)
-
         query.rounds -= 1
-        below = {result: None for at in unsure if type(result := results[at]) is NeedsFetch}
+        theirs = query.from_replicas
+        below = {
+            result: query.keys[at]
+            for at in unsure
+            if type(result := results[at]) is NeedsFetch
+            and not isinstance(theirs.get(query.keys[at][0]), Found)
+        }
         if below:
-            limits = query.until, query.heads, query.max_bytes
-            self._reads.start(Reading([*below], query.fetched, again, *limits), now)
+            self._read(query, below, now)
             return True
         doubtful = dict(query.keys[at] for at in unsure if results[at] is not LATER)
-        keys = [(key, slot) for key, slot in doubtful.items() if key not in query.from_replicas]
-        return self._replicas.get(keys, query, again, now)
+        keys = [(key, slot) for key, slot in doubtful.items() if key not in theirs]
+        return bool(keys) and self._replicas.get(keys, query, self._next_wait(query), now)
+
+    def _read(self, query: Query, below: dict[NeedsFetch, tuple[bytes, int]], now: float) -> None:
+        """Read entries from the disk. A request first tries the replicas if the disk is late."""
+        origin = query.origin
+        if origin and query.rounds and not query.from_replicas:
+            keys = [(key, slot) for key, slot in below.values() if self._replicas.exist(slot)]
+            if keys and self._queue.is_late(now):
+                self._bypass_disk(query, keys, now)
+                return
+            if keys:
+                self._impatient[query] = now + self._queue.deadline_s, keys
+        # Unlike a read, a write cannot outwait its deadline, and so must not wait behind reads.
+        limits = query.until, query.heads, query.max_bytes, _is_write(origin)
+        self._reads.start(Reading([*below], query.fetched, self._next_wait(query), *limits), now)
+
+    def _bypass_disk(self, query: Query, keys: Keys, now: float) -> None:
+        self._queue.note_bypass(now)
+        resume = self._next_wait(query)
+        if not self._replicas.get(keys, query, resume, now):
+            resume(now)
+
+    def _next_wait(self, query: Query) -> Callable[[float], None]:
+        """Return the callback that runs the query again, and disable any earlier one."""
+        query.waits += 1
+        return partial(self._resume, query, query.waits)
+
+    def _resume(self, query: Query, wait: int, now: float) -> None:
+        if wait == query.waits:
+            self._impatient.pop(query, None)
+            self._again(query, now)
 
     def _again(self, query: Query, now: float) -> None:
         origin = query.origin
@@ -144,6 +198,12 @@ class Lookup:
         if origin and origin.client and not all(owned[slot] for _, slot in query.keys):
             self._replicas.forget(query.from_replicas)
             self._outbox.answer(origin, _NOT_OWNED)
+            return
+        # The gate has checked its deadline, too. The client may have given up since, and written
+        # the key again. If it is still waiting, it sends the write with a new deadline.
+        if origin and _is_write(origin) and 0 < origin.deadline < now:
+            self._replicas.forget(query.from_replicas)
+            self._outbox.answer(origin, NOT_NOW)
             return
         # What came from a replica may be the earlier attempt of this very write (`Retries`).
         if origin and origin.is_in_doubt and self._replicas.is_new([s for _, s in query.keys], now):
@@ -160,12 +220,15 @@ class Lookup:
     def _outcome(
         self, key: bytes, slot: int, result: LookupResult, query: Query, now: float
     ) -> Outcome:
-        if type(result) is NeedsFetch or result is LATER:
+        is_unread = type(result) is NeedsFetch or result is LATER
+        if is_unread and not isinstance(query.from_replicas.get(key), Found):
             return LATER
         theirs = query.from_replicas.get(key, LATER) if self._replicas.exist(slot) else None
         if theirs is None or (isinstance(theirs, Found) and theirs.expires <= now):
             if result is OUT and query.shows_out:
                 return OUT
+            if is_unread:
+                return LATER
             return FAILED if result is FAILED else None
         return theirs
 

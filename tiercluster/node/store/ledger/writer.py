@@ -31,21 +31,16 @@ from xxhash import xxh32_intdigest
 
 from tiercluster.cluster.protocol.messages import Kind, Refusal, Status
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.common.cold_messages import ColdCommit, ColdLedgerDone, ColdLoad
+from tiercluster.node.common.cold_messages import SILENT_S, ColdCommit, ColdLedgerDone, ColdLoad
 from tiercluster.node.common.effects import Answer, Origin, Outbox
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.wall_clock import WallClock
+from tiercluster.node.failover.disk_activity import SLOWEST_BYTES_PER_S
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.store.background import MIN_SHARE, BackgroundBudget, step_of, work_of
 from tiercluster.node.store.entries.block_reads import PORTION
-from tiercluster.node.store.entries.cold_queue import (
-    SLOWEST_BYTES_PER_S,
-    SYNC_S,
-    TIMEOUT_S,
-    ColdQueue,
-    ColdResult,
-)
+from tiercluster.node.store.entries.cold_queue import SYNC_S, TIMEOUT_S, ColdQueue, ColdResult
 from tiercluster.node.store.entries.lookup import Lookup, Outcome, Query
 from tiercluster.node.store.entries.store import GRACE_S, EntryStore, Found, Keys, Unknown
 from tiercluster.node.store.tables.batches import (
@@ -68,7 +63,6 @@ MAX_RESTING_BYTES = 2**16  # with more changes pending, a commit may soon be due
 MAX_LAG_S = 0.6  # writers of new keys wait while a commit has been under way for longer
 ROW_S = 0.0005  # added to a commit's deadline for each row
 PAUSE_S = 0.1  # after a failure
-REFUSED_PAUSE_S = 0.4  # while the disk is still working on a late command
 TRIP_FAILURES = 3  # in a row; reads and probes may succeed on a disk whose syncs do not
 SWEEP_S = 5.0  # expired rows wait this long, so that they are removed in batches
 SWEPT_BYTES = 2**18  # of given-up rows in one commit, while clients wait
@@ -226,7 +220,8 @@ class LedgerWriter:
         self._is_stopped = False
         self._sent_at = -inf
         self._pause_until = -inf
-        self._timed_out_at = -inf  # of the last timeout that counted as a failure
+        self._overdue_at = inf  # of the command that is under way
+        self._is_bypassed = False  # see `_should_bypass`
         self._fetch_at = -inf
         self.on_evicted: Callable[[Keys], None] = lambda keys: None
         self.on_settled: Callable[[], None] = lambda: None
@@ -301,7 +296,16 @@ class LedgerWriter:
     @property
     def _is_failing(self) -> bool:
         is_out = COLD not in self._store.tier_health.writable
-        return is_out or self._failures > 0 or self._table.former is not None
+        return is_out or self._is_bypassed or self._failures > 0 or self._table.former is not None
+
+    def _should_bypass(self, now: float) -> bool:
+        """Return whether nothing should wait for the ledger, although its disk has not failed.
+
+        An overdue commit is reason enough only if other disks have the values. The ledger may be
+        voided now, and a crash before the next commit would lose them.
+        """
+        is_overdue = now >= self._overdue_at and not self._queue.disk.has_last_copies
+        return is_overdue or self._queue.silent_s(now) >= SILENT_S
 
     @property
     def version_to_void(self) -> int:
@@ -431,7 +435,7 @@ class LedgerWriter:
             is_due = held.commit <= self._table.durable and (held.is_needed or not is_lagging)
             if is_due or not may_wait:
                 self._outbox.answer(held.origin, held.answer)
-            elif now > held.until:
+            elif now > held.until and not (held.is_needed and now <= held.origin.waits_until):
                 self._give_up(held)
             else:
                 self._held.append(held)
@@ -448,6 +452,7 @@ class LedgerWriter:
         """Release the answers that need not wait any longer, and send the next command."""
         table = self._table
         health = self._store.tier_health
+        self._is_bypassed = self._should_bypass(now)
         table.is_used |= self._view.map.has_ledgers
         if table.is_used:
             self._enforce_limits()
@@ -669,15 +674,17 @@ class LedgerWriter:
     ) -> None:
         """Send a commit or a load to the cold process, and handle its outcome.
 
-        The number ``commit`` is 0 for a load. The usual deadline is extended by ``more_s``.
+        The number ``commit`` is 0 for a load. It is overdue ``more_s`` later than usual.
         """
         table = self._table
         operation = self._recovery.operation(COLD, is_write=commit > 0, had_room=True)
         lifetime = table.lifetime
         self._is_busy = True
+        self._overdue_at = now + self._deadline_s + more_s
 
         def finish(outcome: ColdResult, now: float) -> None:
             self._is_busy = table.is_evicting = False
+            self._overdue_at = inf
             if lifetime == table.lifetime and isinstance(outcome, Failure):
                 self._failed(outcome, operation, now)
             elif lifetime == table.lifetime and isinstance(outcome, ColdLedgerDone):
@@ -689,16 +696,9 @@ class LedgerWriter:
                         table.loaded(SlotRows(*rows))
             self.tick(now)
 
-        self._queue.submit(command, finish, now, self._deadline_s + more_s)
+        self._queue.submit(command, finish, now, inf)
 
     def _failed(self, failure: Failure, operation: FailedOperation, now: float) -> None:
-        # Until a late command has ended, the cold process refuses the next ones at once. If each
-        # refusal counted, one slow sync would take a busy disk out. So one counts per deadline.
-        if failure.kind is FailureKind.TIMEOUT:
-            if now < self._timed_out_at + self._deadline_s:
-                self._pause_until = now + REFUSED_PAUSE_S
-                return
-            self._timed_out_at = now
         self._failures += 1
         self._pause_until = now + PAUSE_S
         is_hopeless = self._failures >= TRIP_FAILURES or failure.kind is FailureKind.CORRUPT

@@ -17,7 +17,7 @@ from tiercluster.cluster.protocol.messages import UNBOUND, PartState, Sender
 from tiercluster.node.access.admitted import Admitted
 from tiercluster.node.access.rights import Right
 from tiercluster.node.common.cold_messages import (
-    ColdCreatePart,
+    SILENT_S,
     ColdCutChannels,
     ColdListParts,
     ColdMovePart,
@@ -28,7 +28,7 @@ from tiercluster.node.common.cold_messages import (
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
-from tiercluster.node.store.entries.cold_queue import ColdQueue, ColdResult
+from tiercluster.node.store.entries.cold_queue import GIVEN_UP, TRANSFER_S, ColdQueue, ColdResult
 from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.tables.part_table import HeldPart
 from tiercluster.node.store.tiers.entry import COLD
@@ -37,10 +37,7 @@ from tiercluster.tiermap import Loss
 
 from .tasks import Done
 
-# The cold process itself notices a read or write that hangs, and a peer that is idle. These are
-# only for a process that has stopped answering.
-DIRECTORY_S = 30.0
-TRANSFER_S = 3600.0
+DIRECTORY_S = 30.0  # how long a command waits for a silent disk, unless a request waits for it
 LISTING_AGAIN_S = 5.0
 LISTED_NAMES = 1024  # compared with the table in one turn
 SYNCED_PARTS = 16  # by one command
@@ -124,14 +121,26 @@ class PartFiles:
             return PartState.OUT
         return PartState.STORED if held.is_stored else PartState.ARRIVING
 
-    # --- one part ---------------------------------------------------------------------------------
+    def if_silent(self, cost_s: float, patience_s: float, now: float) -> PartState | None:
+        """Return BUSY or OUT if the disk is too silent to be asked for a part, and otherwise None.
 
-    def create(self, held: HeldPart, done: Done, now: float, sender: Sender) -> None:
-        """Create the file of a part for which space was just reserved, and then call ``done``.
-
-        The callback gets a `ColdPartDone`, or None on failure.
+        Args:
+            cost_s: How long the value took to compute. A last copy is worth waiting for that long.
+            patience_s: How long the requester would wait.
+            now: The monotonic time.
         """
-        self._submit(ColdCreatePart(0, held.part.pack()), held, done, now, sender)
+        silent_s = self._queue.silent_s(now)
+        if silent_s < SILENT_S or not self.is_readable:
+            return None
+        if silent_s < max(cost_s, patience_s) and self._queue.disk.has_last_copies:
+            return PartState.BUSY
+        self._table.are_reads_failing = True
+        return PartState.OUT
+
+    def is_loaded(self, now: float) -> bool:
+        return self._queue.disk.is_loaded(now)
+
+    # --- one part ---------------------------------------------------------------------------------
 
     def move(
         self, held: HeldPart, order: ColdMovePart, done: Done, now: float, sender: Sender = UNBOUND
@@ -139,11 +148,14 @@ class PartFiles:
         """Start a read or write of a part's file, and return whether it could begin.
 
         This is a `Call` for a `Task`. The callback ``done`` gets a `ColdPartDone`, or None if the
-        disk has failed or the part was removed meanwhile.
+        disk has failed or the part was removed meanwhile. The first write creates the file, and no
+        other can begin until it has ended.
         """
-        if is_possible := held in self._table and self.is_readable:
-            self._submit(order, held, done, now, sender)
-        return is_possible
+        if held not in self._table or not self.is_readable or held.is_being_created:
+            return False
+        creates = order.is_write and not held.has_file
+        self._submit(replace(order, creates=True) if creates else order, held, done, now, sender)
+        return True
 
     def keep_only(self, admitted: Admitted, now: float) -> None:
         """Abort the running transfers that the current credentials no longer allow.
@@ -161,16 +173,16 @@ class PartFiles:
 
     def _submit(
         self,
-        order: ColdCreatePart | ColdMovePart,
+        order: ColdMovePart,
         held: HeldPart,
         done: Done,
         now: float,
         sender: Sender,
     ) -> None:
-        is_write = isinstance(order, ColdCreatePart) or order.is_write
-        if creates := isinstance(order, ColdCreatePart) or order.creates:
+        is_write = order.is_write
+        if order.creates:
             self.unlink(now)
-        operation = self._recovery.operation(COLD, is_write=is_write, had_room=creates)
+        operation = self._recovery.operation(COLD, is_write=is_write, had_room=order.creates)
 
         def finish(outcome: ColdResult, now: float) -> None:
             del self.moving[token]
@@ -186,28 +198,24 @@ class PartFiles:
 
         if is_write:
             held.writes += 1
-        has_channel = isinstance(order, ColdMovePart) and order.ticket
-        self._has_channels |= bool(has_channel)
-        deadline_s = TRANSFER_S if has_channel else DIRECTORY_S
+        self._has_channels |= bool(order.ticket)
+        patience_s = TRANSFER_S if order.ticket else SILENT_S
         token = self._queue.submit(
-            lambda issued: replace(order, token=issued), finish, now, deadline_s
+            lambda issued: replace(order, token=issued), finish, now, patience_s
         )
         self.moving[token] = Moving(sender, Right.WRITE if is_write else Right.READ, held.part)
 
     def _succeeded(
         self,
         held: HeldPart,
-        order: ColdCreatePart | ColdMovePart,
+        order: ColdMovePart,
         outcome: ColdPartDone,
         operation: FailedOperation,
         now: float,
     ) -> None:
         is_write = operation.is_write
         held.has_file = True
-        # A disk that creates files and then cannot write them must not look half healthy.
-        if isinstance(order, ColdCreatePart):
-            self._recovery.succeeded(COLD, is_write, now)
-        elif outcome.is_complete:
+        if outcome.is_complete:
             self._table.are_reads_failing = False
             self._recovery.succeeded(COLD, is_write, now)
             self._store.tier_health.succeeded(COLD, now, operation.breaker_epoch, is_write=is_write)
@@ -230,7 +238,8 @@ class PartFiles:
             self.give_up([held])
         elif failure.counts:
             self._table.are_reads_failing = True
-        self._recovery.failed(COLD, failure, now, operation)
+        if failure is not GIVEN_UP:
+            self._recovery.failed(COLD, failure, now, operation)
 
     def give_up(self, damaged: Iterable[HeldPart]) -> None:
         """Remove stored parts whose files are missing or corrupt, so that they are sent again."""

@@ -27,7 +27,6 @@ from tiercluster.values.serialization import envelope_head, unseal
 from .files import PartFiles
 
 FILE_S = 0.1  # the longest wait for one file; a little later, the client would repeat its request
-HUNG_S = 1.0  # a shorter delay of a file makes no reader miss
 MAX_WAITING_BYTES = 2 * MAX_READ_BYTES  # of all answers that wait for files, and the kept values
 
 
@@ -87,11 +86,6 @@ class Inliner:
     def _kept_bytes(self) -> int:
         return sum(room_for(held.part) + 2 * len(manifest) for held, manifest in self._kept)
 
-    def is_hung(self, origin: Origin, now: float) -> bool:
-        """Return whether a file is overdue by more than the sender of this request would wait."""
-        patience_s = max(until_of(origin, now) - now, HUNG_S)
-        return any(now >= answer.due + patience_s for answer in self._reading)
-
     def complete(self, origin: Origin, fields: Values, body: bytes, now: float) -> None:
         """Read the values of ``origin.manifests``, and then release the answer."""
         unread = dict(origin.manifests)
@@ -113,8 +107,6 @@ class Inliner:
         for answer in self._reading:
             if answer.entries and now >= answer.due:
                 self._send(answer)
-            if now >= answer.due + HUNG_S:
-                self._table.are_reads_failing = True
 
     def _read_next(self, answer: _Answer, now: float) -> None:
         while answer.unread:

@@ -589,7 +589,7 @@ class Replicator:
             if state in _FULL and held in self._table:
                 repair = self._repair_of(held)
                 self._record(held, _Repair(repair.state, (*repair.refused, node)))
-            elif state == PartState.BUSY and held in self._table:
+            elif state in (PartState.BUSY, PartState.QUEUED) and held in self._table:
                 self._deferred[held] = None
             elif state == PartState.STORED and is_enough and version == self._view.version:
                 # Not only at its next turn: a stop would wait for another pass.
@@ -628,6 +628,7 @@ class Replicator:
                 is_copy=True,
                 lease_s=value.lease_s,
                 channel=idle,
+                is_patient=True,
             )
             (reply,) = yield [ask(self._peers, node, Kind.MOVE_PART, fields, body)]
             answer = reply.fields if reply else None

@@ -2,12 +2,10 @@
 
 The shard decides on each request, and the cold process moves the bytes.
 
-    MovePart --a write of a new part--> room is made --> its file is created --.
-        |<---------------------------------------------------------------------'
+    MovePart --a write of a new part--> room is made; the first bytes will create its file --.
+        |<-----------------------------------------------------------------------------------'
         |--by CHANNEL--> a ticket --its connection arrives--> the cold process takes that over
         '--by RELAY--> the cold process reads or writes a few pieces --> the answer
-
-A small part that comes on an open channel gets its ticket at once; the transfer creates the file.
 
 These requests need no lease and no ownership: a part never changes, so any copy of it is right.
 """
@@ -45,6 +43,7 @@ from tiercluster.node.common.effects import Answer, Origin, Outbox, Release
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.store.background import BackgroundBudget, work_of
+from tiercluster.node.store.entries.lookup import until_of
 from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.extra_copies import ExtraCopies
 from tiercluster.node.store.second_copies import SecondCopies
@@ -230,12 +229,8 @@ class PartService:
         """Answer a request about parts, or return None if the answer will be sent later."""
         try:
             match args:
-                case FindParts(use=Use.HIT | Use.KEEP) if self.inliner.is_hung(origin, now):
-                    # The reader turns to a replica, or misses, as it would for an entry.
-                    states = bytes([PartState.OUT]) * len(args.parts)
-                    return Status.OK, PartStates(states, self._files.takes_parts), b""
                 case FindParts():
-                    return self._find(args, list(map(read_part, args.parts)), now)
+                    return self._find(args, list(map(read_part, args.parts)), origin, now)
                 case MovePart():
                     return self._move(args, self._checked(args, body), body, sender, origin, now)
         except SerializationError as error:
@@ -257,7 +252,7 @@ class PartService:
         elif value:
             self.replicator.recheck(value)
 
-    def _find(self, args: FindParts, parts: list[Part], now: float) -> Answer:
+    def _find(self, args: FindParts, parts: list[Part], origin: Origin, now: float) -> Answer:
         table = self._table
         for part, hits in zip(parts, args.hits, strict=False):
             if (value := table.values.get(part.id)) and value.key == part.key:
@@ -270,8 +265,20 @@ class PartService:
             value.read_at = now
             if args.use == Use.HIT:
                 self._note_hit(value.id, now)
-        states = bytes(map(self._files.state_of, parts))
+        if args.use:
+            states = bytes([self._state_for_reader(part, origin, now) for part in parts])
+        else:
+            states = bytes(map(self._files.state_of, parts))
         return Status.OK, PartStates(states, self._files.takes_parts), b""
+
+    def _state_for_reader(self, part: Part, origin: Origin, now: float) -> PartState:
+        """Return a part's state. For a silent disk, the reader turns to a replica, or misses."""
+        state = self._files.state_of(part)
+        if state is not PartState.STORED:
+            return state
+        value = self._table.values[part.id]
+        cost_s = value.cost * value.size_bytes
+        return self._files.if_silent(cost_s, until_of(origin, now) - now, now) or state
 
     def _note_hit(self, id: bytes, now: float) -> None:
         value = self._table.values[id]
@@ -304,32 +311,39 @@ class PartService:
     def _move(
         self, args: MovePart, part: Part, body: bytes, sender: Sender, origin: Origin, now: float
     ) -> Answer | None:
-        state = self._files.state_of(part)
         held = self._table.held.get(part)
         if not args.is_copy:
             self._background.note_request(now, work_of(args.end - args.start))
         if args.is_write:
-            state = self._state_for_writer(args, state, held, now)
+            state = self._state_for_writer(args, part, origin, now)
+        else:
+            state = self._state_for_reader(part, origin, now)
         if state not in ((PartState.ABSENT, PartState.ARRIVING) if args.is_write else _STORED):
             return _moved(state, held)
         if not self._has_place(sender, now):
             self._table.counts["transfers_deferred"] += 1
-            return _moved(PartState.BUSY)
+            return _moved(PartState.QUEUED if self._files.is_loaded(now) else PartState.BUSY)
         if held is None:
             return self._reserve(args, part, body, sender, origin, now)
         return self._transfer(args, held, body, sender, origin, now)
 
     def _state_for_writer(
-        self, args: MovePart, state: PartState, held: HeldPart | None, now: float
+        self, args: MovePart, part: Part, origin: Origin, now: float
     ) -> PartState:
+        state = self._files.state_of(part)
+        held = self._table.held.get(part)
         if state is PartState.OUT or (state is PartState.ABSENT and not self._files.takes_parts):
             return PartState.NO_DISK
+        cost_s = args.cost * args.value_bytes
+        silent = self._files.if_silent(cost_s, until_of(origin, now) - now, now)
+        if silent and state in (PartState.ABSENT, PartState.ARRIVING):
+            return silent if silent is PartState.BUSY and args.is_patient else PartState.NO_DISK
         if held is None or state is not PartState.ARRIVING:
             return state
         # Writers of one part do no harm to each other, but a second copy need not race the first.
         is_beginning = args.via == Via.CHANNEL or not args.end
         is_raced = args.evicts <= Evicts.LESSER and is_beginning and held.is_active(now, WRITER_S)
-        return PartState.BUSY if is_raced or not held.has_file else state
+        return PartState.BUSY if is_raced or held.is_being_created else state
 
     def _reserve(
         self, args: MovePart, part: Part, body: bytes, sender: Sender, origin: Origin, now: float
@@ -357,20 +371,8 @@ class PartService:
             self._table.extra[held] = None
         work_s = work_of_part(part)
         rest_ms = self._lane.spend_for_peer(work_s, now) if args.is_copy else 0
-
-        def created(outcome: ColdPartDone | None, now: float) -> None:
-            failed = _moved(PartState.FAILED)
-            answer = self._transfer(args, held, body, sender, origin, now) if outcome else failed
-            if answer:
-                self._answer_late(origin, _with_costs(answer, evicted, rest_ms))
-
-        # A write that is over in a moment creates its file itself, which saves a command.
-        is_small = not args.start and args.end == part.size_bytes <= bytes_of(RELAYED_PIECES)
-        if is_small and args.via == Via.CHANNEL and args.channel and self._offer.port:
-            ticketed = self._transfer(args, held, body, sender, origin, now)
-            return ticketed and _with_costs(ticketed, evicted, rest_ms)
-        self._files.create(held, created, now, sender)
-        return None
+        answer = self._transfer(args, held, body, sender, origin, now)
+        return answer and _with_costs(answer, evicted, rest_ms)
 
     def _transfer(
         self,
@@ -397,7 +399,7 @@ class PartService:
             return answer()
         order = ColdMovePart(0, args.part, args.start, args.end, args.is_write, body)
         if args.via == Via.CHANNEL:
-            order = replace(order, channel=args.channel, creates=not held.has_file)
+            order = replace(order, channel=args.channel, is_patient=args.is_patient)
             ticket = self._ticket(held, order, sender, now)
             return Status.OK, PartMoved(PartState.READY, 0, ticket), b""
         is_begun = self._files.move(held, order, moved, now, sender)

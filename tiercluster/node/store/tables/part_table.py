@@ -144,6 +144,11 @@ class HeldPart:
     def is_stored(self) -> bool:
         return self.written == self.part.size_bytes
 
+    @property
+    def is_being_created(self) -> bool:
+        """Whether the write that creates its file is under way."""
+        return self.writes > 0 and not self.has_file
+
     def is_active(self, now: float, within_s: float) -> bool:
         return self.writes > 0 or now < self.written_at + within_s
 

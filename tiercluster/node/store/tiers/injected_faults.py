@@ -15,9 +15,8 @@ from tiercluster.common.clock import monotonic
 from tiercluster.node.common.failures import Failure, FailureKind
 
 FAULT_KINDS = ("eio", "enospc", "slow", "corrupt", "hang")
-MAX_FAULT_MS = 10_000.0  # per I/O; a longer hang is the same as two in a row
+MAX_FAULT_MS = 10_000.0  # per I/O
 MAX_FAULT_FOR_MS = 300_000.0  # a longer fault has probably been forgotten
-DEFAULT_HANG_MS = 1000.0
 
 _FAILS_AS = {
     "eio": FailureKind.IO_ERROR,
@@ -34,7 +33,7 @@ class FaultPlan:
 
     Attributes:
         kind: One of FAULT_KINDS.
-        ms: The delay, for slow and hang. The default for hang is a second.
+        ms: The delay, for slow. An operation that hangs does so until the fault ends.
         rate: The share of operations that are affected, from 0 to 1.
         for_ms: How long the fault lasts; 0 means until it is cleared.
 
@@ -72,8 +71,13 @@ class FaultPlan:
     def delay_s(self) -> float:
         """The seconds by which the fault delays each operation that it affects."""
         if self.kind == "hang":
-            return (self.ms or DEFAULT_HANG_MS) / 1000
+            return math.inf
         return self.ms / 1000 if self.kind == "slow" else 0.0
+
+    @property
+    def stall_s(self) -> float:
+        """The seconds for which the fault delays the disk's signs of life."""
+        return self.delay_s if self.rate == 1 or self.kind == "hang" else 0.0
 
 
 class Faults:
@@ -95,6 +99,12 @@ class Faults:
         if self._plan is not None and self._clock() >= self._ends_at:
             self.use(None)
         return self._plan
+
+    @property
+    def stall_s(self) -> float:
+        """The `FaultPlan.stall_s` of the plan in force. Any thread may ask for it."""
+        plan = self._plan
+        return plan.stall_s if plan is not None and self._clock() < self._ends_at else 0.0
 
     def use(self, plan: FaultPlan | None) -> None:
         """Use this plan from now on; None: no faults."""
@@ -157,7 +167,7 @@ class MemoryFaults:
             self.use(None, now)
 
     def _is_harmless(self, plan: FaultPlan) -> bool:
-        return plan.kind in ("slow", "hang") and plan.delay_s < self._deadline_s
+        return plan.kind == "slow" and plan.delay_s < self._deadline_s
 
     def on_read(self) -> Failure | None:
         return self._next(spared="enospc") if self.is_on else None

@@ -167,6 +167,7 @@ CASES: list[tuple[View, str, bool]] = [
         "lost n2, lost n2",
         False,
     ),
+    (view(says={"counters": {"disk_saturated": 1}}), "saturated n2", False),
     (view(says={"counters": {"scrub_hurries": 1}}), "lacks_copies n2", True),
     (view(says={"counters": {"values_unreachable": 1}}), "unreachable n2", False),
     (view(says={"counters": {"parts_to_copy": 1}}), "lacks_copies n2", True),

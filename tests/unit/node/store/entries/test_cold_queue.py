@@ -4,17 +4,25 @@ from __future__ import annotations
 
 import gc
 import random
+from dataclasses import replace
 
 import pytest
 
 from tests.unit.node.shard_world import World, counter, key, noise, only
 from tests.unit.node.shard_world import settings as node_settings
-from tiercluster.cluster.protocol.messages import Get, Status, Store, Stored
-from tiercluster.node.common.cold_messages import ColdDied, ColdRead, ColdWrite
+from tiercluster.cluster.protocol.messages import Delete, Get, Incr, Status, Store, Stored
+from tiercluster.node.common.cold_messages import (
+    SILENT_S,
+    ColdActivity,
+    ColdDied,
+    ColdRead,
+    ColdWrite,
+)
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.common.latency import IDLE
 from tiercluster.node.common.messages import TierTripped
-from tiercluster.node.settings import MiB
+from tiercluster.node.failover.disk_activity import HUNG_S, LONGEST_S, DiskActivity
+from tiercluster.node.settings import MiB, SlownessSettings
 from tiercluster.node.store.entries import tiering
 from tiercluster.node.store.entries.block_reads import PORTION
 from tiercluster.node.store.entries.cold_queue import BATCH, WINDOW
@@ -36,29 +44,59 @@ def failed_reads(world: World) -> int:
     return reads
 
 
-def test_a_cold_read_past_its_deadline_is_a_miss_and_counts_against_the_tier() -> None:
+def trips(world: World) -> list[tuple[Tier, FailureKind]]:
+    return [(trip.tier, trip.kind) for trip in world.reported(TierTripped)]
+
+
+def test_a_late_read_waits_for_a_disk_that_is_working() -> None:
     world = on_disk(1)
     world.hold_cold = True
-    rid = world.send(Get((key(0),)))
-    world.tick(0.24)
+    rid = world.send(Get((key(0),)), deadline=world.now + 1)
+    world.work(LONGEST_S + 5)
     assert rid not in world.answers
-    world.tick(0.02)
-    assert world.answers[rid][1].sizes == (-1,)
-    assert failed_reads(world) == 1
+    world.release_cold()
+    assert (world.answers[rid][2], failed_reads(world), trips(world)) == (b"v", 0, [])
+
+
+def test_reads_of_a_silent_disk_miss_long_before_it_is_taken_out() -> None:
+    world = on_disk(2)
+    world.hold_cold = True
+    first = world.send(Get((key(0),)), deadline=world.now + 1)
+    patient = world.send(Get((key(1),)), deadline=world.now + 30)
+    world.tick(SILENT_S - 0.1)
+    assert first not in world.answers
+    world.tick(0.2)
+    later = world.send(Get((key(0),)), deadline=world.now + 1)
+    world.tick()
+    assert [world.answers[rid][1].sizes for rid in (first, later)] == [(-1,), (-1,)]
+    assert (failed_reads(world), trips(world)) == (0, [])
     world.hold_cold = False
     world.run()
-    assert world.get(0) == b"v"
+    assert (world.answers[patient][2], world.get(0)) == (b"v", b"v")
 
 
-def test_a_hung_disk_trips_the_breaker_and_reads_miss_at_once() -> None:
-    world = on_disk(20)
-    world.cold.silent = True
-    for number in range(20):
-        world.send(Get((key(number),)))
-        world.tick(0.26)
-    tripped = world.reported(TierTripped)[-1]
-    assert isinstance(tripped, TierTripped)
-    assert (tripped.tier, tripped.kind) == (Tier.COLD, FailureKind.TIMEOUT)
+@pytest.mark.parametrize("has_last_copies", [False, True])
+@pytest.mark.parametrize("hangs", ["the disk", "a command", "a flush"])
+def test_a_hung_disk_is_taken_out_later_if_it_has_last_copies(
+    hangs: str, has_last_copies: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def wait(seconds: float) -> None:
+        if hangs == "the disk":
+            world.tick(0.25, round(seconds * 4))
+        elif hangs == "a command":
+            world.work(seconds)
+        else:
+            world.work(0.25, longest_s=limit_s - 1 if seconds > 1 else limit_s)
+
+    monkeypatch.setattr(DiskActivity, "has_last_copies", has_last_copies)
+    limit_s = (HUNG_S if hangs == "the disk" else LONGEST_S) * (4 if has_last_copies else 1)
+    world = on_disk(1)
+    world.hold_cold = hangs != "a flush"
+    world.send(Get((key(0),)))
+    wait(limit_s - 0.5)
+    assert trips(world) == []
+    wait(1)
+    assert trips(world) == [(Tier.COLD, FailureKind.TIMEOUT)]
     assert world.get(0) is None
 
 
@@ -76,8 +114,8 @@ def test_the_reads_of_one_request_go_to_the_disk_in_one_message() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("portion_s", "deadline_s", "portions"),
-    [(0.1, 60.0, 20), (0.2, 1.0, 3), (0.3, 60.0, 0)],
-    ids=["all of them", "for half of its time", "until the disk fails"],
+    [(0.1, 60.0, 20), (0.2, 1.0, 3), (0.3, 60.0, 20)],
+    ids=["all of them", "for half of its time", "from a late disk"],
 )
 def test_a_request_for_thousands_of_entries_on_disk_gets_them_all(
     portion_s: float, deadline_s: float, portions: int
@@ -89,6 +127,7 @@ def test_a_request_for_thousands_of_entries_on_disk_gets_them_all(
     began, rid = world.now, world.send(Get(keys), deadline=world.now + deadline_s)
     while rid not in world.answers:
         assert len(world.cold_waiting) < WINDOW  # others get their turn
+        world.shard.cold_answer(ColdActivity(portion_s), world.now)
         world.tick(portion_s)
         world.release_cold(WINDOW)
     assert world.answers[rid][2] == b"v" * portions * PORTION
@@ -107,17 +146,25 @@ def test_no_more_than_a_window_is_in_flight_and_the_rest_waits() -> None:
     assert all(world.answers[rid][2] == b"v" for rid in rids)
 
 
-def test_a_read_that_waits_too_long_for_the_window_is_shed_and_does_not_count() -> None:
-    world = on_disk(WINDOW + 2 * BATCH)
+def test_a_change_reads_its_entry_ahead_of_the_queued_reads() -> None:
+    world = on_disk(WINDOW + 2 * BATCH + 1)
     world.hold_cold = True
-    rids = [world.send(Get((key(number),))) for number in range(WINDOW + BATCH)]
-    world.tick(0.2)
+    reads = [world.send(Get((key(number),))) for number in range(WINDOW + 2 * BATCH)]
+    change = world.send(Delete((key(WINDOW + 2 * BATCH),)))
     world.release_cold(WINDOW)
-    late = [rid for rid in rids if rid not in world.answers]
-    assert len(late) == BATCH
-    world.cold_waiting.clear()
-    world.tick(0.06)
-    assert world.shard.stats(world.now).paces[2][0].operations == WINDOW
+    world.release_cold()
+    assert (change in world.answers, reads[-1] in world.answers) == (True, False)
+
+
+def test_a_change_whose_entry_is_read_after_its_deadline_is_not_applied() -> None:
+    world = only(Tier.COLD)
+    world.store("n", b"5")
+    world.hold_cold = True
+    rid = world.send(Incr(key("n"), 1, 100, None), deadline=world.now + 1)
+    world.work(1.5)
+    world.hold_cold = False
+    world.run()
+    assert (world.answers[rid][0], world.get("n")) == (Status.RETRY, b"5")
 
 
 def test_a_value_that_only_a_failing_disk_took_is_not_stored_and_the_old_one_is_gone() -> None:
@@ -171,12 +218,21 @@ def test_the_latency_of_the_store_is_measured_and_forgotten_while_it_is_out() ->
     assert world.shard.stats(world.now).paces[2] == IDLE
 
 
-def test_a_missed_deadline_counts_as_a_latency_of_that_deadline() -> None:
+@pytest.mark.parametrize(("bytes_per_s", "is_slow"), [(0.0, True), (125e6, False)])
+def test_a_disk_under_load_is_saturated_and_not_slow(bytes_per_s: float, is_slow: bool) -> None:
     world = on_disk(1)
     world.hold_cold = True
     world.send(Get((key(0),)))
-    world.tick(0.3)
-    assert world.shard.stats(world.now).paces[2][0].p95_s >= 0.25
+    world.work(8, bytes_per_s)
+    read = world.cold_waiting.popleft()
+    world.shard.cold_answer(replace(world.cold.do(read), took_s=0.4), world.now)
+    stats = world.shard.stats(world.now)
+    counters = dict(stats.counters)
+    assert (stats.paces[2][0].p95_s > SlownessSettings().floor_s) is is_slow
+    assert counters["disk_saturated"] == int(not is_slow)
+    assert counters["disk_bytes_per_second"] == pytest.approx(bytes_per_s, rel=0.1)
+    world.tick(1.0)
+    assert not dict(world.shard.stats(world.now).counters)["disk_saturated"]
 
 
 def test_writers_that_are_faster_than_the_disk_wait_for_it_and_lose_nothing() -> None:
@@ -246,7 +302,7 @@ def test_writers_that_outrun_the_disk_are_refused_before_anything_is_dropped(
     rids = []
     for number in range(10):
         rids += burst(world, 1, 100 * number)
-        world.shard.cold_queue.held_up(0.11)  # the disk is slow, and never late
+        world.shard.cold_answer(ColdActivity(0.11), world.now)  # the disk is slow, but working
         world.tick(0.11)
     assert packed.warm.size_bytes + packed.leaving.size_bytes < 21 * MiB
     statuses = [world.answers[rid][0] for rid in rids]
@@ -277,11 +333,11 @@ def test_bulk_reads_stay_queued_for_as_long_as_the_disk_answers() -> None:
     *patient, hurried = (Get(keys[at : at + PORTION]) for at in range(0, count, PORTION))
     rids = [world.send(asked, deadline=world.now + 30) for asked in patient]
     last = world.send(hurried, deadline=world.now + 1)
-    for step in range(12):
-        world.tick(0.15)
-        assert (last in world.answers) is (step >= 3)
+    for _ in range(13):
+        assert last not in world.answers
+        world.work(0.25)
         world.release_cold(WINDOW)
-    assert [len(world.answers[rid][2]) for rid in (*rids, last)] == [PORTION] * 24 + [0]
+    assert [len(world.answers[rid][2]) for rid in (*rids, last)] == [PORTION] * 25
 
 
 def test_blocks_that_wait_for_the_disk_exceed_warm_only_up_to_a_limit(
@@ -311,7 +367,7 @@ def test_a_read_leaves_no_reference_cycle_behind() -> None:
         assert all(world.answers[rid][2] == b"v" for rid in rids)
         world.hold_cold = True
         world.send(Get((key(0),)))
-        world.tick(0.3, 4)  # given up
+        world.tick(SILENT_S + 0.1, 2)  # given up
         assert gc.collect() == 0
     finally:
         gc.enable()

@@ -13,14 +13,21 @@ from tests.unit.node.maintenance.restarts import restarted, stop
 from tests.unit.node.shard_world import World, key, noise, put, settings
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.cold.log import BlockLog
-from tiercluster.node.common.cold_messages import ColdAnswer, ColdCommand, ColdWrite, ColdWritten
+from tiercluster.node.common.cold_messages import (
+    ColdAnswer,
+    ColdCommand,
+    ColdFailed,
+    ColdWrite,
+    ColdWritten,
+)
+from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.settings import MiB
 
 SIZE = 40_000
 
 
 class SegmentedCold(FakeCold):
-    """The real log says what a write evicts. The answers to the next ``late`` writes are lost."""
+    """The real log says what a write evicts. The next ``late`` writes seem to time out."""
 
     def __init__(self, block_log: BlockLog) -> None:
         super().__init__()
@@ -34,7 +41,7 @@ class SegmentedCold(FakeCold):
         self.blocks = {n: block for n, block in self.blocks.items() if n >= self.block_log.oldest}
         if self.late:
             self.late -= 1
-            return None
+            return ColdFailed(command.token, Failure(FailureKind.TIMEOUT), 0.0)
         return ColdWritten(command.token, self.oldest, self.block_log.size_bytes, 0.001)
 
 

@@ -23,6 +23,7 @@ from tiercluster.cluster.protocol.messages import (
     Touch,
     Values,
 )
+from tiercluster.node.common.cold_messages import SILENT_S
 from tiercluster.node.store.entries import verbs
 from tiercluster.node.store.entries.store import VERSION_SHIFT
 from tiercluster.node.store.entries.verbs import Gathering
@@ -183,7 +184,7 @@ def test_a_counter_that_cannot_be_read_is_not_restarted() -> None:
     world.store("n", b"5")
     world.hold_cold = True
     rid = world.send(Incr(key("n"), 1, 100, None))
-    world.tick(0.3, 3)
+    world.tick(SILENT_S + 0.1)
     assert world.answers[rid][0] is Status.RETRY
 
 

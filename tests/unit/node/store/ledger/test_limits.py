@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from math import inf
 
 import pytest
@@ -16,10 +17,18 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.node.cold import ledger
 from tiercluster.node.common.blocks import Record
-from tiercluster.node.common.cold_messages import ColdCommit, ColdLoad, ColdSpace
-from tiercluster.node.common.failures import FailureKind
+from tiercluster.node.common.cold_messages import (
+    SILENT_S,
+    ColdCommit,
+    ColdFailed,
+    ColdLoad,
+    ColdSpace,
+)
+from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.messages import StopServing, StoreClosed, TierTripped
+from tiercluster.node.failover.disk_activity import LAST_COPY_FACTOR, LONGEST_S
 from tiercluster.node.settings import MiB
+from tiercluster.node.shard.events import Requested
 from tiercluster.node.store.ledger import writer
 from tiercluster.node.store.tables import ledger_table
 from tiercluster.tiermap import NodeStopping, Tier
@@ -103,9 +112,10 @@ def test_the_tokens_of_unused_tags_do_not_fill_the_disk() -> None:
 
 
 def lose_an_answer(node: Node) -> None:
-    """The next commit takes effect, but only after the shard has given it up."""
+    """The next commit takes effect, but but the shard hears that it has failed."""
     node.wait(0.3)
-    node.disk.do(node.hanging.pop())
+    node.disk.do(commit := node.hanging.pop())
+    node.step(ColdFailed(commit.token, Failure(FailureKind.TIMEOUT), 0.0))
     node.resume()
     node.wait(3.0)
 
@@ -210,11 +220,15 @@ def test_writers_of_new_keys_wait_for_a_ledger_that_is_behind() -> None:
     assert node.status(rid) is Status.OK
 
 
+@pytest.mark.slow
 def test_a_disk_on_which_only_syncs_hang_is_taken_out() -> None:
     node = filled(1)
     node.hangs = (ColdCommit,)
     node.set("new", b"1")
-    node.wait(9.0)
+    node.is_disk_working = True
+    node.wait(LAST_COPY_FACTOR * LONGEST_S - 1)
+    assert not [one for one in node.reports if isinstance(one, TierTripped)]
+    node.wait(2.0)
     assert [one.tier for one in node.reports if isinstance(one, TierTripped)] == [Tier.COLD]
 
 
@@ -234,6 +248,21 @@ def test_entries_beyond_the_pending_ones_follow_later_or_are_counted(
     assert [*map(node.get, "abcd")] == [b"1", b"1", b"1", None]
 
 
+def test_a_change_outwaits_its_deadline_for_the_commit_of_an_only_disk_that_is_working() -> None:
+    node = filled(1)
+    node.hangs = (ColdCommit,)
+    node.is_disk_working = True
+    rid = node.send(Delete((key(0),)))
+    node.wait(10.0)
+    assert (node.status(rid), node.count("ledger_void")) == (None, 0)
+    assert node.told_to_wait.count(rid) > 90
+    node.step(Requested(b"me", replace(node.last_request, retry=True)))
+    assert node.status(rid) is None
+    node.resume()
+    node.wait(0.1)
+    assert (node.status(rid), node.count("ledger_void")) == (Status.OK, 0)
+
+
 @pytest.mark.parametrize("limit", ["MAX_HELD", "MAX_HELD_BYTES", "deadline"])
 def test_an_answer_that_cannot_wait_is_never_a_success(
     limit: str, monkeypatch: pytest.MonkeyPatch
@@ -243,7 +272,7 @@ def test_an_answer_that_cannot_wait_is_never_a_success(
     if limit != "deadline":
         monkeypatch.setattr(writer, limit, 0)
     sent = [*map(node.send, (Delete((key(0),)), Get((key(0),), False)))]
-    node.wait(5.2)
+    node.wait(SILENT_S + 5.2)
     assert [*map(node.status, sent)] == [Status.UNKNOWN_OUTCOME, Status.RETRY]
 
 

@@ -11,7 +11,13 @@ from tests.unit.node.core_world import CoreWorld
 from tests.unit.node.fake_cold import FakeCold
 from tests.unit.node.shard_world import CLIENT, KINDS, key, settings
 from tiercluster.cluster.protocol.messages import Fields, Get, Mode, Reply, Request, Status, Store
-from tiercluster.node.common.cold_messages import ColdAnswer, ColdCommand, ColdOpen, ColdOpening
+from tiercluster.node.common.cold_messages import (
+    ColdActivity,
+    ColdAnswer,
+    ColdCommand,
+    ColdOpen,
+    ColdOpening,
+)
 from tiercluster.node.common.messages import ColdReady, ShardTurn, StopServing, Withhold
 from tiercluster.node.maintenance.restart import REOPEN_S
 from tiercluster.node.shard.core import ShardCore
@@ -36,6 +42,8 @@ from tiercluster.values.serialization import PERSISTENT
 
 class Node(CoreWorld):
     """``hangs``: the kinds of commands that wait in ``hanging`` until `resume`."""
+
+    is_disk_working = False  # it shows signs of life meanwhile
 
     def __init__(self, **sizes: int) -> None:
         self.now, self.wall_offset_s, self.boot_id = 100.0, 1e9, "boot"
@@ -112,8 +120,9 @@ class Node(CoreWorld):
     def wait(self, seconds: float) -> None:
         for _ in range(round(seconds / 0.1)):
             self.now += 0.1
-            self.core.engine.cold_queue.held_up(-0.08)  # such a long turn would excuse the disk
             self.step(TurnBegan(self.now + self.wall_offset_s))
+            if self.is_disk_working:
+                self.step(ColdActivity(0.1))
             self.tick()
             self._run_disk()
             self._propose()
@@ -153,6 +162,7 @@ class Node(CoreWorld):
         )
         if prior:
             request = replace(request, retry=True, prior=prior, began_ms=int(self.now * 1000))
+        self.last_request = request
         self.step(Requested(b"me", request))
         self._run_disk()
         self.flush()

@@ -16,7 +16,7 @@ def test_hang_and_slow_delay_an_operation_by_their_time() -> None:
     faults.before_io(writes=False)
     faults.use(FaultPlan("hang"))
     faults.before_io(writes=True)
-    assert held == [0.03, 1.0]
+    assert held == [0.03, float("inf")]
 
 
 def test_a_fault_with_a_duration_ends_by_itself() -> None:

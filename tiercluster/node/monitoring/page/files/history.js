@@ -103,7 +103,7 @@ export function troubles(findings, node) {
 export const subjects = (one) => one.subjects ?? [one.subject];
 export const nodeOf = (subject) => subject.split("/")[0];
 
-export const isTold = (one) => one.kind in WORDS || one.level !== "note";
+export const isTold = (one) => one.kind in WORDS || one.kind === "saturated" || one.level !== "note";
 
 /** The cluster in one sentence. `findings` come with the worst first. */
 export function headline(findings, tiers) {
@@ -113,7 +113,7 @@ export function headline(findings, tiers) {
     if (one.kind === "cut_off" && !has_quorum) continue; // all of them are
     const word = WORDS[one.kind];
     if (word) groups.set(word, new Set(groups.get(word)).add(one.who ?? one.subject));
-    else groups.set(one.text.replace(/^there/, "There"), null);
+    else groups.set(one.text.replace(/^th/, "Th"), null);
   }
   const words = [...groups].map(([word, names]) => {
     if (!names) return word;

@@ -1,0 +1,98 @@
+"""Tells a busy disk from a hung one, by the reports of the cold process (`ColdActivity`). Pure.
+
+    WORKING --no sign of life for SILENT_S--> SILENT --none for HUNG_S--> HUNG
+       ^--------------a sign of life------------'                          ^
+       '--------------one operation has taken LONGEST_S--------------------'
+
+Callers wait for a WORKING disk, however late it is, and go around a SILENT one. Only a HUNG disk is
+taken out of service. Going around a disk early and judging it late follows CockroachDB's failover
+of its write-ahead log.
+
+The answer to a command is no sign of life, since it may come from the page cache.
+"""
+
+from __future__ import annotations
+
+from tiercluster.node.common.cold_messages import ColdActivity
+from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.common.map_view import MapView
+from tiercluster.node.common.rates import RecentRate
+
+HUNG_S = 5.0
+LONGEST_S = 30.0
+LAST_COPY_FACTOR = 4  # lengthens both of those for a disk that no other can stand in for
+
+# A disk that gets through this much is busy, and not slow.
+SLOWEST_BYTES_PER_S = 16 * 2**20
+SLOWEST_READS_PER_S = 50
+WINDOW_S = 2.0  # over which the rates are averaged
+SATURATED_SHARE = 0.75  # of the time, in which work waits for the disk
+
+
+class DiskActivity:
+    """What a node knows of its disk's recent work. Times are monotonic seconds.
+
+    Attributes:
+        heard_at: The last sign of life, or when the disk was given work after a time without any.
+    """
+
+    def __init__(self, view: MapView) -> None:
+        self._view = view
+        self.heard_at = 0.0
+        self._reported_longest_s = 0.0
+        self._reads = RecentRate(WINDOW_S)
+        self._bytes = RecentRate(WINDOW_S)
+        self._waiting = RecentRate(WINDOW_S)
+
+    def note_report(self, report: ColdActivity, now: float) -> None:
+        self.heard_at = now
+        self._reported_longest_s = report.longest_s
+        self._reads.add(report.reads, now)
+        self._bytes.add(report.moved_bytes, now)
+        self._waiting.add(report.took_s if report.is_awaited else 0.0, now)
+
+    def forget(self) -> None:
+        """Discard the last report, which says nothing about a disk that returns to service."""
+        self._reported_longest_s = 0.0
+
+    @property
+    def has_last_copies(self) -> bool:
+        """Whether this disk may have values that no other working disk has."""
+        return self._view.map.relies_on_disk(self._view.node)
+
+    @property
+    def _factor(self) -> int:
+        return LAST_COPY_FACTOR if self.has_last_copies else 1
+
+    @property
+    def longest_s(self) -> float:
+        """How long one operation may take while the disk shows signs of life."""
+        return LONGEST_S * self._factor
+
+    def verdict(self, silent_s: float, oldest_s: float) -> Failure | None:
+        """Return why the disk counts as hung, or None if it does not.
+
+        Args:
+            silent_s: For how long commands have waited without a sign of life.
+            oldest_s: The age of the oldest command that should take only a few operations.
+        """
+        oldest_s = max(oldest_s, self._reported_longest_s)
+        if silent_s >= HUNG_S and silent_s >= HUNG_S * self._factor:
+            text = f"the disk has completed nothing for {silent_s:.0f} s"
+        elif oldest_s >= LONGEST_S and oldest_s >= self.longest_s:
+            text = f"an operation on the disk has not ended after {oldest_s:.0f} s"
+        else:
+            return None
+        return Failure(FailureKind.TIMEOUT, text)
+
+    def is_loaded(self, now: float) -> bool:
+        """Return whether the disk does so much work, for any program, that delays are expected."""
+        reading = self._reads.at(now) / SLOWEST_READS_PER_S
+        return reading + self._bytes.at(now) / SLOWEST_BYTES_PER_S >= 1
+
+    def counters(self, now: float) -> tuple[tuple[str, int], ...]:
+        is_saturated = self.is_loaded(now) and self._waiting.at(now) >= SATURATED_SHARE
+        return (
+            ("disk_saturated", int(is_saturated)),
+            ("disk_bytes_per_second", round(self._bytes.at(now))),
+        )
