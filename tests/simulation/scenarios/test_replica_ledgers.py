@@ -134,6 +134,8 @@ def test_a_replicas_hung_ledger_delays_no_read_and_no_new_result(
     cluster = make()
     for module in api, gate, results, cached_calls, single_flight, holds:
         monkeypatch.setattr(module, "monotonic", lambda: cluster.loop.now)
+    # Calls wait for the owner's own fsync, which the model sometimes makes slow.
+    monkeypatch.setattr(cold_model, "SYNC_S", [min(cold_model.SYNC_S)])
     cluster.fill()
     changed, read, *_ = (key for key in cluster.values if cluster.holders_of(key)[1] == "n2")
     names = (f"result{number}" for number in range(10_000))
@@ -165,8 +167,6 @@ def test_a_replicas_hung_ledger_delays_no_read_and_no_new_result(
     Scripts(cluster.network).start(cluster.clients[0], overwrite())
     assert longest_round_s(VOIDED_S) < usual_s + QUICK_S
     assert hung_at + 1.0 < changed_at[0] < hung_at + VOIDED_S
-    # The delete waits for the owner's own fsync, which the model sometimes makes slow.
-    monkeypatch.setattr(cold_model, "SYNC_S", [min(cold_model.SYNC_S)])
     assert seconds_of(cluster, cluster.api.delete(read, None), expected=True) < QUICK_S
 
 

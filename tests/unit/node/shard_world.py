@@ -233,7 +233,7 @@ class World:
         effect = self.peers_waiting.popleft()
         self.shard.peers.finish(effect.token, self.peer.do(effect, self.now), self.now)
 
-    def work(self, seconds: float, bytes_per_s: float = 0.0, longest_s: float = 0.0) -> None:
+    def work(self, seconds: float, bytes_per_s: float = 125e6, longest_s: float = 0.0) -> None:
         """Let time pass, while the disk shows signs of life."""
         for _ in range(round(seconds / REPORT_S)):
             moved_bytes = int(bytes_per_s * REPORT_S)

@@ -4,16 +4,16 @@
        ^--------------a sign of life------------'                          ^
        '--------------one operation has taken LONGEST_S--------------------'
 
-Callers wait for a WORKING disk, however late it is, and go around a SILENT one. Only a HUNG disk is
-taken out of service. Going around a disk early and judging it late follows CockroachDB's failover
-of its write-ahead log.
+Callers wait for a WORKING disk, however late it is, and go around a SILENT one. They also go around
+an idle disk on which an operation is stuck. Only a HUNG disk is taken out of service. Going around
+a disk early and judging it late follows CockroachDB's failover of its write-ahead log.
 
 The answer to a command is no sign of life, since it may come from the page cache.
 """
 
 from __future__ import annotations
 
-from tiercluster.node.common.cold_messages import ColdActivity
+from tiercluster.node.common.cold_messages import SILENT_S, ColdActivity
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.rates import RecentRate
@@ -25,6 +25,7 @@ LAST_COPY_FACTOR = 4  # lengthens both of those for a disk that no other can sta
 # A disk that gets through this much is busy, and not slow.
 SLOWEST_BYTES_PER_S = 16 * 2**20
 SLOWEST_READS_PER_S = 50
+IDLE_LOAD = 0.2  # a disk that gets through less than this share of that is idle
 WINDOW_S = 2.0  # over which the rates are averaged
 SATURATED_SHARE = 0.75  # of the time, in which work waits for the disk
 
@@ -51,8 +52,13 @@ class DiskActivity:
         self._bytes.add(report.moved_bytes, now)
         self._waiting.add(report.took_s if report.is_awaited else 0.0, now)
 
+    def note_first_command(self, now: float) -> None:
+        """Start anew, because the disk is given work after a time without any."""
+        self.heard_at = now
+        self.forget()
+
     def forget(self) -> None:
-        """Discard the last report, which says nothing about a disk that returns to service."""
+        """Discard the last report, because the operations that it speaks of are over."""
         self._reported_longest_s = 0.0
 
     @property
@@ -87,8 +93,22 @@ class DiskActivity:
 
     def is_loaded(self, now: float) -> bool:
         """Return whether the disk does so much work, for any program, that delays are expected."""
-        reading = self._reads.at(now) / SLOWEST_READS_PER_S
-        return reading + self._bytes.at(now) / SLOWEST_BYTES_PER_S >= 1
+        return self._load(now) >= 1
+
+    def is_idle(self, now: float) -> bool:
+        """Return whether the disk does so little that no queue can explain a delay."""
+        return self._load(now) < IDLE_LOAD
+
+    def _load(self, now: float) -> float:
+        return self._reads.at(now) / SLOWEST_READS_PER_S + self._bytes.at(now) / SLOWEST_BYTES_PER_S
+
+    def stuck_s(self, oldest_s: float, now: float) -> float:
+        """Return for how long an operation has waited for an idle disk, as on a frozen filesystem.
+
+        ``oldest_s`` is the age of the oldest read or write of blocks.
+        """
+        oldest_s = max(oldest_s, self._reported_longest_s)
+        return oldest_s if oldest_s >= SILENT_S and self.is_idle(now) else 0.0
 
     def counters(self, now: float) -> tuple[tuple[str, int], ...]:
         is_saturated = self.is_loaded(now) and self._waiting.at(now) >= SATURATED_SHARE

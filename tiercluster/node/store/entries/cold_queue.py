@@ -210,7 +210,7 @@ class ColdQueue:
         self, finish: Finish, now: float, patience_s: float, kind: int, size_bytes: int = 0
     ) -> int:
         if not self._in_flight:
-            self.disk.heard_at = now
+            self.disk.note_first_command(now)
         self._token += 1
         epoch = self._tier_health.tiers[COLD].breaker.epoch
         shrinks = self._recovery.begun(COLD)
@@ -259,8 +259,11 @@ class ColdQueue:
     # --- how the disk is doing --------------------------------------------------------------------
 
     def silent_s(self, now: float) -> float:
-        """Return for how long commands have waited without a sign of life from the disk."""
-        return now - self.disk.heard_at if self._in_flight else 0.0
+        """Return for how long commands have waited for a disk that does not work on them."""
+        if not self._in_flight:
+            return 0.0
+        blocks = (sent.sent_at for sent in self._in_flight.values() if sent.kind != _SERVICE)
+        return max(now - self.disk.heard_at, self.disk.stuck_s(now - next(blocks, now), now))
 
     def is_behind(self, now: float) -> bool:
         """Return whether the disk is working, and commands wait for it."""
@@ -370,7 +373,8 @@ class ColdQueue:
 
     def _judge(self, now: float) -> None:
         judged = (sent.sent_at for sent in self._in_flight.values() if sent.patience_s == inf)
-        if hung := self.disk.verdict(self.silent_s(now), now - next(judged, now)):
+        unheard_s = now - self.disk.heard_at if self._in_flight else 0.0
+        if hung := self.disk.verdict(unheard_s, now - next(judged, now)):
             self._tier_health.trip(COLD, hung, now)
             for token in list(self._in_flight):
                 self._end(token, hung, now)

@@ -301,10 +301,11 @@ class LedgerWriter:
     def _should_bypass(self, now: float) -> bool:
         """Return whether nothing should wait for the ledger, although its disk has not failed.
 
-        An overdue commit is reason enough only if other disks have the values. The ledger may be
-        voided now, and a crash before the next commit would lose them.
+        The ledger may be voided then, and a crash before the next commit would lose its values. So
+        if no other disk has them, an overdue commit is awaited while the disk is busy.
         """
-        is_overdue = now >= self._overdue_at and not self._queue.disk.has_last_copies
+        disk = self._queue.disk
+        is_overdue = now >= self._overdue_at and (disk.is_idle(now) or not disk.has_last_copies)
         return is_overdue or self._queue.silent_s(now) >= SILENT_S
 
     @property

@@ -58,6 +58,16 @@ def test_a_late_read_waits_for_a_disk_that_is_working() -> None:
     assert (world.answers[rid][2], failed_reads(world), trips(world)) == (b"v", 0, [])
 
 
+def test_a_read_that_is_stuck_on_an_idle_disk_misses_although_the_disk_is_alive() -> None:
+    world = on_disk(1)
+    world.hold_cold = True
+    rid = world.send(Get((key(0),)), deadline=world.now + 1)
+    world.work(SILENT_S + 0.5, bytes_per_s=0.0)
+    assert world.answers[rid][1].sizes == (-1,)
+    world.work(LONGEST_S / 2, bytes_per_s=0.0)
+    assert (failed_reads(world), trips(world)) == (0, [])
+
+
 def test_reads_of_a_silent_disk_miss_long_before_it_is_taken_out() -> None:
     world = on_disk(2)
     world.hold_cold = True
