@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 from tests.simulation.checkers.promises import Violation
 from tests.simulation.models.node_model import SimNode
+from tiercluster.node.failover.disk_activity import HUNG_S, LAST_COPY_FACTOR
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.tiermap import AdminState, Tier, TierRecord, TierRef, TierState
 
@@ -99,14 +100,22 @@ class IdleCluster:
         self._sicken(sick)
         if twist == "fails while the node is down":
             self._restart(sick, node.crash)
-        if not self._until(sick, lambda: not self._is_trusted(sick), OUT_S):
-            raise Violation(OUT, f"after {OUT_S} s {self._shown(sick)}")
+        out_s = OUT_S + self._verdict_s(sick)
+        if not self._until(sick, lambda: not self._is_trusted(sick), out_s):
+            raise Violation(OUT, f"after {out_s} s {self._shown(sick)}")
         if twist == "drain":
             self._drain(sick)
         elif twist in ("crash", "stop"):
             self._restart(sick, getattr(node, twist))
         self._stays_out(sick)
         self._comes_back(sick)
+
+    def _verdict_s(self, sick: _Sickness) -> float:
+        """Return for how long a node waits before it calls its disk hung."""
+        if (sick.tier, sick.kind) != (Tier.COLD, "hang"):
+            return 0.0
+        has_last_copies = self._world.consensus.state.map.relies_on_disk(sick.node.name)
+        return HUNG_S * (LAST_COPY_FACTOR if has_last_copies else 1)
 
     # --- the true state -------------------------------------------------------------------------
 
