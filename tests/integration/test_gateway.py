@@ -6,13 +6,15 @@ tests/compatibility/gateway compares its commands with those of Redis.
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import re
 import socket
 import threading
+import tracemalloc
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -65,6 +67,42 @@ def is_served(port: int) -> bool:
 def assert_closed(connection: Connection) -> None:
     with pytest.raises(ConnectionError):
         connection.read()
+
+
+@contextmanager
+def memory_taken(port: int, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Overdraw the gateway's budget, by a reply that nobody reads."""
+    monkeypatch.setattr(memory, "BUDGET_BYTES", MiB)
+    with Connection(port) as deaf:
+        deaf.socket.sendall(encoded(b"ECHO", bytes(12 * MiB)))
+        deaf.socket.recv(1)
+        yield
+
+
+@pytest.fixture
+def opened(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
+    """The keys for which `AsyncClient.open` has ended."""
+    ended = []
+    open_ = AsyncClient.open
+
+    async def noted(cache: AsyncClient, key: bytes) -> AsyncFile:
+        try:
+            return await open_(cache, key)
+        finally:
+            ended.append(key)
+
+    monkeypatch.setattr(AsyncClient, "open", noted)
+    return ended
+
+
+@pytest.fixture
+def traced() -> Iterator[None]:
+    """Trace allocations, and leave cycles of garbage in memory."""
+    gc.disable()
+    tracemalloc.start()
+    yield
+    tracemalloc.stop()
+    gc.enable()
 
 
 # --- commands -------------------------------------------------------------------------------------
@@ -252,6 +290,25 @@ def test_no_value_is_loaded_before_there_is_room_for_it(
     for command, key in (("STRLEN", "text"), ("GETDEL", "text"), ("GETDEL", "bytes")):
         with pytest.raises(redis.ResponseError, match="would exceed"):
             gateway.execute_command(command, key)
+
+
+@cluster_only
+@pytest.mark.parametrize("letter", [b"x", "x"], ids=["bytes", "text"])
+@pytest.mark.usefixtures("traced")
+def test_a_read_that_waits_for_memory_holds_no_values(
+    port: int, cache: Client, opened: list[bytes], monkeypatch: pytest.MonkeyPatch, letter: Any
+) -> None:
+    size_bytes = MiB // 2
+    cache.set("a", letter * size_bytes)
+    with Connection(port) as reader:
+        with memory_taken(port, monkeypatch):
+            tracemalloc.clear_traces()
+            reader.socket.sendall(encoded(b"MGET", *[b"a"] * 16))
+            wait_until(lambda: len(opened) == 16, "the sizes are known")
+            assert is_served(port)
+            held_bytes, _ = tracemalloc.get_traced_memory()
+        assert held_bytes < 4 * size_bytes
+        assert [item.text for item in reader.read().items] == [b"x" * size_bytes] * 16
 
 
 @cluster_only

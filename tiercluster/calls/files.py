@@ -16,12 +16,20 @@ from tiercluster.common.units import parse_size
 from tiercluster.errors import SerializationError, Unavailable
 from tiercluster.store.interface import Download, PartGone, Upload
 from tiercluster.store.operations import GetOp, Use
-from tiercluster.store.parts import bytes_of, pieces, read_manifest
+from tiercluster.store.parts import Manifest, bytes_of, pieces, read_manifest
 from tiercluster.store.steps import Procedure
 from tiercluster.values.keys import Key
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.numbers import integer
-from tiercluster.values.serialization import ENVELOPE, MANIFEST, RAW, TTL, Default, Metadata
+from tiercluster.values.serialization import (
+    ENVELOPE,
+    MANIFEST,
+    RAW,
+    TTL,
+    Default,
+    Envelope,
+    Metadata,
+)
 
 from .api import NO_ROOM, Api
 
@@ -78,10 +86,8 @@ def _open_to_read(api: Api, key: Key) -> Procedure[Reading]:
         raise KeyError(key)
     manifest = read_manifest(entry.data) if entry.flags == MANIFEST else None
     if (manifest or entry).flags != RAW:
-        error = NotBytes(f"the value of {key!r} is not bytes: read it with get")
-        error.size_bytes = manifest.size_bytes if manifest else len(entry.data)
-        error.encoded = None if manifest else (bytes(entry.data), entry.flags)
-        raise error
+        # In a variable, the error would form a cycle with this frame, and keep the value in memory.
+        raise _not_bytes(key, entry, manifest)
     if manifest is None:
         return Reading(bytes(entry.data))
     download = api.store.download(read, encoded_key, manifest)
@@ -89,6 +95,13 @@ def _open_to_read(api: Api, key: Key) -> Procedure[Reading]:
         return Reading((yield from api.or_miss(download.open(), None)) or download)
     except PartGone:  # reading the file raises this again, as it does without a disk cache
         return Reading(download)
+
+
+def _not_bytes(key: Key, entry: Envelope, manifest: Manifest | None) -> NotBytes:
+    error = NotBytes(f"the value of {key!r} is not bytes: read it with get")
+    error.size_bytes = manifest.size_bytes if manifest else len(entry.data)
+    error.encoded = None if manifest else (bytes(entry.data), entry.flags)
+    return error
 
 
 class Reading:

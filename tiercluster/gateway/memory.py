@@ -4,8 +4,14 @@ from __future__ import annotations
 
 import asyncio
 
+from .resp import CommandError
+
 BUDGET_BYTES = 512 * 2**20
 ALLOWANCE_BYTES = 256 * 2**10  # of each connection, beside the budget: small requests never wait
+
+
+class NoRoom(CommandError):
+    """A command needs more memory than is free. It has changed nothing, and can be run again."""
 
 
 class Budget:

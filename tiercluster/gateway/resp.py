@@ -9,6 +9,8 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TypeAlias, assert_never
 
+from tiercluster.errors import AccessDenied, SerializationError, TierclusterError
+
 MAX_VALUE_BYTES = 512 * 2**20  # as in Redis
 MAX_REQUEST_BYTES = MAX_VALUE_BYTES + 2**20
 WORD_OVERHEAD_BYTES = 64  # the memory that an empty word takes
@@ -25,6 +27,19 @@ class BadRequest(Exception):
 
 class CommandError(Exception):
     """An error reply. Its text begins with a code in capitals, such as ERR."""
+
+
+def error_reply(error: CommandError | TierclusterError) -> CommandError:
+    """Return the reply to a failed command, without the traceback, which holds its values."""
+    match error:
+        case CommandError():
+            return type(error)(*error.args)
+        case AccessDenied():
+            return CommandError(f"NOPERM {error}")
+        case SerializationError():
+            return CommandError(f"WRONGTYPE only bytes, text and numbers can be served: {error}")
+        case _:
+            return CommandError(f"ERR {error}")
 
 
 # A str is a status, such as "OK".

@@ -13,7 +13,7 @@ from typing import cast
 from tiercluster import AsyncClient
 
 from .commands import execute
-from .memory import Budget
+from .memory import Budget, NoRoom
 from .resp import (
     MAX_REQUEST_BYTES,
     MAX_VALUE_BYTES,
@@ -136,12 +136,22 @@ class _Connection(asyncio.Protocol):
         self._server.budget.shrink(self, self._held_bytes)
         if request is not None:
             self._read_ahead()
-            await self._send(await execute(self._session, request))
+            await self._send(await self._answer(request))
             await asyncio.sleep(0)  # a flood of commands that never wait must not starve others
         elif self._has_input_ended:
             self._session.phase = Phase.CLOSING
         else:
             await self._wait()
+
+    async def _answer(self, request: list[bytes]) -> Reply:
+        """Run a command, and run it again whenever it has had to wait for memory.
+
+        A command that waited halfway would keep the values for which there is no room.
+        """
+        while isinstance(reply := await execute(self._session, request), NoRoom):
+            await self._server.budget.grow(self, self._held_bytes)
+            self._reply_bytes = 0
+        return reply
 
     def _read_ahead(self) -> None:
         """Accept input that is not needed yet only while there is room for it."""
@@ -160,14 +170,15 @@ class _Connection(asyncio.Protocol):
     def _held_bytes(self) -> int:
         return self._parser.size_bytes + self._reply_bytes
 
-    async def _reserve(self, size_bytes: int) -> None:
+    def _reserve(self, size_bytes: int) -> None:
         if self._reply_bytes + size_bytes > MAX_VALUE_BYTES:
             raise CommandError(
                 f"ERR the reply would exceed {MAX_VALUE_BYTES >> 20} MiB: "
                 "read fewer keys, or use GETRANGE"
             )
         self._reply_bytes += size_bytes
-        await self._server.budget.grow(self, self._held_bytes)
+        if not self._server.budget.try_grow(self, self._held_bytes):
+            raise NoRoom("TRYAGAIN the gateway was short of memory; nothing was applied")
 
     async def _wait(self) -> None:
         """Wait until the client sends or reads something; TimeoutError if it has stalled.

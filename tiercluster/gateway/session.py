@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from enum import Enum, auto
 from weakref import WeakValueDictionary
@@ -50,15 +50,16 @@ class Session:
     """The state of one connection.
 
     Attributes:
-        reserve: Waits until the current command may hold so many more bytes of values. Raises
-            CommandError if they would be too many for one reply.
+        reserve: Lets the current command hold so many more bytes of values. Raises CommandError if
+            they would be too many for one reply, and NoRoom if the command must start again
+            later. So a command reserves before it changes anything.
         protocol: The version of the Redis protocol, 2 or 3.
     """
 
     gateway: Gateway
     id: int
     phase: Phase
-    reserve: Callable[[int], Awaitable[None]]
+    reserve: Callable[[int], None]
     protocol: int = 2
     name: bytes = b""
 
