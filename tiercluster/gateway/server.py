@@ -12,7 +12,7 @@ from typing import cast
 
 from tiercluster import AsyncClient
 
-from .commands import execute
+from .commands import execute, is_change
 from .memory import Budget, NoRoom
 from .resp import (
     MAX_REQUEST_BYTES,
@@ -135,6 +135,8 @@ class _Connection(asyncio.Protocol):
         self._reply_bytes = 0
         self._server.budget.shrink(self, self._held_bytes)
         if request is not None:
+            if self._has_input_ended or not self._transport.is_reading():
+                self._check_connected()
             self._read_ahead()
             await self._send(await self._answer(request))
             await asyncio.sleep(0)  # a flood of commands that never wait must not starve others
@@ -146,11 +148,14 @@ class _Connection(asyncio.Protocol):
     async def _answer(self, request: list[bytes]) -> Reply:
         """Run a command, and run it again whenever it has had to wait for memory.
 
-        A command that waited halfway would keep the values for which there is no room.
+        A command that waited halfway would keep the values for which there is no room. It would
+        also keep its key's turn, for which the connection that has the memory may be waiting.
         """
         while isinstance(reply := await execute(self._session, request), NoRoom):
             await self._server.budget.grow(self, self._held_bytes)
             self._reply_bytes = 0
+            if self._has_input_ended and is_change(request):
+                break  # its client may have given up, and a new turn would follow newer changes
         return reply
 
     def _read_ahead(self) -> None:
@@ -205,12 +210,21 @@ class _Connection(asyncio.Protocol):
         await self._write(portion)
 
     async def _write(self, data: bytearray) -> None:
-        # A client that has left may have reconnected. Its old pipeline must not undo newer writes.
         if self._transport.is_closing():
             raise ConnectionResetError
         self._transport.write(data)
         while self._transport.get_write_buffer_size():
             await self._wait()
+
+    def _check_connected(self) -> None:
+        """Raise ConnectionResetError if the client has left.
+
+        The client may have reconnected, and its old pipeline must not undo newer writes. A closed
+        socket answers a reply with a reset, which asyncio would notice only at the next reply.
+        """
+        own: socket.socket = self._transport.get_extra_info("socket")
+        if self._transport.is_closing() or own.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+            raise ConnectionResetError
 
     def _refuse(self, text: str) -> None:
         self._transport.write(b"".join(encode(CommandError(text), self._session.protocol)))

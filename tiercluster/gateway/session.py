@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from enum import Enum, auto
-from weakref import WeakValueDictionary
 
 from tiercluster import AsyncClient
+
+from .turns import Turns
 
 
 class Gateway:
@@ -18,17 +18,14 @@ class Gateway:
         cache: The client through which all commands go.
         password: What clients must give with AUTH; empty if they need not.
         scans: The remaining keys of each unfinished SCAN, by its cursor and pattern, oldest first.
+        turns: The order of the commands that change a key.
     """
 
     def __init__(self, cache: AsyncClient, password: bytes) -> None:
         self.cache = cache
         self.password = password
         self.scans: dict[tuple[bytes, bytes], AsyncIterator[str]] = {}
-        self._locks = WeakValueDictionary[bytes, asyncio.Lock]()
-
-    def turn(self, key: bytes) -> asyncio.Lock:
-        """Return the lock by which commands that read a key and then change it take turns."""
-        return self._locks.setdefault(key, asyncio.Lock())
+        self.turns = Turns()
 
 
 class Phase(Enum):
