@@ -29,7 +29,7 @@ from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.stores import StoreUnderTest, cluster_only
 from tiercluster import AsyncClient, AsyncFile, Client, async_local, local
 from tiercluster.cli.main import cli
-from tiercluster.gateway import keys, memory, server, strings
+from tiercluster.gateway import keys, memory, server, session, strings
 from tiercluster.gateway.commands import COMMANDS
 
 MiB = 2**20
@@ -312,12 +312,30 @@ def test_a_read_that_waits_for_memory_holds_no_values(
 
 
 @cluster_only
+def test_only_few_values_of_unknown_size_are_under_way(
+    store: StoreUnderTest, opened: list[bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    under_way: list[int] = []
+    open_ = AsyncClient.open
+
+    async def counted(cache: AsyncClient, key: bytes) -> AsyncFile:
+        under_way.append(len(under_way) + 1 - len(opened))
+        return await open_(cache, key)
+
+    monkeypatch.setattr(AsyncClient, "open", counted)
+    monkeypatch.setattr(session, "MAX_OPENING", 3)
+    with gateway_thread(store.async_client()) as port, redis_at(port) as client:
+        assert client.mget(["a"] * 16) == [None] * 16
+    assert max(under_way) == 3
+
+
+@cluster_only
 def test_a_pipeline_is_accepted_while_it_waits_and_dropped_when_its_client_leaves(
     store: StoreUnderTest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     has_left = threading.Event()
 
-    async def wait(session: object) -> bool:
+    async def wait(_: object) -> bool:
         return await asyncio.to_thread(has_left.wait, WAIT_TIMEOUT_S + 1)
 
     monkeypatch.setitem(COMMANDS, "wait", wait)
