@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -34,6 +35,26 @@ def file_system_type(path: Path) -> str:
                 return kind
             by_folder[words[4].rstrip("/") + "/"] = kind
     return by_folder[max(filter(real.startswith, by_folder), key=len)]
+
+
+def path_in_file_system(path: Path) -> str:
+    """Return a directory's path from the root of its file system, through links and bind mounts.
+
+    The result is "/" if the system does not list its mounts.
+    """
+    try:
+        mounts = [line.split(b" ") for line in MOUNTS.read_bytes().split(b"\n") if line]
+    except (FileNotFoundError, PermissionError):
+        return "/"
+    real = Path(os.path.realpath(path))
+    sources = {_unescaped(words[4]): _unescaped(words[3]) for words in mounts}  # the last is on top
+    points = (point for point in (real, *real.parents) if point in sources)
+    return next((str(sources[point] / real.relative_to(point)) for point in points), "/")
+
+
+def _unescaped(word: bytes) -> Path:
+    """Decode a path in the list of mounts, which has octal codes in place of white space."""
+    return Path(os.fsdecode(re.sub(rb"\\([0-7]{3})", lambda code: bytes([int(code[1], 8)]), word)))
 
 
 def has_open(paths: Iterable[Path]) -> bool:

@@ -1,8 +1,8 @@
 """A store's directory: its lock, its identity, its files, and whether it is still there.
 
-Once a disk has been mounted there, a file in the node's data directory says so, and names the mount
-point unless that is DATA/cold. From then on no process opens the bare mount point, which may be on
-the disk of the Raft journal.
+Once a disk has been mounted there, a file in the node's data directory says which store belongs
+there. From then on a process opens only that store, or a new disk. Using anything else would
+outdate the values on the missing disk, and the bare mount point may be on the disk of Raft's log.
 """
 
 from __future__ import annotations
@@ -13,13 +13,16 @@ import re
 import struct
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from tiercluster.common.clock import awake_time
 from tiercluster.common.files import replace_file, sync_directory, write_all
 from tiercluster.common.formats import check_formats, record_formats
 from tiercluster.platforms import file_locks
 from tiercluster.platforms.files import drop_cached, sync_file
+from tiercluster.platforms.proc import path_in_file_system
 from tiercluster.store.parts import SUFFIX
 
 from .disk import Damaged
@@ -33,7 +36,9 @@ OF_LOG = (".blocks", ".new", ".probe")
 LEDGER = "ledger.db"  # also the prefix of the database's auxiliary files
 OLD_STORE = "cold.db"  # the SQLite file of the previous store format
 ASIDE = ".corrupt-"
-MOUNTED = "cold.mounted"
+MOUNTED = "cold.mounted"  # in the data directory; see `_Disk`
+LABEL = "label"  # the file with a random name for the store on a disk of its own
+LABEL_BYTES = 16
 MEMBER = "member"  # the file with the id of the member whose store this is
 MAX_MEMBER_BYTES = 128  # the most bytes that are read from that file
 
@@ -57,7 +62,8 @@ class ColdDirectory:
         """
         self._directory = directory
         absolute = Path(directory).absolute()
-        _check_mount(absolute, Path(data) if data else absolute.parent)
+        home = Path(data) if data else absolute.parent
+        disk = _check_disk(absolute, home)
         check_formats(directory)  # the disk may come from another node
         check_member(directory, node)
         os.makedirs(directory, exist_ok=True)
@@ -74,6 +80,8 @@ class ColdDirectory:
             record_formats(directory)
             if check_member(directory, node) != node:
                 replace_file(os.path.join(directory, MEMBER), f"{node}\n".encode())
+            if disk:
+                _record_disk(disk, absolute, home)
             self._inodes = self._inodes_now()
         except BaseException:
             self.close()
@@ -141,23 +149,90 @@ def _lock(fd: int, path: str) -> None:
         time.sleep(0.01)
 
 
-def _check_mount(directory: Path, data: Path) -> None:
-    """Record the mount point of the store's own disk, and check that a recorded one is mounted.
+class _Disk(NamedTuple):
+    """A store's own disk: one that is mounted at or above it, and lacks the data directory.
 
-    A disk is the store's own if it is mounted at or above the directory, and does not hold
-    ``data``.
+    Attributes:
+        point: The mount point.
+        source: The path of that directory within its file system; "/" unless it is bound or linked.
+        label: The content of the store's file LABEL.
+
+    An empty ``source`` or ``label`` is unknown.
+    """
+
+    point: Path
+    source: str
+    label: bytes
+
+    @classmethod
+    def at(cls, point: Path, directory: Path) -> _Disk:
+        """Describe what is mounted at ``point`` now."""
+        return cls(point, path_in_file_system(point), _read_label(directory))
+
+    @classmethod
+    def recorded_in(cls, data: Path) -> _Disk | None:
+        try:
+            point, source, label, *_ = *(data / MOUNTED).read_bytes().split(b"\0"), b"", b""
+        except FileNotFoundError:
+            return None
+        return cls(data / os.fsdecode(point or b"cold"), os.fsdecode(source), label)
+
+    def record_in(self, data: Path) -> None:
+        point = b"" if self.point == data / "cold" else os.fsencode(self.point)
+        replace_file(data / MOUNTED, b"\0".join((point, os.fsencode(self.source), self.label)))
+
+
+def _check_disk(directory: Path, data: Path) -> _Disk | None:
+    """Return the store's own disk, if it has one.
 
     Raises:
-        FileNotFoundError: Such a disk was mounted before, and is not now.
+        FileNotFoundError: The recorded disk is not there, and neither is a new one.
     """
-    note = data / MOUNTED
-    was = data / os.fsdecode(note.read_bytes() or b"cold") if note.exists() else None
-    if was is not None and directory.is_relative_to(was) and not is_mounted(str(was)):
-        raise gone(f"its disk is not mounted; to run without one, remove {note}")
+    was = _Disk.recorded_in(data)
+    if was and directory.is_relative_to(was.point) and not _is_there(was, directory):
+        raise gone(f"its disk is not mounted; to run without it, remove {data / MOUNTED}")
     own = (path for path in (directory, *directory.parents) if not data.is_relative_to(path))
-    point = next((path for path in own if is_mounted(str(path))), None)
-    if point is not None and point != was:
-        replace_file(note, b"" if point == data / "cold" else os.fsencode(point))
+    return next((_Disk.at(path, directory) for path in own if is_mounted(str(path))), None)
+
+
+def _is_there(was: _Disk, directory: Path) -> bool:
+    """Whether the recorded disk is mounted, or a new one in its place."""
+    if not is_mounted(str(was.point)):
+        return False
+    found = _Disk.at(was.point, directory)
+    has_values = any((directory / name).exists() for name in (LEDGER, MARKER_NAME))
+    if was.label and found.label == was.label:
+        return True
+    if was.label and found.label and has_values:  # another store
+        return False
+    # A new disk has no label to go by. Nor does a mount point prove that there is a disk:
+    # 1. Docker binds the host's /mnt/ssd to DATA/cold. Its source is "/", the root of the disk.
+    # 2. The host boots without the disk, and Docker binds the bare directory. DATA/cold is again a
+    #    mount point, and empty, but its source is "/mnt/ssd" on the host's own file system.
+    # So a source may only stay or get shorter, which it does when a disk is mounted over it.
+    return was.source.endswith(found.source.rstrip("/")) or (has_values and not was.source)
+
+
+def _record_disk(disk: _Disk, directory: Path, data: Path) -> None:
+    """Record a disk that is new or has moved, under a label that no copy of its store has."""
+    if disk.label and disk == _Disk.recorded_in(data):
+        return
+    # Two disks cannot be written at once. While the record has no label, the source decides, so
+    # that this disk is accepted after a crash or an error at any step.
+    disk._replace(label=b"").record_in(data)
+    label = os.urandom(LABEL_BYTES // 2).hex().encode()
+    with suppress(OSError):  # a full disk must open, or nothing could be evicted from it
+        replace_file(directory / LABEL, label)
+        disk._replace(label=label).record_in(data)
+
+
+def _read_label(directory: Path) -> bytes:
+    """Return the store's label; empty if it is missing or damaged."""
+    try:
+        label = (directory / LABEL).read_bytes()
+    except (FileNotFoundError, NotADirectoryError):
+        return b""
+    return label if len(label) == LABEL_BYTES and label.isalnum() else b""
 
 
 def is_mounted(directory: str) -> bool:

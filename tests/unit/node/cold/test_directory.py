@@ -2,14 +2,25 @@
 
 from __future__ import annotations
 
+import errno
+import shutil
+from contextlib import suppress
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import DEFAULT, patch
 
 import pytest
 
-from tiercluster.node.cold.directory import MAX_MEMBER_BYTES, MEMBER, check_member
+from tiercluster.common.files import replace_file
+from tiercluster.node.cold.directory import (
+    LABEL,
+    MAX_MEMBER_BYTES,
+    MEMBER,
+    MOUNTED,
+    ColdDirectory,
+    check_member,
+)
 from tiercluster.node.cold.store import ColdStore, Opened
-from tiercluster.node.common.failures import FailureKind
+from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.store.tiers.injected_faults import Faults
 
 from .store_calls import MARKER, get, kind_of, put
@@ -139,3 +150,146 @@ def test_the_store_of_another_member_is_left_as_it_is(tmp_path: Path, faults: Fa
 def test_a_damaged_id_keeps_no_member_from_its_disk(tmp_path: Path, content: bytes) -> None:
     (tmp_path / MEMBER).write_bytes(content)
     assert check_member(tmp_path, "n1") == ""
+
+
+# --- A disk behind a bind mount -------------------------------------------------------------------
+
+
+class Host:
+    """Binds directories to DATA/cold, as `docker run -v` does. That is always a mount point."""
+
+    def __init__(self, folder: Path) -> None:
+        self.cold = folder / "data" / "cold"
+        self.cold.mkdir(parents=True)
+        self.note = self.cold.with_name(MOUNTED)
+        self._folder = folder
+        self._bound = "nothing"
+
+    def bind(self, name: str, source: str = "/") -> None:
+        """Bind a directory, which is at ``source`` in its file system, and empty at first."""
+        self.cold.rename(self._folder / self._bound)
+        (self._folder / name).mkdir(exist_ok=True)
+        (self._folder / name).rename(self.cold)
+        self._bound = name
+        point = str(self.cold).replace(" ", r"\040")
+        mounts = f"1 0 8:1 / / rw - ext4 root rw\n2 1 8:2 {source} {point} rw - ext4 disk rw\n"
+        (self._folder / "mounts").write_text(mounts)
+
+    def run(self, *, wipe: bool = False) -> Opened | Failure:
+        """Open the store, and close it as a stop does, or with ``wipe`` as a drain does."""
+        store = ColdStore(str(self.cold), Faults(lambda _: None))
+        opened = store.open(wipe=wipe)
+        store.close(None if wipe else MARKER)
+        return opened
+
+    def has_its_values(self) -> bool:
+        opened = self.run()
+        return isinstance(opened, Opened) and opened.marker == MARKER
+
+    def is_refused(self) -> bool:
+        """Whether no way to open the store succeeds, or changes a file."""
+        before = self._files()
+        probed = ColdStore(str(self.cold), Faults(lambda _: None)).probe()
+        kinds = {kind_of(result) for result in (self.run(), self.run(wipe=True), probed)}
+        return kinds == {FailureKind.GONE} and self._files() == before
+
+    def _files(self) -> dict[Path, bytes]:
+        return {path: path.read_bytes() for path in (self.note, *self.cold.iterdir())}
+
+
+@pytest.fixture
+def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
+    made = Host(tmp_path / "a host")
+    monkeypatch.setattr("tiercluster.platforms.proc.MOUNTS", tmp_path / "a host" / "mounts")
+    monkeypatch.setattr("tiercluster.node.cold.directory.is_mounted", str(made.cold).__eq__)
+    return made
+
+
+@pytest.mark.parametrize("folder", ["", "/cache"])
+def test_the_directory_below_a_missing_disk_is_no_new_disk(host: Host, folder: str) -> None:
+    host.bind("disk", folder or "/")
+    host.run()
+    host.bind("bare", f"/mnt/ssd{folder}")
+    assert host.is_refused()
+    host.bind("disk", folder or "/")
+    assert host.has_its_values()
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [("/", "/"), ("/cache", "/cache"), ("/cache", "/"), ("/mnt/a/cache", "/cache")]
+)
+def test_a_new_disk_is_taken_without_any_command(host: Host, old: str, new: str) -> None:
+    host.bind("old", old)
+    host.run()
+    host.bind("new", new)
+    assert host.run() == Opened()
+    assert host.has_its_values()
+
+
+def test_a_former_disk_does_not_pass_for_the_present_one(host: Host) -> None:
+    for disk in ("former", "present"):
+        host.bind(disk)
+        host.run()
+    host.bind("former")
+    assert host.is_refused()
+    host.note.unlink()
+    assert host.has_its_values()
+
+
+def test_a_disk_that_was_drained_is_as_good_as_new(host: Host) -> None:
+    for disk in ("first", "second", "first"):
+        host.bind(disk)
+        assert host.run() == host.run(wipe=True) == Opened()
+
+
+def test_a_store_can_be_copied_to_a_disk_and_the_original_is_then_refused(host: Host) -> None:
+    host.bind("bare", "/mnt/ssd")
+    host.run()
+    shutil.copytree(host.cold, host.cold.parents[1] / "disk")
+    host.bind("disk", "/cache")
+    assert host.has_its_values()
+    host.bind("bare", "/mnt/ssd")
+    assert host.is_refused()
+
+
+@pytest.mark.parametrize("source", ["/", "/cache"])
+def test_a_directory_from_before_labels_keeps_its_disk(host: Host, source: str) -> None:
+    host.bind("disk", source)
+    host.run()
+    (host.cold / LABEL).unlink()
+    host.note.write_bytes(b"")
+    host.bind("bare", "/mnt/ssd")
+    assert host.is_refused()
+    host.bind("disk", source)
+    assert host.has_its_values()
+
+
+@pytest.mark.parametrize("damaged", [f"cold/{LABEL}", MOUNTED])
+@pytest.mark.parametrize("content", [b"", b"\xff\0\0\0\0"])
+def test_a_damaged_record_keeps_no_node_from_its_disk(
+    host: Host, damaged: str, content: bytes
+) -> None:
+    host.bind("disk")
+    host.run()
+    (host.cold.parent / damaged).write_bytes(content)
+    assert host.has_its_values()
+
+
+@pytest.mark.parametrize("end", [SystemExit(), OSError(errno.ENOSPC, "full")], ids=repr)
+@pytest.mark.parametrize("writes", range(3))
+def test_a_moved_store_survives_a_crash_or_an_error_at_each_step_of_its_record(
+    host: Host, writes: int, end: BaseException
+) -> None:
+    host.bind("disk", "/cache")
+    host.run()
+    host.bind("disk", "/other")
+    fates = [*[DEFAULT] * writes, end]
+    write = patch(
+        "tiercluster.node.cold.directory.replace_file", wraps=replace_file, side_effect=fates
+    )
+    with write, suppress(SystemExit, OSError):
+        ColdDirectory(str(host.cold)).close()
+    host.bind("bare", "/mnt/ssd/other")
+    assert host.is_refused()
+    host.bind("disk", "/other")
+    assert host.has_its_values()
