@@ -227,7 +227,8 @@ def test_a_laptop_runs_a_cluster(tmp_path: Path, blocks: list[str]) -> None:
     (start,) = blocks
     with fresh_machine(tmp_path) as host:
         all_up = "until tiercluster status | grep 'nodes 3/3 UP'; do :; done"
-        host.sh(f"cd {CHECKOUT}\n{start}{all_up}; kill %1 %2 %3; wait")
+        without_n1 = "kill %1; wait %1; tiercluster events"
+        host.sh(f"cd {CHECKOUT}\n{start}{all_up}; {without_n1} && kill %2 %3 && wait")
 
 
 def test_the_home_page_installs(tmp_path: Path, blocks: list[str]) -> None:

@@ -98,3 +98,13 @@ def test_reloads_do_not_kill_a_node_that_is_starting(tmp_path: Path, shards: int
     finally:
         node.terminate()
         node.wait(WAIT_TIMEOUT_S)
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("shards", [0, 1])
+def test_a_reload_does_not_kill_a_node_without_credentials(tmp_path: Path, shards: int) -> None:
+    with Machines(tmp_path, nodes=1, shards=shards) as machines:
+        process = machines.processes["n1"]
+        process.send(signal.SIGHUP)
+        process.send(signal.SIGTERM)
+        assert process.wait(WAIT_TIMEOUT_S) == 0

@@ -371,8 +371,9 @@ def wait_until_none(
 
 def _progress(reasons: Sequence[str], view: View | None) -> str:
     """Join the reasons to wait into a line, with one figure in place of the routine ones."""
-    if view is None:
-        return listed(reasons, MAX_REASONS, "; ")
+    if view is None:  # no error yet: the nodes may be starting
+        text = listed(reasons, MAX_REASONS, "; ")
+        return text.replace("no member reachable", "for a node to answer")
     routine = {finding.text for finding in findings(view) if finding.kind in ROUTINE}
     shown = [reason for reason in reasons if reason not in routine]
     if repair := view.repair:

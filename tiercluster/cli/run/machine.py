@@ -287,8 +287,7 @@ class Machine:
 
         for number in (signal.SIGTERM, signal.SIGINT, END_OF_INPUT):
             signal.signal(number, stop)
-        if self._settings.credentials or self._systemd.is_present:
-            signal.signal(signal.SIGHUP, pass_on)
+        signal.signal(signal.SIGHUP, pass_on)
         accept_reloads()
 
     # --- threads, for what may block ------------------------------------------------------------

@@ -142,7 +142,7 @@ def run_node(
         supervisor.notify("READY=1")
 
     if attend is None:
-        _handle_signals(node, settings, supervisor)
+        _handle_signals(node, supervisor)
     else:
         attend(node)
     accept_reloads()
@@ -173,7 +173,7 @@ def wait_for_end(node: Node) -> None:
                 pause_s = max(RETURN_S, RETURN_TIMES * return_free_pages())
 
 
-def _handle_signals(node: Node, settings: NodeSettings, supervisor: Supervisor) -> None:
+def _handle_signals(node: Node, supervisor: Supervisor) -> None:
     """SIGTERM or SIGINT: the first stops cleanly, the second at once. SIGHUP reloads the keys."""
 
     def stop(number: int, frame: object) -> None:
@@ -184,9 +184,7 @@ def _handle_signals(node: Node, settings: NodeSettings, supervisor: Supervisor) 
 
     for number in (signal.SIGTERM, signal.SIGINT, END_OF_INPUT):
         signal.signal(number, stop)
-
-    if settings.credentials is not None or supervisor.is_present:
-        signal.signal(signal.SIGHUP, node.on_hangup)
+    signal.signal(signal.SIGHUP, node.on_hangup)
 
 
 class Node:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,7 +13,8 @@ from tests.harness.memory_cluster import failed, joined
 from tests.integration.cli.conftest import Run
 from tests.integration.cli.staged import UNREACHABLE, StagedCluster, drained, stopped
 from tiercluster.cli.admin import proposals
-from tiercluster.errors import DeadlineExceeded, TierclusterError
+from tiercluster.cli.exit_codes import Stop
+from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
 from tiercluster.tiermap import ClusterStop, Drain, Member, NodeState, Tier, VoterChange
 
 NOW = ("--wait", "--timeout", "0")
@@ -375,3 +377,15 @@ def test_a_wait_prints_its_progress_rarely_and_only_if_it_has_changed(
     reasons = iter([["a"], ["a", "b"], ["a"], ["a", "b"], ["a", "b"], []])
     proposals.wait_until_none(lambda _: next(reasons), None, 60.0)
     assert capsys.readouterr().err == "waiting: a\nwaiting: a; b\n"
+
+
+def test_a_wait_for_nodes_that_are_starting_sounds_like_an_error_only_when_it_fails(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(proposals, "POLL_S", 0.0)
+    nobody = Mock(side_effect=Unavailable("no member reachable at a:1"))
+    monkeypatch.setattr(proposals, "read_view", nobody)
+    monkeypatch.setattr(proposals, "monotonic", Mock(side_effect=[0, 0, 60]))
+    with pytest.raises(Stop, match="no member reachable at a:1"):
+        proposals.wait_until_none(lambda _: [], None, 60.0)
+    assert capsys.readouterr().err == "waiting: for a node to answer at a:1\n"

@@ -13,6 +13,7 @@ from tiercluster.node.common.messages import ConsensusReport, ServingChanged, Sh
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import TIERS, Tier, TierMap, has_working_disk
 
+MIN_TIMED_BYTES = 2**20  # less takes as long as its round trips, whatever its size
 _SILENCE = NodeStatus()
 # Why a backfill waits, by the end of its counter's name; the first that applies is reported.
 WAITS = {
@@ -106,8 +107,10 @@ class RepairStatus(NamedTuple):
 
     @property
     def seconds_left(self) -> int | None:
-        """The estimated time until the copying ends; None while nothing is being copied."""
-        return self.bytes_left // self.bytes_per_s + 1 if self.bytes_per_s else None
+        """The estimated time until the copying ends; None if the speed says nothing."""
+        if self.bytes_left < MIN_TIMED_BYTES or not self.bytes_per_s:
+            return None
+        return self.bytes_left // self.bytes_per_s + 1
 
     @property
     def text(self) -> str:

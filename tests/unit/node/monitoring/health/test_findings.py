@@ -246,6 +246,14 @@ def test_a_repair_has_what_incomplete_slots_lack_of_complete_ones_and_the_parts(
     assert view().repair is None
 
 
+def test_a_repair_of_next_to_nothing_has_no_time_and_no_speed() -> None:
+    repair = view(
+        says={"counters": {"part_bytes_to_copy": 700, "copied_bytes_per_second": 119}}
+    ).repair
+    assert repair is not None
+    assert repair.text == "about 700 B left to copy"
+
+
 def test_a_start_that_waits_for_a_disk_names_it() -> None:
     says = {"serving_reason": f"{AWAITS_DISK}, as /cold does not open"}
     awaited_member = {"disk_of": "i", "state": NodeState.DOWN}
