@@ -332,7 +332,7 @@ def nested(item: Any, max_bytes: int, max_items: int) -> Form:
     inner = _any_number_of(item, Size(max_items))
 
     def pack(items: Sequence[Any]) -> bytes:
-        return cbor2.dumps(inner.plain(items)) if items else b""
+        return cbor2.dumps(inner.plain(items), encoders=ENCODERS) if items else b""
 
     def unpack(plain: Any) -> Any:
         if type(plain) is not bytes:
@@ -459,11 +459,27 @@ def by_name(cls: type[Any]) -> Form:
 
 # --- Plain values and bytes -----------------------------------------------------------------------
 
+# Whatever a user's thread encodes needs an encoder for each of its types. Otherwise:
+# 1. cbor2 asks whether a list, for example, is a `Mapping`. That runs Python code.
+# 2. Python runs the handler of a pending signal there, which raises KeyboardInterrupt.
+# 3. cbor2 drops the exception, and goes on.
+# The simple types are here for speed: a failed lookup costs more than their encoding.
+ENCODERS: Final[Mapping[type, Callable[[cbor2.CBOREncoder, Any], None]]] = {
+    list: cbor2.CBOREncoder.encode_array,
+    tuple: cbor2.CBOREncoder.encode_array,
+    dict: cbor2.CBOREncoder.encode_map,
+    str: cbor2.CBOREncoder.encode_string,
+    bytes: cbor2.CBOREncoder.encode_bytes,
+    int: cbor2.CBOREncoder.encode_int,
+    float: cbor2.CBOREncoder.encode_float,
+    bool: cbor2.CBOREncoder.encode_bool,
+}
+
 
 def dumps(plain: object) -> bytes:
     """Encode canonical CBOR, so that equal values give equal bytes, or raise ValueError."""
     try:
-        return cbor2.dumps(plain, canonical=True)
+        return cbor2.dumps(plain, canonical=True, encoders=ENCODERS)
     except cbor2.CBOREncodeError as error:
         raise ValueError(f"cannot be encoded: {error}") from error
 

@@ -42,6 +42,7 @@ from uuid import UUID
 import cbor2
 from xxhash import xxh3_128_digest
 
+from tiercluster.common.interrupts import raise_wrapped_interrupt
 from tiercluster.common.units import Duration, duration_argument
 from tiercluster.errors import CannotWrite, SerializationError
 
@@ -273,7 +274,7 @@ class _Cbor:
             try:  # rare, and cheaper than a look at each integer of each value
                 _load_cbor(data, _WITHOUT_NAMED)
             except cbor2.CBORDecodeError as error:
-                raise ValueError(f"{error.__cause__ or error}; store it as bytes") from None
+                raise ValueError(f"{error.__cause__ or error}; store it as bytes") from error
         if not arrays:
             return data
         buffers = sections.join([[data], *(array.buffers() for array in arrays)])
@@ -437,6 +438,7 @@ class ValueCodec:
         try:
             data = self._dumps(value)
         except Exception as error:
+            raise_wrapped_interrupt(error)
             raise CannotWrite(
                 f"{self.name} cannot serialize {type(value).__name__}: {error}"
             ) from error
@@ -481,6 +483,7 @@ class ValueCodec:
         try:
             return reader(data)
         except Exception as error:
+            raise_wrapped_interrupt(error)
             why = error.__cause__ or error  # cbor2 wraps the errors of our own readers
             raise SerializationError(f"stored bytes cannot be deserialized: {why}") from error
 

@@ -41,6 +41,8 @@ from zoneinfo import ZoneInfo
 
 import cbor2
 
+from tiercluster.common.codec import ENCODERS
+
 from .allowed import (
     LEAVES,
     MAX_NAME_CHARS,
@@ -99,6 +101,16 @@ _TEXTS = "texts"  # the name of a list that is stored by `joined_texts`
 _JSON_LEAVES = LEAVES - {bytes}
 _IN_CBOR: frozenset[type] = frozenset((date, Fraction, complex, UUID))
 _WITHOUT_COLUMNS = _IN_CBOR - COLUMNS.keys()
+_ENCODERS: Final[dict[type, Callable[[cbor2.CBOREncoder, Any], None]]] = {
+    **ENCODERS,
+    cbor2.CBORTag: lambda encoder, tagged: encoder.encode_semantic(tagged.tag, tagged.value),
+    set: cbor2.CBOREncoder.encode_set,
+    date: cbor2.CBOREncoder.encode_date,
+    datetime: cbor2.CBOREncoder.encode_datetime,
+    Fraction: cbor2.CBOREncoder.encode_rational,
+    complex: cbor2.CBOREncoder.encode_complex,
+    UUID: cbor2.CBOREncoder.encode_uuid,
+}
 _STRINGS: frozenset[type] = frozenset((str, bytes))
 _ZONE_NAME = re.compile(r"[\w+-]+(/[\w+-]+){0,3}", re.ASCII)
 _TOO_DEEP = f"it is nested more than {MAX_DEPTH} levels deep, or contains itself"
@@ -132,7 +144,7 @@ def dumps(value: Any, sections: list[Section]) -> bytes:
         TypeError: The value would be read back as something else.
         ValueError: The value is nested too deeply.
     """
-    return cbor2.dumps(_for_cbor(value, MAX_DEPTH, sections))
+    return cbor2.dumps(_for_cbor(value, MAX_DEPTH, sections), encoders=_ENCODERS)
 
 
 def _for_cbor(value: Any, levels: int, sections: list[Section]) -> Any:

@@ -28,7 +28,7 @@ from typing import Any, NoReturn
 
 import cbor2
 
-from tiercluster.common.codec import PROTOCOL, parse, record, scan
+from tiercluster.common.codec import ENCODERS, PROTOCOL, parse, record, scan
 
 from .messages import (
     CLIENT_ID_BYTES,
@@ -73,7 +73,8 @@ def encode_request(r: Request) -> list[bytes]:
     if r.slow:
         retry = (int(r.retry), r.prior, r.began_ms, *r.slow)
     head = (PROTOCOL, int(r.kind), r.rid, r.map_version, r.deadline_ms, r.client, retry, fields)
-    return [cbor2.dumps(head), r.body] if r.body else [cbor2.dumps(head)]
+    header = cbor2.dumps(head, encoders=ENCODERS)
+    return [header, r.body] if r.body else [header]
 
 
 def decode_request(frames: Sequence[bytes]) -> Request:

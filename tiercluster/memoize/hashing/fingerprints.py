@@ -45,6 +45,7 @@ from types import (
 )
 from typing import Any, Final, NamedTuple, get_args, get_origin
 
+from tiercluster.common.interrupts import raise_wrapped_interrupt
 from tiercluster.common.patching import unpatched
 from tiercluster.memoize.bugs import unshielded
 from tiercluster.memoize.code.bytecode import analyze, digest_of
@@ -401,6 +402,7 @@ class Description:
         except TypeError:
             raise
         except Exception as error:  # raised by the value's own methods
+            raise_wrapped_interrupt(error)
             raise TypeError(f"{type(error).__name__}: {error}") from error
         for numbered in self._graph.numbered:
             self._earlier[id(numbered)] = ["earlier", len(self._earlier)], numbered
@@ -500,6 +502,7 @@ class Description:
         try:
             return self._described(value, levels - 1)
         except Exception as error:  # also from the value's own methods
+            raise_wrapped_interrupt(error)
             if type(error) is TooLarge or not self._leaves_out(error):
                 raise
             if (owner := self._context.owner) is not None:

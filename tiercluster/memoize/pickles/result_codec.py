@@ -17,6 +17,7 @@ from stat import S_ISDIR, S_ISREG
 from typing import Any, Final, NamedTuple
 
 from tiercluster.calls.api import Api, Unlogged
+from tiercluster.common.interrupts import raise_wrapped_interrupt
 from tiercluster.common.messages import abridged
 from tiercluster.common.patterns import lazy_pattern
 from tiercluster.common.recent import Recent
@@ -169,6 +170,7 @@ class ResultCodec(ValueCodec):
         except WouldBeLost as error:
             raise CannotWrite(str(error)) from error
         except Exception as error:  # raised by the value's own classes
+            raise_wrapped_interrupt(error)
             raise CannotWrite(
                 f"this {type(value).__qualname__} cannot be pickled: {error}; return only its data"
             ) from error
@@ -222,6 +224,7 @@ def _loaded(pickled: Pickled) -> Any:
     try:
         return pickling.load(pickled.stream, pickled.arrays)
     except Exception as error:  # raised by the value's own classes, or by an import
+        raise_wrapped_interrupt(error)
         why = f"{type(error).__name__}: {error}"
         raise SerializationError(
             f"its pickle cannot be loaded: {why}; check its classes"
