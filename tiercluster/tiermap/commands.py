@@ -343,12 +343,21 @@ class TierRecovered(CommandHeader):
 
     The tier gets a new generation number in the same step, which invalidates its old entries,
     unless the node has found those entries intact (``keep``).
+
+    Attributes:
+        along: Further tiers of the node, each with its ``generation`` and ``keep``. The command
+            takes effect for all tiers or for none.
     """
 
     ref: TierRef
     generation: Count
     keep: bool = False
     evidence: Evidence = ()
+    along: Annotated[tuple[tuple[Tier, Count, bool], ...], Size(len(TIERS) - 1)] = ()
+
+    @property
+    def about(self) -> tuple[tuple[Tier, int, bool], ...]:
+        return (self.ref.tier, self.generation, self.keep), *self.along
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

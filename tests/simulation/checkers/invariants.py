@@ -193,8 +193,9 @@ class Checkers:
     def _must_bump(self, ref: TierRef, command: Command) -> int:
         """Return 1 if this applied command hides the tier's contents, else 0."""
         match command:
-            case TierRecovered(ref=about, keep=keep):
-                return int(about == ref and not keep)
+            case TierRecovered(ref=first, about=tiers):
+                emptied = [TierRef(first.node, tier) for tier, _, keep in tiers if not keep]
+                return int(ref in emptied)
             case NodeJoined(node=node, disk_of=disk_of, incarnation=incarnation):
                 goes_on = process_of(disk_of) == process_of(incarnation)  # taken for stopped
                 return int(node == ref.node and ref.tier is not Tier.COLD and not goes_on)

@@ -106,7 +106,8 @@ def _no_deadline(original: Any) -> Any:
 
 def _keeps_generation(original: Any) -> Any:
     def recovered(tier_map: Any, command: Any) -> Any:
-        return original(tier_map, replace(command, keep=True))
+        along = tuple((tier, generation, True) for tier, generation, _ in command.along)
+        return original(tier_map, replace(command, keep=True, along=along))
 
     return recovered
 

@@ -219,6 +219,7 @@ class Prober:
         for probing in self._probings.values():
             if probing.asked_at is not None and now - probing.asked_at > PROBE_TIMEOUT_S:
                 self.probed(probing.tier, "the probe was not answered", now, jitter)
+        for probing in self._probings.values():
             steps += self._steps(probing, now)
         return tuple(steps)
 
@@ -236,8 +237,8 @@ class Prober:
             steps.append(ProposeFailed(probing.tier, probing.failure))
         if probing.phase is not Phase.PROBING:
             return steps
-        stable_s = now - probing.first_success_at
-        if probing.streak >= self._settings.successes and stable_s >= self._settings.stable_s:
+        if self._is_proven(probing, now) and not self._awaits_others(probing, now):
+            stable_s = now - probing.first_success_at
             steps.append(ProposeRecovered(probing.tier, probing.streak, stable_s))
         elif probing.streak and probing.health is Health.DOWN:
             steps.append(ProposeRecovering(probing.tier))
@@ -245,6 +246,22 @@ class Prober:
             probing.asked_at = now
             steps.append(ProbeNow(probing.tier))
         return steps
+
+    def _is_proven(self, probing: _Probing, now: float) -> bool:
+        is_stable = now - probing.first_success_at >= self._settings.stable_s
+        return is_stable and probing.streak >= self._settings.successes
+
+    def _awaits_others(self, probing: _Probing, now: float) -> bool:
+        """Return whether a tier that was restored together with this one is still being proven.
+
+        Such tiers return in one map, because each map costs every shard passes over all slots. A
+        probe that fails, is denied or times out ends the wait.
+        """
+        return probing.health is Health.RECOVERING and any(
+            (other.streak or other.asked_at is not None) and not self._is_proven(other, now)
+            for other in self._probings.values()
+            if other.since_version == probing.since_version
+        )
 
     def _come_back(self, probing: _Probing, now: float) -> None:
         """Stop probing a tier that is in service again. Its next failure counts as a relapse."""

@@ -242,7 +242,7 @@ class TierFailover:
             # The guard keeps a suspect tier UP, so the prober's proposal replaces the failure.
             if record.suspect or proposal.subject not in proposals:
                 proposals[proposal.subject] = proposal
-        return probes, [*proposals.values(), *self._drain_proposals(member)]
+        return probes, [*_with_one_recovery([*proposals.values()]), *self._drain_proposals(member)]
 
     def _failed(self, record: TierRecord, trip: _Trip) -> Proposal | None:
         """Propose `TierFailed` for a tier whose breaker opened, unless it is marked out already."""
@@ -288,7 +288,7 @@ class TierFailover:
                 )
             case ProposeRecovered(successes=successes, stable_s=stable_s):
                 keep = self._may_keep_entries(record.tier)
-                facts = evidence(probes=successes, stable_s=round(stable_s, 3), keep=int(keep))
+                facts = evidence(probes=successes, stable_s=round(stable_s, 3))
                 command = TierRecovered(
                     id="", by=node, ref=ref, generation=generation, keep=keep, evidence=facts
                 )
@@ -356,3 +356,14 @@ class TierFailover:
                 del self._attempts[tier]
                 ended.append(FailoverEnded(attempt.ref, verdict, now - attempt.started))
         return ended
+
+
+def _with_one_recovery(proposals: list[Proposal]) -> list[Proposal]:
+    """Merge the proposals of `TierRecovered`, so that those tiers return in one map."""
+    back = {p.subject: p.command for p in proposals if isinstance(p.command, TierRecovered)}
+    if len(back) < 2:
+        return proposals
+    first, *others = back.values()
+    command = replace(first, along=tuple(tier for other in others for tier in other.about))
+    rest = [proposal for proposal in proposals if proposal.subject not in back]
+    return [*rest, Proposal(str(first.ref), command.about, command)]

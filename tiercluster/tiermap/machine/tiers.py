@@ -28,6 +28,7 @@ from tiercluster.tiermap.types import (
     Tier,
     TierMap,
     TierRecord,
+    TierRef,
     brief,
     has_working_disk,
 )
@@ -57,7 +58,7 @@ def tier_failed(tier_map: TierMap, command: TierFailed) -> Verdict:
     The command is refused if too many tiers would then be out of service. The tier then stays UP
     and is flagged as suspect, unless it was reported only for being slow.
     """
-    record = _current_record(tier_map, command)
+    record = _current_record(tier_map, command.ref, command.generation)
     if isinstance(record, Verdict):
         return record
     if record.health is Health.DOWN:
@@ -100,7 +101,7 @@ def _suspected(
 
 def tier_recovering(tier_map: TierMap, command: TierRecovering) -> Verdict:
     """Move a DOWN tier to RECOVERING after its first successful probe."""
-    record = _current_record(tier_map, command)
+    record = _current_record(tier_map, command.ref, command.generation)
     if isinstance(record, Verdict):
         return record
     if record.health is Health.RECOVERING:
@@ -117,41 +118,42 @@ def tier_recovering(tier_map: TierMap, command: TierRecovering) -> Verdict:
 
 
 def tier_recovered(tier_map: TierMap, command: TierRecovered) -> Verdict:
-    """Mark a tier healthy again in the tier map, after it has passed its health probes.
+    """Mark a node's tiers healthy again in the tier map, after they have passed their probes."""
+    after = tier_map
+    for tier, generation, keep in command.about:
+        ref = TierRef(command.ref.node, tier)
+        record = _current_record(after, ref, generation)
+        if isinstance(record, Verdict):
+            return record
+        if record.health is not Health.UP or record.suspect:
+            after = with_record(after, ref, _recovered(record, command, keep=keep))
+    return noop(f"{command.ref} is already UP") if after is tier_map else done(after)
 
-    Unless the node has found the tier's entries intact (``command.keep``), the tier's generation
-    number is raised, which invalidates those entries.
-    """
-    record = _current_record(tier_map, command)
-    if isinstance(record, Verdict):
-        return record
-    if record.health is Health.UP and not record.suspect:
-        return noop(f"{command.ref} is already UP")
-    recovered = replace(
+
+def _recovered(record: TierRecord, command: TierRecovered, *, keep: bool) -> TierRecord:
+    """Mark one tier UP. Without ``keep``, a new generation number invalidates its entries."""
+    return replace(
         record,
         health=Health.UP,
         suspect=False,
-        generation=record.generation + (0 if command.keep else 1),
-        reason="probes succeeded" + (", its data is kept" if command.keep else ""),
+        generation=record.generation + (0 if keep else 1),
+        reason="probes succeeded" + (", its data is kept" if keep else ""),
         evidence=command.evidence,
     )
-    return done(with_record(tier_map, command.ref, recovered))
 
 
-def _current_record(
-    tier_map: TierMap, command: TierFailed | TierRecovering | TierRecovered
-) -> TierRecord | Verdict:
-    """Return the tier's record, or a rejection if the command names another generation of it.
+def _current_record(tier_map: TierMap, ref: TierRef, generation: int) -> TierRecord | Verdict:
+    """Return the tier's record, or a rejection if a command names another generation of it.
 
     A generation numbers one lifetime of a tier's contents; raising it invalidates the old entries.
     A delayed command about earlier contents must neither fail nor recover the tier.
     """
-    member = present_member(tier_map, command.ref.node)
+    member = present_member(tier_map, ref.node)
     if isinstance(member, Verdict):
         return member
-    record = member.tier(command.ref.tier)
-    if record.generation != command.generation:
-        return stale(f"{command.ref} is at generation {record.generation}")
+    record = member.tier(ref.tier)
+    if record.generation != generation:
+        return stale(f"{ref} is at generation {record.generation}")
     return record
 
 

@@ -8,9 +8,11 @@ import pytest
 
 from tests.unit.node.control.coordinator_world import SETTINGS, World
 from tiercluster.node.common.failures import Failure, FailureKind
-from tiercluster.node.common.messages import RunProbe, TierTripped
+from tiercluster.node.common.messages import DrainDone, Probed, RunProbe, TierTripped
 from tiercluster.node.failover.tier_failover import TierFailover
 from tiercluster.tiermap import (
+    TIERS,
+    Drain,
     Health,
     Member,
     Restore,
@@ -85,3 +87,55 @@ def test_all_tiers_that_are_out_are_probed() -> None:
         world.trip(tier)
     world.run(1.5)
     assert {probe.tier for probe in world.of(RunProbe)} == {Tier.WARM, Tier.COLD}
+
+
+def restored() -> World:
+    world = World("n2", "n3")
+    world.commit(Drain(id="d", by="op", node="n1", tiers=TIERS))
+    world.tell(DrainDone(TIERS, 0, 0))
+    world.run(0.5)
+    world.commit(Restore(id="r", by="op", node="n1", tiers=TIERS))
+    return world
+
+
+def answer_memory_probes(world: World, seconds: float) -> None:
+    """Leave the disk's probes unanswered meanwhile."""
+    of_disk = [RunProbe(Tier.COLD)] if RunProbe(Tier.COLD) in world.orders else []
+    for _ in range(round(seconds / 0.05)):
+        world.orders = [order for order in world.orders if order not in of_disk]
+        world.answer_probes(0.05)
+
+
+@pytest.mark.parametrize("opening_s", [0.0, 0.3, 2.5])
+def test_a_restored_member_gets_all_its_tiers_back_in_one_map(opening_s: float) -> None:
+    """Each map costs every shard several passes over all slots, while requests wait."""
+    world = restored()
+    version = world.state.map.version
+    answer_memory_probes(world, opening_s)
+    world.tell(Probed(Tier.COLD, None, 0.001))
+    world.answer_probes(2)
+    records = map(world.tier, TIERS)
+    assert {(one.health, one.since_version) for one in records} == {(Health.UP, version + 1)}
+    assert len(world.of(TierRecovered)) == 1
+
+
+@pytest.mark.parametrize(("failure", "seconds"), [(Failure(FailureKind.GONE), 1.5), (None, 3.5)])
+def test_a_disk_that_fails_or_hangs_does_not_keep_restored_memory_out(
+    failure: Failure | None, seconds: float
+) -> None:
+    world = restored()
+    if failure:
+        world.tell(Probed(Tier.COLD, failure, 0.001))
+    answer_memory_probes(world, seconds)
+    assert [world.tier(tier).health for tier in TIERS] == [Health.UP, Health.UP, Health.DOWN]
+
+
+def test_tiers_that_return_together_keep_their_entries_separately() -> None:
+    world = World("n2", "n3")
+    world.trip(Tier.WARM, FailureKind.CORRUPT)
+    world.trip(Tier.COLD)
+    world.commit(Restore(id="r", by="op", node="n1", tiers=TIERS))
+    before = [world.tier(tier).generation for tier in TIERS]
+    world.answer_probes(5)
+    assert len(world.of(TierRecovered)) == 1
+    assert [world.tier(tier).generation for tier in TIERS] == [before[0], before[1] + 1, before[2]]

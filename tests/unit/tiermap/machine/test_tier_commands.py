@@ -277,3 +277,12 @@ def test_a_drain_stamps_its_tier_but_does_not_stamp_the_node() -> None:
     (member,) = apply(before, COMMANDS["drain"]).map.members
     record = member.tier(Tier.COLD)
     assert (member.since_version, record.since_version) == (3, 8)
+
+
+@pytest.mark.parametrize(("generation", "health"), [(7, Health.UP), (6, Health.DOWN)])
+def test_tiers_recover_together_or_not_at_all(generation: int, health: Health) -> None:
+    tiers = tuple(TierRecord(tier, health=Health.DOWN, generation=7) for tier in TIERS)
+    state = MapState(TierMap(version=1, members=(Member("n1", "h:1", "h:2", tiers=tiers),)))
+    along = (Tier.HOT, 7, False), (Tier.WARM, generation, True)
+    after = apply(state, TierRecovered(id="c", by="n1", ref=REF, generation=7, along=along))
+    assert [record.health for _, record in after.map.refs()] == [health] * 3

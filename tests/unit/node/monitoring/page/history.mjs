@@ -98,10 +98,9 @@ assert.equal(
   "tiercluster tier drain n2/cold --wait --cluster h:1",
 );
 
-const evidence = { out_s: 15.1, keep: 0, holds_bytes: 500, left_behind: 3 };
+const evidence = { out_s: 15.1, holds_bytes: 500, left_behind: 3 };
 assert.deepEqual(Object.entries(evidence).map(page.fact), [
   ["out for", "15.1 s"],
-  ["entries", "discarded"],
   ["holds", "500 B"],
   ["left behind", "3"],
 ]);

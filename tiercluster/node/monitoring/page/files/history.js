@@ -176,7 +176,6 @@ const LABELS = { out: "out for", stable: "stable for", silent: "silent for", to_
 
 /** One item of an event's evidence in words, as a label and a value with its unit. */
 export function fact([name, value]) {
-  if (name === "keep") return ["entries", value ? "kept" : "discarded"];
   const [, stem, unit] = name.match(/^(.*?)(?:_(s|ms|bytes))?$/s);
   const label = LABELS[stem] ?? stem.replaceAll("_", " ");
   return [label, unit === "bytes" ? size(value) : `${value} ${unit ?? ""}`.trim()];
