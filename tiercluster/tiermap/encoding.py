@@ -3,13 +3,12 @@
 A frame is one array ``[version, kind, fields...]``; equal values give equal frames. The fields and
 their limits are those of the class (`tiercluster.common.codec`).
 
-Decoding accepts untrusted bytes and raises only ValueError. Encoding makes the same checks of
-all but deltas, whose maps have passed them, so every member can decode every encoded frame.
+Decoding accepts untrusted bytes and raises only ValueError. Encoding makes the same checks, so
+every member can decode every encoded frame.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Any, Final, TypeVar
 
 from tiercluster.common.codec import dumps, from_plain, loads, to_plain
@@ -48,8 +47,7 @@ def decode_map(frame: bytes) -> TierMap:
 
 
 def encode_delta(delta: MapDelta) -> bytes:
-    """Encode the difference of two valid maps, without checking their fields again."""
-    return _serialize("delta", to_plain(delta), MAX_STATE_BYTES)
+    return build_frame("delta", delta, MAX_STATE_BYTES)
 
 
 def decode_delta(frame: bytes) -> MapDelta:
@@ -85,10 +83,6 @@ def build_frame(kind: str, value: object, max_bytes: int) -> bytes:
     """
     fields = to_plain(value)
     from_plain(type(value), fields)  # for its checks
-    return _serialize(kind, fields, max_bytes)
-
-
-def _serialize(kind: str, fields: Iterable[object], max_bytes: int) -> bytes:
     frame = dumps([VERSION, kind, *fields])
     if len(frame) > max_bytes:
         raise ValueError(f"{kind} of {len(frame)} bytes; the limit is {max_bytes}")

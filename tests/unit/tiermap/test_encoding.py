@@ -35,7 +35,9 @@ from tiercluster.tiermap import (
     decode_command,
     decode_map,
     decode_state,
+    diff,
     encode_command,
+    encode_delta,
     encode_event,
     encode_map,
     encode_state,
@@ -322,3 +324,9 @@ def test_evidence_is_made_to_fit() -> None:
         command = replace(FAILED, evidence=kept)
         assert decode_command(encode_command(command)) == command
     assert encode_event(Event(1, 0.0, "n1", "UP", "DOWN", "n1", "r", many))
+
+
+def test_a_delta_that_no_member_could_decode_is_not_encoded() -> None:
+    delta = diff(TierMap(version=1), TierMap(version=MAX_COUNT + 1))
+    with pytest.raises(ValueError, match="a whole number"):
+        encode_delta(delta)

@@ -8,7 +8,7 @@ of a request are in its ``check``. `codec` puts the header around them.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, IntEnum, auto
 from functools import partial
 from math import copysign
@@ -345,7 +345,7 @@ def _unpack_logs(plain: Any) -> tuple[SlotHistory, ...]:
 def _with_keys(log: SlotHistory, slot: int, keys: Sequence[Int64s]) -> SlotHistory:
     pairs = zip(log.intervals, keys, strict=True)
     intervals = tuple((began, changed, prefixes) for (began, _, prefixes), changed in pairs)
-    return SlotHistory(slot, log.since, intervals, log.departures, log.lacks, log.is_partial)
+    return replace(log, slot=slot, intervals=intervals)
 
 
 SlotHistories = Annotated[tuple[SlotHistory, ...], Form(_unpack_logs, _pack_logs)]
