@@ -658,7 +658,8 @@ class EntryStore:
 
         That may be well after the space has returned, because a shrunk tier grows at its own pace.
         """
-        self.missing.note_shortage(max(self.budget.own_bytes - self.budget.limit, 0))
+        if not self.budget.is_short:
+            self.missing.end_shortage()
         has_ended = self._was_short and not self.budget.is_short
         self._was_short = self.budget.is_short
         if has_ended and self.completeness.thinned:

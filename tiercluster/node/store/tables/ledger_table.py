@@ -159,7 +159,7 @@ class LedgerTable:
         self.displaced: dict[bytes, int] = {}  # with the hits of each
         self.too_large: dict[bytes, int] = {}
         self.former: Rows | None = None
-        self.missing = Missing(hashes)
+        self.missing = Missing(budget, hashes)
         self.counts = Counter[str]()
         self._begin()
 

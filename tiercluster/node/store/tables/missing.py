@@ -15,6 +15,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from math import inf
 
+from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.store.parts import Part
 from tiercluster.store.ranking import is_valuable
 from tiercluster.tiermap import Loss
@@ -59,7 +60,8 @@ class Missing:
         lost: The losses that are certain, since the process started.
     """
 
-    def __init__(self, hashes: KeyHashes) -> None:
+    def __init__(self, budget: DiskBudget, hashes: KeyHashes) -> None:
+        self._budget = budget
         self._hashes = hashes
         self.slots = defaultdict[int, _MissingRows](_MissingRows)
         self.evicted: dict[bytes, float] = {}
@@ -70,7 +72,6 @@ class Missing:
         self.lost = Counter[Loss]()
         self._copied_bytes = 0  # the bytes of incoming copies not yet matched with evictions
         self._copied_at = -inf
-        self._shortage_bytes = 0
         self._yielded_bytes = 0  # the evictions that were matched with this shortage
 
     def note_parts(self, parts: Iterable[Part], band: int, cause: Loss) -> None:
@@ -155,11 +156,9 @@ class Missing:
             self._copied_bytes += size_bytes
         self._copied_at = now
 
-    def note_shortage(self, size_bytes: int) -> None:
-        """Record by how much the file system keeps the tier below its configured size."""
-        self._shortage_bytes = size_bytes
-        if not size_bytes:
-            self._yielded_bytes = 0
+    def end_shortage(self) -> None:
+        """Record that the tier has its configured size, so that a later shortage counts anew."""
+        self._yielded_bytes = 0
 
     def count_eviction(self, size_bytes: int, band: int, now: float) -> bool:
         """Count an eviction, and return whether it was forced on a costly value.
@@ -167,7 +166,7 @@ class Missing:
         A full file system and incoming replicas force as many bytes of evictions as they take away.
         Further ones would have happened anyway.
         """
-        if self._yielded_bytes < self._shortage_bytes:
+        if self._yielded_bytes < self._budget.own_bytes - self._budget.limit:
             self._yielded_bytes += size_bytes
             return is_valuable(band)
         if self._copied_bytes > 0 and now <= self._copied_at + BLAME_S:

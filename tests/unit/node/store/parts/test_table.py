@@ -38,7 +38,7 @@ class Disk:
         self.collector = SimpleNamespace(has_looked=lambda since, now: True)
         store = SimpleNamespace(
             is_loading=False,
-            missing=Missing(KeyHashes()),
+            missing=Missing(self.budget, KeyHashes()),
             accounts={},
             parts=self.table,
             budget=self.budget,
