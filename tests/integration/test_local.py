@@ -116,11 +116,20 @@ def test_commands_reach_it_by_its_directory(
     assert command("get", "command", "--local", "")[0] == 2
 
 
+def test_a_client_shows_where_its_files_are_but_is_hashed_as_before(place: Path) -> None:
+    with local(place) as cache:
+        cache.set("k", 1)
+        [own] = place.iterdir()
+        assert repr(str(own)) in repr(cache)
+    assert EmbeddedStore.of(place).stands_for() == str(place)
+
+
 def test_status_counts_what_is_stored(place: Path) -> None:
     with local(place, size="64MiB") as cache:
         cache.set_many({"small": 1, "large": os.urandom(2**21)}, tags=["t"])
     found = status(place)
-    assert (found["directory"], found["entries"], found["files"]) == (str(place), 2, 1)
+    own = str(LocalDirectory(place).name)
+    assert (found["directory"], found["entries"], found["files"]) == (own, 2, 1)
     assert 2**21 < found["used_bytes"] < 2**22
     assert "entries: 2\n" in command("status", "--local", place)[1]
 
@@ -385,7 +394,7 @@ def test_nfs_is_refused_and_is_not_the_default(
     place: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(place / "cache"))
-    assert repr(str(place / "cache")) in repr(tiercluster.async_local())
+    assert repr(str(LocalDirectory(place / "cache").name)) in repr(tiercluster.async_local())
     device = place.stat().st_dev
     mount = f"36 25 {os.major(device)}:{os.minor(device)} / /home rw shared:1 - nfs4 h:/home rw\n"
     (place / "mounts").write_text(mount)
@@ -393,7 +402,8 @@ def test_nfs_is_refused_and_is_not_the_default(
     with pytest.raises(Unavailable, match=r"network file system \(nfs4\)"):
         use(place / "new")
     assert not (place / "new").exists()
-    assert EmbeddedStore.of(None).location == EmbeddedStore.of(None).location == "/var/tmp"
+    spare = f"/var/tmp/tiercluster-{os.geteuid()}"
+    assert EmbeddedStore.of(None).location == EmbeddedStore.of(None).location == spare
     (warning,) = caplog.messages
     assert "cache is on a network file system (nfs4), so local() keeps its cache in /var" in warning
 

@@ -111,7 +111,10 @@ class EmbeddedStore(Store):
 
     @property
     def location(self) -> str:
-        return str(self.directory.parent)
+        return str(self.directory.name)
+
+    def stands_for(self) -> object:
+        return str(self.directory.parent)  # without the user id, which a restored cache may change
 
     def connect(self) -> EmbeddedConnection:
         return EmbeddedConnection(self.directory.parent, self._size)

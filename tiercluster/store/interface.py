@@ -195,7 +195,6 @@ class Store(Protocol):
 
     def stands_for(self) -> object:
         """Return the value that identifies this store when a client is hashed into a cache key."""
-        return self.location
 
     # --- connections ----------------------------------------------------------------------------
 
