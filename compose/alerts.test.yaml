@@ -147,6 +147,8 @@ tests:
         values: "1x20 stale _x5 1x40"
       - series: 'tiercluster_finding{instance="a",kind="tier_limited",subject="n1/cold"}'
         values: "1x40"
+      - series: 'tiercluster_finding{instance="a",kind="tier_errors",subject="n1/cold"}'
+        values: "1x40"
       - series: 'tiercluster_node_events_total{instance="a",kind="slots_lost"}'
         values: "0x10 7x40"
     alert_rule_test:
@@ -175,6 +177,13 @@ tests:
             exp_annotations:
               summary: "n1 is missing replicas: losing another node may lose entries"
               what_to_do: docs/guides/cluster/troubleshooting.md#missing-replicas
+      - alertname: TierclusterTierErrors
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {subject: n1/cold, severity: warning}
+            exp_annotations:
+              summary: n1/cold is in service, but some of its operations fail
+              what_to_do: docs/guides/cluster/troubleshooting.md#a-tier-is-down
       - alertname: TierclusterTierRemedied
         eval_time: 20m
         exp_alerts:

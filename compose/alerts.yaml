@@ -92,6 +92,15 @@ groups:
           summary: "{{ $labels.subject }} has failed and has not recovered"
           what_to_do: docs/guides/cluster/troubleshooting.md#a-tier-is-down
 
+      - alert: TierclusterTierErrors
+        expr: max by (subject) (tiercluster_finding{kind="tier_errors"})
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.subject }} is in service, but some of its operations fail"
+          what_to_do: docs/guides/cluster/troubleshooting.md#a-tier-is-down
+
       - alert: TierclusterTierRemedied
         expr: max by (subject) (tiercluster_finding{kind="tier_limited"})
         for: 15m

@@ -38,6 +38,7 @@ class TierReport:
     misses: int = 0
     breaker: str = ""  # closed, open, half_open
     note: str = ""  # read-only, shrunk
+    errors: int = 0  # recent I/O errors and corrupt reads
     latched: bool = False  # the tier has failed so often that it is no longer probed
     reads_p95_s: float | None = None
     writes_p95_s: float | None = None

@@ -280,6 +280,7 @@ class TierStats:
     hits: int
     misses: int
     note: str = ""  # read-only, shrunk
+    errors: int = 0  # recent I/O errors and corrupt reads
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from tiercluster.node.common.effects import Outbox
-from tiercluster.node.common.failures import Failure
+from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.messages import TierTripped
 from tiercluster.node.settings import NodeSettings
@@ -26,6 +26,7 @@ from .breaker import Breaker
 from .recovery_table import has_cold_elsewhere
 
 NOT_LIVE = -1  # matches no entry
+ERRORS_QUIET_S = 120.0  # a tier's errors are forgotten after this long without another
 
 
 @dataclass(slots=True)
@@ -40,6 +41,10 @@ class LocalTier:
     closed_generation: int | None = None  # the generation whose drain has ended
     is_read_only: bool = False  # serves what it holds, takes nothing new
     is_doubted: bool = False  # needs a probe soon; `RoutineProbes` clears this
+    # The I/O errors and corrupt reads since the tier was last quiet. They may be too rare for the
+    # breaker, and replicas hide them from clients, so only this count tells the operator.
+    errors: int = 0
+    error_at: float = 0.0
 
     @property
     def is_barred(self) -> bool:
@@ -66,6 +71,15 @@ class LocalTier:
         is_asked = self.record is not None and self.record.admin is AdminState.DRAINING
         return is_asked and self.closed_generation is not None
 
+    def recent_errors(self, now: float) -> int:
+        return self.errors if now < self.error_at + ERRORS_QUIET_S else 0
+
+    def count_error(self, failure: Failure, now: float) -> None:
+        """Count a failure that shows faulty hardware, as a busy or a full tier's does not."""
+        if failure.kind in (FailureKind.IO_ERROR, FailureKind.CORRUPT):
+            self.errors = self.recent_errors(now) + 1
+            self.error_at = now
+
     def use(self, record: TierRecord | None, now: float) -> None:
         self.record = record
         if record is None:
@@ -77,6 +91,7 @@ class LocalTier:
             if is_trip_over(record, self.tripped_in, self.was_seen_out):
                 self.tripped_in = None
                 self.breaker.reset(now)
+                self.errors = 0
                 # A join makes a tier usable without any probe, even if its store did not open.
                 self.is_doubted = not self.was_seen_out
 
@@ -190,6 +205,7 @@ class TierHealth:
         """
         local = self.tiers[place]
         local.is_doubted |= failure.counts
+        local.count_error(failure, now)
         if local.breaker.record_failure(now, failure.kind, is_write=is_write):
             self._take_out(local, failure, now)
 

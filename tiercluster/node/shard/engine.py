@@ -602,7 +602,7 @@ class ShardEngine:
     def stats(self, now: float) -> ShardStats:
         self.store.watch_tiers()
         return ShardStats(
-            tiers=tuple(map(self._tier_stats, (HOT, WARM, COLD))),
+            tiers=tuple(self._tier_stats(place, now) for place in (HOT, WARM, COLD)),
             counters=(*self.counters(), *self._repair_counters(now), *self._disk.counters(now)),
             breakers=tuple(str(tier.breaker.state(now)) for tier in self.tier_health.tiers),
             # Hot and warm answer within the request, as fast as the process runs.
@@ -629,7 +629,7 @@ class ShardEngine:
             return self.usage(now)
         return replace(self.usage(now), hot=self.verbs.reads.hot_keys(now), big=self._census.big)
 
-    def _tier_stats(self, place: int) -> TierStats:
+    def _tier_stats(self, place: int, now: float) -> TierStats:
         store = self.store
         hits = list(self.verbs.hits)
         hits[COLD] += self.parts.hits
@@ -642,6 +642,7 @@ class ShardEngine:
             # A lookup that ends in a later tier is a miss in this one.
             misses=sum(hits[place + 1 :]) + self.verbs.misses,
             note=self._recovery.note(place),
+            errors=self.tier_health.tiers[place].recent_errors(now),
         )
 
     @property

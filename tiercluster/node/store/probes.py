@@ -237,6 +237,7 @@ class RoutineProbes:
         if not isinstance(outcome, Failure):
             self._recovery.succeeded(place, is_write=True, now=now)
         elif self._is_evidence(place, outcome, now):
+            tier.count_error(outcome, now)
             watch.failures += 1
             if watch.failures >= max(limits.trip_failures, limits.trip_rate * watch.probes):
                 detail = f"{outcome.detail}; {watch.failures} of {watch.probes} probes failed"

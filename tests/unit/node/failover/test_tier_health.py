@@ -8,7 +8,9 @@ from tests.unit.node.shard_world import World, alone, inject, only
 from tiercluster.node.common.cold_messages import UNASKED, ColdDone, ColdFailed, ColdProbe
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.messages import DrainDone, Probed, ProbeDenied, TierTripped
+from tiercluster.node.failover.tier_health import ERRORS_QUIET_S
 from tiercluster.node.store.probes import SYNC_S
+from tiercluster.node.store.tiers.entry import COLD, HOT
 from tiercluster.tiermap import TIERS, AdminState, Tier
 
 
@@ -254,3 +256,48 @@ def test_a_tier_that_is_down_in_the_map_and_not_tripped_here_is_probed_at_once()
         (tier, None) for tier in TIERS
     ]
     assert world.shard.stats(world.now).breakers == ("closed",) * 3
+
+
+def errors(world: World, place: int) -> int:
+    return world.shard.stats(world.now).tiers[place].errors
+
+
+def test_errors_that_are_too_rare_for_the_breaker_are_reported_until_they_end() -> None:
+    world = alone()
+    world.store("k", b"v")
+    inject(world, Tier.HOT, rate=0.05)
+    misses = [world.get("k") for _ in range(100)].count(None)
+    assert world.reported(TierTripped) == []
+    assert errors(world, HOT) == misses > 3
+    inject(world, Tier.HOT, "")
+    world.tick(ERRORS_QUIET_S - 1)
+    assert errors(world, HOT) == misses
+    world.tick(2)
+    assert errors(world, HOT) == 0
+
+
+@pytest.mark.parametrize(
+    ("kind", "count"),
+    [(FailureKind.IO_ERROR, 3), (FailureKind.CORRUPT, 3), (FailureKind.TIMEOUT, 0)],
+)
+def test_a_busy_disk_has_no_errors_but_a_faulty_one_has(kind: FailureKind, count: int) -> None:
+    world = alone()
+    for _ in range(3):
+        world.shard.tier_health.failed(COLD, Failure(kind), world.now)
+        world.shard.tier_health.succeeded(COLD, world.now)
+    assert errors(world, COLD) == count
+
+
+def test_a_tier_that_has_recovered_leaves_its_errors_behind() -> None:
+    world = alone()
+    trip_hot(world)
+    world.recover(Tier.HOT)
+    assert errors(world, HOT) == 0
+
+
+def test_the_errors_of_an_idle_tier_are_found_by_its_probes() -> None:
+    world = alone()
+    inject(world, Tier.HOT, rate=0.1)
+    world.tick(5, times=60)
+    assert world.reported(TierTripped) == []
+    assert errors(world, HOT) >= 3

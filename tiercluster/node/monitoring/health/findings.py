@@ -45,6 +45,7 @@ from .machines import Machine, machines
 from .view import BackfillStatus, View
 
 ELECTION_S = 5.0  # for which a node may lack a leader after a healthy change of the voters
+MIN_ERRORS = 3  # of a tier that is UP; fewer may all come from one damaged value
 
 
 class Level(IntEnum):
@@ -78,6 +79,7 @@ class FindingKind(StrEnum):
     SYNCING = auto()
     OTHER_VERSION = auto()
     TIER_RECOVERING = auto()
+    TIER_ERRORS = auto()
     TIER_LIMITED = auto()
     UNSAFE_STOP = auto()
     UNSAFE_RESTART = auto()
@@ -143,6 +145,7 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.SYNCING: Rule(Level.WARNING, "node {}"),
     FindingKind.OTHER_VERSION: Rule(Level.WARNING, "map version"),
     FindingKind.TIER_RECOVERING: Rule(Level.WARNING, "tier {}"),
+    FindingKind.TIER_ERRORS: Rule(Level.WARNING, "tier {}", is_awaited=False),
     FindingKind.TIER_LIMITED: Rule(Level.WARNING, "tier {}", is_awaited=False),
     FindingKind.UNSAFE_STOP: Rule(Level.WARNING, "stop of {}", is_awaited=False),
     FindingKind.UNSAFE_RESTART: Rule(Level.WARNING, "stop of {}", is_awaited=False),
@@ -774,10 +777,22 @@ def _of_tier(ref: str, record: TierRecord, report: TierReport) -> Iterator[Findi
             )
             advice = f"run `tiercluster tier probe {ref}` to see the error"
             yield Finding(FindingKind.TIER_FAILING, ref, text, advice)
-        case _ if report.note == "shrunk":
-            size = short_size(report.capacity_bytes)
-            text = f"{ref} is UP, but has shrunk to {size}: there is no space for more"
-            yield Finding(FindingKind.TIER_LIMITED, ref, text, _CAUSES["no_space"].advice)
+        case _:
+            yield from _of_working_tier(ref, report)
+
+
+def _of_working_tier(ref: str, report: TierReport) -> Iterator[Finding]:
+    if report.errors >= MIN_ERRORS:
+        text = (
+            f"{ref} is UP, but {report.errors:,} of its recent operations have failed with I/O "
+            "errors or corrupt data"
+        )
+        advice = "check `dmesg`, and replace the faulty disk or memory"
+        yield Finding(FindingKind.TIER_ERRORS, ref, text, advice)
+    if report.note == "shrunk":
+        size = short_size(report.capacity_bytes)
+        text = f"{ref} is UP, but has shrunk to {size}: there is no space for more"
+        yield Finding(FindingKind.TIER_LIMITED, ref, text, _CAUSES["no_space"].advice)
 
 
 def _is_read_only(record: TierRecord, report: TierReport) -> bool:

@@ -200,6 +200,7 @@ def _tiers(stats: ShardStats, latched: tuple[Tier, ...]) -> tuple[TierReport, ..
             misses=figures.misses,
             breaker=breaker,
             note=figures.note,
+            errors=figures.errors,
             latched=tier in latched,
             reads_p95_s=_p95(reads),
             writes_p95_s=_p95(writes),

@@ -113,6 +113,8 @@ CASES: list[tuple[View, str, bool]] = [
     (view(cold(suspect=True)), "tier_failing n2/cold", True),
     (view(says={"tiers": TRIPPED}), "tier_failing n2/cold", True),
     (view(says={"tiers": (TierReport("cold", note="shrunk"),)}), "tier_limited n2/cold", False),
+    (view(says={"tiers": (TierReport("cold", errors=3),)}), "tier_errors n2/cold", False),
+    (view(says={"tiers": (TierReport("cold", errors=2),)}), "", False),
     (view(cold(admin=AdminState.DRAINING)), "draining n2/cold", True),
     (view(cold(admin=AdminState.OUT), {"tiers": TRIPPED}), "tier_drained n2/cold", False),
     (view(all_tiers(admin=AdminState.DRAINING)), "draining n2", True),
