@@ -189,5 +189,5 @@ tests:
         exp_alerts:
           - exp_labels: {subject: n1/cold, severity: warning}
             exp_annotations:
-              summary: n1/cold has shrunk, because its file system is full
+              summary: n1/cold is too small, or its file system is full
               what_to_do: docs/guides/cluster/troubleshooting.md#disk-full

@@ -107,7 +107,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.subject }} has shrunk, because its file system is full"
+          summary: "{{ $labels.subject }} is too small, or its file system is full"
           what_to_do: docs/guides/cluster/troubleshooting.md#disk-full
 
       - alert: TierclusterCopiesMissing

@@ -88,7 +88,7 @@ def status(
     serving and none is stopping, no replicas are missing, no costly or much-read value has too few
     copies, and every tier is working, DRAINED, or a failed disk whose copies other nodes have
     taken. Until then, it prints what it is waiting for. A machine may still be a single point of
-    failure, which is printed as a note; --redundant waits until there is none.
+    failure, or a disk too small for its copies. That is printed, and --redundant waits for it, too.
 
     With --local, it shows the number of entries in the local cache, its size and its limit.
 
@@ -154,7 +154,7 @@ def _is_electing(view: View) -> bool:
 
 def _single_points(view: View) -> list[str]:
     """Return the reasons why losing one host or zone would end the quorum, or lose values."""
-    reasons = _advised(view, SINGLE_POINTS)
+    reasons = _advised(view, (*SINGLE_POINTS, FindingKind.TIER_LIMITED))
     if not reasons and view.map.copies == 1:
         return ["values have no replicas, which takes three nodes and --replicas 2 or more"]
     return reasons

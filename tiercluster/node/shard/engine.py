@@ -663,6 +663,8 @@ class ShardEngine:
             ("values_at_risk", rows.at_risk + parts.at_risk.values if is_read else 0),
             ("last_copies", sum(amount.values for amount in last)),
             ("last_copy_bytes", sum(amount.size_bytes for amount in last)),
+            ("disk_limit_bytes", self.store.budget.limit),
+            ("persistent_bytes", self.store.budget.ranked_bytes),
             ("valuable_bytes", self.store.budget.valuable_bytes),
             ("spare_bytes", self.store.budget.spare_bytes),
         )

@@ -341,6 +341,37 @@ def test_redundant_returns_for_three_voters_on_three_hosts(
     assert (ran.code, ran.err) == (0, "")
 
 
+def disk(limit: int, used: int, slots: int = 600) -> dict[str, Any]:
+    """The status of a disk that has room for persistent values in 90 % of its limit, in MB."""
+    megabytes = {"disk_limit_bytes": limit, "persistent_bytes": used, "spare_bytes": 0.9 * limit}
+    counters = {name: int(size * 10**6) for name, size in megabytes.items()}
+    return {"counters": counters | {"slots_kept": slots}}
+
+
+@pytest.mark.parametrize(
+    ("n2", "others", "is_too_small"),
+    [
+        pytest.param(disk(20, 18), disk(150, 40), True, id="small and full"),
+        pytest.param(disk(20, 0), disk(150, 40), True, id="smaller than any value"),
+        pytest.param(
+            {"tiers": [{"tier": "cold", "note": "shrunk", "errors": 3}]}, {}, True, id="shrunk"
+        ),
+        pytest.param(disk(50, 40), disk(150, 40), False, id="small, but all fits"),
+        pytest.param(disk(150, 135, 700), disk(150, 135), False, id="equal, and all full"),
+        pytest.param(disk(50, 45, 320), disk(150, 135, 900), False, id="small, as is its weight"),
+    ],
+)
+def test_redundant_waits_while_a_disk_is_too_small_for_its_copies(
+    run: Run, cluster: StagedCluster, n2: dict[str, Any], others: dict[str, Any], is_too_small: bool
+) -> None:
+    place(cluster, "abc", 3)
+    cluster.said = {"n1": others, "n2": n2, "n3": others}
+    ran = run("status", "--redundant", *NOW)
+    assert (ran.code, "n2/cold" in ran.err) == (5 if is_too_small else 0, is_too_small)
+    ran = run("status", *NOW)  # a restart with a larger --cold must stay possible
+    assert (ran.code, "n2/cold is UP, but" in ran.out) == (0, is_too_small)
+
+
 def test_wait_says_what_it_has_not_waited_for(run: Run, cluster: StagedCluster) -> None:
     place(cluster, "aaa", 1)
     assert "note: n1 is the only voter" in run("status", *NOW).err

@@ -45,6 +45,7 @@ from .machines import Machine, machines
 from .view import BackfillStatus, View
 
 ELECTION_S = 5.0  # for which a node may lack a leader after a healthy change of the voters
+SIMILAR_SIZE = 1.2  # disks within this factor fill up together; shares of the ring vary by less
 MIN_ERRORS = 3  # of a tier that is UP; fewer may all come from one damaged value
 
 
@@ -551,6 +552,7 @@ def _of_member(view: View, member: Member) -> Iterator[Finding]:
         yield from _of_tier(str(TierRef(node, record.tier)), record, view.tier(node, record.tier))
     if member.has_tier:
         yield from _of_copies(view, member)
+        yield from _of_small_disk(view, member)
         yield from _of_stopping(view, member)
 
 
@@ -652,6 +654,37 @@ def _of_copies(view: View, member: Member) -> Iterator[Finding]:
         yield Finding(
             FindingKind.OUT_OF_SYNC, node, text, "it retries automatically within a minute"
         )
+
+
+def _of_small_disk(view: View, member: Member) -> Iterator[Finding]:
+    """Yield a finding if a member's disk has no room for values that larger disks keep.
+
+    Such a member counts as complete, and nobody counts the cheap values that it has declined. So
+    its need is estimated from what the larger disks hold for each slot. Similar disks evict
+    together, so that a value has all its copies or none.
+    """
+    own = view.statuses.get(member.id)
+    is_said = view.tier(member.id, Tier.COLD).note == "shrunk"
+    if own is None or view.map.copies == 1 or is_said or not _has_disk(view, member):
+        return
+    need_bytes = max(_need_bytes(own, other) for other in view.statuses.values())
+    room_bytes = own.count("valuable_bytes") + own.count("spare_bytes")
+    if need_bytes > room_bytes:
+        ref = str(TierRef(member.id, Tier.COLD))
+        text = (
+            f"{ref} is UP, but too small for its copies: it has room for {short_size(room_bytes)} "
+            f"of about {short_size(need_bytes)}, so some persistent values lack one"
+        )
+        advice = "give it a larger disk or --cold, or a lower --weight"
+        yield Finding(FindingKind.TIER_LIMITED, ref, text, advice)
+
+
+def _need_bytes(own: NodeStatus, other: NodeStatus) -> int:
+    """Estimate a node's persistent values from another's; 0 unless the other's disk fills later."""
+    share = own.count("slots_kept") / max(other.count("slots_kept"), 1)
+    least_bytes = other.count("disk_limit_bytes") * min(share, 1) / SIMILAR_SIZE
+    is_smaller = 0 < own.count("disk_limit_bytes") < least_bytes and other.count("slots_kept")
+    return int(other.count("persistent_bytes") * share) if is_smaller else 0
 
 
 def _at_risk(view: View, node: str, count: int) -> Finding:

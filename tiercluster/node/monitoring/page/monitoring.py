@@ -234,6 +234,8 @@ _DISK_LEVELS = {
     "values_at_risk": "Costly or much-read values on this node that have too few copies",
     "last_copies": "Costly or much-read values that no other node is known to have",
     "last_copy_bytes": "Room that those take",
+    "disk_limit_bytes": "Size of the cold tier, or what its file system leaves it if that is less",
+    "persistent_bytes": "Room on the disk that persistent entries and large values take",
     "valuable_bytes": "Room on the disk that costly or much-read values take",
     "spare_bytes": "Room on the disk that is free, or taken by cheap values",
     "rows_too_large": "Costly or much-read persistent entries too large for another holder",
