@@ -20,7 +20,7 @@ from tiercluster.store.operations import GetOp, Operation, PeekOp, Place, Use
 from tiercluster.store.options import DiskCacheOptions, FromEnvironment
 from tiercluster.store.parts import RELAYED_PIECES, Manifest, Part, bytes_of
 from tiercluster.store.steps import Procedure, with_deadline
-from tiercluster.tiermap import NodeState, TierState
+from tiercluster.tiermap import NodeState, TierMap, TierState
 from tiercluster.values.keys import Space
 from tiercluster.values.serialization import Large, Metadata
 
@@ -180,14 +180,12 @@ class ClusterStore(Store):
         return fetch_map()
 
     def failed_parts(self) -> Procedure[list[str]]:
-        names = []
-        for member in (yield from fetch_map()).tier_map.members:
-            if member.state is NodeState.DOWN:
-                names.append(member.id)
-            elif member.state is NodeState.UP:
-                down = [record for record in member.tiers if record.state is TierState.DOWN]
-                names += [f"{member.id}/{record.tier}" for record in down]
-        return names
+        return _failed_parts((yield from fetch_map()).tier_map)
+
+    def hiding_parts(self) -> Procedure[list[str]]:
+        tier_map = (yield from fetch_map()).tier_map
+        # Without replicas, a tier in memory has the only copies, too.
+        return _failed_parts(tier_map) if tier_map.copies == 1 or tier_map.may_hide_entries else []
 
     def is_degraded(self, read: GetOp) -> bool:
         router = router_of(read)
@@ -292,6 +290,18 @@ class _BackgroundPool(Pool):
         except (OSError, zmq.ZMQError) as error:  # also: out of file descriptors
             _log.info("a request in the background: %s", error)
             raise Unavailable(str(error)) from error
+
+
+def _failed_parts(tier_map: TierMap) -> list[str]:
+    """Return the nodes and tiers that a fault keeps from being read."""
+    names = []
+    for member in tier_map.present:
+        if member.state is NodeState.DOWN:
+            names.append(member.id)
+        else:
+            out = [r for r in member.tiers if r.suspect or not r.is_readable]
+            names += [f"{member.id}/{r.tier}" for r in out if r.state is not TierState.DRAINED]
+    return names
 
 
 def _credentials_for_copy(keys: CurveKeys) -> str | FromEnvironment:

@@ -235,6 +235,11 @@ class Store(Protocol):
         yield from ()
         return []
 
+    def hiding_parts(self) -> Procedure[list[str]]:
+        """Return the names of the components that are out, if all copies of an entry may be too."""
+        yield from ()
+        return []
+
     def is_degraded(self, read: GetOp) -> bool:
         """Return whether a fallback node or tier answered this read of one key with metadata."""
         return False

@@ -16,7 +16,8 @@ import numpy
 import pydantic
 import pytest
 
-from tests.harness.cluster import wait_until
+from tests.harness.cluster import WAIT_TIMEOUT_S, wait_until
+from tests.harness.memory_cluster import failed
 from tests.harness.projects import Project
 from tests.harness.records import put_record
 from tests.harness.served_cluster import ServedCluster
@@ -29,6 +30,7 @@ from tiercluster.memoize.catalog.listings import is_named
 from tiercluster.memoize.catalog.reports import FUNCTION_HEADINGS, FunctionStats, Table
 from tiercluster.node.workers import functions_page
 from tiercluster.store import steps
+from tiercluster.tiermap import Tier, TierRecovered, TierRecovering, TierRef
 from tiercluster.values.keys import CATALOG, Space
 from tiercluster.values.limits import MAX_VALUE_BYTES
 
@@ -108,6 +110,33 @@ def test_it_tells_how_a_result_has_gone(cache: Client, key: Any) -> None:
     (brief := cache.cached(0.001, key)(lambda x: -x))(1)
     wait_until(lambda: not brief.explain(1), "it expires")
     assert brief.explain(1).reason == "expired"
+
+
+def test_a_result_is_not_called_lost_while_its_tier_is_only_out() -> None:
+    about = {"by": "n1", "ref": TierRef("n1", Tier.HOT), "generation": 1}
+    with ServedCluster(1) as cluster, Client(cluster.address, timeout=WAIT_TIMEOUT_S) as cache:
+        f = cache.cached(lambda x: x)
+        f(1)
+        for command in (failed("n1/hot"), TierRecovering(id="probed", **about)):
+            cluster.commit(command)
+            said = f.explain(1)
+            assert (said.reason, "n1/hot is out" in said.detail) == ("unavailable", True)
+        cluster.commit(TierRecovered(id="back", keep=True, **about))
+        assert (f.explain(1).reason, f.explain(2).reason) == ("hit", "never computed")
+
+
+def test_an_outage_explains_a_miss_only_if_it_may_hide_all_copies() -> None:
+    with (
+        ServedCluster(replicas=2) as cluster,
+        Client(cluster.address, timeout=WAIT_TIMEOUT_S) as cache,
+    ):
+        f = cache.cached(lambda x: x)
+        f(1)
+        cache.delete(f.key_for(1))
+        cluster.commit(failed("n1/cold"))
+        assert f.explain(1).reason == "no longer stored"
+        cluster.commit(failed("n2/cold"))
+        assert f.explain(1).detail.startswith("n1/cold, n2/cold are out of service")
 
 
 def test_misses_are_logged_only_if_asked_for(

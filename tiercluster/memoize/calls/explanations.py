@@ -210,6 +210,17 @@ class Explainer:
             return self.said("not stored", why)
         if changed := (yield from self._fewest_changes(call, entries.values())):
             return self.said("changed", listed(changed), changed)
+        said = yield from self._by_records(call)
+        if entries or said.reason in ("invalidated", "expired"):
+            return said
+        # Any other reason is inferred from an absence, and an outage hides results and records.
+        if out := (yield from self._api.store.hiding_parts()):
+            outage = f"{listed(out)} {'are' if out[1:] else 'is'} out of service"
+            return self.said("unavailable", f"{outage}, and may have the result", said.changed)
+        return said
+
+    def _by_records(self, call: Call) -> Procedure[Explanation]:
+        """Explain a miss by the records of earlier results."""
         records, is_invalidated = yield from self.catalog.group(call.key, MAX_COMPARED)
         if is_invalidated:
             return self.said("invalidated")

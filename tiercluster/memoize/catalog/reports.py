@@ -30,6 +30,7 @@ Reason = Literal[
     "expired",
     "invalidated",
     "no longer stored",
+    "unavailable",
     "unreadable",
     "bypassed",
 ]
@@ -42,8 +43,8 @@ class Explanation:
     Attributes:
         function: The function's module and name.
         reason: ``"hit"``, ``"never computed"``, ``"changed"``, ``"expired"``, ``"invalidated"``,
-            ``"not stored"``, ``"no longer stored"``, ``"unreadable"``, or ``"bypassed"`` if the
-            call would not read the cache.
+            ``"not stored"``, ``"no longer stored"``, ``"unreadable"``, ``"unavailable"`` during an
+            outage, or ``"bypassed"`` if the call would not read the cache.
         detail: More about the reason, for people.
         changed: What differs from the most similar call that was cached, such as
             ``"global shop.RATES"`` or ``"argument year"``. For a hit, the libraries and secrets
