@@ -30,6 +30,7 @@ from tiercluster.tiermap import (
     TierFailed,
     TierMap,
     TierRecord,
+    TierRecovered,
     TierRef,
     brief,
     decode_command,
@@ -330,3 +331,11 @@ def test_a_delta_that_no_member_could_decode_is_not_encoded() -> None:
     delta = diff(TierMap(version=1), TierMap(version=MAX_COUNT + 1))
     with pytest.raises(ValueError, match="a whole number"):
         encode_delta(delta)
+
+
+def test_a_log_may_hold_a_recovery_from_before_tiers_returned_together() -> None:
+    frame = bytes.fromhex(
+        "89036e746965725f7265636f76657265646163626e31f9000082626e3164636f6c6402f580"
+    )
+    ref = TierRef("n1", Tier.COLD)
+    assert decode_command(frame) == TierRecovered(id="c", by="n1", ref=ref, generation=2, keep=True)
