@@ -35,7 +35,7 @@ OPTIONS = {
 CALLS = [(name, number) for name in OPTIONS for number in range(len(RESULT_BYTES))]
 SHORT_WAIT = {"TIERCLUSTER_START_WAIT_S": "2"}  # for a disk that does not open
 DURABLE_S = 2.0
-HANG_S = 5.0  # for each system call; healing the disk does not end one that has begun
+HANG_S = 3600.0  # for each system call, unless the disk is healed
 
 
 class Program:

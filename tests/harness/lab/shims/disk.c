@@ -85,11 +85,22 @@ static int happens(uint32_t per_million) {
     return dice % 1000000 < per_million;
 }
 
+/* Sleep for the row's delay. Healing the disk ends the sleep. */
+static void wait_out(struct row *row) {
+    const uint32_t step_us = 100000;
+    uint32_t slept_us = 0, delay_us;
+    while (slept_us < (delay_us = __atomic_load_n(&row->delay_us, __ATOMIC_RELAXED))) {
+        uint32_t next_us = delay_us - slept_us < step_us ? delay_us - slept_us : step_us;
+        usleep(next_us);
+        slept_us += next_us;
+    }
+}
+
 static enum verdict judge(enum call call) {
     struct row *row = rows + call;
     __atomic_fetch_add(&row->calls, 1, __ATOMIC_RELAXED);
     if (row->delay_us) {
-        usleep(row->delay_us);
+        wait_out(row);
         __atomic_fetch_add(&row->hits, 1, __ATOMIC_RELAXED);
     }
     if (!row->error || !happens(row->per_million)) return PASS;
