@@ -14,6 +14,7 @@ from .harness.rounds import MIN_ROUNDS, Run
 BENCHMARKS = {
     "jobs": "whole scripts with local(), beside joblib and diskcache",
     "sizes": "results of 1 KB to 100 MB, beside joblib, diskcache and pickles in Redis",
+    "disks": "a job on a disk of 125 MB/s, beside plain files (needs root)",
     "team": "16 workers with more results than memory, beside Redis and Kvrocks",
     "small": "gets and sets of 1 KB, beside Redis",
     "memory": "a node's peak memory, beside the sizing formula",

@@ -95,7 +95,7 @@ class Site(ExitStack):
     def new_directory(self) -> Path:
         return Path(self.enter_context(tempfile.TemporaryDirectory(dir=self._run.directory)))
 
-    def start_cluster(self, nodes: int, *flags: str) -> Cluster:
+    def start_cluster(self, nodes: int, *flags: str, launcher: Sequence[str] = ()) -> Cluster:
         keys = self.new_directory() / "keys"
         _output_of(*COMMAND, "keygen", f"--out={keys}")
         ports = {f"n{number + 1}": next(self._ports) for number in range(nodes)}
@@ -105,7 +105,8 @@ class Site(ExitStack):
             command = [*COMMAND, "start", f"--id={node}", f"--host={node}", f"--credentials={keys}"]
             command += [f"--listen={HOST}:{port}", f"--raft={rafts[node]}"]
             command += [f"--peer={other}={at}" for other, at in rafts.items() if other != node]
-            pids.append(self._start([*command, f"--data={self.new_directory()}", *flags], port))
+            command += [f"--data={self.new_directory()}", *flags]
+            pids.append(self._start([*launcher, *command], port))
         cluster = Cluster(pids, list(ports.values()), keys)
         wait = ["--wait", "--redundant"] if nodes > 1 else ["--wait"]
         where = [f"--cluster={cluster.addresses[0]}", f"--credentials={keys}"]

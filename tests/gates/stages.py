@@ -89,6 +89,7 @@ EACH_FAULT_ONCE = (
     "chaos/embedded/test_crowd.py::test_kills[100]",
     "chaos/embedded/test_crowd.py::test_power_cuts[5]",
     "chaos/embedded/test_crowd.py::test_the_last_call",
+    "chaos/test_busy_disks.py",
     "chaos/test_computed_once.py::test_it_runs_once_although_a_node_is_lost[the lock-killed]",
     "chaos/test_demo_disk.py",
     "chaos/test_hostile.py::test_noise_on_every_port",

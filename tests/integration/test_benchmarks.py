@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import shutil
+import subprocess
 from collections import Counter
 from functools import partial
 from pathlib import Path
@@ -12,7 +13,7 @@ import pytest
 
 from benchmarks import jobs
 from benchmarks.__main__ import BENCHMARKS, parse_arguments
-from benchmarks.harness import publishing
+from benchmarks.harness import publishing, throttling
 from benchmarks.harness.rounds import OURS, Run, Sample, cells
 from tests import ROOT
 from tests.harness.process import python_output
@@ -31,7 +32,22 @@ def quick_run(*arguments: str) -> str:
 def test_a_benchmark_runs(name: str) -> None:
     if not all(map(shutil.which, PEERS.get(name, []))):
         pytest.skip(f"needs {' and '.join(PEERS[name])}")
+    if name == "disks" and not throttling.can_throttle():
+        pytest.skip("needs root, and the I/O controller of cgroup v1 or v2")
     assert "Measured on" in quick_run(name)
+
+
+@pytest.mark.linux
+def test_a_disk_is_throttled_through_cgroup_v2_where_v1_is_missing(tmp_path: Path) -> None:
+    assert throttling.throttle_kind(tmp_path) is None
+    (tmp_path / "cgroup.controllers").write_text("cpu io memory\n")
+    assert throttling.throttle_kind(tmp_path) is throttling.ThrottleV2
+    throttle = throttling.ThrottleV2("7:0", tmp_path)
+    group = tmp_path / "tiercluster-7:0"
+    throttle.limit(throttling.Speed(5000, 0))
+    assert (group / "io.max").read_text() == "7:0 rbps=5000 wbps=5000 riops=max wiops=max"
+    pid = subprocess.check_output([*throttle.launcher, "sh", "-c", "echo $$"], text=True)
+    assert (group / "cgroup.procs").read_text() == pid
 
 
 @pytest.mark.slow
