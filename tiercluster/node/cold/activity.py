@@ -71,19 +71,20 @@ class ActivityReporter:
 
     def _run(self) -> None:
         while self._has_begun.wait():
-            self._has_begun.clear()
             while self._report():
                 pass
 
     def _report(self) -> bool:
-        """Watch the disk for one interval, and return whether it still has work."""
+        """Watch the disk for one interval, and return whether it has had work."""
+        self._has_begun.clear()
         began = monotonic()
         before = disk_traffic(self._directory)
         time.sleep(REPORT_S)
         work = self._work()
         # Intervals are counted, not the time, so a pause of the process makes no operation old.
         self._ages_s = {key: self._ages_s.get(key, 0.0) + REPORT_S for key in work.operations}
-        if not (work.commands or work.operations):
+        # A busy shard always awaits some answer, although this process is idle at most moments.
+        if not (work.commands or work.operations or self._has_begun.is_set()):
             return False
         self._read_from_disk()
         after = disk_traffic(self._directory)
