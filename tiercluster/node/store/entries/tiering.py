@@ -92,6 +92,7 @@ class Tiering:
         self._index_in_hot = self._index_in_warm = self._index_beyond = 0  # bytes
         self.demoted = self.promoted = 0
         self.was_full = False
+        self.is_disk_silent = False  # then a writer that waits for it gains nothing
         self._may_demote = MAX_DEMOTED
 
     def counters(self) -> tuple[tuple[str, int], ...]:
@@ -413,7 +414,7 @@ class Tiering:
             return flags
         if waiting > MAX_LENT_BYTES // 2:
             flags |= Pressure.FULL
-        return flags | Pressure.BEHIND
+        return flags if self.is_disk_silent else flags | Pressure.BEHIND
 
     @property
     def _takes_backfills_without_disk(self) -> bool:

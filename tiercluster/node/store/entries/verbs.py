@@ -547,7 +547,8 @@ class Verbs:
         newest = store.packed.numbers.last
 
         def is_blocked() -> bool:
-            if tiering.is_full or (on_disk and store.packed.leaving.first <= newest):
+            is_filling = tiering.is_full and not tiering.is_disk_silent
+            if is_filling or (on_disk and store.packed.leaving.first <= newest):
                 return True
             return bool(replication.pressure(slots) & Pressure.BEHIND)
 

@@ -264,6 +264,16 @@ def test_writers_that_are_faster_than_the_disk_wait_for_it_and_lose_nothing() ->
     assert counter(world, "dropped_disk_too_slow") == counter(world, "dropped") == 0
 
 
+def test_no_writer_waits_for_a_silent_disk_while_memory_can_take_its_value() -> None:
+    world = World(is_alone=True)
+    world.hold_cold = True
+    for n in range(75):
+        rid = world.send(Store(0, (key(n),), (30_000,), b"\0", (None,)), noise(n)[:30_000])
+    assert rid not in world.answers
+    world.tick(SILENT_S + 0.1)
+    assert world.send(Store(0, (key(99),), (1,), b"\0", (None,)), b"v") in world.answers
+
+
 def test_a_writer_waits_no_longer_than_its_deadline_allows() -> None:
     world = World(is_alone=True)
     world.hold_cold = True

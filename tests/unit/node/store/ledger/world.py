@@ -122,7 +122,7 @@ class Node(CoreWorld):
             self.now += 0.1
             self.step(TurnBegan(self.now + self.wall_offset_s))
             if self.is_disk_working:
-                self.step(ColdActivity(0.1))
+                self.step(ColdActivity(0.1, moved_bytes=10**7))
             self.tick()
             self._run_disk()
             self._propose()
