@@ -29,7 +29,7 @@ from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.stores import StoreUnderTest, cluster_only
 from tiercluster import AsyncClient, AsyncFile, Client, async_local, local
 from tiercluster.cli.main import cli
-from tiercluster.gateway import keys, memory, server, session, strings
+from tiercluster.gateway import keys, memory, server, strings
 from tiercluster.gateway.commands import COMMANDS
 
 MiB = 2**20
@@ -323,7 +323,8 @@ def test_only_few_values_of_unknown_size_are_under_way(
         return await open_(cache, key)
 
     monkeypatch.setattr(AsyncClient, "open", counted)
-    monkeypatch.setattr(session, "MAX_OPENING", 3)
+    monkeypatch.setattr(memory, "MAX_OPENING", 3)
+    monkeypatch.setattr(memory, "STUCK_S", WAIT_TIMEOUT_S)
     with gateway_thread(store.async_client()) as port, redis_at(port) as client:
         assert client.mget(["a"] * 16) == [None] * 16
     assert max(under_way) == 3

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 from .resp import CommandError
 
 BUDGET_BYTES = 512 * 2**20
 ALLOWANCE_BYTES = 256 * 2**10  # of each connection, beside the budget: small requests never wait
+MAX_OPENING = 32  # each may bring 8 MiB, which the budget cannot count before the size is known
+STUCK_S = 0.1
 
 
 class NoRoom(CommandError):
@@ -56,3 +60,35 @@ class Budget:
             self._overdrawn_by = None
         self._released.set()
         self._released.clear()
+
+
+class Openings:
+    """Limits the reads whose size is not yet known to MAX_OPENING.
+
+    If all places are taken and no read ends for STUCK_S, those reads wait for a sick node or disk.
+    They then lose their places, so that they do not hold up the reads that can be served.
+    """
+
+    def __init__(self) -> None:
+        self._free = asyncio.Semaphore(MAX_OPENING)
+        self._holders: set[object] = set()
+        self._timer: asyncio.TimerHandle | None = None
+
+    @asynccontextmanager
+    async def place(self) -> AsyncIterator[None]:
+        await self._free.acquire()
+        self._holders.add(holder := object())
+        if len(self._holders) == MAX_OPENING:
+            loop = asyncio.get_running_loop()
+            self._timer = loop.call_later(STUCK_S, self._release, set(self._holders))
+        try:
+            yield
+        finally:
+            self._release({holder})
+
+    def _release(self, holders: set[object]) -> None:
+        for holder in holders & self._holders:
+            self._holders.remove(holder)
+            self._free.release()
+            if self._timer is not None:
+                self._timer.cancel()

@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager
 from typing import cast
 
 from tiercluster import AsyncClient
+from tiercluster.common.clock import monotonic
 
 from .commands import execute, is_change
 from .memory import Budget, NoRoom
@@ -29,6 +30,7 @@ MAX_CONNECTIONS = 4096
 MAX_UNAUTHENTICATED_BYTES = 16 * 2**10  # of one request
 AUTHENTICATION_S = 60.0  # a person may be typing the password
 STALL_S = 30.0  # a client may pause this long in the middle of a request or a reply
+PATIENT_S = 0.1  # a client that hangs up during a longer command has probably given up
 WRITE_BYTES = 256 * 2**10
 # Of a pipeline. A client whose sending is blocked for seconds times out, and sends it all again.
 READ_AHEAD_BYTES = 64 * 2**20
@@ -82,6 +84,7 @@ class _Connection(asyncio.Protocol):
         self._parser = Parser()
         self._reply_bytes = 0
         self._has_input_ended = False
+        self._has_waited_long = False  # for the latest command
         self._progress = asyncio.Event()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -138,7 +141,9 @@ class _Connection(asyncio.Protocol):
             if self._has_input_ended or not self._transport.is_reading():
                 self._check_connected()
             self._read_ahead()
+            began = monotonic()
             await self._send(await self._answer(request))
+            self._has_waited_long = monotonic() - began > PATIENT_S
             await asyncio.sleep(0)  # a flood of commands that never wait must not starve others
         elif self._has_input_ended:
             self._session.phase = Phase.CLOSING
@@ -221,7 +226,10 @@ class _Connection(asyncio.Protocol):
 
         The client may have reconnected, and its old pipeline must not undo newer writes. A closed
         socket answers a reply with a reset, which asyncio would notice only at the next reply.
+        Over a network that reset comes too late, so after a long wait the end of input suffices.
         """
+        if self._has_input_ended and self._has_waited_long:
+            raise ConnectionResetError
         own: socket.socket = self._transport.get_extra_info("socket")
         if self._transport.is_closing() or own.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
             raise ConnectionResetError

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from enum import Enum, auto
 
 from tiercluster import AsyncClient
 
+from .memory import Openings
 from .turns import Turns
-
-MAX_OPENING = 32  # each may bring 8 MiB, which the budget cannot count before the size is known
 
 
 class Gateway:
@@ -22,7 +20,7 @@ class Gateway:
         password: What clients must give with AUTH; empty if they need not.
         scans: The remaining keys of each unfinished SCAN, by its cursor and pattern, oldest first.
         turns: The order of the commands that change a key.
-        opening: Held while a value is being opened.
+        openings: The reads whose size is not yet known.
     """
 
     def __init__(self, cache: AsyncClient, password: bytes) -> None:
@@ -30,7 +28,7 @@ class Gateway:
         self.password = password
         self.scans: dict[tuple[bytes, bytes], AsyncIterator[str]] = {}
         self.turns = Turns()
-        self.opening = asyncio.Semaphore(MAX_OPENING)
+        self.openings = Openings()
 
 
 class Phase(Enum):

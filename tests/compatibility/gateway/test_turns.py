@@ -21,7 +21,7 @@ from tests.harness.seeds import seeds
 from tests.harness.served_cluster import ServedCluster
 from tests.harness.stores import StoreUnderTest
 from tiercluster import AsyncClient
-from tiercluster.gateway import memory, turns
+from tiercluster.gateway import memory, server, turns
 
 from .random_commands import KEYS, Commands
 
@@ -154,6 +154,34 @@ def test_the_very_next_command_of_an_abandoned_pipeline_is_dropped(
     assert other.ask(b"INCR", b"a").text == b"2"
     assert other.ask(b"APPEND", b"b", b"er").text == b"5"
     assert other.ask(b"GET", b"b").text == b"newer"
+
+
+def test_an_abandoned_pipeline_is_dropped_before_any_reset_can_arrive(
+    cache: SlowCache, port: int, other: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "PATIENT_S", 0.0)
+    with cache.held_up():
+        left = give_up(begin(port, b"SET", b"a", b"1", behind=encoded(b"SET", b"b", b"old")))
+        other.ask(b"SET", b"b", b"new")
+    with left:
+        while left.socket.recv(100):
+            pass
+    assert other.ask(b"GET", b"b").text == b"new"
+
+
+def test_reads_that_are_stuck_hold_up_no_other_read(
+    address: str, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(memory, "MAX_OPENING", 1)
+    cache = SlowCache(StoreUnderTest(address, namespace).async_client())
+    with (
+        gateway_thread(cast(AsyncClient, cache)) as port,
+        Connection(port) as other,
+        cache.held_up(),
+        begin(port, b"GET", b"stuck"),
+    ):
+        other.socket.settimeout(WAIT_TIMEOUT_S / 2)
+        assert other.ask(b"GET", b"b").text is None
 
 
 def test_a_change_that_has_waited_too_long_is_refused(
