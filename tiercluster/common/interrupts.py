@@ -6,7 +6,7 @@ MAX_CAUSES = 16  # a chain of causes may be a cycle
 
 
 def raise_wrapped_interrupt(error: BaseException) -> None:
-    """Raise the KeyboardInterrupt or SystemExit that has caused this error, if one has.
+    """Raise the cause of this error if that is no Exception, such as a KeyboardInterrupt.
 
     Some libraries, such as cbor2, wrap whatever their callbacks raise.
     """
@@ -14,5 +14,5 @@ def raise_wrapped_interrupt(error: BaseException) -> None:
         if error.__cause__ is None:
             return
         error = error.__cause__
-        if isinstance(error, KeyboardInterrupt | SystemExit):
+        if not isinstance(error, Exception):
             raise error from None
