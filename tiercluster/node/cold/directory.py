@@ -190,7 +190,10 @@ def _check_disk(directory: Path, data: Path) -> _Disk | None:
     """
     was = _Disk.recorded_in(data)
     if was and directory.is_relative_to(was.point) and not _is_there(was, directory):
-        raise gone(f"its disk is not mounted; to run without it, remove {data / MOUNTED}")
+        why = "is not mounted"
+        if is_mounted(str(was.point)):
+            why += ", and another directory is in its place"
+        raise gone(f"its disk {why}; to run without it, remove {data / MOUNTED}")
     own = (path for path in (directory, *directory.parents) if not data.is_relative_to(path))
     return next((_Disk.at(path, directory) for path in own if is_mounted(str(path))), None)
 
