@@ -23,7 +23,7 @@ DIGESTS = {
     5: "a79a61f23f0825fd",
     6: "268290961a661252",
     7: "898668c9acad21e7",
-    8: "70816aaa9a7bea83",
+    8: "1dd0ebd1066607a6",
 }
 EXCHANGED_FORMATS = "map", "parts", "raft", "values"
 

@@ -36,6 +36,7 @@ from tiercluster.cluster.session.operations import kind_of
 from tiercluster.errors import DeadlineExceeded, SerializationError, Unavailable, ValueTooLarge
 from tiercluster.node.common.cold_messages import MAX_TRANSFERS
 from tiercluster.node.common.failures import FailureKind
+from tiercluster.node.failover.disk_activity import DiskActivity
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries import store
 from tiercluster.node.store.entries.store import GRACE_S
@@ -43,10 +44,18 @@ from tiercluster.node.store.ledger.writer import SWEEP_S
 from tiercluster.node.store.parts import collector, service, tasks
 from tiercluster.node.store.tables.part_table import SavedParts
 from tiercluster.store import buffers
+from tiercluster.store.interface import NotKept
 from tiercluster.store.operations import GetOp, Operation
 from tiercluster.store.parts import Manifest, Part, read_part
 from tiercluster.store.steps import Pause, with_deadline
-from tiercluster.values.serialization import ENVELOPE, MANIFEST, NO_METADATA, RAW, in_envelope
+from tiercluster.values.serialization import (
+    ENVELOPE,
+    MANIFEST,
+    NO_METADATA,
+    RAW,
+    Metadata,
+    in_envelope,
+)
 
 # --- where parts are, and when they leave ---------------------------------------------------------
 
@@ -509,6 +518,25 @@ def test_a_call_waits_beyond_its_timeout_for_a_busy_node_but_not_for_ever(
     with pytest.raises(Unavailable, match="busy"):
         one.get("k")
     assert one.now - began == pytest.approx(MAX_QUEUED_S + one.api.options.timeout, abs=0.2)
+
+
+@pytest.mark.parametrize(
+    ("metadata", "is_stored"),
+    [
+        (Metadata(cost_s=0.2, is_optional=True), False),
+        (Metadata(cost_s=0.2, is_optional=True, persist=True), True),
+        (Metadata(cost_s=2.0, is_optional=True), True),
+        (Metadata(cost_s=0.2), True),
+    ],
+)
+def test_only_a_cheap_result_does_not_join_a_long_queue(
+    make: Make, monkeypatch: pytest.MonkeyPatch, metadata: Metadata, is_stored: bool
+) -> None:
+    one = make(1, 1)
+    upload = one.api.store.upload(one.api.space.encode_key("k"), metadata)
+    monkeypatch.setattr(DiskActivity, "queue_s", lambda *_: 10.0)
+    with nullcontext() if is_stored else pytest.raises(NotKept, match="too busy"):
+        one.run(upload.send([value(1)], is_all=True))
 
 
 def test_only_so_many_detours_are_remembered() -> None:

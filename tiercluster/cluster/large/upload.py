@@ -69,6 +69,7 @@ from .transfer import MAX_CHANNELS, Access, DiskSizes, Job, PartOp, Transfer, Up
 LEASE_S = 30.0  # a crashed writer's parts are removed when its lease expires
 RENEW_S = 4.0  # less than the time for which nodes spare a new part from eviction
 DISK_WAIT_S = 0.5  # the timeout for disks if the value could be stored as an entry instead
+CHEAP_S = 1.0  # a cached function that takes less does not wait for a saturated disk
 MAX_SHORT_PARTS = 3  # with more, a lease entry takes fewer requests than telling their holders
 BRIEF_PIECES = 2  # a near writer has sent this much long before its lease needs a renewal
 MAX_UNCOPIED_S = 2.0  # how long a distant writer waits while the holders copy none of its parts
@@ -77,7 +78,7 @@ DISK_SHARE = 0.8  # the largest fraction of the cluster's disk space that one va
 MIN_DISK_PIECES = 16  # a smaller disk does not count
 MIN_DISK_PARTS = 8  # parts shrink until the smallest disk holds this many, so that they can fill it
 
-NO_DISK = "no disk could store a part of the value: they are failing, drained or too full"
+NO_DISK = "no disk could store a part of the value: they are failing, drained, full or too busy"
 OVER_QUOTA = "the value does not fit the quota of its namespace: see `tiercluster namespaces`"
 LOST = "a part of the value was lost or evicted before the rest was stored"
 NOT_WORTH = "the disk is full of values that would take much longer to compute again"
@@ -443,8 +444,10 @@ class Upload:
         elif node in outgoing.written:
             end = min(start + self._transfer.relayed_bytes, part.size_bytes)
             body = b"".join(outgoing.views(start, end))
-        evicts = Evicts.IF_WORTH_IT if self._metadata.is_optional else Evicts.ALWAYS
-        cost = self._metadata.cost_s / self.size_bytes
+        metadata = self._metadata
+        evicts = Evicts.IF_WORTH_IT if metadata.is_optional else Evicts.ALWAYS
+        cost = metadata.cost_s / self.size_bytes
+        is_dispensable = metadata.is_optional and not metadata.persist
         fields = MovePart(
             part.pack(),
             start,
@@ -455,6 +458,7 @@ class Upload:
             cost=cost,
             value_bytes=self.size_bytes,
             lease_s=0.0 if self._has_lease_entry else self._lease_s,
+            is_cheap=is_dispensable and 0 < metadata.cost_s < CHEAP_S,
         )
         answer, _ = yield from self._transfer.move(node, fields, body)
         if answer.state == PartState.READY and via is Via.CHANNEL:

@@ -841,6 +841,7 @@ class MovePart(Fields):
         lease_s: For how long to keep the part although its value has no manifest yet.
         channel: The name of an idle channel on which the ticket will be presented, if any.
         is_patient: The sender would rather wait for a late disk than turn to another member.
+        is_cheap: The sender would rather not store the value than wait in a long queue.
     """
 
     part: bytes
@@ -856,6 +857,7 @@ class MovePart(Fields):
     lease_s: Ttl = 0.0
     channel: bytes = b""
     is_patient: bool = False
+    is_cheap: bool = False
 
 
 @message

@@ -260,7 +260,8 @@ class CachedCalls:
         options = self._catalog.start, kept_for, caching.key is None, *self.tracking.hash_by
         self._payoff = payoff_of(innermost(function), *options)
         self._referee = Referee(api, self._keys, self._catalog, self._payoff, kept_for)
-        given = Metadata(is_optional=True, persist=caching.persist)
+        persist = api.options.persist if caching.persist is None else caching.persist
+        given = Metadata(is_optional=True, persist=persist)
         hashed = tuple(self.tracking.hash_by) if caching.previews else None
         self._variants = Variants(api, self._keys)
         results = Results(

@@ -110,9 +110,15 @@ class DiskActivity:
         oldest_s = max(oldest_s, self._reported_longest_s)
         return oldest_s if oldest_s >= SILENT_S and self.is_idle(now) else 0.0
 
+    def _is_saturated(self, now: float) -> bool:
+        return self.is_loaded(now) and self._waiting.at(now) >= SATURATED_SHARE
+
+    def queue_s(self, size_bytes: int, now: float) -> float:
+        """Return how long a saturated disk takes for so many bytes; 0 for any other disk."""
+        return size_bytes / max(self._bytes.at(now), 1.0) if self._is_saturated(now) else 0.0
+
     def counters(self, now: float) -> tuple[tuple[str, int], ...]:
-        is_saturated = self.is_loaded(now) and self._waiting.at(now) >= SATURATED_SHARE
         return (
-            ("disk_saturated", int(is_saturated)),
+            ("disk_saturated", int(self._is_saturated(now))),
             ("disk_bytes_per_second", round(self._bytes.at(now))),
         )

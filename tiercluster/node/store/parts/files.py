@@ -37,6 +37,7 @@ from tiercluster.tiermap import Loss
 
 from .tasks import Done
 
+LONG_QUEUE_S = 1.0  # a result that is cheap to compute again does not join a longer queue
 DIRECTORY_S = 30.0  # how long a command waits for a silent disk, unless a request waits for it
 LISTING_AGAIN_S = 5.0
 LISTED_NAMES = 1024  # compared with the table in one turn
@@ -139,6 +140,11 @@ class PartFiles:
 
     def is_loaded(self, now: float) -> bool:
         return self._queue.disk.is_loaded(now)
+
+    def has_long_queue(self, now: float) -> bool:
+        """Return whether the transfers under way will keep the disk busy for LONG_QUEUE_S."""
+        queued_bytes = sum([transfer.part.size_bytes for transfer in self.moving.values()])
+        return self._queue.disk.queue_s(queued_bytes, now) > LONG_QUEUE_S
 
     # --- one part ---------------------------------------------------------------------------------
 

@@ -334,6 +334,8 @@ class PartService:
         held = self._table.held.get(part)
         if state is PartState.OUT or (state is PartState.ABSENT and not self._files.takes_parts):
             return PartState.NO_DISK
+        if args.is_cheap and state is PartState.ABSENT and self._files.has_long_queue(now):
+            return PartState.NO_DISK
         cost_s = args.cost * args.value_bytes
         silent = self._files.if_silent(cost_s, until_of(origin, now) - now, now)
         if silent and state in (PartState.ABSENT, PartState.ARRIVING):
