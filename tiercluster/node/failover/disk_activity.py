@@ -25,7 +25,7 @@ LAST_COPY_FACTOR = 4  # lengthens both of those for a disk that no other can sta
 # A disk that gets through this much is busy, and not slow.
 SLOWEST_BYTES_PER_S = 16 * 2**20
 SLOWEST_READS_PER_S = 50
-IDLE_LOAD = 0.2  # a disk that gets through less than this share of that is idle
+IDLE_BYTES_PER_S = 2**17  # a spinning disk moves more than this even in its smallest writes
 WINDOW_S = 2.0  # over which the rates are averaged
 SATURATED_SHARE = 0.75  # of the time, in which work waits for the disk
 
@@ -40,6 +40,7 @@ class DiskActivity:
     def __init__(self, view: MapView) -> None:
         self._view = view
         self.heard_at = 0.0
+        self._worked_at = 0.0  # the last report that showed more than IDLE_BYTES_PER_S
         self._reported_longest_s = 0.0
         self._reads = RecentRate(WINDOW_S)
         self._bytes = RecentRate(WINDOW_S)
@@ -47,6 +48,8 @@ class DiskActivity:
 
     def note_report(self, report: ColdActivity, now: float) -> None:
         self.heard_at = now
+        if report.moved_bytes > IDLE_BYTES_PER_S * report.took_s:
+            self._worked_at = now
         self._reported_longest_s = report.longest_s
         self._reads.add(report.reads, now)
         self._bytes.add(report.moved_bytes, now)
@@ -93,14 +96,12 @@ class DiskActivity:
 
     def is_loaded(self, now: float) -> bool:
         """Return whether the disk does so much work, for any program, that delays are expected."""
-        return self._load(now) >= 1
+        reading = self._reads.at(now) / SLOWEST_READS_PER_S
+        return reading + self._bytes.at(now) / SLOWEST_BYTES_PER_S >= 1
 
     def is_idle(self, now: float) -> bool:
-        """Return whether the disk does so little that no queue can explain a delay."""
-        return self._load(now) < IDLE_LOAD
-
-    def _load(self, now: float) -> float:
-        return self._reads.at(now) / SLOWEST_READS_PER_S + self._bytes.at(now) / SLOWEST_BYTES_PER_S
+        """Return whether the disk has lately done so little that no queue can explain a delay."""
+        return now >= self._worked_at + SILENT_S
 
     def stuck_s(self, oldest_s: float, now: float) -> float:
         """Return for how long an operation has waited for an idle disk, as on a frozen filesystem.

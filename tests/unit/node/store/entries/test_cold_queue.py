@@ -48,11 +48,12 @@ def trips(world: World) -> list[tuple[Tier, FailureKind]]:
     return [(trip.tier, trip.kind) for trip in world.reported(TierTripped)]
 
 
-def test_a_late_read_waits_for_a_disk_that_is_working() -> None:
+@pytest.mark.parametrize("bytes_per_s", [125e6, 150 * 4096])
+def test_a_late_read_waits_for_a_disk_that_is_working(bytes_per_s: float) -> None:
     world = on_disk(1)
     world.hold_cold = True
     rid = world.send(Get((key(0),)), deadline=world.now + 1)
-    world.work(LONGEST_S + 5)
+    world.work(LONGEST_S + 5, bytes_per_s)
     assert rid not in world.answers
     world.release_cold()
     assert (world.answers[rid][2], failed_reads(world), trips(world)) == (b"v", 0, [])
