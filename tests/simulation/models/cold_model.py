@@ -303,7 +303,8 @@ class ColdModel:
         plan = disk.plan
         if plan is not None and plan.delay_s and plan.hits(self._count):
             until = loop.now + plan.delay_s
-            while disk.plan is plan and loop.now < until and not self._is_dead:
+            # Callers skip a wait below a nanosecond, so the clock would never get to `until`.
+            while disk.plan is plan and until - loop.now > 1e-6 and not self._is_dead:
                 disk.faulty_at = loop.now
                 yield min(STALL_STEP_S, until - loop.now)
         yield loop.uniform(*SERVICE_S) + more_s + disk.move(size_bytes, loop.now)
