@@ -11,7 +11,6 @@ from contextlib import asynccontextmanager
 from typing import cast
 
 from tiercluster import AsyncClient
-from tiercluster.common.clock import monotonic
 
 from .commands import execute, is_change
 from .memory import Budget, NoRoom
@@ -84,7 +83,7 @@ class _Connection(asyncio.Protocol):
         self._parser = Parser()
         self._reply_bytes = 0
         self._has_input_ended = False
-        self._has_waited_long = False  # for the latest command
+        self._has_given_up = False  # the input has ended during a long command
         self._progress = asyncio.Event()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -141,9 +140,7 @@ class _Connection(asyncio.Protocol):
             if self._has_input_ended or not self._transport.is_reading():
                 self._check_connected()
             self._read_ahead()
-            began = monotonic()
             await self._send(await self._answer(request))
-            self._has_waited_long = monotonic() - began > PATIENT_S
             await asyncio.sleep(0)  # a flood of commands that never wait must not starve others
         elif self._has_input_ended:
             self._session.phase = Phase.CLOSING
@@ -156,11 +153,18 @@ class _Connection(asyncio.Protocol):
         A command that waited halfway would keep the values for which there is no room. It would
         also keep its key's turn, for which the connection that has the memory may be waiting.
         """
+        # Over a network, the reset of a client that has left comes too late for `_check_connected`.
+        if self._has_given_up and is_change(request):
+            raise ConnectionResetError
+        clock = asyncio.get_running_loop().time
+        patient_until = clock() + PATIENT_S
         while isinstance(reply := await execute(self._session, request), NoRoom):
             await self._server.budget.grow(self, self._held_bytes)
             self._reply_bytes = 0
             if self._has_input_ended and is_change(request):
                 break  # its client may have given up, and a new turn would follow newer changes
+        if self._has_input_ended and clock() > patient_until:
+            self._has_given_up = True
         return reply
 
     def _read_ahead(self) -> None:
@@ -226,10 +230,7 @@ class _Connection(asyncio.Protocol):
 
         The client may have reconnected, and its old pipeline must not undo newer writes. A closed
         socket answers a reply with a reset, which asyncio would notice only at the next reply.
-        Over a network that reset comes too late, so after a long wait the end of input suffices.
         """
-        if self._has_input_ended and self._has_waited_long:
-            raise ConnectionResetError
         own: socket.socket = self._transport.get_extra_info("socket")
         if self._transport.is_closing() or own.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
             raise ConnectionResetError
