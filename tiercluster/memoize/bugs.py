@@ -10,15 +10,12 @@ the strict switch it is raised instead. See docs/design/calls.md#doing-no-harm.
 from __future__ import annotations
 
 import dis
-import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from itertools import pairwise
-from pathlib import Path
 from traceback import walk_tb
-from types import FrameType
 from typing import Any, TypeVar
 
+from tiercluster.common.interrupts import PACKAGE, is_interrupt, is_ours
 from tiercluster.errors import TierclusterError
 from tiercluster.store.steps import Compute, Just, Procedure, intercepted
 
@@ -27,7 +24,6 @@ from .caveats import Caveat, Caveats
 
 T = TypeVar("T")
 
-_PACKAGE = f"{Path(__file__).parents[1]}{os.sep}"
 _WHAT = "runs without the cache, because of a bug in tiercluster: {}"
 _REMEDY = f"Please report it, with the traceback that {switches.VARIABLE}=strict gives"
 TOO_DEEP = Caveat(
@@ -56,22 +52,8 @@ def is_bug(error: Exception) -> bool:
     return not (
         isinstance(error, TierclusterError | FunctionFailed)
         or any(frame.f_code is unshielded.__code__ for frame in frames)
-        or any(_is_signal_handler(frame, caller) for caller, frame in pairwise(frames))
+        or is_interrupt(error)
     )
-
-
-def _is_signal_handler(frame: FrameType, caller: FrameType) -> bool:
-    """Return whether a frame runs a signal handler, such as one for a job's time limit.
-
-    A handler is recognized by its argument, which is the interrupted frame.
-    """
-    values = list(frame.f_locals.values())
-    values += [value[-1] for value in values if type(value) is tuple and value]  # ``*args``
-    return not _is_ours(frame) and any(value is caller for value in values)
-
-
-def _is_ours(frame: FrameType) -> bool:
-    return frame.f_code.co_filename.startswith(_PACKAGE)
 
 
 def _is_tolerated(error: Exception, caveats: Caveats) -> bool:
@@ -81,8 +63,8 @@ def _is_tolerated(error: Exception, caveats: Caveats) -> bool:
     if isinstance(error, RecursionError):
         caveats.add(TOO_DEEP)
         return True
-    frame, line = [place for place in walk_tb(error.__traceback__) if _is_ours(place[0])][-1]
-    file = frame.f_code.co_filename.removeprefix(_PACKAGE)
+    frame, line = [place for place in walk_tb(error.__traceback__) if is_ours(place[0])][-1]
+    file = frame.f_code.co_filename.removeprefix(PACKAGE)
     # Without the error's text, which may hold an argument, and differ at each call.
     caveats.add(Caveat(_WHAT, f"{type(error).__name__} at {file}:{line}", _REMEDY))
     return True
@@ -105,7 +87,7 @@ def _is_refusal(error: Exception) -> bool:
     while last.tb_next:
         last = last.tb_next
     is_deliberate = last.tb_frame.f_code.co_code[last.tb_lasti] == dis.opmap["RAISE_VARARGS"]
-    return isinstance(error, TypeError | ValueError) and is_deliberate and _is_ours(last.tb_frame)
+    return isinstance(error, TypeError | ValueError) and is_deliberate and is_ours(last.tb_frame)
 
 
 def shielded(

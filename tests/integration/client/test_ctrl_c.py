@@ -7,6 +7,7 @@ test raises the exception at the entry of every function that a call runs, one a
 from __future__ import annotations
 
 import gc
+import signal
 import sys
 from collections.abc import Callable, Iterator
 from datetime import UTC, date, datetime
@@ -23,6 +24,7 @@ import pytest
 import tiercluster
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
+from tiercluster.common.interrupts import raise_wrapped_interrupt
 
 VALUE = {
     "containers": [[1], (2, None), {"a"}, {3: 4.0}, 2**70],
@@ -108,6 +110,36 @@ def test_ctrl_c_ends_the_other_calls(cache: Client) -> None:
         partial(cache.delete, "a"),
     ):
         assert lost_at(work, KeyboardInterrupt) == [], work
+
+
+class TimeLimit(Exception):
+    """What a job's signal handler raises, as that of Celery does."""
+
+
+class SlowToLoad:
+    def __reduce__(self) -> Any:
+        return signal.raise_signal, (signal.SIGUSR1.value,)
+
+
+@pytest.mark.linux
+def test_the_exception_of_a_signal_handler_is_not_taken_for_a_bad_result(tmp_path: Path) -> None:
+    def handler(number: int, frame: FrameType | None) -> None:
+        raise TimeLimit
+
+    before = signal.signal(signal.SIGUSR1, handler)
+    try:
+        with tiercluster.local(tmp_path) as cache:
+            function = cache.cached(lambda: SlowToLoad(), key=lambda: "k")
+            with pytest.raises(TimeLimit):
+                [function(), function()]
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+
+
+def test_a_cycle_of_causes_is_no_interrupt() -> None:
+    error = RuntimeError()
+    error.__cause__ = error
+    raise_wrapped_interrupt(error)
 
 
 def wrap_ctrl_c(*_: object) -> Any:
