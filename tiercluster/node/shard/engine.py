@@ -41,7 +41,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.usage import NodeUsage, encode_usage
 from tiercluster.node.access.audit import Denials
-from tiercluster.node.common.cold_messages import SILENT_S, ColdAnswer, ColdBlocks, ColdFault
+from tiercluster.node.common.cold_messages import ColdAnswer, ColdBlocks, ColdFault
 from tiercluster.node.common.effects import Answer, Origin, Outbox
 from tiercluster.node.common.latency import IDLE
 from tiercluster.node.common.map_view import MapView
@@ -594,7 +594,7 @@ class ShardEngine:
         self._reclaimer.tick(now)
         self._drains.tick(now)
         self._second_chance.tick(now)
-        self.tiering.is_disk_silent = self.cold_queue.silent_s(now) >= SILENT_S
+        self.tiering.is_disk_silent = self.cold_queue.is_silent(now)
         self.tiering.tick(now)
         self.shutdown.tick(now)
 

@@ -265,18 +265,22 @@ class ColdQueue:
         blocks = (sent.sent_at for sent in self._in_flight.values() if sent.kind != _SERVICE)
         return max(now - self.disk.heard_at, self.disk.stuck_s(now - next(blocks, now), now))
 
+    def is_silent(self, now: float) -> bool:
+        """Return whether callers should go around the disk instead of waiting for it."""
+        return self.silent_s(now) >= SILENT_S
+
     def is_behind(self, now: float) -> bool:
         """Return whether the disk is working, and commands wait for it."""
         commands = (sent for sent in self._in_flight.values() if sent.patience_s != TRANSFER_S)
         is_waiting = bool(self._wanted) or any(now >= sent.sent_at + BEHIND_S for sent in commands)
-        return is_waiting and self.silent_s(now) < SILENT_S
+        return is_waiting and not self.is_silent(now)
 
     def is_late(self, now: float) -> bool:
         """Return whether a new read would wait behind work that is overdue."""
         ahead = [sent.sent_at for sent in self._in_flight.values() if sent.kind != _SERVICE]
         if self._wanted:
             ahead.append(self._wanted[0].asked_at)
-        return now >= min(ahead, default=now) + self.deadline_s or self.silent_s(now) >= SILENT_S
+        return now >= min(ahead, default=now) + self.deadline_s or self.is_silent(now)
 
     def note_bypass(self, now: float) -> None:
         """Count a read that goes to a replica, in the comparison with the peers' disks."""

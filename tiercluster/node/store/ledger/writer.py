@@ -31,7 +31,7 @@ from xxhash import xxh32_intdigest
 
 from tiercluster.cluster.protocol.messages import Kind, Refusal, Status
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.common.cold_messages import SILENT_S, ColdCommit, ColdLedgerDone, ColdLoad
+from tiercluster.node.common.cold_messages import ColdCommit, ColdLedgerDone, ColdLoad
 from tiercluster.node.common.effects import Answer, Origin, Outbox
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.map_view import MapView
@@ -306,7 +306,7 @@ class LedgerWriter:
         """
         disk = self._queue.disk
         is_overdue = now >= self._overdue_at and (disk.is_idle(now) or not disk.has_last_copies)
-        return is_overdue or self._queue.silent_s(now) >= SILENT_S
+        return is_overdue or self._queue.is_silent(now)
 
     @property
     def version_to_void(self) -> int:

@@ -263,6 +263,18 @@ def test_a_change_outwaits_its_deadline_for_the_commit_of_an_only_disk_that_is_w
     assert (node.status(rid), node.count("ledger_void")) == (Status.OK, 0)
 
 
+def test_signs_of_life_for_one_request_end_at_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tiercluster.node.shard.requests.MAX_DEFERRED_S", 2.0)
+    node = filled(1)
+    node.hangs = (ColdCommit,)
+    node.is_disk_working = True
+    rid = node.send(Delete((key(0),)))
+    node.wait(5.0)
+    told = node.told_to_wait.count(rid)
+    node.wait(5.0)
+    assert node.told_to_wait.count(rid) == told > 15
+
+
 @pytest.mark.parametrize("limit", ["MAX_HELD", "MAX_HELD_BYTES", "deadline"])
 def test_an_answer_that_cannot_wait_is_never_a_success(
     limit: str, monkeypatch: pytest.MonkeyPatch
