@@ -20,6 +20,7 @@ from tiercluster import Client
 
 MB = 10**6
 WORKERS = 12
+PAUSE_S = 3.8  # longer than callers wait for one disk, and shorter than its verdict takes
 SLOW_CLOUD = Speed(40 * MB, 1000)  # so that a short test has long queues
 SMALL = {f"small:{number}": os.urandom(30_000) for number in range(600)}
 
@@ -169,4 +170,29 @@ def test_a_single_server_with_a_hung_disk_serves_and_takes_what_fits_in_memory(
             assert time.monotonic() - began < 0.25
         disk.limit(CLOUD)
         wait_until(lambda: client.get("small:0") == SMALL["small:0"], "the disk is read again")
+    assert cluster.failovers() == []
+
+
+def test_a_pause_of_all_disks_costs_no_large_value(start: Start) -> None:
+    def write_and_read(number: int) -> bool:
+        time.sleep(number * PAUSE_S / WORKERS)
+        with cluster.usual_client() as client:
+            if number % 2:
+                return client.set(f"new:{number}", noise)
+            return client.get("old") == noise
+
+    cluster = start(3, CLOUD)
+    noise = os.urandom(12 * MB)
+    with cluster.usual_client() as client:
+        assert client.set("old", noise)
+    time.sleep(2)  # for its files to be synced
+    for disk in cluster.disks.values():
+        disk.drop_cached()
+        disk.limit(HUNG)
+    with ThreadPoolExecutor(WORKERS) as workers:
+        outcomes = workers.map(write_and_read, range(WORKERS))
+        time.sleep(PAUSE_S)
+        for disk in cluster.disks.values():
+            disk.limit(CLOUD)
+        assert all(outcomes)
     assert cluster.failovers() == []

@@ -222,6 +222,9 @@ class Transfer:
     """The state of one upload or download: its timeout, its tier map and the members' failures.
 
     ``router`` is the routing table that the call's latest operation used.
+
+    Attributes:
+        is_patient: Members are asked to wait for their disks, since turning to another is no use.
     """
 
     def __init__(self, access: Access, router: Router | None) -> None:
@@ -229,6 +232,7 @@ class Transfer:
         self._access = access
         self.placement = _placement_of(router)
         self._failures = Counter[str]()
+        self.is_patient = len(self.placement.up) == 1
         self._paths: dict[str, Path] = {}
         self._reused: dict[bytes, Channel] = {}  # by the ticket that was issued for each
         self._relayed_pieces = 1
@@ -256,6 +260,7 @@ class Transfer:
         if self._access.is_hasty:
             raise error
         self._failures[node] += 1
+        self.is_patient = True
         self._error = error
 
     def next_round(self) -> Procedure[None]:
@@ -386,11 +391,10 @@ class Transfer:
         began = monotonic()
         channels = self._access.channels
         idle = channels.take((process(), node), began) if fields.via == Via.CHANNEL else None
-        is_patient = bool(self._failures) or len(self.placement.up) == 1
         fields = replace(
             fields,
             channel=idle.name if idle else b"",
-            is_patient=is_patient and not self._access.is_hasty,
+            is_patient=self.is_patient and not self._access.is_hasty,
         )
         ask = PartOp(node, fields, body)
         if not (yield from self._ask(ask)):
@@ -457,9 +461,12 @@ class Transfer:
             self._note_queued()  # a new channel or the detour needs time of its own
         elif job.error is not None:
             # One late transfer is no outage: there is time to ask the member what has happened.
+            is_late = isinstance(job.error, TimeoutError)
             if not self.has_failed(job.node) or (job.channel and job.channel.has_had_notice):
                 self._until = now + self._access.timeout
-            kind = DeadlineExceeded if isinstance(job.error, TimeoutError) else Unavailable
+            elif is_late:
+                self._note_queued()
+            kind = DeadlineExceeded if is_late else Unavailable
             self.note_failure(job.node, kind(f"a transfer with {job.node} failed: {job.error}"))
         elif job.channel is not None:
             self._access.channels.add((process(), job.node), job.channel, now)
@@ -551,6 +558,8 @@ class Transfer:
             return None
         assert isinstance(ask.result, PartStates)
         check(len(ask.result.states) == len(parts), "states of parts")
+        if use != Use.NONE and PartState.BUSY in ask.result.states:
+            self._note_queued()
         return ask.result.states
 
 

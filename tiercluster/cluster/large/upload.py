@@ -158,6 +158,8 @@ class _Outgoing:
             progress only once it gets further.
         refused: For each member that had no disk or no room, the map version at that time.
         why_refused: The error message to use if all members refuse the part.
+        may_wait: A member may have refused only so that we go around its silent disk. If all
+            refuse, they are asked again, and then wait for their disks.
     """
 
     part: Part
@@ -166,6 +168,7 @@ class _Outgoing:
     farthest: Counter[str] = field(default_factory=Counter)
     refused: dict[str, int] = field(default_factory=dict)
     why_refused: str = NO_DISK
+    may_wait: bool = False
 
     @property
     def copies(self) -> list[str]:
@@ -397,7 +400,12 @@ class Upload:
         refused = [n for n, version in outgoing.refused.items() if version == placement.map.version]
         takers = [n for n in placement.takers(part) if n not in refused and n not in have]
         if not have and not takers and self._transfer.knows_all_members:
-            raise NotKept(outgoing.why_refused)
+            if not outgoing.may_wait:
+                raise NotKept(outgoing.why_refused)
+            outgoing.may_wait = False
+            outgoing.refused.clear()
+            self._transfer.is_patient = True
+            return self._lacking(outgoing)
         holders = {*have, *takers}.intersection(placement.holders(part))
         count = max(placement.map.copies, len(holders)) - len(have)
         # Holders beyond the usual number are not worth waiting for: the others will copy it there.
@@ -460,7 +468,9 @@ class Upload:
             lease_s=0.0 if self._has_lease_entry else self._lease_s,
             is_cheap=is_dispensable and 0 < metadata.cost_s < CHEAP_S,
         )
+        is_impatient = not (self._transfer.is_patient or self._access.is_hasty)
         answer, _ = yield from self._transfer.move(node, fields, body)
+        outgoing.may_wait |= is_impatient and answer.state == PartState.NO_DISK
         if answer.state == PartState.READY and via is Via.CHANNEL:
             outgoing.farthest.setdefault(node, 0)  # the job goes on if the call is cancelled
             return self._transfer.job(node, answer.ticket, outgoing.send)

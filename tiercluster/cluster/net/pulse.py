@@ -63,6 +63,7 @@ class Pulse:
 
     Attributes:
         shaken_at: When a slow handshake last took a step.
+        heard_at: When any byte last arrived, even that of a heartbeat.
         progress_at: When more of a long message last arrived, here or at the member.
         loaded_at: When a long message last made progress or was sent.
         served: The number of the call that was last answered over a slow link, and when.
@@ -82,7 +83,7 @@ class Pulse:
         self._descriptor = -1
         self._handshakes = 0
         self._may_redial = True
-        self._stepped_at = self._looked_at = self._heard_at = -math.inf
+        self._stepped_at = self._looked_at = self.heard_at = -math.inf
         self._received_bytes = 0
         self._unread_bytes = 0.0
 
@@ -105,7 +106,7 @@ class Pulse:
             self._step(now, now)
             if not self._round_trip.smoothed_s and now < self._looked_at + UNWATCHED_S:
                 self._round_trip.measure(NEAR_S)  # so that a slow first answer counts as a pause
-            self._heard_at = now
+            self.heard_at = now
             self._unread_bytes = self.read_bytes = 0
 
     def answered(self) -> None:
@@ -127,7 +128,7 @@ class Pulse:
         This counts once per silence. Otherwise a caller's retries would keep a dead connection
         open.
         """
-        if self._heard_at > self.loaded_at:
+        if self.heard_at > self.loaded_at:
             self.loaded_at = now
 
     def _step(self, at: float, now: float) -> None:
@@ -169,7 +170,7 @@ class Pulse:
             case Phase.SHAKING:
                 is_dead = False
                 if self._fresh_bytes(now):
-                    self._step(self._heard_at, now)
+                    self._step(self.heard_at, now)
                 if self._handshakes <= MAX_HANDSHAKES:
                     self.shaken_at = max(self.shaken_at, self._route.progress_at)
             case Phase.OPEN:
@@ -190,7 +191,7 @@ class Pulse:
         fresh_bytes = max(traffic.received_bytes - self._received_bytes, 0)
         self._received_bytes += fresh_bytes
         if fresh_bytes:
-            self._heard_at = now - traffic.silent_s
+            self.heard_at = now - traffic.silent_s
         return fresh_bytes
 
     def _count_unread(self, now: float, elapsed_s: float, has_message: bool) -> None:
@@ -208,7 +209,7 @@ class Pulse:
                 self.progressed(now)
 
     def _follow_route(self, now: float) -> None:
-        if now < self._heard_at + QUEUED_SILENT_S:
+        if now < self.heard_at + QUEUED_SILENT_S:
             self.progress_at = max(self.progress_at, self._route.progress_at)
             self.loaded_at = max(self.loaded_at, self.progress_at)
 
@@ -220,7 +221,5 @@ class Pulse:
         """
         limit_s = SILENT_S + self._round_trip.slack_s
         return (
-            bool(self._received_bytes)
-            and now > self._heard_at + limit_s
-            and not self.is_loaded(now)
+            bool(self._received_bytes) and now > self.heard_at + limit_s and not self.is_loaded(now)
         )

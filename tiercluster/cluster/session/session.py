@@ -728,7 +728,7 @@ class Session:
         self._windows = self._small_windows = None
         is_slow = bool(attempts) and self.members.is_any_slow(now)
         for attempt in attempts:
-            if is_slow:
+            if is_slow or attempt.operation.is_transfer:
                 attempt.allow(self.members.pace(attempt), now)
             if not attempt.is_done:
                 self._step_one(attempt, now)

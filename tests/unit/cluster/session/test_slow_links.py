@@ -19,7 +19,8 @@ from tiercluster.cluster.protocol.messages import (
     Stored,
 )
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.cluster.session.attempt import MAX_RESTARTS, MAX_SLOW_TRIES, Attempt
+from tiercluster.cluster.session.attempt import MAX_REFUSED_S, MAX_RESTARTS, MAX_SLOW_TRIES, Attempt
+from tiercluster.cluster.session.members import MAX_STARVED_S
 from tiercluster.cluster.session.session import KEPT_S, WINDOW_BYTES, Session
 from tiercluster.store.operations import GetOp, Operation, Path, StoreOp
 from tiercluster.tiermap import Member, TierMap
@@ -176,3 +177,36 @@ def test_large_writes_wait_for_room_in_the_window_and_small_ones_do_not() -> Non
     world.answer(Status.OK, at=0)
     assert len(world.asked) == count + 2
     assert not any(write.error for write in writes)
+
+
+def test_a_call_waits_while_its_node_says_so_and_then_for_one_timeout() -> None:
+    world = World()
+    attempt = world.begin(GetOp((b"\0k",)))
+    for _ in range(round(2 * MAX_REFUSED_S)):
+        world.passes(0.7)
+        world.answer(Status.WAITING)
+    assert attempt.error is None
+    world.passes(1.1)
+    assert attempt.error is not None
+
+
+def test_a_call_that_a_busy_node_keeps_refusing_ends_at_a_limit() -> None:
+    world = World()
+    write = world.begin(store(b"small"))
+    while not write.is_done and world.now < write.began + 2 * MAX_REFUSED_S:
+        world.answer(Status.WAITING)
+        world.answer(Status.RETRY, "the disk is behind")
+    assert write.error is not None
+    assert world.now - write.began == pytest.approx(MAX_REFUSED_S + 1, abs=0.5)
+
+
+@pytest.mark.parametrize(("is_transfer", "waited_s"), [(False, 1.0), (True, MAX_STARVED_S + 1.0)])
+def test_heartbeats_keep_only_a_transfer_waiting(is_transfer: bool, waited_s: float) -> None:
+    world = World()
+    read = GetOp((b"\0k",))
+    read.is_transfer = is_transfer
+    call = world.begin(read)
+    while not call.is_done:
+        world.link.pulse.heard_at = world.now
+        world.passes(0.1)
+    assert world.now - call.began == pytest.approx(waited_s, abs=0.15)

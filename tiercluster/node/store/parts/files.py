@@ -27,6 +27,7 @@ from tiercluster.node.common.cold_messages import (
 )
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.map_view import MapView
+from tiercluster.node.failover.disk_activity import HUNG_S
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.store.entries.cold_queue import GIVEN_UP, TRANSFER_S, ColdQueue, ColdResult
 from tiercluster.node.store.entries.store import EntryStore
@@ -125,15 +126,18 @@ class PartFiles:
     def if_silent(self, cost_s: float, patience_s: float, now: float) -> PartState | None:
         """Return BUSY or OUT if the disk is too silent to be asked for a part, and otherwise None.
 
+        BUSY sends a requester to the other members first. Their disks may be silent too, as when
+        shared storage pauses, so a part is not given up before the disk could count as hung.
+
         Args:
-            cost_s: How long the value took to compute. A last copy is worth waiting for that long.
+            cost_s: How long the value took to compute. It is worth waiting for that long.
             patience_s: How long the requester would wait.
             now: The monotonic time.
         """
         silent_s = self._queue.silent_s(now)
         if silent_s < SILENT_S or not self.is_readable:
             return None
-        if silent_s < max(cost_s, patience_s) and self._queue.disk.has_last_copies:
+        if silent_s < max(cost_s, patience_s, HUNG_S):
             return PartState.BUSY
         self._table.are_reads_failing = True
         return PartState.OUT
