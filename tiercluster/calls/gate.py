@@ -108,9 +108,9 @@ class Gate:
         if self.is_shut:
             self.recover_soon()  # the child of a fork has no thread yet
             raise Unavailable(self._reason)
-        operation.patience = Patience.ALWAYS
         began = monotonic()
         is_fair = operation.until - began >= FAIR_SHARE * timeout_s
+        operation.patience = Patience.COSTLY if is_fair else Patience.ALWAYS
         try:
             return (yield operation)
         except FAILURES as error:

@@ -61,6 +61,7 @@ class Patience(IntEnum):
     NONE = 0
     ONCE = 1  # not if an earlier call has waited in vain
     ALWAYS = 2
+    COSTLY = 3  # failing means computing, so it also outwaits a node that is short of CPU time
 
 
 class Operation:

@@ -39,6 +39,7 @@ from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.seeds import proxy_of
 from tiercluster.common.addresses import is_loopback
 from tiercluster.errors import DeadlineExceeded, ProtocolError, TierclusterError, Unavailable
+from tiercluster.store.operations import Patience
 from tiercluster.tiermap import (
     Member,
     NodeState,
@@ -65,7 +66,7 @@ OLD_KEYS_S = 0.3  # after new keys were read, a failure may still be that of the
 NO_CLUSTER = TierMap().identity  # reported by a member that has not caught up
 # The most pending links in a search for a live node, counted for members and for seeds.
 MAX_SPARE_LINKS = 8
-MAX_STARVED_S = 3.0  # for how long a member's heartbeats alone keep a transfer waiting
+MAX_STARVED_S = 3.0  # for how long a member's heartbeats alone keep a costly call waiting
 
 PROBE_EVERY_S = 1.0
 PROBE_S = 0.6  # a little longer than the pause between two attempts to connect
@@ -611,7 +612,7 @@ class Members:
         quiet = [link.pulse.quiet_at for link in ready]
         if all(sub.restarts <= MAX_RESTARTS and sub.tries <= MAX_SLOW_TRIES for sub in subcalls):
             times += [link.pulse.progress_at for link in ready]
-        if attempt.operation.is_transfer:  # heartbeats show a member that lives, but lacks CPU time
+        if attempt.operation.patience is Patience.COSTLY:
             times += [min(link.pulse.heard_at, attempt.began + MAX_STARVED_S) for link in ready]
         for number, at in (link.pulse.served for link in ready):
             if number <= attempt.number:  # the queue in front of this call has become shorter
@@ -887,7 +888,7 @@ class Outages:
            ^                                                                                |
            +------------------- it answers a call, or it has reconnected -------------------+
 
-    A call that needs a member that is away fails at once, unless it is `Patience.ALWAYS`.
+    A call that needs a member that is away fails at once, unless it has `Patience.ALWAYS` or more.
     Reconnecting continues meanwhile, and every PROBE_EVERY_S one call waits for the member, up to
     PROBE_S. So clients that call rarely also notice its return.
     """

@@ -728,7 +728,8 @@ class Session:
         self._windows = self._small_windows = None
         is_slow = bool(attempts) and self.members.is_any_slow(now)
         for attempt in attempts:
-            if is_slow or attempt.operation.is_transfer:
+            is_over = now >= attempt.deadline
+            if is_slow or (is_over and attempt.operation.patience is Patience.COSTLY):
                 attempt.allow(self.members.pace(attempt), now)
             if not attempt.is_done:
                 self._step_one(attempt, now)
@@ -740,7 +741,7 @@ class Session:
 
     def _step_one(self, attempt: Attempt, now: float) -> None:
         patience = attempt.operation.patience
-        is_patient = patience is Patience.ALWAYS
+        is_patient = patience >= Patience.ALWAYS
         may_fail_fast = self._outages.current and not (is_patient or attempt.has_progressed)
         if may_fail_fast and (error := self._outage_error(attempt, now)) is not None:
             _give_up(attempt, error)

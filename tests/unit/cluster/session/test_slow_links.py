@@ -22,7 +22,7 @@ from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.attempt import MAX_REFUSED_S, MAX_RESTARTS, MAX_SLOW_TRIES, Attempt
 from tiercluster.cluster.session.members import MAX_STARVED_S
 from tiercluster.cluster.session.session import KEPT_S, WINDOW_BYTES, Session
-from tiercluster.store.operations import GetOp, Operation, Path, StoreOp
+from tiercluster.store.operations import GetOp, Operation, Path, Patience, StoreOp
 from tiercluster.tiermap import Member, TierMap
 
 from .fake_connection import FakeConnection
@@ -200,11 +200,13 @@ def test_a_call_that_a_busy_node_keeps_refusing_ends_at_a_limit() -> None:
     assert world.now - write.began == pytest.approx(MAX_REFUSED_S + 1, abs=0.5)
 
 
-@pytest.mark.parametrize(("is_transfer", "waited_s"), [(False, 1.0), (True, MAX_STARVED_S + 1.0)])
-def test_heartbeats_keep_only_a_transfer_waiting(is_transfer: bool, waited_s: float) -> None:
+@pytest.mark.parametrize(
+    ("patience", "waited_s"), [(Patience.ALWAYS, 1.0), (Patience.COSTLY, MAX_STARVED_S + 1.0)]
+)
+def test_heartbeats_keep_only_a_costly_call_waiting(patience: Patience, waited_s: float) -> None:
     world = World()
     read = GetOp((b"\0k",))
-    read.is_transfer = is_transfer
+    read.patience = patience
     call = world.begin(read)
     while not call.is_done:
         world.link.pulse.heard_at = world.now
