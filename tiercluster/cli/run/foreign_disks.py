@@ -35,13 +35,29 @@ def _find(settings: NodeSettings, layout: Layout | None) -> Iterator[str]:
     nodes = layout.nodes if layout else {0: settings}
     for number, node in nodes.items():
         try:
-            check_member(node.cold_directory, node.id)
+            if check_member(node.cold_directory, node.id) and layout and not layout.before.disks:
+                _check_data_disk(node, layout.settings)
             if layout and layout.before.disks.get(number, "") in map(str, node.cold_dirs):
                 _check_not_swapped(node, layout)
         except ForeignDisk as error:
             yield str(error)
         except OSError:  # the node reports a failed disk, and runs without it
             continue
+
+
+def _check_data_disk(node: NodeSettings, machine: NodeSettings) -> None:
+    """Check a store that has outlived its machine's data directory.
+
+    Raises:
+        ForeignDisk: That directory belongs on another of the cold disks, which may be missing.
+            Starting would found a second cluster there, and empty this store.
+    """
+    for disk in machine.cold_dirs:
+        if disk not in node.cold_dirs and machine.data.absolute().is_relative_to(disk.absolute()):
+            raise ForeignDisk(
+                f"{node.cold_directory} holds values, but {machine.data} is new: check that {disk} "
+                f"is mounted, or empty {node.cold_directory} to start anew"
+            )
 
 
 def _check_not_swapped(node: NodeSettings, layout: Layout) -> None:

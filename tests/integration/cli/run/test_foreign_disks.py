@@ -34,6 +34,21 @@ def test_a_swapped_disk_is_refused_but_not_a_new_one(tmp_path: Path) -> None:
     assert "holds the values of n1.1" in foreign_disks.foreign_disks(settings, layout)[0]
 
 
+def test_a_machine_does_not_start_anew_while_the_disk_of_its_data_is_missing(
+    tmp_path: Path,
+) -> None:
+    disks = tmp_path / "a", tmp_path / "b"
+    settings = NodeSettings(data=disks[0] / "data", cold_dirs=disks)
+    new = lay_out(settings, Record())
+    assert foreign_disks.foreign_disks(settings, new) == []
+    for node in new.nodes.values():
+        ColdDirectory(str(node.cold_directory), str(node.data), node.id).close()
+    assert foreign_disks.foreign_disks(settings, lay_out(settings, new.record)) == []
+    shutil.rmtree(disks[0])
+    (refusal,) = foreign_disks.foreign_disks(settings, new)
+    assert f"check that {disks[0]} is mounted" in refusal
+
+
 def test_a_disk_that_hangs_does_not_prevent_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
     answers = threading.Event()
     monkeypatch.setattr(foreign_disks, "LOOK_S", 0)
