@@ -39,6 +39,7 @@ ASIDE = ".corrupt-"
 MOUNTED = "cold.mounted"  # in the data directory; see `_Disk`
 LABEL = "label"  # the file with a random name for the store on a disk of its own
 LABEL_BYTES = 16
+EMPTY_DIR = "/kubernetes.io~empty-dir/"  # such a source ends with its pod, so waiting is no use
 MEMBER = "member"  # the file with the id of the member whose store this is
 MAX_MEMBER_BYTES = 128  # the most bytes that are read from that file
 
@@ -156,35 +157,30 @@ class _Disk(NamedTuple):
         point: The mount point.
         source: The path of that directory within its file system; "/" unless it is bound or linked.
         label: The content of the store's file LABEL.
-        file_system: The id of its file system.
 
-    An empty value is unknown.
+    An empty ``source`` or ``label`` is unknown.
     """
 
     point: Path
     source: str
     label: bytes
-    file_system: bytes
 
     @classmethod
     def at(cls, point: Path, directory: Path) -> _Disk:
         """Describe what is mounted at ``point`` now."""
-        file_system = str(os.statvfs(point).f_fsid or "").encode()
-        return cls(point, path_in_file_system(point), _read_label(directory), file_system)
+        return cls(point, path_in_file_system(point), _read_label(directory))
 
     @classmethod
     def recorded_in(cls, data: Path) -> _Disk | None:
         try:
-            fields = (data / MOUNTED).read_bytes().split(b"\0")
+            point, source, label, *_ = *(data / MOUNTED).read_bytes().split(b"\0"), b"", b""
         except FileNotFoundError:
             return None
-        point, source, label, file_system, *_ = *fields, b"", b"", b""
-        return cls(data / os.fsdecode(point or b"cold"), os.fsdecode(source), label, file_system)
+        return cls(data / os.fsdecode(point or b"cold"), os.fsdecode(source), label)
 
     def record_in(self, data: Path) -> None:
         point = b"" if self.point == data / "cold" else os.fsencode(self.point)
-        fields = point, os.fsencode(self.source), self.label, self.file_system
-        replace_file(data / MOUNTED, b"\0".join(fields))
+        replace_file(data / MOUNTED, b"\0".join((point, os.fsencode(self.source), self.label)))
 
 
 def _check_disk(directory: Path, data: Path) -> _Disk | None:
@@ -213,8 +209,8 @@ def _is_there(was: _Disk, directory: Path) -> bool:
         return True
     if was.label and found.label and has_values:  # another store
         return False
-    if was.file_system and found.file_system == was.file_system:
-        return True  # a new directory on the same disk, such as a pod's emptyDir
+    if EMPTY_DIR in was.source:
+        return True
     # A new disk has no label to go by. Nor does a mount point prove that there is a disk:
     # 1. Docker binds the host's /mnt/ssd to DATA/cold. Its source is "/", the root of the disk.
     # 2. The host boots without the disk, and Docker binds the bare directory. DATA/cold is again a

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import errno
 import shutil
-import zlib
 from contextlib import suppress
 from pathlib import Path
-from types import SimpleNamespace
 from unittest.mock import DEFAULT, patch
 
 import pytest
@@ -86,7 +84,6 @@ def test_another_store_found_in_the_directory_is_not_trusted(
 @pytest.fixture
 def unmounted(tmp_path: Path, faults: Faults) -> Path:
     """The bare mount point of a disk on which an earlier process had its store."""
-    (tmp_path / "cold").mkdir()
     with patch("tiercluster.node.cold.directory.is_mounted", return_value=True):
         earlier = ColdStore(str(tmp_path / "cold"), faults)
         assert earlier.open(wipe=False) == Opened()
@@ -121,7 +118,6 @@ def test_a_store_on_a_disk_of_its_own_waits_for_that_disk_and_takes_a_new_one(
 ) -> None:
     data, point = tmp_path / "data", tmp_path / "mnt"
     data.mkdir()
-    point.mkdir()
     store = ColdStore(str(point / "cache" / "n1.2"), faults, str(data))
     mounted = patch("tiercluster.node.cold.directory.is_mounted", str(point).__eq__)
     with mounted:
@@ -168,14 +164,9 @@ class Host:
         self.note = self.cold.with_name(MOUNTED)
         self._folder = folder
         self._bound = "nothing"
-        self._disk = ""
 
-    def statvfs(self, path: Path) -> SimpleNamespace:
-        return SimpleNamespace(f_fsid=zlib.crc32(self._disk.encode()))
-
-    def bind(self, name: str, source: str = "/", disk: str = "") -> None:
-        """Bind a directory, which is at ``source`` on its disk, and empty at first."""
-        self._disk = disk or name
+    def bind(self, name: str, source: str = "/") -> None:
+        """Bind a directory, which is at ``source`` in its file system, and empty at first."""
         self.cold.rename(self._folder / self._bound)
         (self._folder / name).mkdir(exist_ok=True)
         (self._folder / name).rename(self.cold)
@@ -211,7 +202,6 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
     made = Host(tmp_path / "a host")
     monkeypatch.setattr("tiercluster.platforms.proc.MOUNTS", tmp_path / "a host" / "mounts")
     monkeypatch.setattr("tiercluster.node.cold.directory.is_mounted", str(made.cold).__eq__)
-    monkeypatch.setattr("tiercluster.node.cold.directory.os.statvfs", made.statvfs)
     return made
 
 
@@ -236,9 +226,9 @@ def test_a_new_disk_is_taken_without_any_command(host: Host, old: str, new: str)
     assert host.has_its_values()
 
 
-def test_a_new_directory_on_the_same_disk_is_taken_without_any_command(host: Host) -> None:
+def test_each_pod_may_have_a_new_empty_dir(host: Host) -> None:
     for pod in "ab":
-        host.bind(pod, f"/pods/{pod}/cold", disk="root")
+        host.bind(pod, f"/var/lib/kubelet/pods/{pod}/volumes/kubernetes.io~empty-dir/cold")
         assert host.run() == Opened()
         assert host.has_its_values()
 
