@@ -168,7 +168,7 @@ class Catalog:
     @property
     def owner_key(self) -> bytes:
         """The key of the entry that says which copy of a script has used this prefix."""
-        return _SPACE.encode_key(f"{self.start}owner")
+        return _key(self.start, "owner")
 
     @property
     def permits(self) -> bytes:
@@ -199,7 +199,7 @@ class Catalog:
         if not symbols or (self._added[0] == record.version and now <= self._added[1]):
             return
         self._added = record.version, now + REWRITE_S
-        key = self._version_key(record.version)
+        key = _key(self.start, f"v{record.version:.16}")
         data = packed(Symbols(shortened(symbols)))
         kind = bytes((RAW | flags & ~ENCODING,))
         ttl_s = _extended(record.ttl_s, record.kept_s + REWRITE_S)
@@ -224,7 +224,7 @@ class Catalog:
         """
         data = packed(Imports(tuple(modules[:MAX_SYMBOLS])))
         kind = bytes((RAW | PERSISTENT | cost_flags(COSTLY_S),))
-        return _note(self._imports_key(call), data, kind, _extended(ttl_s, BRIEFLY_KEPT_S))
+        return _note(_key(self.start, f"i{call}"), data, kind, _extended(ttl_s, BRIEFLY_KEPT_S))
 
     def note_uncached(self, why: str) -> Procedure[None]:
         """Have the listings show that a call ran uncached."""
@@ -234,18 +234,18 @@ class Catalog:
         self._uncached = why, now + REWRITE_S
         function = self._prefix.removesuffix(":")
         entry = Uncached(self._api.space.name, function, why[:MAX_LABEL_CHARS], time.time())
-        yield from _note(_uncached_key(self.start), packed(entry))
+        yield from _note(_key(self.start, "u"), packed(entry))
 
     def note_stake(self, stake_s: float) -> Procedure[None]:
         """Store how many seconds later processes may lose on caching before they bypass the cache.
 
         This is for a function whose inputs take longer to check than the function takes to run.
         """
-        return _note(_stake_key(self.start), b"%d" % (stake_s * 1e6))
+        return _note(_key(self.start, "stake"), b"%d" % (stake_s * 1e6))
 
     def pin(self) -> Procedure[None]:
         """Store a flag that keeps later processes caching this function, even if that is slow."""
-        return _note(_pin_key(self.start), b"1")
+        return _note(_key(self.start, "pinned"), b"1")
 
     def stake_and_pin(self) -> Procedure[tuple[float, bool]]:
         """Read what earlier processes have stored about whether caching this function pays off.
@@ -253,20 +253,15 @@ class Catalog:
         Return the seconds that a process may lose on caching before it bypasses the cache, and
         whether bypassing is forbidden.
         """
-        stake = _stake_key(self.start)
-        pin = _pin_key(self.start)
-        counts = yield from read_entries([stake, pin], parse_count)
-        return counts[stake] / 1e6, counts[pin] > 0
+        stake_us, pins = yield from self._counts("stake", "pinned")
+        return stake_us / 1e6, pins > 0
 
     def imports(self, call: str) -> Procedure[Sequence[str]]:
         """Return the modules that `add_imports` has recorded; none if the read fails."""
         with suppress(TierclusterError):
-            (found,) = (yield from read_entries([self._imports_key(call)], _imports)).values()
+            found = yield from _read_note(Imports, _key(self.start, f"i{call}"))
             return found.modules if found else ()
         return ()
-
-    def _imports_key(self, call: str) -> bytes:
-        return _SPACE.encode_key(f"{self.start}i{call}")
 
     def invalidate(self, keys: Sequence[Key]) -> Procedure[None]:
         """Replace the metadata records of these results by markers that say "invalidated".
@@ -291,8 +286,7 @@ class Catalog:
             scan = scans.all_keys(self._own, f"{self.start}r", MAX_MARKED)
             found = yield from with_deadline(self._api.end_of_call(), scan)
         yield from scans.delete_prefix(self._own, f"{self.start}r", on_keys)
-        notes = _uncached_key(self.start), _stake_key(self.start), _pin_key(self.start)
-        yield DeleteOp((*notes, self.owner_key))
+        yield DeleteOp([_key(self.start, name) for name in ("u", "stake", "pinned", "owner")])
         yield from self._mark(found)
 
     def clear_results(self, on_keys: OnKeys = ignore_keys) -> Procedure[int]:
@@ -368,7 +362,7 @@ class Catalog:
         return (yield from read_records(keys))
 
     def symbols(self, version: str) -> Procedure[Digests | None]:
-        (symbols,) = (yield from read_entries([self._version_key(version)], _symbols)).values()
+        symbols = yield from _read_note(Symbols, _key(self.start, f"v{version:.16}"))
         return symbols.digests if symbols else None
 
     def results(self, *known: str, on_keys: OnKeys = ignore_keys) -> Procedure[list[CachedResult]]:
@@ -400,12 +394,12 @@ class Catalog:
 
     def hits(self) -> Procedure[tuple[int, float]]:
         """Return the number of hits, and the seconds that they have saved."""
-        hits_key, saved_key = _counter_keys(self.start)
-        counts = yield from read_entries([hits_key, saved_key], parse_count)
-        return counts[hits_key], counts[saved_key] / 1e6
+        hits, saved_us = yield from self._counts("hits", "saved")
+        return hits, saved_us / 1e6
 
-    def _version_key(self, version: str) -> bytes:
-        return _SPACE.encode_key(f"{self.start}v{version:.16}")
+    def _counts(self, *names: str) -> Procedure[list[int]]:
+        keys = [_key(self.start, name) for name in names]
+        return list(map((yield from read_entries(keys, parse_count)).__getitem__, keys))
 
 
 # --- all functions ------------------------------------------------------------------------------
@@ -436,8 +430,8 @@ def add_hits(start: str, hits: Mapping[Key, int], more: int, spent_s: float) -> 
     total = sum(hits.values()) + more
     priced = sum(count for count, _ in known)
     saved_s = sum(count * cost_s for count, cost_s in known) * total / max(priced, 1) - spent_s
-    for key, delta in zip(_counter_keys(start), (total, round(saved_s * 1e6)), strict=True):
-        yield IncrOp(Incr(key, min(delta, 2**62), 0, None))
+    for name, delta in ("hits", total), ("saved", round(saved_s * 1e6)):
+        yield IncrOp(Incr(_key(start, name), min(delta, 2**62), 0, None))
 
 
 def note_uses(versions: Iterable[tuple[str, str]], *, persist: bool) -> Procedure[None]:
@@ -525,16 +519,9 @@ def _record_key(start: str, key: Key) -> bytes:
     return _SPACE.encode_key(f"{start}r{{{tag_in_slot(_hashed(text), slot)}}}")
 
 
-def _uncached_key(start: str) -> bytes:
-    return _SPACE.encode_key(f"{start}u")
-
-
-def _pin_key(start: str) -> bytes:
-    return _SPACE.encode_key(f"{start}pinned")
-
-
-def _stake_key(start: str) -> bytes:
-    return _SPACE.encode_key(f"{start}stake")
+def _key(start: str, name: str) -> bytes:
+    """Return the key of one of a function's entries; the module's docstring lists their names."""
+    return _SPACE.encode_key(start + name)
 
 
 def _note(
@@ -547,8 +534,8 @@ def _note(
         yield write
 
 
-def _counter_keys(start: str) -> list[bytes]:
-    return _SPACE.encode_keys((f"{start}hits", f"{start}saved"))
+def _read_note(kind: type[T], key: bytes) -> Procedure[T | None]:
+    return (yield from read_entries([key], lambda _, data: unpacked(kind, data)))[key]
 
 
 def _extended(ttl_s: float | None, by_s: float) -> float | None:
@@ -576,21 +563,13 @@ def _record_or_mark(encoded_key: bytes, data: bytes | None) -> Record | bytes | 
     return data if data == _MARK else _record(encoded_key, data)
 
 
-def _symbols(encoded_key: bytes, data: bytes | None) -> Symbols | None:
-    return unpacked(Symbols, data)
-
-
-def _imports(encoded_key: bytes, data: bytes | None) -> Imports | None:
-    return unpacked(Imports, data)
-
-
 def parse_uncached(encoded_key: bytes, data: bytes | None) -> Uncached | None:
     """Parse an `Uncached`; None if it is invalid or names another function than its key."""
     note = unpacked(Uncached, data)
     if note is None or note.namespace.startswith(b"\0"):
         return None
     start = _start(note.namespace, f"{note.function}:")
-    return note if _uncached_key(start) == encoded_key else None
+    return note if _key(start, "u") == encoded_key else None
 
 
 def parse_count(encoded_key: bytes, data: bytes | None) -> int:

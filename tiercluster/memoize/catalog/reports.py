@@ -132,13 +132,8 @@ def cells(row: CachedResult | FunctionStats, names: Mapping[str, str]) -> tuple[
     size = short_size(row.size_bytes)
     if isinstance(row, CachedResult):
         code = "current" if row.is_current else "earlier"
-        return (
-            visible(row.arguments) or "-",
-            size,
-            short_time(row.age_s),
-            duration(row.cost_s),
-            code,
-        )
+        arguments = visible(row.arguments) or "-"
+        return arguments, size, short_time(row.age_s), duration(row.cost_s), code
     earlier = short_size(row.earlier_bytes) if row.earlier_bytes else "-"
     name = names[row.name]
     if row.uncached:

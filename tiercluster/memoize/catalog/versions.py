@@ -32,10 +32,8 @@ def current_versions(records: Iterable[Record], *known: str) -> frozenset[str]:
     That is the ``known`` version, or else the version of the newest record. If the function now has
     a custom key, only the empty version is current.
     """
-    ordered = [
-        *(record.version for record in sorted(records, key=lambda record: record.stored_at)),
-        *known,
-    ]
+    oldest_first = sorted(records, key=lambda record: record.stored_at)
+    ordered = [*(record.version for record in oldest_first), *known]
     if ordered and not ordered[-1]:
         return frozenset([""])
     return frozenset({python_of(version): version for version in ordered if version}.values())
