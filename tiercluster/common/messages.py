@@ -19,9 +19,18 @@ def abridged(text: str, most: int = MAX_WARNING_CHARS) -> str:
     if len(text) <= most:
         return text
     start = most // 2
-    return text[:start] + _GAP + text[start + len(_GAP) - most :]
+    head = text[: start + 1]
+    tail = text[start + len(_GAP) - most - 1 :]
+    return _whole_words(head) + _GAP + _whole_words(tail[::-1])[::-1]
+
+
+def _whole_words(text: str) -> str:
+    """Drop at least the last character: back to a space, or else to a break within a long name."""
+    whole = re.match(r"(?s).*\s(?=\S+$)|.*(?=\s$)|.*[\W_](?=.)", text)
+    return whole[0] if whole else text[:-1]
 
 
 def _without_long_path(word: re.Match[str]) -> str:
     is_long_path = len(word[0]) > MAX_PATH_CHARS and re.match(r"['\"]?(/|\w:\\)", word[0])
-    return _GAP + word[0][len(_GAP) - MAX_PATH_CHARS :] if is_long_path else word[0]
+    end = re.search(r"[/\\].*", word[0][len(_GAP) - MAX_PATH_CHARS :])
+    return _GAP + end[0] if is_long_path and end else word[0]
