@@ -36,12 +36,7 @@ from tiercluster.calls.api import Api
 from tiercluster.calls.holds import MAX_HOLD_S, Hold
 from tiercluster.common.clock import monotonic
 from tiercluster.common.units import Duration, duration_argument
-from tiercluster.errors import (
-    AccessDenied,
-    DeadlineExceeded,
-    TierclusterError,
-    Unavailable,
-)
+from tiercluster.errors import AccessDenied, DeadlineExceeded, TierclusterError, Unavailable
 from tiercluster.memoize import switches
 from tiercluster.store.operations import PeekOp
 from tiercluster.store.steps import Compute, Just, Pause, Procedure, with_deadline, with_one_timeout
@@ -424,12 +419,8 @@ class SingleFlight:
             return found
         api = self._api
         encoded_key = self._encoded_key
-        peek = PeekOp(
-            (
-                name := lock_name(api, encoded_key),
-                _failure_marker_name(api, encoded_key, self._lock_version),
-            )
-        )
+        name = lock_name(api, encoded_key)
+        peek = PeekOp((name, _failure_marker_name(api, encoded_key, self._lock_version)))
         yield peek
         self._lock_version = peek.versions[0]
         self._report_if_overdue(peek.ttls[0])

@@ -341,12 +341,8 @@ def steps_of(code: CodeType) -> Iterator[Step]:
             variables = instruction.argval if len(opnames) > 1 else (instruction.argval,)
             effect -= dis.stack_effect(instruction.opcode, instruction.arg)
             for opname, variable in zip(opnames, variables, strict=True):
-                yield Step(
-                    opname,
-                    variable,
-                    effect + (1 if opname == "LOAD_FAST" else -1),
-                    instruction.offset,
-                )
+                effect += 1 if opname == "LOAD_FAST" else -1
+                yield Step(opname, variable, effect, instruction.offset)
                 effect = 0
         elif instruction.opcode in _JUMPS:
             yield Step(name, instruction.argval, None, instruction.offset)
@@ -355,12 +351,8 @@ def steps_of(code: CodeType) -> Iterator[Step]:
         elif name in ("BINARY_OP", "BINARY_SUBSCR"):
             yield Step("BINARY_OP", instruction.argrepr or ITEM, effect, instruction.offset)
         else:
-            yield Step(
-                name,
-                instruction.argval if instruction.opcode in _NAMED else instruction.arg,
-                effect,
-                instruction.offset,
-            )
+            argument = instruction.argval if instruction.opcode in _NAMED else instruction.arg
+            yield Step(name, argument, effect, instruction.offset)
 
 
 def _without_class_notes(steps: list[Step]) -> list[Step]:

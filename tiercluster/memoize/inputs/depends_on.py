@@ -21,6 +21,7 @@ from tiercluster.platforms.paths import os_path, slashed
 Dependency = str | os.PathLike[str] | Callable[..., Any] | ModuleType
 
 URL_TIMEOUT_S: Final = 10.0
+VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 _URL_SECRETS = re.compile(r"(?<=//)[^/]*@|[?#].*")
 
 
@@ -61,11 +62,8 @@ class Outside:
             elif isinstance(dependency, type | ModuleType):
                 self.code.append(dependency)
                 if not is_users(dependency):
-                    self._add_library(
-                        dependency.__module__
-                        if isinstance(dependency, type)
-                        else dependency.__name__
-                    )
+                    is_class = isinstance(dependency, type)
+                    self._add_library(dependency.__module__ if is_class else dependency.__name__)
             elif callable(dependency) and not inspect.iscoroutinefunction(dependency):
                 self._add_function(dependency, parameters)
             else:
@@ -103,16 +101,9 @@ class Outside:
             own = list(inspect.signature(function).parameters.values())
         except ValueError:  # not written in Python
             own = []
-        own = [
-            parameter
-            for parameter in own
-            if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
-        ]
-        unknown = [
-            parameter.name
-            for parameter in own
-            if parameter.default is parameter.empty and parameter.name not in parameters
-        ]
+        own = [parameter for parameter in own if parameter.kind not in VARIADIC]
+        required = [parameter.name for parameter in own if parameter.default is parameter.empty]
+        unknown = [name for name in required if name not in parameters]
         name = getattr(function, "__name__", type(function).__name__)
         if unknown and name == "<lambda>":
             raise ValueError(f"a lambda in depends_on takes {unknown[0]!r}, which is no argument")

@@ -430,11 +430,7 @@ class _Named:
     @cached_property
     def _patterns(self) -> set[str]:
         found = {Listing.of(text, "").pattern for text in self._spellings} | {"*"}
-        return {
-            pattern
-            for pattern in found
-            if pattern.count("/") < MAX_DEPTH and os.pardir not in pattern
-        }
+        return {glob for glob in found if glob.count("/") < MAX_DEPTH and os.pardir not in glob}
 
     @cached_property
     def _side_files(self) -> set[str]:
