@@ -420,3 +420,68 @@ def test_a_pipeline_hits_from_another_checkout(steps: str, caches: str, tmp_path
     count = steps.count("@cache.cached")
     assert [one.count("ran\n") for one in told] == [count, 0, count]
     assert told[0].endswith(told[1])
+
+
+UNORDERED = """
+from caches import cache
+from pygments.token import Token
+import kit
+
+class Node:
+    def __init__(self, parent, name):
+        self.parent, self.about, self.children = parent, {"names": [[name]]}, set()
+        if parent:
+            parent.children.add(self)
+    def __hash__(self): return hash(self.about["names"][0][0])
+
+class Own(kit.Base): pass
+
+ROOT = Node(None, "root")
+[Node(Node(ROOT, name), "leaf") for name in "abcdef"] and None
+
+@cache.cached
+def f(kind):
+    print("ran")
+    return len(ROOT.children), kind in Token.Name, Own.rules["a"]
+
+f(Token.Name.Function.Magic)
+"""
+KIT = """
+class Base:
+    rules = {}
+    def __init_subclass__(cls): cls.rules = dict.fromkeys(set("abcdef"))
+"""
+
+
+@pytest.mark.slow
+def test_no_key_follows_the_hash_seed(tmp_path: Path, caches: str) -> None:
+    (tmp_path / "kit-1.dist-info").mkdir()
+    files = {"kit-1.dist-info/RECORD": "kit.py,,", "kit.py": KIT, "caches.py": caches}
+    for name, text in (files | {"job.py": UNORDERED}).items():
+        (tmp_path / name).write_text(text)
+    runs = [run_script(tmp_path / "job.py", hash_seed=seed) for seed in (1, 2, 3)]
+    assert runs == ["ran\n", "", ""]
+
+
+WITH_PLUGIN = """
+import importlib, sys
+from caches import cache
+import config
+config.N = sys.argv[1]
+
+@cache.cached
+def f(name):
+    print("ran")
+    return importlib.import_module(name).apply()
+
+print(f("plugin"))
+"""
+
+
+@pytest.mark.slow
+def test_a_variable_counts_that_the_script_sets_for_a_plugin(tmp_path: Path, caches: str) -> None:
+    files = {"plugin.py": "import config\ndef apply(): return config.N", "config.py": "N = 0"}
+    for name, text in (files | {"caches.py": caches, "job.py": WITH_PLUGIN}).items():
+        (tmp_path / name).write_text(text)
+    runs = [run_script(tmp_path / "job.py", n) for n in "121"]
+    assert runs == ["ran\n1\n", "ran\n2\n", "1\n"]

@@ -299,7 +299,6 @@ def test_a_name_counts_however_it_is_built_or_held(project: Project, body: str, 
         ("unseen(os.path.join(DATA, n, '0.parquet'))", "'parts'"),
         ("unseen(n.at + 'a1.csv')", "Namespace(at='data/')"),
         ("unseen(n.rows)", "Namespace(rows='data/a1.csv', out='data', to='data/later.json')"),
-        ("unseen(n)", "['data/a1.csv'] * 1000 + [[[[[[['data/later.json']]]]]]]"),  # too deep
         ("unseen({'data': n}, 'data' in n)", "'data/a1.csv'"),
         ("unseen(n)", "['data/a1.csv', '**/*.json', '*/*', 'data/*/../*.json']"),
     ],
@@ -314,6 +313,15 @@ def test_the_output_of_a_later_step_beside_an_input_does_not_count(
     assert app.f.explain(app.GIVEN)
     write(2)
     assert not app.f.explain(app.GIVEN)
+
+
+def test_a_name_counts_however_deep_it_lies(project: Project) -> None:
+    create("data/deep.json")
+    app = defined(project, "unseen(n)", above=UNSEEN)
+    given = ["data/a1.csv"] * 1000 + [[[[[[[["data/deep.json"]]]]]]]]
+    app.f(given)
+    create("data/deep.json", text="2")
+    assert not app.f.explain(given)
 
 
 def test_a_look_at_the_first_listed_file_is_no_pick(project: Project) -> None:
@@ -335,7 +343,11 @@ def test_the_others_in_a_table_do_not_count_once_one_is_opened(project: Project)
 
 @pytest.mark.parametrize(
     ("value", "count"),
-    [(["text"] * 10**4, held_names.SAMPLES), ([["text"] * 60] * 60, 97), (["name"] * 60, 50)],
+    [
+        (["text"] * 10**4, held_names.SAMPLES),
+        ([["text"] * 60 for _ in range(60)], 97),
+        (["name"] * 60, 50),
+    ],
     ids=["a sample", "no names", "too many names"],
 )
 def test_a_search_for_names_is_limited(monkeypatch: Patch, value: object, count: int) -> None:

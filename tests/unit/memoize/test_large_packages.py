@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from importlib import reload
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from tests.harness.projects import Project
-from tiercluster.memoize.reach import imports, packages, summaries
+from tiercluster.memoize.code import libraries
+from tiercluster.memoize.reach import imports, packages, reach, summaries
 
 from .programs import program
 
@@ -148,9 +150,9 @@ def test_its_code_counts_as_an_argument_and_is_read_once_for_all_functions(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     read: list[str] = []
-    content = packages._content  # noqa: SLF001
+    content = libraries.content_of
     summary = summaries.Summary
-    monkeypatch.setattr(packages, "_content", lambda path: read.append(path) or content(path))
+    monkeypatch.setattr(packages, "content_of", lambda path: read.append(path) or content(path))
     monkeypatch.setattr(summaries, "Summary", lambda of: read.append(of.qualified) or summary(of))
     app = project.load(program("import big", "return x[0]().total() + x[1]()"), FILES)
     for n in (1, 2):
@@ -281,3 +283,36 @@ def test_imports_wait_for_the_call_beyond_the_limit_of_the_search(
     app = project.load(program("import big, sys", "return big.lazy()"), FILES)
     app.f.key_for()
     assert "other" not in app.sys.modules
+
+
+CHAIN = {
+    f"step{n}.py": f"import step{n + 1}\ndef run(): return step{n + 1}.run() + 1\nUNUSED = 0"
+    for n in range(20)
+} | {"step20.py": "RATE = 1\ndef run(): return RATE"}
+
+
+def test_beyond_the_total_limit_all_modules_count_by_their_files(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(packages, "MAX_TOTAL_WORK", 100)
+    source = program("import step0, step20", "return step0.run()")
+    assert project.load(source, CHAIN).f() == 21
+    app = project.load(source, CHAIN)
+    assert (app.f(), app.RUNS) == (21, [])
+    app.step20.RATE = 2
+    assert app.f() == 22
+    files = CHAIN | {"step15.py": CHAIN["step15.py"].replace("UNUSED = 0", "UNUSED = 1")}
+    assert project.load(source, files).f.explain().changed == ("source of the package step15",)
+
+
+def test_memoized_helpers_share_one_limit_and_are_still_reported(
+    project: Project, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reach, "MAX_MEMO_WORK", 1)
+    monkeypatch.setattr(reach, "reach_of", walks := Mock(wraps=reach.reach_of))
+    helpers = "".join(f"@functools.cache\ndef h{n}(): return N{n}\nN{n} = 1\n" for n in range(9))
+    app = project.load(program(helpers, f"return {' + '.join(f'h{n}()' for n in range(9))}"))
+    assert (app.f(1), app.f(2), walks.call_count, caplog.messages) == (9, 9, 1, [])
+    app.N8 = 2
+    app.f()
+    assert "h8 remembers" in caplog.text

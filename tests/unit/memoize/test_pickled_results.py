@@ -579,3 +579,51 @@ def test_an_attribute_is_not_taken_for_an_equal_number_in_the_pickle(cache: Clie
     array.channel = 1
     counted = Counted(cache, lambda: array)
     assert [counted.call().channel for _ in range(2)] == [1, 1]
+
+
+class Rebuilt:
+    """Its pickle has only the words, from which loading makes the rest again."""
+
+    def __init__(self, *words: str) -> None:
+        self.words = words
+        self.index = {word: at for at, word in enumerate(words)}
+        self.local = threading.local()
+
+    def __reduce__(self) -> Any:
+        return Rebuilt, self.words
+
+
+def test_a_class_that_pickles_itself_is_believed_unless_its_copy_differs(cache: Client) -> None:
+    def build(given: Rebuilt, extra: str) -> Rebuilt:
+        made = Rebuilt(*given.words)
+        made.index |= dict.fromkeys(extra, 9)
+        return made
+
+    cached = cache.cached(build)
+    for extra, reason in (("", "hit"), ("z", "not stored")):
+        cached(Rebuilt("a", "b"), extra)
+        assert cached.explain(Rebuilt("a", "b"), extra).reason == reason
+    assert cached(Rebuilt("a", "b"), "").index == {"a": 0, "b": 1}
+    assert not cached.explain(Rebuilt("a", "c"), "")
+
+
+class Journal:
+    def __init__(self, path: str) -> None:
+        self.path = path
+        self.file = open(path, "w")  # noqa: SIM115
+
+    def __reduce__(self) -> Any:
+        return Journal, (self.path,)
+
+
+@pytest.mark.usefixtures("lenient")
+def test_no_trial_copy_empties_a_file_that_the_result_writes(cache: Client, tmp_path: Path) -> None:
+    @cache.cached
+    def write(path: str) -> Journal:
+        journal = Journal(path)
+        with journal.file:
+            journal.file.write("precious")
+        return journal
+
+    write(str(tmp_path / "log"))
+    assert (tmp_path / "log").read_text() == "precious"

@@ -225,11 +225,8 @@ def test_a_result_is_not_stored_if_others_changed_a_global_meanwhile(
     [
         ("import queue\nPOOL = [queue.Queue(), 1]", "len(POOL)", "POOL"),
         ("N = 1", "globals()['N']", "globals"),
-        ("import importlib", "importlib.import_module('math').e", "importlib"),
         ("import kit\nclass C(kit.Model): age = kit.Field()", "bool(C)", "kit"),
         ("import duckdb", "duckdb.sql('with t as (from stock) from t')", "stock"),
-        ("import pydoc", "pydoc.locate('math.e')", "pydoc"),
-        ("def h():\n import runpy\n return runpy.run_path", "bool(h())", "runpy"),
         ("class C: rows = iter([])", "bool(C())", "rows"),
     ],
 )
@@ -459,8 +456,10 @@ def test_a_model_with_a_forward_reference_hits_at_once(project: Project) -> None
         ("from importlib import import_module as load", "load"),
     ],
 )
-def test_loading_code_by_name_warns(project: Project, caplog: Log, above: str, lookup: str) -> None:
-    project.load(program(above, f"return x and {lookup}(x)")).f()
+def test_loading_code_by_name_unwatched_warns(
+    project: Project, caplog: Log, above: str, lookup: str
+) -> None:
+    project.load(program(above, f"return x and {lookup}(x)", "watch=False")).f()
     assert "finds with" in caplog.text
 
 

@@ -218,15 +218,6 @@ def test_a_helper_in_a_table_imports_nothing_until_it_is_chosen(
     assert (app.f(0), app.RUNS, app.f(1)) == (0, [0, 1, "import"], 1)
 
 
-def test_a_function_that_reloads_a_module_warns(
-    project: Project, caplog: pytest.LogCaptureFixture
-) -> None:
-    with_rates(
-        project, program("import importlib", "import rates\n importlib.reload(rates)"), 1
-    ).f()
-    assert "finds with importlib.reload" in caplog.text
-
-
 PROXIES = """
 LOADS = []
 class Lazy:

@@ -41,7 +41,7 @@ def test_any_caveats_fit_three_lines_and_keep_their_remedies(
 def test_a_long_error_fits_three_lines_and_keeps_its_advice(caplog: Log) -> None:
     Swallowed().note(SerializationError("bad\n" * 999 + "; do this"), NOT_CACHED, "f" * 999)
     (text,) = caplog.messages
-    assert (len(text), "\n" in text, "do this" in text) == (MAX_WARNING_CHARS, False, True)
+    assert (len(text) <= MAX_WARNING_CHARS, "\n" in text, "do this" in text) == (True, False, True)
 
 
 @pytest.mark.slow

@@ -34,7 +34,7 @@ from tiercluster.memoize.code.origins import innermost
 from tiercluster.memoize.hashing.models import torch_mode
 from tiercluster.memoize.inputs.depends_on import NoValidator
 from tiercluster.memoize.inputs.watching import is_watched, note_files
-from tiercluster.memoize.keys.arguments import is_generator
+from tiercluster.memoize.keys.arguments import checked_names, is_generator
 from tiercluster.memoize.keys.default_keys import Call, ChangedArgument, DefaultKeys, NoKey
 from tiercluster.store.steps import Compute, FileWork, Just, Procedure
 from tiercluster.values.keys import Key
@@ -107,18 +107,12 @@ def batch_caching(first: Any, batch_size: int, progress: bool, options: dict[str
     plain = Caching(
         ttl=DEFAULT, key=None, cache_none=True, unless=None, stale_s=0.0, tags=(), lock=None
     )
-    batching = Batching(batch_size, progress, _names(options, "split"), _names(options, "shared"))
-    if both := set(batching.split) & set(batching.shared):
+    split, shared = (checked_names(name, options.get(name, ())) for name in ("split", "shared"))
+    batching = Batching(batch_size, progress, split, shared)
+    if both := set(split) & set(shared):
         raise ValueError(f"{min(both)!r} cannot be both split and shared")
     others = {name: value for name, value in options.items() if name not in Batching._fields}
     return replace(plain, batching=batching, **others)
-
-
-def _names(options: Mapping[str, Any], option: str) -> tuple[str, ...]:
-    names = options.get(option, ())
-    if not isinstance(names, list | tuple | set) or any(type(name) is not str for name in names):
-        raise TypeError(f"{option} must be a list of names, not {names!r}")
-    return tuple(names)
 
 
 def calls_of(
@@ -330,8 +324,7 @@ class BatchedCalls(CachedCalls):
             if len(found) < len(distinct):
                 yield from self._log_miss(next(call for call in calls if call.key not in found))
         else:
-            for former in (yield from self._at(self._homes.before_invalidation())):
-                yield from former.invalidate(*given.whole())
+            yield from self._invalidate_former(*given.whole())
         return _Lookup(keys, found, shared)
 
     def _add_former_rows(

@@ -273,15 +273,8 @@ class CachedCalls:
             given=given,
             hashed=hashed,
         )
-        self._decorated = Decorated(
-            api=api,
-            function=function,
-            caching=caching,
-            keys=self._keys,
-            catalog=self._catalog,
-            results=results,
-            misses=CostlyMisses(self._explainer, self.caveats),
-        )
+        misses = CostlyMisses(self._explainer, self.caveats)
+        self._decorated = Decorated(function, caching, results, misses)
 
     def _kept_for(self) -> str:
         """Return why the function must stay cached even if that is slower; empty if it need not."""
@@ -305,6 +298,12 @@ class CachedCalls:
                     self._client_api, self._function, caching, self._hits, self.caveats
                 )
         return [self._former[home] for home in homes]
+
+    def _invalidate_former(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Procedure[bool]:
+        was_there = False
+        for former in (yield from self._at(self._homes.before_invalidation())):
+            was_there |= yield from former.invalidate(tuple(args), dict(kwargs))
+        return was_there
 
     def _former_to_read(self, search: Procedure[list[Home]]) -> Procedure[list[Self]]:
         # With ``stale``, a result may be due, and would never be renewed there.
@@ -582,8 +581,7 @@ class CachedCalls:
         may_move = call.group and (call.looks_outside or call.awaited_modules)
         if deletes_group or may_move:
             yield from self._delete_group(call.group, call.key)
-        for former in (yield from self._at(self._homes.before_invalidation())):
-            yield from former.invalidate(tuple(call.args), dict(call.kwargs))
+        yield from self._invalidate_former(call.args, call.kwargs)
         outcome = yield from self._loader(call, mode=switches.REFRESH).load(Turn())
         yield from self._delete_unreplaced([call], [outcome])
         if may_move and outcome.fate is not Fate.STORED:
@@ -624,9 +622,7 @@ class CachedCalls:
     def invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
         """Delete the results of all versions for these arguments; True if there was one."""
         was_there = yield from self._invalidate(args, kwargs)
-        for former in (yield from self._at(self._homes.before_invalidation())):
-            was_there |= yield from former.invalidate(args, kwargs)
-        return was_there
+        return (yield from self._invalidate_former(args, kwargs)) or was_there
 
     def _invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
         try:
@@ -725,11 +721,8 @@ class UncachedCalls:
 class Decorated(NamedTuple):
     """The objects that all calls of one cached function share."""
 
-    api: Api
     function: Callable[..., Any]
     caching: Caching
-    keys: FunctionKeys
-    catalog: Catalog
     results: Results
     misses: CostlyMisses
 
@@ -751,7 +744,9 @@ class CallLoader:
     def __init__(
         self, decorated: Decorated, call: Call, ttl_s: float | None, claim: Claim | None, mode: str
     ) -> None:
-        self.api = decorated.api
+        self.api = decorated.results.api
+        self._keys = decorated.results.keys
+        self._catalog = decorated.results.explainer.catalog
         self.call = call
         self._decorated = decorated
         self._ttl_s = ttl_s
@@ -761,12 +756,12 @@ class CallLoader:
     @property
     def encoded_key(self) -> bytes:
         """The key of the call's first variant, so that callers of all variants share one lock."""
-        first = self._decorated.keys.scheme.in_variant(self.call, 0)
+        first = self._keys.scheme.in_variant(self.call, 0)
         return self.api.space.encode_key(first.key)
 
     def read(self) -> Procedure[Just | None]:
         variants = self._decorated.results.variants
-        if not self._decorated.keys.scheme.has_variants:
+        if not self._keys.scheme.has_variants:
             lookup = self.api.lookup(self.api.space.encode_key(self.call.key))
             if found := (yield from self.api.or_recompute(lookup, variants.note_unreadable)):
                 return found
@@ -797,13 +792,13 @@ class CallLoader:
         If the lock's holder has written an input file or imported a module, its result is under
         another key.
         """
-        keys = self._decorated.keys
+        keys = self._keys
         old = self.call
         if not (old.looks_outside or old.awaited_modules):
             return False
         try:
             call = yield from completed(keys, keys.scheme.call(old.args, old.kwargs))
-            call = yield from _with_imports(keys, self._decorated.catalog, call)
+            call = yield from _with_imports(keys, self._catalog, call)
         except (NoValidator, SerializationError):
             return False
         call = keys.scheme.in_variant(call, old.variant)
@@ -818,8 +813,8 @@ class CallLoader:
         # Another thread or task may have mutated an argument since the key was derived. For a
         # default key, `Run.after` finds that; but a wait for the lock leaves time to undo it, too.
         is_checked_later = bool(call.group) and turn.hold is None
-        is_unchanged = is_checked_later or decorated.keys.scheme.is_unchanged(call)
-        run = run_of(decorated.keys, call)
+        is_unchanged = is_checked_later or self._keys.scheme.is_unchanged(call)
+        run = run_of(self._keys, call)
         function = partial(decorated.function, *call.args, **call.kwargs)
         stopwatch = Stopwatch(is_thorough=call.check_s > NOTICED_S)
         began = monotonic()
@@ -845,7 +840,7 @@ class CallLoader:
         try:
             return (yield from run.after())
         except ImportedLate as late:
-            yield from run.note_imports(self._decorated.catalog, [self.call], self._ttl_s)
+            yield from run.note_imports(self._catalog, [self.call], self._ttl_s)
             return (yield from run.after_imports(late))
 
 
@@ -870,7 +865,8 @@ def objection(decorated: Decorated, value: Any, is_unchanged: bool) -> str:
     """
     if inspect.iscoroutine(value):
         remedy = "Put the decorator directly on the async def"
-        decorated.keys.caveats.add(Caveat("returns a coroutine, which is not cached", "", remedy))
+        caveat = Caveat("returns a coroutine, which is not cached", remedy=remedy)
+        decorated.results.keys.caveats.add(caveat)
         return "it returns a coroutine"
     if not is_unchanged:
         return "its inputs changed after its key was derived"

@@ -26,12 +26,13 @@ from tiercluster.memoize.inputs.traces import (
     Surroundings,
     Trace,
 )
-from tiercluster.memoize.inputs.watching import Reader, Watch, settings_read_by
+from tiercluster.memoize.inputs.watching import IMPORTS, Reader, Watch, loaded_by
 from tiercluster.memoize.keys.default_keys import Call, DefaultKeys, ImportedLate, listed
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.reach.draws import may_run
-from tiercluster.memoize.reach.imports import Workers
+from tiercluster.memoize.reach.imports import Workers, loaded_sources
 from tiercluster.memoize.reach.reach import OWN_CHANGE
+from tiercluster.platforms.paths import os_path
 from tiercluster.store.steps import Compute, FileWork, OwnTurn, Procedure
 
 from .payoff import NOTICED_S
@@ -107,6 +108,7 @@ class Run:
         """
         if event := self._watch.blinded_by:
             raise SerializationError(f"{event} while it was running, so its inputs are unknown")
+        self._watch.has_workers = self._workers.have_existed()
         if self._call.check_s > NOTICED_S:
             yield from own_turn()
         default = self._default
@@ -119,10 +121,9 @@ class Run:
 
     def _check_imports(self, call: Call) -> None:
         """Raise SerializationError if the function may have run a module that is not imported."""
-        has_workers = self._workers.have_existed()
         for reach in call.reaches:
             failed = reach.unimported & self._watch.imports
-            unseen = failed or (reach.delegated if has_workers else ())
+            unseen = failed or (reach.delegated if self._watch.has_workers else ())
             if names := sorted(name for name in unseen if name not in sys.modules):
                 what = "it has failed to import" if failed else "a worker may have imported"
                 raise SerializationError(
@@ -204,24 +205,30 @@ class Run:
     def _recording(
         self, after: Call, items: Sequence[Any], surroundings: Surroundings
     ) -> Recording:
-        self._note_earlier_settings(after)
+        self._note_loaded(after)
         names = self._default.names_of(after, (*items, *self._settings()))
-        self._watch.has_workers = self._workers.have_existed()
         return Recording(self._watch, names, surroundings, after.files)
 
-    def _note_earlier_settings(self, call: Call) -> None:
-        """Record the environment variables that libraries read in earlier runs of this code.
-
-        This run may have reused an API client that was configured from them.
-        """
-        for reach in call.reaches:
-            for name in settings_read_by(reach.functions, reach.words):
-                self._watch.note_variable(name, os.environ.get(name), Reader.LIBRARY)
+    def _note_loaded(self, call: Call) -> None:
+        """Record the plugins and the settings of API clients that this run may have reused."""
+        earlier = {name for r in call.reaches for name in loaded_by(r.functions, r.spoken)}
+        executed = self._watch.executed.union(filter(os_path.isabs, earlier))
+        readers = dict.fromkeys(earlier - executed, Reader.LIBRARY)
+        if executed or any(reach.computed_imports for reach in call.reaches):
+            inputs = loaded_sources(executed, call.has_source_of) | loaded_by((), [IMPORTS])
+            readers |= dict.fromkeys(inputs, Reader.USER)
+        for name, reader in readers.items():
+            if os_path.isabs(name):
+                self._watch.note_read(name, reader)
+            else:
+                self._watch.note_variable(name, os.environ.get(name), reader)
 
     def _findings(self, default: DefaultKeys, after: Call) -> Iterator[Caveat]:
         """Yield the warnings that only a run can reveal. They are stored, for hits to repeat."""
         for reach in after.reaches_after or after.own_reaches:
             yield from (caveat for caveat in reach.warnings if caveat.what == OWN_CHANGE)
+        if self._watch.has_workers or not self._call.is_watched:
+            yield from default.unanswered(c for r in after.reaches for c in r.computed_imports)
         yield from default.unreached(after, self._watch.unpickled)
         for name in _unseeded_generators(after):
             if (option := f"seed:{name}") not in default.surroundings.untracked:

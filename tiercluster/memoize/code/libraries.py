@@ -129,23 +129,26 @@ def _owners(package: str, names: Iterable[str], records: dict[str, str]) -> list
 
 
 def _names_in(record: str) -> bytes:
-    return _content(record, "top_level.txt") or _content(record, "RECORD")
+    return content_of(record, "top_level.txt") or content_of(record, "RECORD")
 
 
 def _version_in(record: str) -> str:
-    metadata = _content(record, "METADATA") or _content(record, "PKG-INFO") or _content(record)
+    metadata = (
+        content_of(record, "METADATA") or content_of(record, "PKG-INFO") or content_of(record)
+    )
     found = re.search(rb"(?m)^Version: *(\S+)", metadata)
     return os.fsdecode(found[1]) if found else Path(record).stem.partition("-")[2]
 
 
 def _version_of_source(location: str) -> str:
     """Return the version in a package that no installer knows, or else a hash of its main file."""
-    source = _content(location, "__init__.py") or _content(location)
+    source = content_of(location, "__init__.py") or content_of(location)
     found = re.search(rb"""(?m)^__version__ *= *["']([\w.+-]+)""", source)
     return found[1].decode() if found else f"build {digest_of(source).hex()[:8]}"
 
 
-def _content(*segments: str) -> bytes:
+def content_of(*segments: str) -> bytes:
+    """Return the bytes of the file at the joined path; none if it cannot be read."""
     with suppress(OSError), open(os_path.join(*segments), "rb", buffering=0) as file:
         return file.read()
     return b""

@@ -8,7 +8,6 @@ See docs/design/keys.md#arguments.
 
 from __future__ import annotations
 
-import dis
 import inspect
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -17,8 +16,9 @@ from functools import cached_property, lru_cache
 from types import CodeType, FunctionType
 from typing import Any, Final
 
-from tiercluster.memoize.code.bytecode import ITEM, Access, Use, analyze
+from tiercluster.memoize.code.bytecode import ITEM, Access, Use, analyze, steps_of
 from tiercluster.memoize.code.origins import is_users
+from tiercluster.memoize.code.writes import Write, looks_first, writes_in
 from tiercluster.values.classes import MAX_CLASSES
 
 from .bookkeeping import is_bookkeeping
@@ -28,7 +28,6 @@ MAX_WRAPPERS: Final = 8  # decorators around a method that are looked through
 _CACHE_NAME = re.compile(r"(?:^|_)(?:cache[ds]?|memos?|memoized)(?:_|$)")
 _CONSTRUCTORS = ("__init__", "__post_init__", "__setstate__")
 _MUTATOR = re.compile(r"(partial_)?fit\w*|train|step|update|append|extend|insert|(add|set)\w*")
-_LOOKUPS = ("hasattr", "getattr")
 _EMPTY_SOURCES = ("LOAD_CONST", "BUILD_MAP")
 
 
@@ -170,23 +169,10 @@ def _is_loaded_by_each_reader(kind: type, name: str) -> bool:
     loaders = [code for code in users if writes[code] & _LOADS]
     if not loaders or _writes(kind, name) - _LOADS - {_Write.RESET}:
         return False
-    checkers = [code for code in loaders if _Write.LOAD in writes[code]]
-    checkers += [code for code in methods for other in loaders if _calls_if_missing(code, other)]
+    checkers = [code for code in methods for loader in loaders if looks_first(code, loader)]
     readers = _with_callers([code for code in users if not writes[code]], methods)
     unprepared = readers - _with_callers(checkers, methods)
     return bool(checkers) and all(re.match("_[^_]", code.co_name) for code in unprepared)
-
-
-def _calls_if_missing(code: CodeType, loader: CodeType) -> bool:
-    """Return whether a method has the form ``if self.model is None: self.load()``."""
-    checks = {*_LOOKUPS, *analyze(loader).assigned}
-    seen = set[str]()
-    for step, is_certain in analyze(code).course:
-        if isinstance(step, Use):
-            if step.path == (loader.co_name,):
-                return not is_certain and bool(seen & checks)
-            seen.update((step.name, *step.path))
-    return False
 
 
 def _with_callers(codes: Sequence[CodeType], methods: Sequence[CodeType]) -> set[CodeType]:
@@ -257,33 +243,17 @@ def _writes_in(code: CodeType, name: str, is_own: bool) -> Iterator[_Write]:
         if use.name != code.co_varnames[0] or use.path[:1] != (name,):
             continue
         if use.access is Access.WRITE and use.path[1:2] in ((), (ITEM,)):
-            test_at = None if is_certain else _test_before(uses, at)
-            yield _write_at(code, uses, at, test_at, is_own)
+            is_guarded = not is_certain and looks_first(code, code)
+            yield _write_at(code, uses, at, is_guarded, is_own)
         elif use.access is Access.WRITE:  # such as ``self._model.limit = limit``
-            if is_own and _reads_arguments(code, uses[:at], uses[at - 1 : at]):
+            if is_own and _is_fed(code, use.path[-1] if use.path[-1] != ITEM else name):
                 yield _Write.CHANGE
         elif len(use.path) > 1 and _MUTATOR.fullmatch(use.path[-1]):
             yield _Write.CHANGE
 
 
-def _test_before(uses: Sequence[Use], at: int) -> int | None:
-    """Return the index of the last check that precedes the write ``uses[at]``, or None.
-
-    A check is a call of `hasattr` or `getattr`, or a read of any attribute that the method also
-    writes, such as an ``_is_loaded`` flag.
-    """
-    own = [use for use in uses if use.name == uses[at].name and use.access is Access.WRITE]
-    written = {use.path[:1] for use in own}
-    for earlier in reversed(range(at)):
-        use = uses[earlier]
-        is_read = use.name == uses[at].name and use.access is not Access.WRITE
-        if use.name in _LOOKUPS or (is_read and use.path[:1] in written):
-            return earlier
-    return None
-
-
 def _write_at(
-    code: CodeType, uses: Sequence[Use], at: int, test_at: int | None, is_own: bool
+    code: CodeType, uses: Sequence[Use], at: int, is_guarded: bool, is_own: bool
 ) -> _Write:
     """Classify one write to an attribute.
 
@@ -291,19 +261,18 @@ def _write_at(
         code: The method.
         uses: The method's uses of variables, in order.
         at: The index of the write.
-        test_at: The index of the check that guards the write; None if there is no check.
+        is_guarded: The method looks first, and does not always write.
         is_own: The class is the user's. A doubtful write then counts as a change, since the user
             can act on the warning.
     """
     name, *rest = uses[at].path
-    if test_at is None:
+    if not is_guarded:
         if not rest and _is_reset(code, name):
             return _Write.RESET
-        may_load = is_own and not rest and not _reads_arguments(code, (), uses)
+        may_load = is_own and not rest and not _is_fed(code, name)
         return _Write.RELOAD if may_load else _Write.CHANGE
     if not rest:
-        is_fed = _reads_arguments(code, uses[:test_at] if is_own else (), uses[test_at:at])
-        return _Write.CHANGE if is_fed else _Write.LOAD
+        return _Write.CHANGE if _is_fed(code, name) else _Write.LOAD
     reads = (use.path for use in uses if use.access is not Access.WRITE)
     is_read = any(path in ((name, ITEM), (name, "get")) for path in reads)
     # ``self._ids[word] = len(self._ids)`` depends on what came before.
@@ -311,47 +280,28 @@ def _write_at(
     return _Write.REMEMBER if rest == [ITEM] and is_read and not is_counted else _Write.CHANGE
 
 
-def _reads_arguments(code: CodeType, before: Sequence[Use], during: Sequence[Use]) -> bool:
-    """Return whether an assigned value may derive from an argument other than ``self``.
-
-    Args:
-        code: The method.
-        before: Earlier uses, which may have copied an argument into a local variable.
-        during: The uses that compute the value.
-    """
-    declared = inspect.getargs(code)
-    parameters = {*declared.args[1:], declared.varargs, declared.varkw}
-    variables = {use.name for use in during if not use.is_global} - {code.co_varnames[0]}
-    if not variables.isdisjoint(parameters):
-        return True
-    return bool(variables) and any(use.name in parameters for use in before)
+def _is_fed(code: CodeType, name: str) -> bool:
+    """Return whether a method writes a value to an attribute that is made from its arguments."""
+    return Write(name, is_from_arguments=True) in writes_in(code)
 
 
 def _is_reset(code: CodeType, name: str) -> bool:
     return all(source in _EMPTY_SOURCES for source in _sources(code, name))
 
 
+@lru_cache(MAX_CLASSES)
 def _sources(code: CodeType, name: str) -> list[str]:
     """Return the name of the instruction that produces the value of each ``x.name = value``.
 
     A name is empty if the instruction is unknown, or loads a truthy constant.
     """
-    return [source for assigned, source in _assignments(code) if assigned == name]
-
-
-@lru_cache(MAX_CLASSES)
-def _assignments(code: CodeType) -> Sequence[tuple[str, str]]:
-    steps = [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
+    steps = list(steps_of(code))
+    stores = (
+        steps[at - 2 : at] for at, step in enumerate(steps) if step[:2] == ("STORE_ATTR", name)
+    )
     return [
-        (step.argval, _source(*steps[at - 2 : at]))
-        for at, step in enumerate(steps)
-        if step.opname == "STORE_ATTR"
+        ""
+        if owner.name == "LOAD_ATTR" or (value.name == "LOAD_CONST" and value.argument)
+        else value.name
+        for value, owner in stores
     ]
-
-
-def _source(value: dis.Instruction, owner: dis.Instruction) -> str:
-    if type(owner.argval) is tuple:  # Python 3.13 merges two loads
-        return owner.opname
-    if owner.opname == "LOAD_ATTR" or (value.opname == "LOAD_CONST" and value.argval):
-        return ""
-    return value.opname

@@ -42,7 +42,7 @@ from tiercluster.values.classes import (
 from . import secrets
 from .cache_attributes import Role, names_in_library, roles
 from .columns import LEAVES
-from .states import is_compared_by_identity, is_standard
+from .states import has_base, is_compared_by_identity, is_standard
 
 MAX_DEPTH: Final = 4  # of the searches for headers and for native objects
 MAX_OPTIONS: Final = 16  # in a private dict of a part; a larger dict is a table of the library
@@ -50,7 +50,7 @@ MAX_OPTIONS: Final = 16  # in a private dict of a part; a larger dict is a table
 _DATABASE_METHODS = ("cursor", "commit", "rollback", "query", "upsert", "scroll", "sql")
 _PLAIN_MODULES = ("builtins", "collections", "functools")
 _HTTP_PACKAGE = lazy_pattern(r"\w*(http|urllib|requests)\w*")
-_MACHINERY = lazy_pattern(
+_MACHINERY = (
     r"_thread\.(lock|RLock)|asyncio\.(locks\.\w+|events\.AbstractEventLoop)|ssl\.SSLContext"
     r"|contextlib\._BaseExitStack|weakref\.ProxyType|logging\.Logger"
     r"|concurrent\.futures\._base\.Executor|\w*http[\w.]*Connector"
@@ -229,7 +229,7 @@ class Settings:
         kind: type = type(value)
         if kind in LEAVES:
             return secrets.masked(value, self._variables, self.secrets) if kind is str else value
-        if _is_machinery(kind):
+        if has_base(kind, _MACHINERY):
             return None
         if derives_from(kind, "http.cookiejar:CookieJar"):
             return ["cookies", *sorted(_cookies_in(value, self._function).items())]
@@ -279,7 +279,7 @@ def _foreign_in(value: Any, client: type, levels: int) -> list[Any]:
     the client's class, and ``levels`` limits the depth of the search.
     """
     kind: Any = type(value)
-    if _is_machinery(kind):
+    if has_base(kind, _MACHINERY):
         return []
     if kind in (list, tuple, dict):
         members = value.values() if kind is dict else value
@@ -335,9 +335,3 @@ def _is_table(kind: type) -> bool:
     is_named_so = kind.__name__.lower().endswith(("dict", "headers", "params"))
     is_plain = kind is dict or _is_of_http(kind) or kind.__name__ == "OrderedDict"
     return is_named_so and is_plain and issubclass(kind, Mapping)
-
-
-@lru_cache(MAX_CLASSES)
-def _is_machinery(kind: type) -> bool:
-    names = (f"{module_of(base)}.{base.__name__}" for base in kind.__mro__)
-    return any(map(_MACHINERY().fullmatch, names))

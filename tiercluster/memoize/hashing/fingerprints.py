@@ -81,6 +81,7 @@ from .references import DataPath, path_in, texts_in, variables_in
 from .secrets import masked_attributes, may_hold_secret
 from .states import (
     State,
+    has_base,
     is_compared_by_identity,
     is_proxy,
     is_record,
@@ -96,7 +97,8 @@ MAX_DEPTH: Final = 50  # of the recursion; what lies deeper waits in a queue
 MAX_OBJECTS: Final = 200_000  # in that queue, for one value; they take a few seconds
 MAX_PATHS: Final = 10_000  # that the libraries' objects in one value may name
 MAX_INLINE: Final = 16  # primitive items of a container that is described anew at each occurrence
-OUTLINE_DEPTH: Final = 3  # to which the members of a set are compared, to put them in order
+OUTLINE_DEPTHS: Final = (1, 4, 16)  # to which a set's members are compared, until all differ
+MAX_OUTLINED: Final = 256  # parts of one object in that comparison
 MEMO: Final[type] = type(cache(len))  # also what `functools.lru_cache` returns
 _BUILT_IN = LEAVES | {tuple, list, dict, set, frozenset}
 _INLINE = frozenset((tuple, list, dict, set))
@@ -107,7 +109,7 @@ _WRAPPED = ("__wrapped__", "py_func", "pyfunc")  # where a decorator's object ke
 _PYDANTIC_CONSTRAINTS = ("pydantic._internal._fields", "_PydanticGeneralMetadata")
 _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 # Classes whose objects report on a computation or schedule it, and do not change its result.
-_INERT = re.compile(
+_INERT = (
     r"logging\.(Logger|LoggerAdapter|Handler)|(structlog|loguru)\..*Logger\w*"
     r"|_thread\.(lock|RLock)|threading\.(_RLock|Semaphore|Condition|Barrier)"
     r"|asyncio\.locks\.(Lock|Semaphore)|concurrent\.futures\._base\.Executor"
@@ -292,6 +294,7 @@ class _Graph:
         self.current: Any = None  # the one that was taken from ``waiting``
         self.classes: dict[int, tuple[list[Any], type]] = {}
         self.singletons: dict[type, dict[int, tuple[str, Any]]] = {}
+        self.outlines: dict[tuple[int, int], tuple[bytes, Any]] = {}  # by id and depth
         self.mere_texts: set[str] = set()  # they name no file, like the version in each tree
         self.objects = 0
         self.users_objects: list[tuple[str, list[Any], list[Any]]] = []  # see `Fingerprint.objects`
@@ -527,7 +530,7 @@ class Description:
         if kind is set or kind is frozenset:
             if len(value) >= MIN_ROWS and columns.are_sortable(value):
                 return [kind.__name__, self._each(sorted(value), levels)]
-            members = (self._each([member], levels) for member in _in_order(value))
+            members = (self._each([member], levels) for member in self._in_order(value))
             return [kind.__name__, *sorted(map(digest_of, members))]
         if self._hash_by and (listed := self._listed_class(value)):
             others = {other: how for other, how in self._hash_by.items() if other is not listed}
@@ -543,6 +546,31 @@ class Description:
         if shape := registered_shape(kind):
             return self._identified(value, shape.components(value), {})
         return self._code(value, levels) or self._object(value, levels)
+
+    def _in_order(self, members: Collection[Any]) -> Collection[Any]:
+        """Sort the members of a set, so that they are numbered alike in every process.
+
+        A set's own order follows addresses and the hash seed. Members are compared ever deeper, as
+        in the Weisfeiler-Leman test. A tie that remains can only cause a miss.
+        """
+        if LEAVES.issuperset(map(type, members)):
+            return members
+        for levels in OUTLINE_DEPTHS:
+            outline = partial(self._outline, levels=levels)
+            if len(set(map(outline, members))) == len(members):
+                break
+        return sorted(members, key=outline)
+
+    def _outline(self, value: Any, levels: int) -> bytes:
+        kind: type = type(value)
+        if kind in LEAVES or not levels:
+            return digest_of(value if kind in LEAVES else [kind.__name__])
+        outlines = self._graph.outlines
+        if (id(value), levels) not in outlines:
+            parts = (self._outline(part, levels - 1) for part in _parts_of(value))
+            found = sorted(parts) if kind in (set, frozenset) else [*islice(parts, MAX_OUTLINED)]
+            outlines[id(value), levels] = digest_of([kind.__name__, found]), value
+        return outlines[id(value), levels][0]
 
     def _each(self, items: Collection[Any], levels: int) -> list[Any]:
         """Describe the items of a collection."""
@@ -584,6 +612,9 @@ class Description:
 
     def _adopt(self, inner: Description) -> None:
         self.definitions.update(inner.definitions)
+        self._adopt_findings(inner)
+
+    def _adopt_findings(self, inner: Description | Constant) -> None:
         self.paths += inner.paths
         self.secrets |= inner.secrets
         self.has_tensors |= inner.has_tensors
@@ -613,11 +644,8 @@ class Description:
     def _constant(self, value: Any, constant: Constant) -> list[Any]:
         self._graph.mutables.append(value)
         self._graph.variables += [(name, os.environ.get(name)) for name in constant.variables]
-        self.paths += constant.paths
-        self.secrets |= constant.secrets
         self.modules.update(constant.modules)
-        self.has_tensors |= constant.has_tensors
-        self.has_store |= constant.has_store
+        self._adopt_findings(constant)
         labels = []
         for name, reference in constant.definitions:
             if isinstance(definition := reference(), type):
@@ -1113,25 +1141,18 @@ def _is_small(container: Any) -> bool:
     return type(container) is not dict or LEAVES.issuperset(map(type, container.values()))
 
 
-def _in_order(members: Collection[Any]) -> Collection[Any]:
-    """Sort the members of a set, so that they are numbered alike in every process.
-
-    A set's own order follows addresses. The sort compares only `OUTLINE_DEPTH` levels; a tie
-    between members that differ further down can only cause a miss.
-    """
-    if LEAVES.issuperset(map(type, members)):
-        return members
-    return sorted(members, key=lambda member: digest_of(_outline(member, OUTLINE_DEPTH)))
-
-
-def _outline(value: Any, levels: int) -> Any:
-    kind: type = type(value)
-    if kind in LEAVES:
-        return value
-    if not levels or callable(value) or _is_disguised(kind):
-        return kind.__name__
-    items = value if kind in (tuple, list) else attributes(value).values()
-    return [kind.__name__, *(_outline(item, levels - 1) for item in islice(items, MAX_INLINE))]
+def _parts_of(value: Any) -> Iterable[Any]:
+    """Return what tells a value from others of its class, as far as that is easily seen."""
+    kind: Any = type(value)
+    if kind in _BUILT_IN:
+        return chain.from_iterable(value.items()) if kind is dict else value
+    if issubclass(type(value), FunctionType | type):
+        return [str(module_of(value)), value.__qualname__]
+    with suppress(Exception):  # raised by its own methods; its description will find that out
+        held, rest, *_ = State({}) if _is_disguised(kind) else state_of(value)
+        caches = roles(kind, tuple(held))
+        return [*(held[name] for name in held if name not in caches), *rest]
+    return ()
 
 
 def _role_with(kind: type, name: str, role: Role, value: Any) -> Role:
@@ -1257,9 +1278,7 @@ def _is_disguised(kind: type) -> bool:
 def is_inert(kind: type) -> bool:
     """Return whether a class only reports on or schedules work, as loggers and locks do."""
     is_limiter = kind.__name__.endswith(("Limiter", "Throttler")) and hasattr(kind, "acquire")
-    if is_limiter and not is_users(kind):
-        return True
-    return any(_INERT.fullmatch(f"{module_of(base)}.{base.__name__}") for base in kind.__mro__)
+    return (is_limiter and not is_users(kind)) or has_base(kind, _INERT)
 
 
 def _is_sentinel(kind: type) -> bool:
@@ -1270,9 +1289,12 @@ def _is_sentinel(kind: type) -> bool:
 
 
 def _singletons(kind: type) -> dict[int, tuple[str, Any]]:
-    """Return the objects of a library's class that its module holds, with their names, by id."""
+    """Return the objects of a library's class that its module holds, with their names, by id.
+
+    An unhashable object is not among them: the program may fill it with its settings.
+    """
     module = module_of(kind)
-    if not is_compared_by_identity(kind) or is_users(kind) or module == "builtins":
+    if kind.__hash__ is None or is_users(kind) or module == "builtins":
         return {}
     if is_proxy(kind):  # such as the flags of Abseil, which the user defines
         return {}
@@ -1290,10 +1312,7 @@ def _known_parts(value: Any) -> tuple[Any, ...] | None:
             return (value._stands_for(),)
         case Enum():
             is_named = type(value).__members__.get(value._name_) is value  # not by ``_missing_``
-            return (
-                value._name_,
-                value._value_ if isinstance(value, Flag) or not is_named else None,
-            )
+            return value._name_, value._value_ if isinstance(value, Flag) or not is_named else None
         case MethodType():
             return (value.__func__, value.__self__)
         case BuiltinFunctionType():

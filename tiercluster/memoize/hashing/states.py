@@ -11,6 +11,7 @@ from __future__ import annotations
 import copyreg
 import re
 import sys
+import threading
 import weakref
 from array import array
 from collections import OrderedDict, defaultdict, deque
@@ -134,6 +135,12 @@ def is_standard(kind: type) -> bool:
     return package_of(kind) in sys.stdlib_module_names
 
 
+@lru_cache(MAX_CLASSES)
+def has_base(kind: type, pattern: str) -> bool:
+    """Return whether the ``module.Class`` of a class or of any base matches a pattern."""
+    return any(re.fullmatch(pattern, f"{module_of(base)}.{base.__name__}") for base in kind.__mro__)
+
+
 def without_notes(held: dict[str, Any]) -> dict[str, Any]:
     """Leave out the docstring and other notes that `functools.wraps` has copied to an object."""
     if "__wrapped__" in held:
@@ -142,7 +149,11 @@ def without_notes(held: dict[str, Any]) -> dict[str, Any]:
 
 
 def _attributes(value: Any) -> dict[str, Any]:
-    return without_notes(attributes(value))
+    held = without_notes(attributes(value))
+    kind: type = type(value)
+    if _is_pickled_its_own_way(kind) and is_users(kind):  # no pickle holds these
+        return {name: part for name, part in held.items() if type(part) is not threading.local}
+    return held
 
 
 def _nonempty_attributes(value: Any) -> dict[str, Any]:
@@ -166,11 +177,8 @@ def _immutable(value: Any) -> State:
     """
     kind: type = type(value)
     loose = vars(value) if kind.__dictoffset__ else {}
-    held = {
-        name: attribute
-        for name, attribute in attributes(value).items()
-        if name[0] != "_" or name in loose
-    }
+    own = attributes(value)
+    held = {name: own[name] for name in own if name[0] != "_" or name in loose}
     return State(held, (_arguments(kind, value),), is_direct=True)
 
 
@@ -243,15 +251,20 @@ def _is_pickle(part: Any) -> bool:
     return type(part) is bytes and part.startswith(_PICKLE_STARTS) and part.endswith(b".")
 
 
+def reducer_of(kind: type) -> Callable[[Any], Any] | None:
+    """Return the function that takes the place of a class's own pickling methods, if any."""
+    if kind is IPv6Address:  # Python 3.11.2 would drop the zone of fe80::1%eth0
+        return lambda address: (type(address), (str(address),))
+    return copyreg.dispatch_table.get(kind)
+
+
 def _reduction(kind: Any, value: Any) -> Any:
     """Return the result of ``__reduce_ex__`` as the library's class ``kind`` defines it.
 
     `object.__reduce_ex__` is avoided, because it would call the overrides of the user's subclass.
     """
-    if registered := copyreg.dispatch_table.get(kind):
+    if registered := reducer_of(kind):
         return registered(value)
-    if kind is IPv6Address:  # Python 3.11.2 would drop the zone of fe80::1%eth0
-        return type(value), (str(value),)
     has_reduce = _overrides(kind, "__reduce__")
     if _overrides(kind, "__reduce_ex__") and (type(value) is kind or not has_reduce):
         return kind.__reduce_ex__(value, _PROTOCOL)
@@ -276,14 +289,14 @@ def _constant(value: Any, name: str) -> State:
 
 
 def _check_no_handle(value: Any) -> None:
-    """Raise TypeError if an object holds a file, a socket, a memory map or thread-local data.
+    """Raise TypeError if an object holds a file, a socket or a memory map.
 
     A pickle without state may only say where to find the data again, as that of shared memory does.
     """
     for attribute in attributes(value).values():
         kind: type = type(attribute)
         base = native_base(kind)
-        if module_of(base) in ("mmap", "_socket", "_io") or base.__name__ == "_local":
+        if module_of(base) in ("mmap", "_socket", "_io"):
             raise TypeError(f"a {type(value).__qualname__} keeps its state elsewhere")
 
 

@@ -27,12 +27,7 @@ from tiercluster.common.file_stamps import Stamp, is_settled, stamp_of
 from tiercluster.common.interpreter import interpreter
 from tiercluster.common.recent import Recent
 from tiercluster.platforms.hashers import Hasher
-from tiercluster.platforms.hashing_process import (
-    Answer,
-    Question,
-    look_up,
-    opened_table,
-)
+from tiercluster.platforms.hashing_process import Answer, Question, look_up, opened_table
 from tiercluster.platforms.paths import os_path
 from tiercluster.platforms.portable import system
 

@@ -157,12 +157,12 @@ class FileRules:
         return self._is_users(read.name, read.reader) or not self._is_software(path)
 
     def _add_looked_for(self) -> None:
-        examined = sorted(self._watch.examined)  # as a library does before it reads natively
+        examined = sorted(self._watch.lookups["examined"])  # as before a native read
         self._add_group(
             None, [name for name in examined if self._is_at_hand(name) or is_remote(name)]
         )
         listed = set(map(self._watch.absolute, self.listed_names()))
-        for name in sorted(self._watch.present):
+        for name in sorted(self._watch.lookups["present"]):
             if self._watch.absolute(name) not in listed and os_path.exists(self.path_of(name)):
                 self._add_lookup(File(name, Kind.PRESENCE))
         for name in chain(self._seen_missing(), self._unseen_missing()):

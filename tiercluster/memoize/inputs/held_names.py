@@ -22,7 +22,6 @@ from tiercluster.values.classes import attributes
 from .files import MAX_FILES
 
 MAX_SEARCHED: Final = 1000  # items of a value that may be names, and places that may be directories
-MAX_NESTING: Final = 6  # containers around a name that a `Search` finds
 MAX_FRUITLESS: Final = 10_000  # items in a row that name nothing, after which a `Search` ends
 SAMPLES: Final = 32  # items that tell whether a longer collection holds names
 
@@ -48,14 +47,24 @@ def strings_in(value: Any) -> list[str]:
         return [value]
     if type(value) is int and abs(value) < 2**64:
         return [str(value)]
-    found = [value]
-    for item in found:  # the list grows during the loop
-        if len(found) >= MAX_SEARCHED:
-            break
-        if type(item) is not str and type(item) not in _NAMELESS:
-            found += islice(_held_by(item), MAX_SEARCHED - len(found))
-    texts = [text_of(item) for item in found if type(item) not in _NAMELESS]
+    items = islice(_items_in([value], _held_by), MAX_SEARCHED)
+    texts = [text_of(item) for item in items if type(item) not in _NAMELESS]
     return [text for text in texts if 0 < len(text) <= MAX_NAME_CHARS]
+
+
+def _items_in(items: Iterable[Any], members: Callable[[Any], Iterable[Any]]) -> Iterator[Any]:
+    """Yield some items, and then their members, breadth first. Each holder is opened once."""
+    seen: dict[int, Any] = {}  # by id, which the reference keeps unique
+    waiting: deque[Any] = deque()
+    while True:
+        for item in items:
+            yield item
+            if type(item) is not str and type(item) not in _NAMELESS and id(item) not in seen:
+                seen[id(item)] = item
+                waiting.append(item)
+        if not waiting:
+            return
+        items = members(waiting.popleft())
 
 
 def held_strings(name: str, value: Any) -> set[tuple[str, str]]:
@@ -134,31 +143,33 @@ class Search:
         self._fruitless = 0
         self.found: list[tuple[str, str]] = []
 
-    def add(self, values: Iterable[Any], around: tuple[int, ...] = ()) -> None:
-        """Search some values. ``around`` has the ids of the containers that they are in."""
-        for value in values:
+    def add(self, values: Iterable[Any], *, is_sample: bool = False) -> None:
+        """Search some values. In a sample, only the start of each long collection is searched."""
+        for item in _items_in(values, partial(self._members, is_sample=is_sample)):
             if self._fruitless >= MAX_FRUITLESS or len(self.found) >= MAX_FILES:
                 return
-            self._fruitless += 1
-            if type(value) in _NAMELESS:
-                continue
-            if issubclass(type(value), (str, PurePath)):
-                for name in self._locate(text := text_of(value)):
-                    self.found.append((text, name))
-                    self._fruitless = 0
-            elif len(around) < MAX_NESTING and id(value) not in around:
-                for column in _columns_of(value):
-                    self._add_column(column, (*around, id(value)))
+            if type(item) in _NAMELESS:
+                self._fruitless += 1
+            elif text := text_of(item):
+                names = list(self._locate(text))
+                self.found += [(text, name) for name in names]
+                self._fruitless = 0 if names else self._fruitless + 1
 
-    def _add_column(self, column: Sequence[Any], around: tuple[int, ...]) -> None:
-        if (size := len(column)) > 2 * SAMPLES:
-            start = len(self.found)
-            self.add((column[n * (size - 1) // (SAMPLES - 1)] for n in range(SAMPLES)), around)
-            sampled = [name for _, name in self.found[start:]]
-            del self.found[start:]
-            if not (sampled and self._is_wanted(sampled)):
-                return
-        self.add(column, around)
+    def _members(self, holder: Any, *, is_sample: bool) -> Iterator[Any]:
+        self._fruitless += 1
+        for column in _columns_of(holder):
+            if is_sample:
+                yield from islice(column, SAMPLES)
+            elif len(column) <= 2 * SAMPLES or self._is_promising(column):
+                yield from column
+
+    def _is_promising(self, column: Sequence[Any]) -> bool:
+        start = len(self.found)
+        last = len(column) - 1
+        self.add((column[n * last // (SAMPLES - 1)] for n in range(SAMPLES)), is_sample=True)
+        sampled = [name for _, name in self.found[start:]]
+        del self.found[start:]
+        return bool(sampled) and self._is_wanted(sampled)
 
 
 def _columns_of(value: Any) -> Iterable[Sequence[Any]]:

@@ -13,7 +13,7 @@ from typing import Final
 
 from tiercluster.platforms.paths import os_path, slashed
 
-from .files import working_directory
+from .named_files import is_specific
 
 MAX_NAMES: Final = 10_000  # strings of a result that are looked up as paths
 MAX_ENTRIES: Final = 10_000  # entries that are examined below the directories that a result names
@@ -33,7 +33,8 @@ def named_outputs(names: Iterable[str], is_written: Callable[[str], bool]) -> li
             the directory before its first wildcard.
         is_written: Tells whether the run has written a path.
     """
-    named = list(filter(_is_specific, dict.fromkeys(map(_fixed_part, islice(names, MAX_NAMES)))))
+    fixed = dict.fromkeys(map(_fixed_part, islice(names, MAX_NAMES)))
+    named = [name for name in fixed if os_path.exists(name) and is_specific(name)]
     inside = _entries_below(filter(os_path.isdir, named))
     return list(filter(is_written, dict.fromkeys(chain(named, inside))))
 
@@ -41,11 +42,3 @@ def named_outputs(names: Iterable[str], is_written: Callable[[str], bool]) -> li
 def _fixed_part(name: str) -> str:
     start, wildcard, _ = slashed(name.removeprefix("file://")).partition("*")
     return os_path.dirname(start) if wildcard else start
-
-
-def _is_specific(path: str) -> bool:
-    """Return whether a path exists, and is neither the working directory nor an ancestor of it."""
-    if not os_path.exists(path):
-        return False
-    start = os_path.join(os_path.realpath(path), "")
-    return not os_path.join(working_directory(), "").startswith(start)

@@ -222,7 +222,7 @@ class Recording:
         the link still points there. Libraries resolve many links of their own, which are returned
         only if the call names and uses them.
         """
-        found = {link for name in list(self._watch.links) for link in self._links_in(name)}
+        found = {link for name in [*self._watch.lookups["link"]] for link in self._links_in(name)}
         if self._files or self._rules.listings:
             named = chain(self._names.places, self._rules.named, self._rules.listed_names())
             if links := {link for name in named for link in self._links_in(name)}:
@@ -292,11 +292,7 @@ class Recording:
                     found[name] = seen[name].value
                 elif uses_any and name in self._names.texts and environment.may_be_named(name):
                     found[name] = os.environ.get(name)
-        return {
-            name: value
-            for name, value in found.items()
-            if not self._watch.leaves_out(f"env:{name}")
-        }
+        return {name: found[name] for name in found if not self._watch.leaves_out(f"env:{name}")}
 
     def _located(
         self, kind: Kind, name: str, pattern: str, state: bytes, also: Sequence[bytes]

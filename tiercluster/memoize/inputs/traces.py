@@ -405,12 +405,9 @@ class Surroundings(NamedTuple):
                 case Kind.OUTPUT:
                     for watch in watching.watches_of_file(name):
                         watch.note_write(name, Reader.USER)
-                case Kind.LINK:
+                case Kind.LINK | Kind.PRESENCE:
                     for watch in watching.watches_of_file(name):
-                        watch.note_link(name)
-                case Kind.PRESENCE:
-                    for watch in watching.watches_of_file(name):
-                        watch.note_present(name)
+                        watch.note_lookup(name, "link" if recorded.kind is Kind.LINK else "present")
                 case Kind.TREE:
                     for watch in watching.watches_of_file(name):
                         watch.note_folder(name, os.fsdecode(recorded.pattern))

@@ -8,6 +8,7 @@ Native code and other processes open files unseen; `named_files` finds those.
 
 from __future__ import annotations
 
+import dis
 import os
 import re
 import stat
@@ -19,6 +20,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from enum import IntEnum
 from functools import lru_cache, partial
+from itertools import islice
 from operator import attrgetter
 from traceback import walk_stack
 from types import CodeType, FrameType, FunctionType
@@ -47,12 +49,16 @@ MAX_WATCHED: Final = files.MAX_FILES  # things of each kind that are noted for o
 # What these open is no data: modules, source lines for tracebacks, and the client's credentials.
 _MACHINERY = ("<frozen importlib", "/importlib/metadata/", "/linecache.py", "/zmq/auth/")
 _EVENT_LOOP = "/asyncio/events.py"  # the frames above this one say nothing about a task
+_IMPORT_NAME = dis.opmap["IMPORT_NAME"]
 _THREAD_POOLS = "concurrent.futures.thread"
 _LOOKUPS = ("get", "__contains__")  # mapping methods that read one variable, never for a copy
 _GLOBS = ("glob", "rglob", "_iglob", "select_wildcard", "select_recursive_step")
 _RESOLVERS = ("realpath", "resolve")  # these give the same path whether or not a file is there
 
-_settings: Recent[CodeType | str, frozenset[str]] = Recent(MAX_MODULES)  # see `settings_read_by`
+IMPORTS: Final = "<module>"
+_loaded: Recent[CodeType | str, frozenset[str]] = Recent(MAX_MODULES)  # see `loaded_by`
+
+Lookup = Literal["present", "link", "examined"]
 
 
 class Reader(IntEnum):
@@ -113,9 +119,8 @@ class Watch:
         appended: The files that were added to ``written`` without being truncated.
         rewritten: The files in ``read`` that were written afterwards.
         absent: The names at which the run has looked for a file or a directory, and found none.
-        present: The names whose existence the user's code has tested, and that exist.
-        links: The symbolic links that the user's code has resolved.
-        examined: The names of the existing files whose status it has asked for in other ways.
+        lookups: The existing names that the user's code has tested for ("present"), the links that
+            it has resolved, and the files whose status it has asked for in other ways ("examined").
         folders: The folders that inner cached calls depend on, with the kinds of their files.
         snapshots: The folders that were passed as a `Path`, as they were before the run.
         made: The directories that the run has created.
@@ -130,6 +135,7 @@ class Watch:
         has_workers: Whether worker processes have existed during the run. Set after its end.
         unpickled: The module and name of the classes and functions that pickles have referred to.
         imports: The modules that Python has begun to import.
+        executed: The source files that were run as modules, other than by an import statement.
         advisories: The libraries and secrets of the cached results that the run has used.
         is_incomplete: There were more than `MAX_WATCHED` things of one kind.
         blinded_by: The event after which some inputs went unseen; empty if there was none.
@@ -146,9 +152,7 @@ class Watch:
         self.appended: set[str] = set()
         self.rewritten: set[str] = set()
         self.absent: dict[str, Reader] = {}
-        self.present: set[str] = set()
-        self.links: set[str] = set()
-        self.examined: set[str] = set()
+        self.lookups: dict[Lookup, set[str]] = {"present": set(), "link": set(), "examined": set()}
         self.folders: set[tuple[str, str]] = set()
         self.snapshots: list[Folder] = []
         self.made: set[str] = set()
@@ -161,6 +165,7 @@ class Watch:
         self.has_workers = False
         self.unpickled: set[tuple[str, str]] = set()
         self.imports: set[str] = set()
+        self.executed: set[str] = set()
         self.advisories: dict[Any, None] = {}
         self.is_incomplete = False
         self.blinded_by = ""
@@ -198,23 +203,15 @@ class Watch:
         if name in self.absent or self._has_room(len(self.absent)):
             self.absent[name] = max(reader, self.absent.get(name, reader))
 
-    def note_present(self, name: str) -> None:
-        if self._has_room(len(self.present)):
-            self.present.add(self._from_start(name))
-
-    def note_link(self, name: str) -> None:
-        if self._has_room(len(self.links)):
-            self.links.add(self._from_start(name))
+    def note_lookup(self, name: str, lookup: Lookup) -> None:
+        if self._has_room(len(self.lookups[lookup])):
+            self.lookups[lookup].add(self._from_start(name))
 
     def note_argument(self, name: str) -> None:
         """Record what is at a `Path` argument that is no file, to tell later what is new there."""
         self.note_directory(name)  # native code may make it
         if os_path.isdir(name):
             self.snapshots.append(Folder(name, self.leaves_out))
-
-    def note_examined(self, name: str) -> None:
-        if self._has_room(len(self.examined)):
-            self.examined.add(self._from_start(name))
 
     def note_folder(self, name: str, kinds: str) -> None:
         if self._has_room(len(self.folders)):
@@ -427,8 +424,8 @@ def _reader_at(frame: FrameType | None, above: int = 0) -> Reader | None:
                 return reader
             case "loop":
                 break
-            case "machinery":
-                return None
+            case "machinery":  # but what the user's module reads while it is imported does count
+                return reader if reader is Reader.USER else None
         frame = frame.f_back
     return reader or Reader.USER  # as in ``asyncio.to_thread(path.read_text)``
 
@@ -482,6 +479,7 @@ def _on_open(frame: FrameType, path: Any, mode: object, flags: int) -> None:
             watch.note_write(name, reader, is_append=True)
         else:
             watch.note_read(name, reader)
+            _remember_if_importing(frame, watch, os_path.abspath(name))
             if flags & os.O_RDWR:
                 watch.note_write(name, reader, is_append=bool(flags & os.O_APPEND))
 
@@ -570,6 +568,17 @@ def _on_import(frame: FrameType, module: str, *details: object) -> None:
         watch.imports.add(module)
 
 
+def _on_exec(frame: FrameType, code: CodeType) -> None:
+    name = code.co_filename
+    if name.endswith(".py") and not is_in_library(name):
+        callers = (caller for caller, _ in walk_stack(frame))
+        cause = next(c for c in callers if _role_of(c.f_code.co_filename) != "machinery")
+        if cause.f_code.co_code[cause.f_lasti] != _IMPORT_NAME and _reader_at(cause):
+            for watch in watches_of_file(name):
+                watch.executed.add(name)
+                _remember(cause, os_path.abspath(name))
+
+
 def _on_find_class(frame: FrameType, module: str, name: str) -> None:
     new = [watch for watch in _watches() if (module, name) not in watch.unpickled]
     if new and _reader_at(frame):
@@ -594,6 +603,7 @@ HANDLERS: dict[str, Callable[..., None]] = {
     "os.putenv": _on_putenv,
     "os.unsetenv": _on_putenv,
     "import": _on_import,
+    "exec": _on_exec,
     "pickle.find_class": _on_find_class,
 }
 
@@ -624,9 +634,8 @@ def _note_lookup(frame: FrameType, path: Any, descriptor: int | None, found: obj
     if not found:
         _on_absent(frame, os.fsdecode(path), descriptor)
     elif _is_called_by_user(frame, _RESOLVERS if is_link else files.EXISTENCE_TESTS):
-        note = Watch.note_link if is_link else Watch.note_present
         for watch in watches_of_file(name := os.fsdecode(path)):
-            note(watch, name)
+            watch.note_lookup(name, "link" if is_link else "present")
     elif stat.S_ISREG(getattr(found, "st_mode", 0)) and descriptor is None:
         _on_examined(frame, os.fsdecode(path))
 
@@ -634,7 +643,7 @@ def _note_lookup(frame: FrameType, path: Any, descriptor: int | None, found: obj
 def _on_examined(frame: FrameType, name: str) -> None:
     if not (is_in_library(name) or _is_within(frame, _GLOBS + _RESOLVERS)) and _reader_at(frame):
         for watch in watches_of_file(name):
-            watch.note_examined(name)
+            watch.note_lookup(name, "examined")
 
 
 def _is_called_by_user(frame: FrameType | None, functions: Collection[str]) -> bool:
@@ -667,35 +676,44 @@ def _opened_as(descriptor: int) -> str:
     return ""
 
 
-def settings_read_by(functions: Iterable[FunctionType], words: Iterable[str]) -> set[str]:
-    """Return the environment variables, such as API endpoints, that libraries read for this code.
+def loaded_by(functions: Iterable[FunctionType], words: Iterable[str]) -> set[str]:
+    """Return what earlier cached calls in this process have loaded through this code.
 
-    This covers all cached calls in the process so far. An API client that is created on first use
-    reads its variables during one call, but the results of later calls depend on them too.
+    A plugin or an API client is loaded during one call, but later results depend on it too.
 
     Args:
         functions: The user's functions.
         words: The names in those functions, which include the names of libraries.
+
+    Returns:
+        The absolute paths of executed files, and the names of the environment variables that select
+        a library's service. For the word `IMPORTS`, the files and variables that imports have read.
     """
     readers: list[CodeType | str] = [*map(attrgetter("__code__"), functions), *words]
-    return set[str]().union(*filter(None, map(_settings.get, readers)))
+    return set[str]().union(*filter(None, map(_loaded.get, readers)))
 
 
-def _remember_setting(frame: FrameType | None, name: str) -> None:
-    """Remember that a library has read an environment variable that selects a service.
-
-    The name is stored for the nearest user function on the stack, and for the library that this
-    function has called. `settings_read_by` looks it up.
-    """
+def _remember(frame: FrameType | None, name: str) -> None:
+    """Store a name for the nearest user function on the stack, and the library that it calls."""
     library = ""
     while frame is not None and not is_users_frame(frame):
         if _role_of(frame.f_code.co_filename) == "reader":
             library = str(frame.f_globals.get("__name__")).partition(".")[0]
         frame = frame.f_back
-    if frame is not None and library:
-        with fork_lock():
-            for reader in (library, frame.f_code):
-                _settings.put(reader, frozenset((name, *(_settings.get(reader) or ()))))
+    if frame is not None:
+        _remember_for(library or frame.f_code, name)
+        _remember_for(frame.f_code, name)
+
+
+def _remember_if_importing(frame: FrameType, watch: Watch, name: str) -> None:
+    modules = (c.f_code.co_filename for c, _ in walk_stack(frame) if c.f_code.co_name == "<module>")
+    if watch.executed and not watch.executed.isdisjoint(modules):
+        _remember_for(IMPORTS, name)
+
+
+def _remember_for(reader: CodeType | str, name: str) -> None:
+    with fork_lock():
+        _loaded.put(reader, frozenset((name, *islice(_loaded.get(reader) or (), MAX_WATCHED))))
 
 
 def on_iteration(names: Iterable[str]) -> None:
@@ -736,6 +754,8 @@ def _note_variable(caller: FrameType, name: str, value: str | None, reader: Read
     for watch in watches_of_variable(name):
         note(watch, name, value, reader)
         lowest = min(lowest, watch.variables[name].reader if name in watch.variables else 0)
-    if lowest and environment.selects_service(name):
-        _remember_setting(caller, name)
+        if reader is Reader.USER:
+            _remember_if_importing(caller, watch, name)
+    if lowest and reader is Reader.LIBRARY and environment.selects_service(name):
+        _remember(caller, name)
     return lowest

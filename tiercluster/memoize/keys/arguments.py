@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
 from inspect import Parameter
 from itertools import pairwise
 from types import FunctionType, MethodType
@@ -14,6 +13,7 @@ from typing import Any, NamedTuple
 from tiercluster.memoize.bugs import unshielded
 from tiercluster.memoize.code.bytecode import Use, analyze, shifts_arguments
 from tiercluster.memoize.hashing.fingerprints import StandsFor
+from tiercluster.memoize.reach.imports import closure_of
 
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 
@@ -44,6 +44,13 @@ def signature_of(function: Callable[..., Any], *, follow_wrapped: bool) -> inspe
         return inspect.signature(function, follow_wrapped=follow_wrapped)
     except ValueError:  # not written in Python
         return inspect.signature(lambda *args, **kwargs: None)
+
+
+def checked_names(option: str, names: Any) -> tuple[str, ...]:
+    """Return the value of an option that lists names. Raise TypeError if it is anything else."""
+    if not isinstance(names, list | tuple | set) or any(type(name) is not str for name in names):
+        raise TypeError(f"{option} must be a list of names, not {names!r}")
+    return tuple(names)
 
 
 def is_generator(function: Callable[..., Any]) -> bool:
@@ -214,10 +221,7 @@ def _shifts(wrapper: Any) -> bool:
     if type(function) is not FunctionType or isinstance(wrapper, StandsFor):
         return False
     code = function.__code__
-    held = dict(getattr(wrapper, "__dict__", {}))
-    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-        with suppress(ValueError):  # not assigned yet
-            held[name] = cell.cell_contents
+    held = {**getattr(wrapper, "__dict__", {}), **closure_of(function)}
     wrapped = [name for name, value in held.items() if value is wrapper.__wrapped__]
     rest = inspect.getargs(code).varargs
     return rest is not None and shifts_arguments(code, rest, code.co_argcount - is_object, wrapped)

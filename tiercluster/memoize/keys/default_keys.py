@@ -61,8 +61,12 @@ from tiercluster.memoize.inputs.traces import Surroundings
 from tiercluster.memoize.inputs.watching import Watch, is_watched
 from tiercluster.memoize.reach.choices import Choices, Chosen
 from tiercluster.memoize.reach.imports import import_ahead
+from tiercluster.memoize.reach.packages import MAX_TOTAL_WORK
 from tiercluster.memoize.reach.reach import (
     INTROSPECTED,
+    SOURCE,
+    UNNOTICED,
+    UNSEEN_FIELDS,
     Reach,
     Tracking,
     UnknownVariable,
@@ -74,10 +78,11 @@ from tiercluster.platforms.paths import os_path
 from tiercluster.values.classes import current_scope, module_of
 from tiercluster.values.keys import Key
 
-from .arguments import Argument, ClassOf, Parameters, seed_parameters
+from .arguments import Argument, ClassOf, Parameters, checked_names, seed_parameters
 
 MAX_REACHES: Final = 64  # reaches of classes and functions in arguments that one function caches
 MAX_NAMED: Final = 3  # files or variables in one message
+VERSION_LABEL: Final = "option version"  # stands for ``version=`` in explanations
 CODE: Final = "its code"  # the answers of `DefaultKeys.slowest_input` that are not values
 FILES: Final = "its files"
 
@@ -85,6 +90,7 @@ _TORCH_MODE = "no_grad or autocast of PyTorch"
 _NONE: Mapping[str, bytes] = MappingProxyType({})
 _CHANGES = "has changed its argument {}, which a hit would not do, so its result is not stored"
 _UNSEEDED = "seeds a random generator with {}, which is None, so all hits return the same draw"
+_NO_FILE = "depends on the file {}, which does not exist"
 _RETURN_IT = "Change a copy and return that"
 _INNER_ARGUMENTS = Caveat(
     "calls a cached function whose depends_on= takes arguments, and will not notice what that does",
@@ -205,6 +211,10 @@ class Call:
         held += [reach.secrets for reach in self.reaches]
         return {name: value for secrets in held for name, value in secrets.items()}
 
+    def has_source_of(self, package: str) -> bool:
+        """Return whether the key covers all files of a package, because it is large."""
+        return any(SOURCE.format(package) in reach.symbols for reach in self.reaches)
+
     def add_file_time(self, seconds: float) -> None:
         self.check_s += seconds
         self.files_s += seconds
@@ -214,10 +224,7 @@ class Call:
         """Return a copy that also has the arguments, code and files of these items of a batch."""
         whole = copy(self)
         calls = [self, *items]
-        whole.arguments = [
-            *self.arguments,
-            *(item for call in items for item in call.arguments[:1]),
-        ]
+        whole.arguments = [*self.arguments, *(item for c in items for item in c.arguments[:1])]
         whole.reaches = list(dict.fromkeys(reach for call in calls for reach in call.reaches))
         whole.hashed = [hashed for call in calls for hashed in call.hashed]
         whole.paths = [path for call in calls for path in call.paths]
@@ -261,11 +268,8 @@ def tracking_of(
         TypeError: An option has the wrong type.
         ValueError: A dependency is invalid.
     """
-    for option, names in (("ignore", ignore), ("untracked", untracked)):
-        if not isinstance(names, list | tuple | set) or any(
-            type(name) is not str for name in names
-        ):
-            raise TypeError(f"{option} must be a list of names, not {names!r}")
+    ignore = checked_names("ignore", ignore)
+    untracked = checked_names("untracked", untracked)
     hash_by = {} if hash_by is None else hash_by
     if not isinstance(hash_by, Mapping) or not all(
         isinstance(kind, type) and callable(how) for kind, how in hash_by.items()
@@ -324,7 +328,7 @@ class DefaultKeys:
         self._caveats = caveats
         self._current: tuple[Reach, str] | None = None
         self._choices: Choices | None = None
-        self._reaches: Recent[tuple[int, frozenset[str]], Reach] = Recent(MAX_REACHES)
+        self._reaches: Recent[object, Reach] = Recent(MAX_REACHES)
 
     def current(self) -> tuple[Reach, str]:
         """Return the function's up-to-date reach, and the code version that follows from it.
@@ -335,11 +339,19 @@ class DefaultKeys:
         current = self._current
         if current is None or not current[0].is_current():
             self._caveats.add(*import_ahead(self.function, self._tracking.leaves_out))
-            reach = self._walk(self.function, self._tracking, is_argument=False)
+            reach = self._walk(self.function, self._tracking)
             self._parameters = Parameters(self.function, self._tracking.ignored)
             self._choices = None
             self._current = current = reach, version_of(digest_of([reach.digest, self.options]))
         return current
+
+    def unanswered(self, caveats: Iterable[Caveat]) -> list[Caveat]:
+        """Return the caveats without those that advise an option which the function has."""
+        has_option = {
+            UNNOTICED: self._tracking.outside is not None,
+            UNSEEN_FIELDS: self.options.get(VERSION_LABEL) != digest_of(None),
+        }
+        return [caveat for caveat in caveats if not has_option.get(caveat.what)]
 
     def version(self) -> str:
         return self.current()[1]
@@ -358,11 +370,8 @@ class DefaultKeys:
     def _settings(self, call: Call) -> dict[str, str]:
         strings = set[str]().union(*(reach.strings for reach in call.own_reaches))
         found = environment.named_settings(call.reaches[0].words, strings)
-        return {
-            name: found[name]
-            for name in found
-            if not self._tracking.leaves_out(name, f"env:{name}")
-        }
+        leaves_out = self._tracking.leaves_out
+        return {name: found[name] for name in found if not leaves_out(name, f"env:{name}")}
 
     def paths_left_out(self, call: Call) -> tuple[str, ...]:
         """Return the path arguments that ``ignore`` or ``hash_by`` covers, with final slashes.
@@ -482,13 +491,7 @@ class DefaultKeys:
             for path in outside.paths():
                 paths[path] = True
                 if not os_path.exists(path):
-                    self._caveats.add(
-                        Caveat(
-                            "depends on the file {}, which does not exist",
-                            path,
-                            "Check that path in depends_on=",
-                        )
-                    )
+                    self._caveats.add(Caveat(_NO_FILE, path, "Check that path in depends_on="))
             for label, validator in outside.validators():
                 inputs[labels.of(object(), label)] = digest_of(validator)
         for path, with_directories in paths.items():
@@ -774,14 +777,12 @@ class DefaultKeys:
 
     # --- code, and the outside ------------------------------------------------------------------
 
-    def _walk(
-        self, root: Any, tracking: Tracking, *, is_argument: bool, beside: Reach | None = None
-    ) -> Reach:
+    def _walk(self, root: Any, tracking: Tracking, **options: Any) -> Reach:
         try:
-            reach = reach_of(root, tracking, self._checkout, is_argument=is_argument, beside=beside)
+            reach = reach_of(root, tracking, self._checkout, **options)
         except UnknownVariable as error:
             raise self._refusal_of_variable(error) from error
-        self._caveats.add(*reach.warnings)
+        self._caveats.add(*self.unanswered(reach.warnings))
         return reach
 
     def _chosen(self, call: Call, reach: Reach) -> Chosen:
@@ -796,7 +797,7 @@ class DefaultKeys:
         except UnknownVariable as error:
             raise self._refusal_of_variable(error) from error
         for found in chosen.reaches:
-            self._caveats.add(*found.warnings)
+            self._caveats.add(*self.unanswered(found.warnings))
         return chosen
 
     def _refusal_of_variable(self, error: UnknownVariable) -> NoKey:
@@ -842,11 +843,13 @@ class DefaultKeys:
         introspected = frozenset(others[0].mentioned.intersection(INTROSPECTED))
         with_large = [reach for reach in others if reach.origin.large]
         beside = max(with_large, key=lambda reach: len(reach.summarized), default=None)
-        key = id(definition), introspected  # a reach keeps its root, and so that id, alive
+        # All or nothing, so that most calls can reuse the reach whatever else they pass.
+        spent = MAX_TOTAL_WORK if sum(reach.work for reach in others) > MAX_TOTAL_WORK else 0
+        key = id(definition), introspected, spent  # a reach keeps its root, and so that id, alive
         reach = self._reaches.get(key)
         if reach is None or reach.origin.beside is not beside or not reach.is_current():
             tracking = self._tracking._replace(outside=None, introspected=introspected)
-            reach = self._walk(definition, tracking, is_argument=True, beside=beside)
+            reach = self._walk(definition, tracking, is_argument=True, beside=beside, spent=spent)
             if "<" not in getattr(definition, "__qualname__", ""):  # a closure may hold much
                 self._reaches.put(key, reach)
         return reach
@@ -859,7 +862,7 @@ class DefaultKeys:
             arguments = None
             if outside.arguments and outside is self._tracking.outside:
                 arguments = self._parameters.by_name(call.args, call.kwargs)
-            elif outside.arguments:
+            elif outside.arguments and self._tracking.outside is None:
                 self._caveats.add(_INNER_ARGUMENTS)
             for label, value in outside.values(arguments):
                 description = Description(labels, self._tracking.hash_by, self._checkout)
@@ -898,7 +901,9 @@ class DefaultKeys:
                 known = _memo_inputs[memo] = Recent(files.MAX_FILES)
             for thing, state in seen.items():
                 known.put(thing, state)
-            for source, now in ((rules, digest), *call.files.items(), *shared, *guessed.items()):
+            # Without a hash of the helper's own code, any change of this function's may matter.
+            code = (rules, digest) if digest else (self._prefix, call.reaches[0].digest)
+            for source, now in (code, *call.files.items(), *shared, *guessed.items()):
                 if (then := known.get(source)) is None:
                     known.put(source, now)
                 elif then != now:
@@ -996,15 +1001,10 @@ class DefaultKeys:
         Raises:
             SerializationError: An input has changed that is not a file made by the function.
         """
-        changed = [
-            label
-            for label, digest in before.inputs.items()
-            if after.inputs.get(label) != digest and not label.startswith("file ")
-        ] + [
-            f"file {path}"
-            for path in sorted({path for path, _ in before.files.items() ^ after.files.items()})
-            if not _is_output(path, before, after, watch)
-        ]
+        labels = sorted(label for label, _ in before.inputs.items() - after.inputs.items())
+        paths = sorted({path for path, _ in before.files.items() ^ after.files.items()})
+        changed = [label for label in labels if not label.startswith("file ")]
+        changed += [f"file {path}" for path in paths if not _is_output(path, before, after, watch)]
         if changed:
             raise SerializationError(
                 f"the {listed(changed)} changed while it was running; call it again afterwards"

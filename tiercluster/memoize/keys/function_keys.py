@@ -25,6 +25,7 @@ from tiercluster.memoize.caveats import Caveats
 from tiercluster.memoize.code.bytecode import analyze, digest_of
 from tiercluster.memoize.code.origins import innermost
 from tiercluster.memoize.code.projects import Home
+from tiercluster.memoize.inputs.depends_on import VARIADIC
 from tiercluster.memoize.inputs.traces import ANYWHERE, Surroundings
 from tiercluster.memoize.reach.reach import Tracking, fingerprint
 from tiercluster.platforms.paths import os_path
@@ -37,7 +38,7 @@ from tiercluster.values.serialization import checked_tags
 
 from .advisories import Advisories
 from .arguments import signature_of
-from .default_keys import Call, DefaultKeys, NoKey
+from .default_keys import VERSION_LABEL, Call, DefaultKeys, NoKey
 
 KeyMaker = str | Callable[..., Key] | None
 Version = int | str | None
@@ -48,8 +49,6 @@ _PRINTED = (int, float, bool, type(None))
 _AS_PRINTED = re.compile(r"None|True|False|nan|-?(inf|[0-9]+(\.[0-9]+)?(e[-+][0-9]+)?)")
 _NUMPY_SCALAR = re.compile(r"u?int\d+|u?longlong|float(16|32|64)|bool_?|str_")
 _PUNCTUATION = re.compile(r"[^\w%]|_")
-
-VERSION_LABEL = "option version"  # stands for ``version=`` in explanations
 
 
 class FunctionKeys:
@@ -313,10 +312,7 @@ class _TemplateArguments:
                 if parameter.default is not parameter.empty
             }
             self._defaults = defaults | self._defaults
-            is_open = any(
-                parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
-                for parameter in listed
-            )
+            is_open = any(parameter.kind in VARIADIC for parameter in listed)
             if not is_open and names <= own.parameters.keys():
                 self._signature = own
                 break

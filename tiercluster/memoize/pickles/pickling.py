@@ -8,16 +8,16 @@ looked at on its way into the pickle:
     a registered type ------------------> by its parts
     an array or a table ----------------> refused if its shape knows of a loss
     an object whose class a global made > by that global, as ``units.Quantity``
-    an object that pickles itself ------> refused if that leaves out an attribute of the user's
+    an object that pickles itself ------> refused if a copy lacks an attribute of the user's
 
-Nothing is loaded on trial: a copy can have effects, such as a second figure in pyplot. Stored
-pickles name the functions of the last section. See docs/design/values.md#signed-pickles.
+A copy can have effects, such as a second figure in pyplot. So a pickle is loaded on trial only if
+it leaves out such an attribute. Stored pickles name the functions of the last section.
+See docs/design/values.md#signed-pickles.
 """
 
 from __future__ import annotations
 
 import copyreg
-import dis
 import io
 import pickle
 import sys
@@ -28,17 +28,17 @@ from contextlib import suppress
 from enum import Enum
 from functools import cached_property, lru_cache, partial
 from importlib import import_module
-from ipaddress import IPv6Address
 from itertools import chain
-from logging import Logger
 from operator import getitem
 from pathlib import PurePath
-from threading import Lock, RLock
 from types import BuiltinFunctionType, FunctionType
 from typing import Any, Final, NamedTuple
 
+from tiercluster.memoize.code.bytecode import analyze
 from tiercluster.memoize.code.origins import globals_in, is_users
-from tiercluster.memoize.hashing.states import is_standard
+from tiercluster.memoize.hashing.fingerprints import Labels
+from tiercluster.memoize.hashing.states import is_standard, reducer_of
+from tiercluster.memoize.reach.variables import Rereading
 from tiercluster.values import shapes
 from tiercluster.values.allowed import code_of
 from tiercluster.values.classes import (
@@ -63,7 +63,7 @@ PROTOCOL: Final = 5
 MAX_STATE_DEPTH: Final = 4  # levels of containers searched for an object's attributes
 
 _SCALARS = frozenset((type(None), bool, int, float, str, bytes))
-_INERT = (type(Lock()), type(RLock()), Logger)  # a class that restores itself may make these anew
+_LEFT_OUT = "the pickle of {} leaves out its {!r}"
 _HOOKS = ("__reduce_ex__", "__reduce__", "__getstate__", "__setstate__")
 _BUILT_IN = (str, bytes, int, float, complex, tuple, list, dict, OrderedDict, defaultdict, deque)
 _FILLING = ("__new__", "__setitem__", "append", "extend")  # pickle calls these to restore contents
@@ -107,7 +107,32 @@ def dump(value: Any, *, is_guarded: bool) -> Dump:
     if "pathlib" in pickler.packages:
         texts += [str(item) for item in held if issubclass(type(item), PurePath)]
     packages = pickler.packages - {"tiercluster"}  # later releases keep our helpers for pickles
-    return Dump(file.getvalue(), [array for [array] in arrays], packages, texts, held)
+    found = Dump(file.getvalue(), [array for [array] in arrays], packages, texts, held)
+    if pickler.doubted:
+        pickler.dump([item for item, _ in pickler.doubted])
+        _check_copies(file.getvalue(), found.arrays, pickler.doubted)
+    return found
+
+
+def _check_copies(
+    stream: bytes, arrays: Sequence[Buffer], doubted: Sequence[tuple[Any, Sequence[str]]]
+) -> None:
+    """Raise `WouldBeLost` unless loading restores the attributes that a pickle leaves out.
+
+    The last of the stream's three pickles lists the ``doubted`` objects.
+    """
+    unpickler = pickle.Unpickler(io.BytesIO(stream), buffers=map(bytearray, arrays))  # noqa: S301
+    *_, copies = (unpickler.load() for _ in range(3))
+    for (item, names), copy in zip(doubted, copies, strict=True):
+        for name in names:
+            if _digest_of(item, name) != _digest_of(copy, name):
+                raise WouldBeLost(_LEFT_OUT.format(type(item).__qualname__, name))
+
+
+def _digest_of(item: Any, name: str) -> bytes | None:
+    """Hash an attribute as far as it can be seen; None if there is none."""
+    held = attributes(item)
+    return Rereading(Labels(), {}, "", is_strict=False).digest(held[name]) if name in held else None
 
 
 def load(stream: bytes, arrays: Iterable[Buffer]) -> Any:
@@ -144,6 +169,7 @@ class _Pickler(pickle.Pickler):
     Attributes:
         packages: The top-level packages of the classes and functions in the pickle.
         expected: Objects, each with attributes that its class's own code must restore.
+        doubted: Objects, each with the names of the attributes that its pickle leaves out.
     """
 
     def __init__(self, file: io.BytesIO, arrays: list[list[Buffer]]) -> None:
@@ -151,6 +177,7 @@ class _Pickler(pickle.Pickler):
         self._met: set[type] = set()
         self.packages: set[str] = set()
         self.expected: list[tuple[Any, dict[str, Any]]] = []
+        self.doubted: list[tuple[Any, list[str]]] = []
 
     def reducer_override(self, item: Any) -> Any:
         """Pickle calls this once for each object that is not a plain scalar or container."""
@@ -161,8 +188,6 @@ class _Pickler(pickle.Pickler):
         if kind in (FunctionType, BuiltinFunctionType):
             self.packages.add(package_of(item))
             return _function_by_name(item)
-        if kind is IPv6Address:  # Python 3.11.2 would drop the zone of fe80::1%eth0
-            return kind, (str(item),)
         if kind not in self._met:
             self._met.add(kind)
             self._meet(kind)
@@ -172,7 +197,7 @@ class _Pickler(pickle.Pickler):
         self.packages.update(_packages_of(kind))
 
     def _reduced(self, item: Any) -> Any:
-        return NotImplemented
+        return reduce(item) if (reduce := reducer_of(type(item))) else NotImplemented
 
     def check(self, value: Any, held: Sequence[Any]) -> None:
         """Check the pickled value as a whole, given all objects in it. A hook for subclasses."""
@@ -234,55 +259,40 @@ class _GuardedPickler(_Pickler):
             raise WouldBeLost("a copy of a plain object() is another object; make it a global")
 
     def _by_its_hooks(self, item: Any) -> Any:
-        """Return the ``__reduce__`` value of an object that customizes its pickling.
-
-        Raises:
-            WouldBeLost: That value lacks an attribute that matters.
-        """
+        """Return the ``__reduce__`` value of an object that customizes its pickling."""
         kind: Any = type(item)
-        reduce = copyreg.dispatch_table.get(kind)
+        reduce = reducer_of(kind)
         reduced: Any = reduce(item) if reduce else item.__reduce_ex__(PROTOCOL)
         if isinstance(reduced, str) or issubclass(kind, Enum):  # it is looked up, not made
             return reduced
         if any(map(is_users, _hooks_of(kind).values())):
             held = _state_of(item)
-            lost = [name for name in _omitted(held, reduced) if not _may_derive(kind, held[name])]
-            self.expected.append((item, held))
+            lost = _omitted(held, reduced)
+            self.expected.append((item, {name: held[name] for name in held if name not in lost}))
         else:
             held = attributes(item)
-            lost = [name for name in _omitted(held, reduced) if _is_added(kind, name, held[name])]
-            self._expect_added(item, held, reduced)
-            self._entrust(kind, reduced)
+            state = reduced[2] if len(reduced) > 2 and type(reduced[2]) is dict else {}
+            # A value such as 1 or None may be in the reduction for another reason.
+            unsure = [name for name in held if type(held[name]) in _SCALARS and name not in state]
+            unsure += _omitted(held, reduced)
+            lost = [name for name in unsure if _is_added(kind, name, held[name])]
+            self._entrust(kind, state)
             if not _omitted(held, reduced):
                 reduced = _without_other_constructor(kind, reduced)
+        for name in lost:  # a trial might open the file again, and so empty it
+            if isinstance(held[name], io.IOBase) and (held[name].closed or held[name].writable()):
+                raise WouldBeLost(_LEFT_OUT.format(kind.__qualname__, name))
         if lost:
-            raise WouldBeLost(f"the pickle of {kind.__qualname__} leaves out its {lost[0]!r}")
+            self.doubted.append((item, lost))
         return reduced
 
-    def _expect_added(self, item: Any, held: Mapping[str, Any], reduced: tuple[Any, ...]) -> None:
-        """Have `load` verify the scalar attributes that the user added to a library's object.
-
-        Finding a value such as 1 or None in the result of ``__reduce__`` does not prove that the
-        attribute is preserved: the value may be there for another reason.
-        """
-        state = reduced[2] if len(reduced) > 2 and type(reduced[2]) is dict else {}
-        kind: type = type(item)
-        added = {
-            name: value
-            for name, value in held.items()
-            if type(value) in _SCALARS and name not in state and _is_added(kind, name, value)
-        }
-        if added:
-            self.expected.append((item, added))
-
-    def _entrust(self, kind: type, reduced: tuple[Any, ...]) -> None:
+    def _entrust(self, kind: type, state: dict[str, Any]) -> None:
         """Skip the check for lost attributes on the values that a library's ``__setstate__`` gets.
 
         A library may set attributes on its own tables, and set them again when it is loaded, as
         statsmodels does with a formula.
         """
-        state = reduced[2] if len(reduced) > 2 else None
-        if type(state) is dict and "__setstate__" in _hooks_of(kind) and not is_users(kind):
+        if "__setstate__" in _hooks_of(kind) and not is_users(kind):
             self._entrusted.update({id(value): value for value in state.values()})
 
 
@@ -368,28 +378,13 @@ def _state_of(item: Any) -> dict[str, Any]:
     by its value.
     """
     kind: Any = type(item)
-    remade = _INERT if _restores_itself(kind) else ()
     is_value = kind.__hash__ not in (None, object.__hash__)
     return {
         name: value
         for name, value in attributes(item).items()
-        if not issubclass(type(value), remade)
         if not isinstance(getattr(kind, name, None), cached_property)
         if not (is_value and name.startswith("_") and name not in _fields_of(kind))
     }
-
-
-def _restores_itself(kind: type) -> bool:
-    return _hooks_of(kind).keys() != {"__getstate__"}
-
-
-def _may_derive(kind: type, held: Any) -> bool:
-    """Return whether an attribute that is missing from a pickle may be recomputed on loading.
-
-    That is assumed for a number, a bool or None, if the class customizes its unpickling. `load`
-    verifies the restored value.
-    """
-    return _restores_itself(kind) and type(held) in _SCALARS - {str, bytes}
 
 
 def _omitted(held: Mapping[str, Any], reduced: tuple[Any, ...]) -> list[str]:
@@ -446,12 +441,8 @@ def _own_slots(classes: Iterable[type]) -> set[str]:
 def _assigns(namespaces: Iterable[Mapping[str, Any]], name: str) -> bool:
     """Whether a function in one of these assigns to an attribute of this name."""
     members = chain.from_iterable(list(namespace.values()) for namespace in namespaces)
-    return any(
-        step.opname == "STORE_ATTR" and step.argval == name
-        for code in chain.from_iterable(map(code_of, members))
-        if name in code.co_names
-        for step in dis.get_instructions(code)
-    )
+    codes = chain.from_iterable(map(code_of, members))
+    return any(name in analyze(code).assigned for code in codes if name in code.co_names)
 
 
 # --- names ----------------------------------------------------------------------------------------

@@ -12,14 +12,18 @@ The bytecode tells what every call imports (`import_ahead`). Other imports, such
 
 Counting the module by its source instead would overlook what it reads while it is imported. For
 that reason no result is stored if such an import has failed, or may have happened in a worker.
+
+No key can follow an import by a computed name. Such a run depends on `loaded_sources` instead.
 """
 
 from __future__ import annotations
 
 import inspect
 import os
+import re
 import sys
-from collections.abc import Callable, Iterator
+import time
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from importlib.util import find_spec, resolve_name
@@ -27,9 +31,23 @@ from itertools import count
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
+from tiercluster.common.recent import Recent
+from tiercluster.errors import SerializationError
 from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.code.bytecode import Access, Import, Use, analyze
-from tiercluster.memoize.code.origins import globals_in, is_users, is_users_package
+from tiercluster.memoize.code.libraries import content_of
+from tiercluster.memoize.code.origins import (
+    MAX_MODULES,
+    file_of,
+    globals_in,
+    is_users,
+    is_users_package,
+)
+from tiercluster.memoize.inputs.files import status_of
+from tiercluster.platforms.paths import os_path
+from tiercluster.values.classes import SCRIPT
+
+from .packages import package_with
 
 MAX_CALL_DEPTH: Final = 50  # of the helpers that are searched for imports
 MAX_SEARCHED: Final = 20_000  # instructions of those helpers
@@ -39,6 +57,8 @@ MAX_WRAPPERS: Final = 50  # around one function
 _SETTERS = ("putenv", "chdir", "seed", "load_dotenv")
 _MUTATORS = ("append", "insert", "extend", "update", "setdefault")
 _SOME_MODULE = ModuleType("unknown")
+_BEGAN_NS = time.time_ns()
+_loaded: Recent[str, tuple[object, int]] = Recent(MAX_MODULES)  # see `_loaded_at`
 
 
 def absolute_name(statement: Import, known: dict[str, Any]) -> str:
@@ -68,6 +88,55 @@ def source_files(name: str) -> list[str]:
         if (spec := find_spec(name)) and spec.has_location and spec.origin:
             return [spec.origin]
     return []
+
+
+def loaded_sources(executed: Iterable[str], is_keyed: Callable[[str], bool]) -> set[str]:
+    """Return the files of the user's modules that a run may have got by computed names.
+
+    Python shows only the first import of a module. So every loaded module counts, beside the files
+    that the run has ``executed``. ``is_keyed`` tells the packages whose files the key has already.
+
+    Raises:
+        SerializationError: A file no longer holds the code that is loaded.
+    """
+    found = set(map(os_path.abspath, executed))
+    for module in list(sys.modules.values()):
+        if not (path := file_of(known := globals_in(module))):
+            continue
+        if (package := package_with(module)) in ("", SCRIPT) or is_keyed(package):
+            found.discard(path)
+        elif (status := status_of(path)) and status.st_ctime_ns > _loaded_at(path, known):
+            raise SerializationError(f"{path} was edited after its import; reload that module")
+        else:
+            found.add(path)
+    return found
+
+
+def shared_variables() -> Iterator[tuple[dict[str, Any], str]]:
+    """Yield the variables of the user's modules that the script names, and so may have set.
+
+    A plugin may read them. Each comes as the globals of its module, and its name.
+    """
+    script = globals_in(sys.modules.get(SCRIPT))
+    source = content_of(file_of(script) or "").decode(errors="replace")
+    words = set(re.findall(r"\b(?!__)\w+", source))
+    held = set(map(id, script.values()))
+    for _, module in sorted(sys.modules.copy().items()):
+        if package_with(module) not in ("", SCRIPT):
+            for name in sorted(words.intersection(known := globals_in(module))):
+                is_data = not (callable(known[name]) or globals_in(known[name]))
+                if is_data and (id(module) in held or script.get(name, script) is known[name]):
+                    yield known, name
+
+
+def _loaded_at(path: str, known: dict[str, Any]) -> int:
+    """Return a Unix time in nanoseconds at which a module's file is taken to match its code."""
+    spec = known.get("__spec__")  # a reload replaces it
+    if (loaded := _loaded.get(path)) is None or loaded[0] is not spec:
+        compiled = status_of(known.get("__cached__") or "")  # an import renews that file
+        loaded = spec, max(compiled.st_ctime_ns, _BEGAN_NS) if compiled else time.time_ns()
+        _loaded.put(path, loaded)
+    return loaded[1]
 
 
 class Workers:

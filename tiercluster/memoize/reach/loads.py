@@ -10,8 +10,6 @@ argument but those that it is stored under.
 
 from __future__ import annotations
 
-import inspect
-from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -19,19 +17,18 @@ from itertools import pairwise
 from types import CodeType, FunctionType, SimpleNamespace
 from typing import Any, Final, NamedTuple
 
-from tiercluster.memoize.code.bytecode import ITEM, Access, Use, analyze, statements_of, steps_of
+from tiercluster.memoize.code.bytecode import analyze, steps_of
 from tiercluster.memoize.code.origins import is_users
+from tiercluster.memoize.code.writes import looks_first, writes_in
 from tiercluster.memoize.hashing.columns import LEAVES
 from tiercluster.values.classes import attributes
 
-from .uses import RECORDERS, static_attribute
+from .uses import static_attribute
 from .variables import MISSING
 
 MAX_LOADED: Final = 10_000  # items of a dict; adding to a larger one is always a change
 
 _ITSELF = ""  # stands for the variable among the attributes of its value
-_LOOKUPS = ("hasattr", "getattr")
-_FILLERS = (*RECORDERS, "setdefault")
 
 
 @dataclass(frozen=True, eq=False)
@@ -47,41 +44,39 @@ class Content(NamedTuple):
 
     Attributes:
         address: The value's id.
-        fullness: A number that grows when something is loaded; 0 for a placeholder such as None.
+        loaded: How many objects it holds; None for a placeholder such as None or False.
         loader: The function of the `cached_property` that has made the value, if any.
     """
 
     address: int = 0
-    fullness: int = 0
+    loaded: int | None = None
     loader: Any = None
 
-
-class _Write(NamedTuple):
-    name: str
-    is_from_arguments: bool
+    def has_more_than(self, before: Content) -> bool:
+        return self.loaded is not None and (before.loaded is None or self.loaded > before.loaded)
 
 
 def contents_of(value: Any) -> dict[str, Content]:
     """Describe a variable's value, and its attributes if it is the user's own object."""
     kind: type = type(value)
-    found = {_ITSELF: Content(id(value), _fullness(value))}
+    found = {_ITSELF: Content(id(value), _count_loaded(value))}
     if kind is SimpleNamespace or is_users(kind):
         for name, held in attributes(value).items():
             member = static_attribute(kind, (name,))
             loader = member.func if type(member) is cached_property else None
-            found[name] = Content(id(held), _fullness(held), loader)
+            found[name] = Content(id(held), _count_loaded(held), loader)
     return found
 
 
-def _fullness(value: Any) -> int:
+def _count_loaded(value: Any) -> int | None:
     kind: type = type(value)
     if value is None or value is False or value is MISSING or kind is object:
-        return 0
+        return None
     if issubclass(kind, dict) and dict.__len__(value) <= MAX_LOADED:
         # New numbers and strings in a dict are usually counts or ids.
         kinds = list(map(type, dict.values(value)))
-        return 1 + len(kinds) - sum(map(LEAVES.__contains__, kinds))
-    return 2 if kind in (list, set) and value else 1
+        return len(kinds) - sum(map(LEAVES.__contains__, kinds))
+    return 1 if kind in (list, set) and value else 0  # what is added to a filled list is no load
 
 
 def loads_between(
@@ -101,7 +96,7 @@ def loads_between(
     changed = [name for name in after if after[name] != before.get(name)]
     if _ITSELF in changed:
         changed = [_ITSELF]
-    if any(after[name].fullness <= before.get(name, Content()).fullness for name in changed):
+    if not all(after[name].has_more_than(before.get(name, Content())) for name in changed):
         return []
     loads = [_load_of(name or variable, after[name], functions) for name in changed]
     return loads if all(load.loaders for load in loads) else []
@@ -119,12 +114,12 @@ def _load_of(name: str, content: Content, functions: Sequence[FunctionType]) -> 
         code = function.__code__
         if name not in (*code.co_names, *code.co_freevars, *code.co_varnames):
             continue
-        writes = [write for write in _writes_in(code) if write.name == name]
+        writes = [write for write in writes_in(code) if write.name == name]
         is_fed = any(write.is_from_arguments for write in writes)
         if is_fed and not _gets_no_arguments(function, functions):
             if code.co_name != "__init__":
                 return Load(name, ())
-        elif writes and any(_looks_first(caller.__code__, code) for caller in functions):
+        elif writes and any(looks_first(caller.__code__, code) for caller in functions):
             loaders.append(function)
     return Load(name, loaders)
 
@@ -144,53 +139,3 @@ def _are_bare_calls(code: CodeType, name: str) -> Iterator[bool]:
             yield from _are_bare_calls(step.argument, name)
         elif step.argument == name:
             yield (following.name, following.argument) == ("CALL", 0)
-
-
-def _looks_first(code: CodeType, writer: CodeType) -> bool:
-    """Return whether code reads something before ``writer``, which it is or calls, writes it."""
-    if code is not writer and writer.co_name not in analyze(code).words:
-        return False
-    written = {write.name for write in _writes_in(writer)}
-    for statement in statements_of(code):
-        for use in statement.uses:
-            words = use.name, *use.path
-            if code is not writer and words[-1] == writer.co_name:
-                return False
-            written.discard(_target_of(use))
-            if written and (use.name in _LOOKUPS or written.intersection(words)):
-                return True
-        written.discard(statement.variable)
-    return False
-
-
-def _writes_in(code: CodeType) -> Iterator[_Write]:
-    """Yield the writes to globals, closure variables, attributes and containers."""
-    declared = inspect.getargs(code)
-    sources = defaultdict[str, set[str]](set)  # the parameters that each local is made from
-    for name in filter(None, (*declared.args, declared.varargs, declared.varkw)):
-        sources[name].add(name)
-
-    def parameters_in(uses: Sequence[Use]) -> set[str]:
-        return {name for use in uses if not use.is_global for name in sources[use.name]}
-
-    for uses, variable in statements_of(code):
-        if variable in (*code.co_varnames, *code.co_cellvars):
-            sources[variable] |= parameters_in(uses)
-        elif variable:
-            yield _Write(variable, bool(parameters_in(uses)))
-        for at, use in enumerate(uses):
-            if name := _target_of(use):
-                # In ``owner[key] = value``, Python evaluates the owner and the key last.
-                place = uses[at:] if use.access is Access.WRITE else [use]
-                yield _Write(name, not parameters_in(uses) <= parameters_in(place))
-
-
-def _target_of(use: Use) -> str:
-    """Return the variable or attribute that a use assigns or adds to; empty for a read."""
-    if use.access is Access.WRITE:
-        path = *use.path, use.target
-    elif use.path and use.path[-1] in _FILLERS:
-        path = use.path[:-1]
-    else:
-        return ""
-    return next((name for name in reversed(path) if name not in (ITEM, "")), use.name)

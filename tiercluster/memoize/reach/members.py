@@ -91,6 +91,15 @@ def is_special_data(name: str, member: Any) -> bool:
     return type(member) not in kinds and not is_wrapper(member)
 
 
+def is_table_of_library(kind: type, name: str, member: Any) -> bool:
+    """Return whether a member is a dict of names that a library's base class has, too.
+
+    Such a base mostly makes one for each subclass, in an order that may follow the hash seed.
+    """
+    is_of_names = issubclass(type(member), dict) and set(map(type, member)) <= {str}
+    return is_of_names and any(name in vars(base) and not is_users(base) for base in kind.__mro__)
+
+
 def member_content(member: Any) -> Any:
     """Return the functions inside a standard descriptor, or any other member unchanged."""
     kind = type(member)

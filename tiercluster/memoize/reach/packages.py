@@ -1,8 +1,9 @@
 """Packages of the user's that are too large to follow, such as a checkout of SymPy.
 
 A walk has a `Budget` for each package. A package that exceeds it is *large*, and the walk begins
-again. The package then counts by its `Sources`, and by the `summaries` of its variables. A process
-reads both once, for all functions. See docs/design/keys.md#large-packages.
+again. Once a key has taken `MAX_TOTAL_WORK`, all packages are large. A large package counts by its
+`Sources`, and by the `summaries` of its variables. A process reads both once, for all functions.
+See docs/design/keys.md#large-packages.
 """
 
 from __future__ import annotations
@@ -12,7 +13,6 @@ import re
 import sys
 from collections import Counter
 from collections.abc import Collection, Iterator
-from contextlib import suppress
 from functools import lru_cache, partial
 from itertools import takewhile
 from types import FunctionType, ModuleType
@@ -20,20 +20,28 @@ from typing import Any, Final
 
 from blake3 import blake3
 
+from tiercluster.common.file_stamps import stamp_of
 from tiercluster.memoize.code.bytecode import digest_of
-from tiercluster.memoize.code.libraries import locations_of
-from tiercluster.memoize.code.origins import MAX_MODULES, file_of, globals_in, is_users, module_name
+from tiercluster.memoize.code.libraries import content_of, locations_of
+from tiercluster.memoize.code.origins import (
+    file_of,
+    globals_in,
+    is_users,
+    is_users_package,
+    module_name,
+)
+from tiercluster.memoize.inputs.files import status_of
 from tiercluster.platforms.paths import os_path, slashed
-from tiercluster.platforms.portable import system
 from tiercluster.values.classes import SCRIPT, module_of
 
 from .variables import Guards
 
 # An instruction, a variable's share or a value is one unit of work, of about 10 microseconds.
 MAX_WORK: Final = 40_000  # of one walk in one package
+MAX_TOTAL_WORK: Final = 3 * MAX_WORK  # for one key, in all packages and walks
 WORK_OF_VARIABLE: Final = 5
 MAX_DEFINITIONS: Final = 100  # in one variable; a larger table of functions takes all of the budget
-MIN_LARGE_BYTES: Final = 100_000  # a package with less source is followed, whatever that takes
+MIN_LARGE_BYTES: Final = 100_000  # a package with less source is followed while the total allows
 MAX_FOLLOWED_BYTES: Final = 2_000_000  # with more, it has a budget only for its own functions
 MAX_SOURCES: Final = 20_000  # files whose hash is remembered
 
@@ -43,42 +51,55 @@ _SETTINGS = re.compile(r"(?i)(\b|_)(conf|config\w*|settings?|options|defaults|pa
 
 
 class TooLarge(Exception):
-    """A package of the user's has too much code to analyze function by function for a key."""
+    """The user has too much code to analyze function by function. ``large`` names the packages."""
 
-    def __init__(self, package: str) -> None:
-        super().__init__(package)
-        self.package = package
+    def __init__(self, large: frozenset[str]) -> None:
+        self.large = large
+
+
+class _AllPackages(frozenset[str]):
+    """Contains all packages of the user's. Iterating gives only those that were found large."""
+
+    def __contains__(self, package: object) -> bool:
+        return package not in ("", SCRIPT) and is_users_package(str(package))
 
 
 class Budget:
-    """Limits the work that one walk may spend on each of the user's packages.
+    """Limits the work that one walk may spend on each of the user's packages, and on all.
 
     It counts work and not time, so that all processes find the same packages too large.
 
     Args:
         large: The packages that are already known to be too large.
         home: The package of the cached function, or of the definition in an argument.
+        total: The work that earlier walks have spent on the same key.
     """
 
-    def __init__(self, large: Collection[str], home: str) -> None:
+    def __init__(self, large: frozenset[str], home: str, total: int) -> None:
         self._spent = Counter[str]()
-        self._exempt = {"", SCRIPT, *large}
+        self._large = large
         self._home = home
+        self.total = total
 
     def spend(self, package: str, work: int, definitions: int = 0) -> None:
         """Add to the work spent on analyzing a package's code for a cache key.
 
-        More than `MAX_DEFINITIONS` ``definitions`` use up the whole budget at once.
+        More than `MAX_DEFINITIONS` ``definitions`` use up the package's budget at once.
 
         Raises:
             TooLarge: The package must be hashed by its source files and variables instead.
         """
+        self.total += work
+        if package in ("", SCRIPT) or package in self._large:
+            return
+        if self.total > MAX_TOTAL_WORK:
+            raise TooLarge(_AllPackages({*self._large, package}))
         self._spent[package] += work + (MAX_WORK if definitions > MAX_DEFINITIONS else 0)
         is_spent = self._spent[package] > MAX_WORK
-        if package not in self._exempt and (is_spent or package != self._home):
+        if is_spent or package != self._home:
             limit = MIN_LARGE_BYTES if is_spent else MAX_FOLLOWED_BYTES
             if _size_bytes(locations_of(package)) >= limit:
-                raise TooLarge(package)
+                raise TooLarge(self._large | {package})
 
 
 def package_with(definition: Any) -> str:
@@ -198,7 +219,7 @@ def sources_of(package: str) -> Sources:
     return sources
 
 
-@lru_cache(MAX_MODULES)
+@lru_cache(MAX_SOURCES)
 def _sources_at(package: str, locations: tuple[str, ...]) -> Sources:
     return Sources(package)
 
@@ -218,31 +239,22 @@ def _words_in(pattern: str, text: str) -> list[set[str]]:
 @lru_cache(MAX_SOURCES)
 def _text_naming(package: str, path: str, stamp: object) -> str:
     """Return the text of a Python file if it mentions the package, or an empty string."""
-    content = _content(path) if path.endswith(".py") else b""
+    content = content_of(path) if path.endswith(".py") else b""
     return content.decode(errors="replace") if package.encode() in content else ""
 
 
 @lru_cache(MAX_SOURCES)
 def _file_digest(path: str, stamp: object) -> bytes:
-    return blake3(_content(path).replace(b"\r\n", b"\n")).digest()  # as Python reads it
+    return blake3(content_of(path).replace(b"\r\n", b"\n")).digest()  # as Python reads it
 
 
-def _content(path: str) -> bytes:
-    with suppress(OSError), open(path, "rb", buffering=0) as file:
-        return file.read()
-    return b""  # then Python cannot import it either
-
-
-def _stamp(path: str) -> tuple[int, int, int]:
-    with suppress(OSError):
-        status = system.stat(path)
-        return status.st_size, status.st_mtime_ns, status.st_ctime_ns
-    return 0, 0, 0
-
-
-@lru_cache(MAX_MODULES)
+@lru_cache(MAX_SOURCES)
 def _size_bytes(locations: tuple[str, ...]) -> int:
-    return sum(_stamp(path)[0] for _, path in _files(locations))
+    return sum(status.st_size for _, path in _files(locations) if (status := status_of(path)))
+
+
+def _stamp(path: str) -> object:
+    return (status := status_of(path)) and stamp_of(status)
 
 
 def _files(locations: Collection[str]) -> Iterator[tuple[str, str]]:

@@ -22,10 +22,7 @@ from enum import Enum, auto
 from fnmatch import fnmatchcase
 from functools import cached_property, partial
 from pathlib import Path
-from types import (
-    FunctionType,
-    ModuleType,
-)
+from types import FunctionType, ModuleType
 from typing import Any, Final, NamedTuple, get_args
 
 from tiercluster.common.recent import Recent
@@ -50,6 +47,7 @@ from tiercluster.memoize.code.origins import (
     module_name,
     portable,
 )
+from tiercluster.memoize.code.writes import FILLERS
 from tiercluster.memoize.hashing.changes import Fingerprint, adopt_fills, advice_for_change
 from tiercluster.memoize.hashing.columns import LEAVES
 from tiercluster.memoize.hashing.constants import CONSTANTS
@@ -72,7 +70,14 @@ from tiercluster.values.classes import SCRIPT, attributes, module_of, named_clas
 from tiercluster.values.shapes import library_name
 
 from .draws import Draws, draws_in
-from .imports import absolute_name, closure_of, first_unimported, may_prepare, source_files
+from .imports import (
+    absolute_name,
+    closure_of,
+    first_unimported,
+    may_prepare,
+    shared_variables,
+    source_files,
+)
 from .loads import Content, Load, contents_of, loads_between, may_load
 from .members import (
     annotations_of,
@@ -81,6 +86,7 @@ from .members import (
     is_bare,
     is_derived,
     is_special_data,
+    is_table_of_library,
     libraries_of,
     member_content,
 )
@@ -88,17 +94,10 @@ from .packages import WORK_OF_VARIABLE, Budget, Sources, TooLarge, package_with,
 from .selections import WHOLE, Selection, is_plain
 from .summaries import Binding, Summary, guard_of, imported_by, named_in, summary_of
 from .tallies import methods_called_by, tallies_of
-from .texts import (
-    Language,
-    imports_in,
-    library_words,
-    stored_tables,
-    uses_in,
-    uses_in_hints,
-)
+from .texts import Language, imports_in, library_words, stored_tables, uses_in, uses_in_hints
 from .uses import (
-    RECORDERS,
     handed_on,
+    is_import,
     is_lookup,
     leads_to_input,
     may_change,
@@ -121,6 +120,7 @@ from .variables import (
 )
 
 MAX_MERGING_WALKS: Final = 8  # after these, copies count separately, which can only cause a miss
+MAX_MEMO_WORK: Final = 4000  # for hashes that serve only a warning; see `Reach.memos`
 MAX_OWN_CHANGES: Final = 1024  # variables whose change by a cached function is remembered
 OWN_CHANGE: Final = "changes {}, which it also reads"  # the caveat; only a run shows it
 
@@ -130,7 +130,10 @@ INTROSPECTED: Final = {
     "__annotations__": ("get_type_hints", "get_annotations", "annotation"),
     "__subclasses__": (),
 }
-_UNNOTICED = "will not notice changes of {}"
+UNNOTICED: Final = "will not notice changes of {}"  # the caveats that ``depends_on`` answers
+UNSEEN_FIELDS: Final = "will not notice changes of the fields of its {} classes"  # and ``version``
+SOURCE: Final = "source of the package {}"  # the label of a large package's files
+_LIST_IT = "List that in depends_on="
 _ROOT = "the callable"
 _MODULE_NOTES = ("__name__", "__file__", "__package__", "__spec__", "__builtins__")
 
@@ -215,6 +218,7 @@ class _Origin(NamedTuple):
         is_argument: The root was passed to a cached function.
         beside: Another reach in the same key, whose work on large packages is not repeated.
         large: The packages that are known to be too large to follow.
+        spent: The work of earlier walks for the same key; see `Budget`.
     """
 
     root: Any
@@ -223,6 +227,7 @@ class _Origin(NamedTuple):
     is_argument: bool
     beside: Reach | None
     large: frozenset[str]
+    spent: int
     choosers: frozenset[str] = frozenset()  # the root's parameters that may be keys in routes
     widening: _Widening | None = None
     chosen: tuple[Reach, Choice] | None = None  # instead of walking, read what the keys choose
@@ -234,12 +239,11 @@ class _Variable(NamedTuple):
 
     place: _Place
     address: int
-    digest: bytes
-    definitions: Mapping[str, Any]
-    paths: Sequence[str]
-    has_tensors: bool
-    is_mutable: bool
     fingerprint: Fingerprint
+    definitions: Mapping[str, Any] = {}
+    paths: Sequence[str] = ()
+    has_tensors: bool = False
+    is_mutable: bool = True
     summary: Summary | None = None
     contents: Mapping[str, Content] = {}
 
@@ -338,6 +342,7 @@ def reach_of(
     *,
     is_argument: bool = False,
     beside: Reach | None = None,
+    spent: int = 0,
 ) -> Reach:
     """Find and hash all of the user's code and variables that a definition can get to by name.
 
@@ -347,6 +352,7 @@ def reach_of(
         checkout: The project's directory, or an empty string.
         is_argument: The root is in an argument.
         beside: Another reach in the same key, whose work on large packages is not repeated.
+        spent: The work that counts as spent on that key already.
 
     Raises:
         UnknownVariable: A closure variable has no fingerprint.
@@ -356,15 +362,14 @@ def reach_of(
     is_called = not is_argument and beside is None  # with the very arguments that are in the key
     if is_called and type(root) is FunctionType and "__signature__" not in vars(root):
         choosers = frozenset(parameters_of(root.__code__)) - tracking.ignored
-    return _reach_from(
-        _Origin(root, tracking, checkout, is_argument, beside, large=large, choosers=choosers)
-    )
+    origin = _Origin(root, tracking, checkout, is_argument, beside, large, spent, choosers)
+    return _reach_from(origin)
 
 
 def store_caveat(label: str, name: str) -> Caveat:
     """Return the warning about a variable or argument that holds a client of a data store."""
     remedy = "List a function that returns the version of that data in depends_on="
-    return Caveat(_UNNOTICED, f"the data behind the {label}", remedy, name)
+    return Caveat(UNNOTICED, f"the data behind the {label}", remedy, name)
 
 
 def _reach_from(origin: _Origin) -> Reach:
@@ -412,6 +417,7 @@ class Reach:
         importers: The labels of the functions that may import those modules.
         outsides: The ``depends_on`` of the cached functions that were reached.
         warnings: What the code reads that is not in ``symbols``.
+        computed_imports: The same for imports by computed names, which only a run can see.
         unseen_defaults: The same for the root's defaults, by parameter. They matter only if used.
         mentioned: The attributes that the code reads, and its strings.
         words: The attributes and globals that the code reads, and the fields of its classes.
@@ -434,6 +440,7 @@ class Reach:
         widened_guards: The guards that `widened` has added.
         guards: While these hold, the reach is current.
         summarized: The labels of the variables of large packages, also in the reach beside it.
+        work: What finding it has taken, in the units of `Budget`, with the origin's ``spent``.
     """
 
     origin: _Origin
@@ -451,6 +458,7 @@ class Reach:
     importers: set[str] = field(default_factory=set)
     outsides: list[Outside] = field(default_factory=list)
     warnings: list[Caveat] = field(default_factory=list)
+    computed_imports: list[Caveat] = field(default_factory=list)
     unseen_defaults: dict[str, Caveat] = field(default_factory=dict)
     mentioned: set[str] = field(default_factory=set)
     words: set[str] = field(default_factory=set)
@@ -471,6 +479,7 @@ class Reach:
     spoken: set[str] = field(default_factory=set)
     choices: dict[str, Choice] = field(default_factory=dict)
     summarized: set[str] = field(default_factory=set)
+    work: int = 0
     guards: Guards = field(default_factory=Guards)
     widened_guards: Guards = field(default_factory=Guards)
     _loaders: dict[str, set[bytes]] = field(default_factory=dict)
@@ -495,12 +504,19 @@ class Reach:
 
     @cached_property
     def memos(self) -> dict[Any, bytes]:
-        """The helpers under `functools.cache` and the ``loads``, with hashes of what fills them."""
+        """The helpers under `functools.cache` and the ``loads``, with hashes of what fills them.
+
+        A helper's hash is empty if the walks for the helpers before it have taken `MAX_MEMO_WORK`.
+        """
         found = dict.fromkeys(self.memo_options, b"")
+        work = 0
         for memo, tracking in self.memo_options.items():
+            if work >= MAX_MEMO_WORK:
+                break
             with suppress(UnknownVariable):  # this reach has warned of it
                 reach = reach_of(memo.__wrapped__, tracking, checkout_of(memo), beside=self)
                 found[memo] = reach.digest
+                work += reach.work
         for load in self.loads:
             with suppress(UnknownVariable):
                 found[load] = digest_of(sorted(self._digests_of_loaders(load)))
@@ -593,11 +609,8 @@ class Reach:
         now = _derive(self.origin, frozenset())
         if now.digest == self.digest:  # at most, equal copies have come or gone
             return []
-        changed = [
-            label
-            for label, symbol in self.symbols.items()
-            if now.symbols.get(label, symbol) != symbol
-        ]
+        old = self.symbols
+        changed = [label for label in old if now.symbols.get(label, old[label]) != old[label]]
         changed = [label for label in changed if not self._adopt_fills(label, now)]
         own = {label: writers for label in changed if (writers := self._writers(label, now))}
         for label, writers in own.items():
@@ -608,14 +621,16 @@ class Reach:
         """Remember a change that the code has made, and whether it has only loaded so far."""
         own = filter(self._is_own, self.changes)
         earlier = next((change for change in own if change.before.place == before.place), None)
-        if earlier and earlier.digest == after.digest:  # this run has added nothing to it
+        if (
+            earlier and earlier.digest == after.fingerprint.digest
+        ):  # this run has added nothing to it
             return
         loads = loads_between(before.place[1], before.contents, after.contents, self.functions)
         if earlier and loads:
             by_name = {load.name: load for load in (*loads, *earlier.loads)}
             loads = list(by_name.values()) if earlier.loads else []
         is_in_place = before.address == after.address
-        change = _OwnChange(after.digest, before, writers, is_in_place, loads)
+        change = _OwnChange(after.fingerprint.digest, before, writers, is_in_place, loads)
         _own_changes.put(before.place, change)
 
     def _adopt_fills(self, label: str, now: Reach) -> bool:
@@ -652,7 +667,8 @@ def _derive(origin: _Origin, reverted: frozenset[_Place]) -> Reach:
     try:
         reach = walk.read_choice(*chosen) if chosen else walk.run()
     except TooLarge as error:
-        return _derive(origin._replace(large=origin.large | {error.package}), reverted)
+        return _derive(origin._replace(large=error.large, spent=walk.budget.total), reverted)
+    reach.work = walk.budget.total
     merged = _merged_symbols(origin, reverted) if walk.has_met_copies else None
     reach.counted = merged or reach.symbols
     reach.digest = digest_of(sorted(reach.counted.items()))
@@ -726,9 +742,8 @@ class _Walk:
         self._visited: set[tuple[str, frozenset[str], int]] = set()
         self._visiting = ""  # the label of the current definition
         self._package = ""  # that of the current definition, if it is the user's
-        self._budget = Budget(
-            origin.large, package_with(origin.root if origin.is_argument else self._called)
-        )
+        home = package_with(origin.root if origin.is_argument else self._called)
+        self.budget = Budget(origin.large, home, origin.spent)
         self._values: dict[int, object] = {}  # all that were read, by id
         self._bindings: dict[tuple[int, str], Binding] = {}
         self._sources: dict[str, Sources] = {}
@@ -829,11 +844,8 @@ class _Walk:
             return self._class(label, definition, context.but(Unknown.WARN))
         if type(definition) is MEMO:
             if package_with(innermost(definition)) not in self._origin.large:
-                options = Tracking(
-                    context.tracking.untracked,
-                    context.tracking.hash_by,
-                    function=self._origin.tracking.function,
-                )
+                untracked, hash_by, *_ = context.tracking
+                options = Tracking(untracked, hash_by, function=self._origin.tracking.function)
                 self._found.memo_options[definition] = options
             return None
         # A module that is passed around, or given to `getattr`: any of its names may be used.
@@ -907,23 +919,13 @@ class _Walk:
             read = self._read(place, label, _constant((summary.digest, *held)), context)
             return read._replace(address=0, is_mutable=True, summary=summary)
         whole = Fingerprint(summary.digest, summary.digest)
-        return _Variable(
-            place,
-            0,
-            whole.digest,
-            {},
-            (),
-            has_tensors=False,
-            is_mutable=True,
-            fingerprint=whole,
-            summary=summary,
-        )
+        return _Variable(place, 0, whole, summary=summary)
 
     def _add_sources(self, package: str) -> Sources:
         if package not in self._sources:
             self._sources[package] = sources = sources_of(package)
             self._guards.expect(sources.current, sources.current())
-            self._found.symbols[f"source of the package {package}"] = sources.digest
+            self._found.symbols[SOURCE.format(package)] = sources.digest
         return self._sources[package]
 
     # --- variables ------------------------------------------------------------------------------
@@ -963,7 +965,7 @@ class _Walk:
         variable = read()
         self._found.spans[label] = start, self._guards.position()
         self._found.variables[label] = variable = self._before_own_change(label, variable, context)
-        self._found.symbols[label] = variable.digest
+        self._found.symbols[label] = variable.fingerprint.digest
         self._found.has_tensors |= variable.has_tensors
         return variable
 
@@ -1002,7 +1004,7 @@ class _Walk:
         digest = whole.digest
         # The user's data takes the time that it takes. Only reading it again is work of the walk.
         repeated = sum(map(self._values.__contains__, reading.values))
-        self._budget.spend(self._package, WORK_OF_VARIABLE + repeated, len(reading.definitions))
+        self.budget.spend(self._package, WORK_OF_VARIABLE + repeated, len(reading.definitions))
         self._values |= reading.values
         if (constant := reading.constant_for(value)) and not constant.variables:
             self._guards.expect(lambda: CONSTANTS.get(id(getter())), constant)
@@ -1021,8 +1023,7 @@ class _Walk:
         self._found.held.update(held)
         self._found.getters.append(_getter_of(selection, reading) if selection else getter)
         self._found.secrets |= reading.secrets
-        if reading.has_store and context.tracking.outside is None:
-            self._found.warnings.append(store_caveat(label, name))
+        # One warning is enough: ``hash_by`` also ends those of a store and of a change.
         if reading.unseen:
             subject = f"the {label} ({reading.unseen})"
             remedy = "Say what identifies such a value with hash_by="
@@ -1031,21 +1032,26 @@ class _Walk:
                 self._found.unseen_defaults[name] = warning
             elif context.unknown is Unknown.WARN:
                 self._found.warnings.append(warning)
+        elif reading.has_store and context.tracking.outside is None:
+            self._found.warnings.append(store_caveat(label, name))
         is_mutable = reading.is_volatile or not reading.guards.is_empty
         contents = {} if selection else contents_of(value)
         found = reading.definitions, reading.paths, reading.has_tensors
-        return _Variable(place, id(value), digest, *found, is_mutable, whole, contents=contents)
+        return _Variable(place, id(value), whole, *found, is_mutable, contents=contents)
 
     def _before_own_change(self, label: str, variable: _Variable, context: _Context) -> _Variable:
         change = _own_changes.get(variable.place)
         name = variable.place[1]
-        if change is None or change.digest != variable.digest:
+        if change is None or change.digest != variable.fingerprint.digest:
             return variable
         self._found.changes.append(change)
         if variable.place not in self._reverted:
             return variable
         self._found.loads += change.loads
-        if context.unknown is not Unknown.PASS and not change.loads:
+        has_warning = any(
+            said.name == name and label in said.subject for said in self._found.warnings
+        )
+        if context.unknown is not Unknown.PASS and not (change.loads or has_warning):
             remedy = "A hit does not repeat that, so make the change in the caller"
             if change.is_in_place:
                 remedy += f". {advice_for_change(change.before.fingerprint, variable.fingerprint)}"
@@ -1076,8 +1082,7 @@ class _Walk:
             inner_label = f"{part.strip('_')} of the {label}"
             self._variable(owner, use.name, inner_label, inner, context)
             if inner() is MISSING and context.unknown is not Unknown.PASS:
-                remedy = "List that in depends_on="
-                warning = Caveat(_UNNOTICED, f"the {inner_label}", remedy, use.name)
+                warning = Caveat(UNNOTICED, f"the {inner_label}", _LIST_IT, use.name)
                 self._found.warnings.append(warning)
         is_log = use.access is Access.LOG
         if (
@@ -1115,17 +1120,14 @@ class _Walk:
             if name in self._found.assigned:
                 continue
             value: Any = getter()
+            self._guards.expect(getter, value)
             # A library may replace None by an empty value at first use.
             if type(value) in (dict, str) and not value:
-                self._guards.expect(getter, value)
                 self._guards.contents(value)
-            elif value is None or callable(value) or globals_in(value):
-                self._guards.expect(getter, value)
             elif type(value) is str and is_secret(name, value) and value in os.environ.values():
                 # This must count like None: a library may copy its variable here at first use.
-                self._guards.expect(getter, value)
                 self._found.secrets[f"{module_name(known)}.{name}"] = value
-            else:
+            elif not (value is None or callable(value) or globals_in(value)):
                 self._global(known, Use(name, is_global=True), context)
 
     def _global(self, known: dict[str, Any], use: Use, context: _Context) -> str | None:
@@ -1137,17 +1139,22 @@ class _Walk:
             self._found.directories.add(os_path.dirname(file))
         if use.name in _MODULE_NOTES or _is_untracked(context, name, getter()):
             return None
-        self._warn_of_lookup(known, getter(), use)
+        self._lookup(known, getter(), use, context)
         if use.name not in known and use.name not in self._found.assigned:  # mostly a built-in
             self._guards.expect(getter, MISSING)
             return None
         return self._used(known, f"global {name}", getter, use, context.but(Unknown.WARN))
 
-    def _warn_of_lookup(self, known: Mapping[str, Any], value: Any, use: Use) -> None:
+    def _lookup(self, known: Mapping[str, Any], value: Any, use: Use, context: _Context) -> None:
+        """Note a use that finds code or variables by a computed name."""
+        lookup = f"what {module_name(known)} finds with {'.'.join((use.name, *use.path[:1]))}"
         if is_lookup(value, use):
-            lookup = f"what {module_name(known)} finds with {'.'.join((use.name, *use.path[:1]))}"
-            warning = Caveat(_UNNOTICED, lookup, "List that in depends_on=", use.name)
-            self._found.warnings.append(warning)
+            self._found.warnings.append(Caveat(UNNOTICED, lookup, _LIST_IT, use.name))
+        elif is_import(value, use):
+            self._found.computed_imports.append(Caveat(UNNOTICED, lookup, _LIST_IT, use.name))
+            if len(self._found.computed_imports) == 1:
+                for home, name in shared_variables():
+                    self._global(home, Use(name, is_global=True), context)
 
     def _within(self, module: ModuleType, use: Use, context: _Context) -> str | None:
         """Add the module's global that a use such as ``config.RATE`` refers to."""
@@ -1242,7 +1249,7 @@ class _Walk:
         if not is_users(function):
             return self._library_function(label, function, code, context)
         context = context.but(Unknown.WARN) if context.unknown is Unknown.PASS else context
-        self._budget.spend(self._package, code.size)
+        self.budget.spend(self._package, code.size)
         self._found.functions.append(function)
         choosers = self._choosers if function is self._origin.root else ()
         code = code._replace(uses=tuple(use.knowing(choosers) for use in code.uses))
@@ -1275,7 +1282,7 @@ class _Walk:
             self._found.assigned[name].add(label)
         self._incremented |= code.incremented
         for use in code.uses:  # such as ``self.memo[key] = ...``, or a default that is a memo
-            if use.access is Access.WRITE or {*use.path[-1:]} & {*RECORDERS, "setdefault"}:
+            if use.access is Access.WRITE or {*use.path[-1:]}.intersection(FILLERS):
                 for name in (use.name, *use.path):
                     self._found.written[name].add(label)
 
@@ -1409,7 +1416,7 @@ class _Walk:
             if is_own or leads_to_input(module, use.path, self._guards):
                 yield self._within(module, use, context)
             else:
-                self._warn_of_lookup(function.__globals__, module or ModuleType(name), use)
+                self._lookup(function.__globals__, module or ModuleType(name), use, context)
 
     def _cached(self, label: str, function: Tracked, context: _Context) -> Any:
         self._guards.attribute(function, "__wrapped__")
@@ -1458,10 +1465,8 @@ class _Walk:
             self._found.askers.append((known, words))
         for name in sorted(stored_tables(texts, words) - _locals_of(function)):
             if name not in known and not context.tracking.leaves_out(name):
-                remedy = (
-                    "Keep its rows in a global frame, or list what they are made of in depends_on="
-                )
-                self._found.warnings.append(Caveat(_UNNOTICED, f"the table {name}", remedy, name))
+                remedy = "Keep its rows in a global frame, or list their sources in depends_on="
+                self._found.warnings.append(Caveat(UNNOTICED, f"the table {name}", remedy, name))
         return texts
 
     def _settle_texts(self) -> None:
@@ -1473,10 +1478,8 @@ class _Walk:
         for label, function, texts, context, done in self._texts:
             self._visiting = label
             for use in uses_in(texts, self._found.spoken):
-                is_global = use.name in function.__globals__ and use.name not in _locals_of(
-                    function
-                )
-                if is_global and use not in done:
+                is_new = use.name in function.__globals__ and use not in done
+                if is_new and use.name not in _locals_of(function):
                     done.add(use)
                     self._global(function.__globals__, use, context)
 
@@ -1528,6 +1531,9 @@ class _Walk:
                 continue
             self._guards.expect(partial(vars(kind).get, name), member)
             getter = _constant(member_content(member))
+            if libraries and is_table_of_library(kind, name, member):
+                self._guards.contents(member, dict.values(member))
+                getter = _constant(dict(sorted(dict.items(member))))
             add = partial(self._variable, kind, name, f"attribute {qualified}", getter, context)
             held: Any = type(member)
             is_data = bool(library_name(held)) or is_model(held)
@@ -1545,10 +1551,8 @@ class _Walk:
 
     def _warn_of_fields(self, framework: str, context: _Context) -> None:
         if framework not in context.tracking.untracked:
-            what = "will not notice changes of the fields of its {} classes"
-            self._found.warnings.append(
-                Caveat(what, framework, "Raise version= after one", framework)
-            )
+            remedy = "Give it a version=, and raise that after one"
+            self._found.warnings.append(Caveat(UNSEEN_FIELDS, framework, remedy, framework))
 
     def _if_introspected(self, label: str, definition: Any, context: _Context) -> None:
         """Add a docstring and annotations if any code reads such things, as to build a prompt."""

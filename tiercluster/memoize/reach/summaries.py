@@ -296,9 +296,8 @@ class Summary:
         parts = dict(held)
         if held or function.__name__ in names:
             self.guards.contents(held.values())
-        for name, cell in zip(
-            function.__code__.co_freevars, function.__closure__ or (), strict=True
-        ):
+        cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+        for name, cell in cells:
             if name != "__class__":
                 parts[name] = cell_content(cell)
                 self.guards.expect(partial(cell_content, cell), parts[name])

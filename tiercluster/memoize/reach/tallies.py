@@ -18,11 +18,12 @@ from typing import Any
 
 from tiercluster.memoize.code.bytecode import ITEM, Access, Use, analyze
 from tiercluster.memoize.code.origins import is_users
+from tiercluster.memoize.code.writes import RECORDERS
 from tiercluster.memoize.hashing.columns import LEAVES
 from tiercluster.memoize.hashing.fingerprints import is_inert, own_attribute
 from tiercluster.values.classes import MAX_CLASSES, attributes, native_base
 
-from .uses import RECORDERS, may_change, static_attribute
+from .uses import may_change, static_attribute
 from .variables import CONTAINERS, MISSING
 
 _LOCAL_LOADS = ("LOAD_FAST", "LOAD_DEREF", "STORE_FAST_LOAD_FAST")

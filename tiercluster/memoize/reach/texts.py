@@ -6,20 +6,25 @@ A name that is found here by mistake can only make the function recompute too of
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from enum import Enum
 from pathlib import Path
-from types import FunctionType, ModuleType
+from types import FunctionType, MethodType, ModuleType
 from typing import Any, get_args
 
 from tiercluster.memoize.code.bytecode import Import, Use, analyze
 from tiercluster.memoize.code.libraries import locations_of
-from tiercluster.memoize.code.origins import globals_in, is_users_package, module_name
+from tiercluster.memoize.code.origins import globals_in, is_users, is_users_package, module_name
 from tiercluster.memoize.hashing.fingerprints import own_attribute
 from tiercluster.memoize.hashing.states import is_proxy
 from tiercluster.platforms.paths import os_path
 
+from .imports import closure_of
+
+# The modules whose functions are the methods of a global random generator.
+GENERATORS = ("random", "numpy.random", "torch")
 _NAME = re.compile(r"(?<![\w.])[^\W\d]\w*(?:\.\w+)*")
 _TABLE = r'"?\w+"?(?:\s+(?:as\s+)?\w+)?'  # with its alias
 _TABLES = re.compile(rf'(?i)\b(?:from|join|pivot|summarize)\s+((?:{_TABLE}\s*,\s*)*"?\w+)')
@@ -66,24 +71,39 @@ class Language(Enum):
 
 def library_words(function: FunctionType) -> set[str]:
     """Return the libraries and members that a function uses, such as "pandas" and "pandas.eval"."""
-    code = analyze(function.__code__)
-    imported = {
-        statement.variable: (statement.module, *statement.path) for statement in code.imports
-    }
     words = set[str]()
-    for use in code.uses:
-        value: Any = function.__globals__.get(use.name) if use.is_global else None
-        if use.name in imported:
-            path = imported[use.name]
-        elif type(value) is ModuleType:
-            path = (module_name(globals_in(value)),)
-        elif callable(value) and not is_proxy(type(value)):
-            path = tuple(str(own_attribute(value, name)) for name in ("__module__", "__name__"))
-        else:
-            continue
-        library = path[0].partition(".")[0].lstrip("_")
-        words.update((library, f"{library}.{(use.path or path[-1:])[0]}"))
+    for use, name in library_uses(function):
+        library = name.partition(".")[0].lstrip("_")
+        words.update((library, f"{library}.{use.path[0] if use.path else name.rpartition('.')[2]}"))
     return words
+
+
+def library_uses(function: FunctionType) -> Iterator[tuple[Use, str]]:
+    """Yield each use of a library's module or callable, with the full name of that."""
+    code = analyze(function.__code__)
+    local = {name: _name_of(value) for name, value in closure_of(function).items()}
+    for statement in code.imports:
+        module = statement.module if statement.is_from else statement.module.partition(".")[0]
+        local[statement.variable] = ".".join((module, *statement.path))
+    for use in code.uses:
+        name = (
+            _name_of(function.__globals__.get(use.name)) if use.is_global else local.get(use.name)
+        )
+        if name:
+            yield use, name
+
+
+def _name_of(value: Any) -> str:
+    if type(value) in (ModuleType, FunctionType) and is_users(value):
+        return ""
+    if known := globals_in(value):
+        return module_name(known)
+    if not callable(value) or is_proxy(type(value)):
+        return ""
+    name = str(own_attribute(value, "__name__"))
+    homes = (home for home in GENERATORS if globals_in(sys.modules.get(home)).get(name) is value)
+    module = None if type(value) is MethodType else own_attribute(value, "__module__")
+    return f"{next(homes, module)}.{name}"
 
 
 def uses_in(texts: Iterable[str], words: Collection[str]) -> list[Use]:

@@ -13,6 +13,7 @@ from typing import Any
 
 from tiercluster.memoize.code.bytecode import ITEM, Access, Code, Use
 from tiercluster.memoize.code.origins import MAX_MODULES, globals_in, is_users
+from tiercluster.memoize.code.writes import RECORDERS
 from tiercluster.memoize.hashing.cache_attributes import is_written
 from tiercluster.memoize.hashing.fingerprints import StandsFor
 from tiercluster.memoize.hashing.secrets import is_secret
@@ -22,13 +23,11 @@ from tiercluster.values.classes import attributes, derives_from, module_of
 
 from .variables import CONTAINERS, MISSING, Guards
 
-RECORDERS = ("append", "appendleft", "extend", "add", "update", "clear")  # these return nothing
 _READERS = ("get", "items", "keys", "values", "copy", "index", "count")
 _NAMES = ("__name__", "__qualname__", "__module__", "__doc__", "__class__")  # read for messages
 _POOLS = ("multiprocessing.pool:Pool", "concurrent.futures._base:Executor")
 _WORKER_CONTEXT = "_create_worker_context"  # since Python 3.14, a closure holds the initializer
 _EVALUATORS = ("globals", "eval", "exec")
-_LOOKUPS = (*_EVALUATORS, "__import__")
 _FRAME_ATTRIBUTES = frozenset(("f_locals", "f_globals", "__globals__", "__closure__"))
 _LOADERS = frozenset(
     (
@@ -79,10 +78,15 @@ def is_lookup(value: Any, use: Use) -> bool:
     """Return whether a use finds code or variables by a computed name, as `eval` does."""
     if value is sys:
         return use.path[:2] in (("modules", ITEM), ("modules", "get"))
+    return value is MISSING and use.name in _EVALUATORS
+
+
+def is_import(value: Any, use: Use) -> bool:
+    """Return whether a use gets a module by a computed name, as `import_module` does."""
     if type(value) in (ModuleType, FunctionType):
         names = value.__name__, type(value) is FunctionType and value.__module__, *use.path
         return not _LOADERS.isdisjoint(names) and not is_users(value)
-    return value is MISSING and use.name in _LOOKUPS
+    return value is MISSING and use.name == "__import__"
 
 
 def reads_frames(code: Code) -> bool:
@@ -158,9 +162,7 @@ def may_change(value: Any, use: Use) -> bool:
         return True
     kind = type(value)
     if not use.path:  # it is called or passed on; a model or a frame is often changed that way
-        is_stateful = module_of(kind) not in ("builtins", "types", "argparse") and not is_users(
-            kind
-        )
+        is_stateful = not (module_of(kind) in ("builtins", "types", "argparse") or is_users(kind))
         return (is_stateful or callable(value)) and not issubclass(kind, FunctionType | type)
     if use.path[-1] in (ITEM, *_READERS) and kind in CONTAINERS:
         return False

@@ -14,7 +14,7 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection
 from datetime import timezone
 from enum import Enum
-from functools import lru_cache, partial
+from functools import partial
 from itertools import chain, repeat
 from operator import call, is_
 from types import (
@@ -47,9 +47,9 @@ from tiercluster.memoize.hashing.fingerprints import (
     is_inert,
     own_attribute,
 )
-from tiercluster.memoize.hashing.states import State, is_proxy, is_record, is_standard
+from tiercluster.memoize.hashing.states import State, has_base, is_proxy, is_record, is_standard
 from tiercluster.platforms.paths import slashed, spellings_of
-from tiercluster.values.classes import MAX_CLASSES, module_of, native_base, package_of
+from tiercluster.values.classes import module_of, native_base, package_of
 from tiercluster.values.shapes import library_name
 
 MISSING: Final = object()  # the value of a variable that is not assigned
@@ -58,7 +58,7 @@ MIN_TRUSTED_BYTES: Final = 2**20  # a smaller read-only array is hashed at each 
 MAX_PARTLY_SEEN: Final = 1000  # objects in a library's callable that cannot be seen whole
 
 # In a global, these only report on a computation or stop it. As arguments they may carry its data.
-_SIGNALS = re.compile(
+_SIGNALS = (
     r"(structlog|loguru|tqdm|prometheus_client|opentelemetry|statsd)\..*"
     r"|rich\.(console|progress)\..*|(asyncio\.locks|multiprocessing\.synchronize)\..*"
     r"|threading\.Event|tiercluster\.contrib\..*"
@@ -470,10 +470,4 @@ def _is_inert(value: Any) -> bool:
         return True
     if kind in (io.TextIOWrapper, io.BufferedWriter):
         return not value.closed and not value.readable()
-    return is_inert(kind) or _is_signal(kind)
-
-
-@lru_cache(MAX_CLASSES)
-def _is_signal(kind: type) -> bool:
-    names = (f"{module_of(base)}.{base.__name__}" for base in kind.__mro__)
-    return any(map(_SIGNALS.fullmatch, names))
+    return is_inert(kind) or has_base(kind, _SIGNALS)

@@ -1,0 +1,103 @@
+"""A module of the user's that a run gets by a computed name counts by its source."""
+
+from __future__ import annotations
+
+import sys
+from importlib import import_module, reload
+from typing import Any
+
+import pytest
+
+from tests.harness.projects import Project
+
+from .programs import program
+
+Log = pytest.LogCaptureFixture
+ABOVE = """
+import importlib.util, pydoc, runpy, types
+def file_of(name): return os.path.join(os.path.dirname(__file__), name + "yp."[::-1])
+def from_file(name):
+    spec = importlib.util.spec_from_file_location(name, file_of(name))
+    spec.loader.exec_module(module := importlib.util.module_from_spec(spec))
+    return module
+"""
+LOADERS = {
+    "import_module": "importlib.import_module(name)",
+    "__import__": "__import__(name)",
+    "reload": "importlib.reload(__import__(name))",
+    "locate": "pydoc.locate(name)",
+    "a spec": "from_file(name)",
+    "run_path": "types.SimpleNamespace(**runpy.run_path(file_of(name)))",
+    "a memo": "functools.reduce(lambda _, load: load(name), [MEMO], 0)",
+}
+FILES = {
+    "plugin.py": "import base\ndef apply(x): return x + base.N + 10",
+    "base.py": "N = 1",
+    "unused.py": "",
+}
+
+
+def app_of(project: Project, loader: str, files: dict[str, str], options: str = "") -> Any:
+    above = f"{ABOVE}MEMO = functools.cache(from_file)"
+    body = f"name = 'nigulp'[::-1]\n return {LOADERS[loader]}.apply(x)"
+    return project.load(program(above, body, options), FILES | files)
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("loader", LOADERS)
+def test_an_edit_recomputes_the_first_call_and_later_ones_without_a_warning(
+    project: Project, caplog: Log, loader: str
+) -> None:
+    for files, offset, runs in (
+        ({}, 11, 2),
+        ({"unused.py": "N = 2"}, 11, 0),
+        ({"plugin.py": FILES["plugin.py"].replace("10", "20")}, 21, 2),
+        ({"base.py": "N = 2"}, 12, 2),
+    ):
+        app = app_of(project, loader, files)
+        assert (app.f(1), app.f(2), len(app.RUNS)) == (1 + offset, 2 + offset, runs)
+    assert caplog.messages == []
+
+
+def test_a_module_counts_that_was_imported_before_the_call(project: Project) -> None:
+    for n in (1, 2):
+        app = app_of(project, "import_module", {"base.py": f"N = {n}"})
+        import_module("plugin")
+        assert app.f() == 10 + n
+
+
+def test_what_a_module_reads_during_its_import_counts(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for n in (1, 2):
+        monkeypatch.setenv("OFFSET", str(n))
+        app = app_of(
+            project, "import_module", {"base.py": "import os\nN = int(os.getenv('OFFSET'))"}
+        )
+        assert (app.f(0), app.f(1)) == (10 + n, 11 + n)
+
+
+def test_a_plugin_counts_that_was_loaded_for_another_function(project: Project) -> None:
+    for n in (10, 20):
+        above = f"{ABOVE}MEMO = functools.cache(from_file)\n"
+        above += "first = cache.cached(lambda name: bool(MEMO(name)))"
+        source = program(above, "return MEMO('nigulp'[::-1]).apply(x)")
+        app = project.load(source, {"plugin.py": f"def apply(x): return {n}"})
+        assert (app.first("plugin"), app.f()) == (True, n)
+
+
+def test_old_code_is_not_stored_under_the_hash_of_an_edited_file(
+    project: Project, caplog: Log, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app = app_of(project, "import_module", {})
+    assert app.f() == 11
+    (project.checkout / "base.py").write_text("N = 200")
+    assert (app.f(), app.f.explain().reason) == (11, "not stored")
+    assert "base.py was edited after its import" in caplog.text
+    reload(sys.modules["base"])
+    assert (app.f(), bool(app.f.explain())) == (210, True)
+
+
+def test_without_a_watch_there_is_a_warning_instead(project: Project, caplog: Log) -> None:
+    app_of(project, "import_module", {}, "watch=False").f()
+    assert "finds with importlib.import_module" in caplog.text
