@@ -34,6 +34,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.session.operations import kind_of
 from tiercluster.errors import DeadlineExceeded, SerializationError, Unavailable, ValueTooLarge
+from tiercluster.node.common import tasks
 from tiercluster.node.common.cold_messages import MAX_TRANSFERS
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.failover.disk_activity import DiskActivity
@@ -41,7 +42,7 @@ from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries import store
 from tiercluster.node.store.entries.store import GRACE_S
 from tiercluster.node.store.ledger.writer import SWEEP_S
-from tiercluster.node.store.parts import collector, service, tasks
+from tiercluster.node.store.parts import collector, service
 from tiercluster.node.store.tables.part_table import SavedParts
 from tiercluster.store import buffers
 from tiercluster.store.interface import NotKept

@@ -19,11 +19,11 @@ from typing import TypeVar
 from tiercluster.cluster.protocol.messages import PartState
 from tiercluster.cluster.protocol.routing import ring_of
 from tiercluster.node.common.map_view import MapView
+from tiercluster.node.common.tasks import Steps, Task
 from tiercluster.node.store.background import Lane, work_of
 from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.parts.files import PartFiles
 from tiercluster.node.store.parts.service import PartService
-from tiercluster.node.store.parts.tasks import Steps, Task
 from tiercluster.store.parts import Part, manifest_in
 from tiercluster.tiermap import (
     AdminState,

@@ -14,13 +14,13 @@ from __future__ import annotations
 from math import inf
 
 from tiercluster.cluster.protocol.messages import Count
+from tiercluster.node.common.tasks import Steps, Task
 
 from .entries.block_writer import BlockWriter
 from .entries.store import EntryStore
 from .entries.tiering import SecondChance
 from .ledger.writer import LedgerWriter
 from .parts.service import PartService
-from .parts.tasks import Steps, Task
 from .tiers.entry import COLD
 
 ABANDONED_S = 10.0  # without a request

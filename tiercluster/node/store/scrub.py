@@ -33,12 +33,12 @@ from tiercluster.node.common.cold_messages import (
     ColdRead,
 )
 from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.common.tasks import Done, Steps, Task
 from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.node.store.background import Lane, step_of, work_of
 from tiercluster.node.store.entries.cold_queue import ColdQueue, ColdResult
 from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.parts.files import DIRECTORY_S, PartFiles
-from tiercluster.node.store.parts.tasks import Done, Steps, Task
 from tiercluster.node.store.tables.key_hashes import ALL_WORDS
 from tiercluster.node.store.tables.part_table import HeldPart
 from tiercluster.node.store.tiers.entry import COLD

@@ -44,12 +44,12 @@ from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.effects import Answer, Outbox, ToPeer
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
+from tiercluster.node.common.tasks import Steps, Task, ask
 from tiercluster.node.store.background import BackgroundBudget, work_of
 from tiercluster.node.store.entries.block_reads import BlockReads, Reading
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.reads import RecentReads
 from tiercluster.node.store.entries.store import EntryStore, Fetched, Keys, NeedsFetch
-from tiercluster.node.store.parts.tasks import Steps, Task, ask
 from tiercluster.node.store.second_copies import SecondCopies, is_new, stops_with_disk
 from tiercluster.node.store.tables.batches import ROW_BITS, ROW_MASK
 from tiercluster.node.store.tables.ledger_table import address_of

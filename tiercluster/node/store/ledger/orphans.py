@@ -24,11 +24,11 @@ from tiercluster.memoize.catalog import records
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
+from tiercluster.node.common.tasks import Steps, Task, ask
 from tiercluster.node.store.entries.block_reads import BlockReads, Reading
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.store import EntryStore, Fetched, NeedsFetch
 from tiercluster.node.store.parts.collector import BUSY_PAUSE_S, BUSY_S, QUIET_PAUSE_S, Collector
-from tiercluster.node.store.parts.tasks import Steps, Task, ask
 from tiercluster.node.store.tables.key_hashes import ALL_WORDS
 from tiercluster.node.store.tables.ledger_table import is_manifest_at
 from tiercluster.store.parts import Part, manifest_in

@@ -35,6 +35,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.errors import SerializationError
 from tiercluster.node.common.peer_requests import PeerRequests
+from tiercluster.node.common.tasks import Steps, Task, ask
 from tiercluster.node.store.tables.missing import Missing
 from tiercluster.node.store.tables.part_table import LargeValue, PartTable
 from tiercluster.store.parts import Manifest, Part, lease_key, read_manifest
@@ -44,7 +45,6 @@ from tiercluster.values.serialization import ENVELOPE, MANIFEST, unseal
 
 from .files import PartFiles
 from .replicator import Replicator
-from .tasks import Steps, Task, ask
 
 ROUND_VALUES = 128  # in a sample, and checked at once
 MAX_SUSPECTS = 1024  # new values that one round checks, and as many deleted ones

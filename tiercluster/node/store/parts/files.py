@@ -27,6 +27,7 @@ from tiercluster.node.common.cold_messages import (
 )
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.map_view import MapView
+from tiercluster.node.common.tasks import Done
 from tiercluster.node.failover.disk_activity import HUNG_S
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.store.entries.cold_queue import GIVEN_UP, TRANSFER_S, ColdQueue, ColdResult
@@ -35,8 +36,6 @@ from tiercluster.node.store.tables.part_table import HeldPart
 from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.store.parts import Part
 from tiercluster.tiermap import Loss
-
-from .tasks import Done
 
 LONG_QUEUE_S = 1.0  # a result that is cheap to compute again does not join a longer queue
 DIRECTORY_S = 30.0  # how long a command waits for a silent disk, unless a request waits for it

@@ -48,6 +48,7 @@ from tiercluster.cluster.protocol.routing import holders as holders_by_slot
 from tiercluster.node.common.cold_messages import ColdMovePart
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
+from tiercluster.node.common.tasks import Steps, Task, ask
 from tiercluster.node.store.background import BackgroundBudget, end_of_rest, work_of
 from tiercluster.node.store.second_copies import SecondCopies, stops_with_disk
 from tiercluster.node.store.tables.part_table import HeldPart, LargeValue, PartTable, room_for
@@ -56,7 +57,6 @@ from tiercluster.store.ranking import Amount
 from tiercluster.tiermap import Member, Tier
 
 from .files import PartFiles
-from .tasks import Steps, Task, ask
 
 ROUND_PARTS = 64
 MARKED_PARTS = 512  # the parts queued as unverified in one turn, after a new map

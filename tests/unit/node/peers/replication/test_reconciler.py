@@ -20,11 +20,11 @@ from tiercluster.cluster.protocol.messages import (
     WantRows,
 )
 from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.node.common import tasks
 from tiercluster.node.common.effects import ToPeer
 from tiercluster.node.peers.replication import backfill, intake, reconciler
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries.reads import MAX_SLOW_READS, SAMPLED_READS, RecentReads
-from tiercluster.node.store.parts import tasks
 from tiercluster.node.store.second_copies import SHORT_OUTAGE_S
 from tiercluster.node.store.tables.worths import hits_in
 from tiercluster.node.store.tiers.entry import GONE

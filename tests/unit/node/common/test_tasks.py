@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tiercluster.node.store.parts.tasks import MAX_CALLS, Call, Done, Steps, Task
+from tiercluster.node.common.tasks import MAX_CALLS, Call, Done, Steps, Task
 
 
 def collect(calls: list[Call], results: list[object]) -> Steps[None]:
