@@ -122,14 +122,7 @@ class ShardCore:
         self._replies = replies = Replies(view, outbox, engine.background)
         self._subscribers = Subscribers(view, replies)
         self._heartbeats = Heartbeats(
-            settings=settings,
-            view=view,
-            outbox=outbox,
-            lease=lease,
-            ownership=ownership,
-            sender=self._sender,
-            replica_state=engine.replica_state,
-            now=now,
+            settings, view, outbox, lease, ownership, engine.sender, engine.replica_state, now
         )
         self._requests = Requests(engine, gate, replies, self.reports)
         self._pending_admin = PendingAdmin()

@@ -71,6 +71,7 @@ from tiercluster.node.store.entries.block_reads import BlockReads
 from tiercluster.node.store.entries.block_writer import BlockWriter
 from tiercluster.node.store.entries.cold_queue import ColdQueue
 from tiercluster.node.store.entries.lookup import Lookup
+from tiercluster.node.store.entries.reads import ReadCounts
 from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.entries.sweep import ExpirySweep, Purge
 from tiercluster.node.store.entries.tiering import SecondChance, Tiering
@@ -109,202 +110,183 @@ class ShardEngine:
         self.view = view = MapView(settings.id, token, now)
         self.outbox = outbox = Outbox()
         self.wall = WallClock()
-        self.background = background = BackgroundBudget()
-        cold_s = settings.cold.deadline_s
+        self.background = BackgroundBudget()
+        self.denials = Denials()
         self.tier_health = health = TierHealth(settings, view, outbox)
         self._recovery = recovery = Recovery(settings, health, outbox)
         self._disk = disk = DiskActivity(view)
-        self.cold_queue = queue = ColdQueue(
-            cold_s, disk, health, recovery, outbox, settings.slowness
-        )
+        cold_s = settings.cold.deadline_s
+        self.cold_queue = ColdQueue(cold_s, disk, health, recovery, outbox, settings.slowness)
+        self.peers = PeerRequests(settings.id, cold_s, outbox)
         self.store = store = EntryStore(settings, health)
-        self.peers = peers = PeerRequests(settings.id, cold_s, outbox)
         self.replica_state = ReplicaState(settings.id, token, store.completeness)
-        self.sender = sender = ReplicationSender(
-            settings.id, outbox, store.ledger, store.change_log
-        )
-        self._peering = peering = Peering(view, store, self.replica_state, sender)
-        self.writer = writer = BlockWriter(store, queue)
-        self.tiering = tiering = Tiering(store, writer, recovery, sender)
-        self._sized: tuple[Sized, ...] = store.hot, store.warm, WholeDisk(store.budget)
-        recovery.watch(self._sized, tiering.evict)
-        self._reads = BlockReads(store, queue)
-        self._second_chance = SecondChance(store, tiering, queue, writer)
-        self.replica_reads = replicas = ReplicaReads(
-            sender, self.replica_state, tiering, peers, store.hashes, settings.detector.down_after_s
-        )
-        self._lookup = lookup = Lookup(store, self._reads, queue, replicas, outbox)
-        walk = Walk(store, self._reads, replicas)
-        self._purge = Purge(store, walk)
-        self.verbs = Verbs(
-            store=store,
-            tiering=tiering,
-            lookup=lookup,
-            walk=walk,
-            purge=self._purge,
-            replication=sender,
-            outbox=outbox,
-        )
-        self._versions = Versions(store, queue)
-        self._checks = Checks(store, self._versions, sender, peers, outbox)
+        self.sender = ReplicationSender(settings.id, outbox, store.ledger, store.change_log)
         self._second_copies = SecondCopies(view)
-        intake = Intake(view, store, tiering, self._second_copies)
-        self._backfill = Backfill(
-            store=store,
-            tiering=tiering,
-            lookup=lookup,
-            walk=walk,
-            replicas=replicas,
-            sender=sender,
-            checks=self._checks,
-            background=background,
-            intake=intake,
+        # Each step uses what the earlier ones have built. The few lambdas refer to later ones.
+        self._build_entries(store)
+        self._build_replication(view, store)
+        self._build_persistence(view, store)
+        self._build_upkeep(view, store, now)
+
+    def _build_entries(self, store: EntryStore) -> None:
+        """Build what finds entries, and moves them between the tiers."""
+        queue = self.cold_queue
+        self.writer = BlockWriter(store, queue)
+        self.tiering = tiering = Tiering(store, self.writer, self._recovery, self.sender)
+        self._sized: tuple[Sized, ...] = store.hot, store.warm, WholeDisk(store.budget)
+        self._recovery.watch(self._sized, tiering.evict)
+        self._second_chance = SecondChance(store, tiering, queue, self.writer)
+        self._reads = BlockReads(store, queue)
+        silent_s = self._settings.detector.down_after_s
+        self.replica_reads = ReplicaReads(
+            self.sender, self.replica_state, tiering, self.peers, store.hashes, silent_s
         )
-        self.returns = Returns(view, store, self.replica_state, peers)
-        self.visits = Visits(
+        self._lookup = Lookup(store, self._reads, queue, self.replica_reads, self.outbox)
+        self._walk = Walk(store, self._reads, self.replica_reads)
+        self._purge = Purge(store, self._walk)
+        self._versions = Versions(store, queue)
+        self.sweep = ExpirySweep(store)
+        self.read_counts = ReadCounts()
+
+    def _build_replication(self, view: MapView, store: EntryStore) -> None:
+        """Build what receives the changes of other nodes, and restores missing copies."""
+        state = self.replica_state
+        sender = self.sender
+        lookup = self._lookup
+        walk = self._walk
+        budget = self.background
+        self._peering = Peering(view, store, state, sender)
+        self._checks = checks = Checks(store, self._versions, sender, self.peers, self.outbox)
+        intake = Intake(view, store, self.tiering, self._second_copies)
+        self._backfill = backfill = Backfill(
+            store, self.tiering, lookup, walk, self.replica_reads, sender, checks, budget, intake
+        )
+        self.returns = Returns(view, store, state, self.peers)
+        self.visits = Visits(view, store, state, sender, self.returns, self.peers)
+        self.receiver = ReplicationReceiver(
             view=view,
             store=store,
-            state=self.replica_state,
-            sender=sender,
-            returns=self.returns,
-            peers=peers,
-        )
-        self.receiver = ReplicationReceiver(
-            view=self.view,
-            store=store,
             tiering=self.tiering,
-            replica_state=self.replica_state,
+            replica_state=state,
             outbox=self.outbox,
             purge=self._purge,
-            backfill=self._backfill,
-            contact=self.sender.contact,
-            uncommitted=self.sender.uncommitted,
-            checks=self._checks,
+            backfill=backfill,
+            contact=sender.contact,
+            uncommitted=sender.uncommitted,
+            checks=checks,
             intake=intake,
-            background=background,
-            peering=peering,
+            background=budget,
+            peering=self._peering,
             visits=self.visits,
         )
         self.reconciler = Reconciler(
             view=view,
             store=store,
-            recent=self.verbs.reads.recent,
+            recent=self.read_counts.recent,
             reads=self._reads,
-            replica_state=self.replica_state,
+            replica_state=state,
             sender=sender,
-            backfill=self._backfill,
+            backfill=backfill,
             intake=intake,
             rule=self._second_copies,
-            peers=peers,
-            outbox=outbox,
-            put_off=self.receiver.put_off,
-            background=background,
-        )
-        self._as_replica = ReplicaAnswers(
-            lookup=lookup,
-            walk=walk,
-            completeness=store.completeness,
-            uncommitted=self.sender.uncommitted,
+            peers=self.peers,
             outbox=self.outbox,
-            may_answer=self.receiver.may_answer,
-            gives_up=self._backfill.gives_up,
-            background=background,
+            put_off=self.receiver.put_off,
+            background=budget,
         )
-        self.auditor = Auditor(view, store, self.replica_state, peers)
-        self.denials = Denials()
-        self._census = Census(store, self._reads)
-        replication = self.replica_state, sender, self.receiver, peering
-        self._headers = LedgerHeaders(store, peering, self.wall)
-        self.ledger = LedgerWriter(
+        rules = self.receiver.may_answer, backfill.gives_up
+        self._as_replica = ReplicaAnswers(
+            lookup, walk, store.completeness, sender.uncommitted, self.outbox, *rules, budget
+        )
+        self.auditor = Auditor(view, store, state, self.peers)
+
+    def _build_persistence(self, view: MapView, store: EntryStore) -> None:
+        """Build what keeps persistent entries and large values, through restarts too."""
+        queue = self.cold_queue
+        outbox = self.outbox
+        self._headers = LedgerHeaders(store, self._peering, self.wall)
+        self.ledger = ledger = LedgerWriter(
             view=view,
             store=store,
             queue=queue,
-            recovery=recovery,
-            lookup=lookup,
+            recovery=self._recovery,
+            lookup=self._lookup,
             wall=self.wall,
             outbox=outbox,
-            deadline_s=cold_s,
             header=self._headers.make,
             is_starting=lambda: self.startup.is_undecided,
-            background=background,
+            background=self.background,
+            on_evicted=self.reconciler.note_evicted,
+            on_settled=self.receiver.report_commit,
+            before_commit=lambda: self.parts.extras.give_way(),
         )
-        self.ledger.on_settled = self.receiver.report_commit
-        self.verbs.declines_fill = self.ledger.declines_fill
-        self.ledger.on_evicted = self.reconciler.note_evicted
-        self.startup: Startup = Startup(
+        replication = self.replica_state, self.sender, self.receiver, self._peering
+        self.startup: Startup = Startup(view, store, queue, self.wall, outbox, replication, ledger)
+        self._files = PartFiles(
             view=view,
             store=store,
             queue=queue,
-            wall=self.wall,
-            outbox=outbox,
-            replication=replication,
-            ledger=self.ledger,
+            recovery=self._recovery,
+            is_starting=lambda: self.startup.is_undecided,
+            on_damage=lambda ids: self.parts.tell_lacking(ids),
         )
-        files = PartFiles(view, store, queue, recovery, lambda: self.startup.is_undecided)
-        self.parts = parts = PartService(
+        self.parts: PartService = PartService(
             view=view,
             store=store,
-            files=files,
-            peers=peers,
+            files=self._files,
+            peers=self.peers,
             outbox=outbox,
             owner_of=self.replica_state.owner_of,
             usual_holders=lambda now: self.receiver.temporary_replicas.usual_holders(view.map, now),
             rule=self._second_copies,
-            background=background,
+            background=self.background,
         )
-        self.ledger.before_commit = parts.extras.give_way
-        self._orphans = Orphans(view, store, self._reads, parts.collector, peers)
+        self._orphans = Orphans(view, store, self._reads, self.parts.collector, self.peers)
         self._restorer = Restorer(store, self._reads)
-        self.losses = Losses(view, store, files, parts, self.background.lane())
-        self._reclaimer = Reclaimer(store, parts, writer, self._second_chance, self.ledger)
-        self.quotas = Quotas(view, store, walk, parts)
+        self.losses = Losses(view, store, self._files, self.parts, self.background.lane())
+        lookups = self._lookup, self._walk, self._purge
+        self.verbs = Verbs(
+            store,
+            self.tiering,
+            *lookups,
+            self.sender,
+            outbox,
+            self.read_counts,
+            ledger.declines_fill,
+        )
+
+    def _build_upkeep(self, view: MapView, store: EntryStore, now: float) -> None:
+        """Build what watches the tiers, limits their use, and takes them out of service."""
+        queue = self.cold_queue
+        startup = self.startup
+        lane = self.background.lane
+        probing = store, queue, self._recovery, self._settings
         self.probes = Probes(
-            store=store,
-            queue=queue,
-            recovery=recovery,
-            settings=settings,
-            outbox=outbox,
-            before_probe=self.startup.before_probe,
-            found_empty=self.startup.found_empty,
-            ledger=self.ledger,
+            *probing, self.outbox, startup.before_probe, startup.found_empty, self.ledger
         )
-        self._routine = RoutineProbes(store, queue, recovery, settings)
-        self._light_scrub = LightScrub(store, queue, files, self.background.lane())
+        self._routine = RoutineProbes(*probing)
+        self._readonly = ReadOnlyProber(*probing)
+        self._light_scrub = LightScrub(store, queue, self._files, lane())
         self._deep_scrub = DeepScrub(
-            store=store,
-            queue=queue,
-            files=files,
-            lane=self.background.lane(),
-            wall=self.wall,
-            is_trusted=lambda: self._routine.is_idle,
-            now=now,
+            store, queue, self._files, lane(), self.wall, lambda: self._routine.is_idle, now
         )
-        self._readonly = ReadOnlyProber(store, queue, recovery, settings)
-        self.sweep = ExpirySweep(store)
-        self._drains = Drains(
-            view=view,
-            store=store,
-            tiering=tiering,
-            writer=writer,
-            queue=queue,
-            replicas=sender,
-            parts=parts.replicator,
-            rows=self.reconciler,
-            outbox=outbox,
-            background=background,
+        self._census = Census(store, self._reads)
+        self.quotas = Quotas(view, store, self._walk, self.parts)
+        self._reclaimer = Reclaimer(
+            store, self.parts, self.writer, self._second_chance, self.ledger
         )
+        moving = store, self.tiering, self.writer, queue
+        copying = self.sender, self.parts.replicator, self.reconciler
+        self._drains = Drains(view, *moving, *copying, self.outbox, self.background)
         self.shutdown = Shutdown(
-            store=store,
-            tiering=tiering,
-            writer=writer,
-            queue=queue,
-            sweep=self.sweep,
-            token=token,
-            wall=self.wall,
-            startup=self.startup,
-            headers=self._headers,
-            ledger=self.ledger,
-            outbox=outbox,
+            *moving,
+            self.sweep,
+            view.token,
+            self.wall,
+            startup,
+            self._headers,
+            self.ledger,
+            self.outbox,
         )
 
     # --- the map ----------------------------------------------------------------------------------
@@ -583,7 +565,7 @@ class ShardEngine:
         self.sweep.tick(now)
         if not self.shutdown.is_begun:
             self._census.tick(now)
-        self.verbs.reads.tick(now)
+        self.read_counts.tick(now)
         if self.store.accounts:
             self.quotas.tick(now)
         self.parts.tick(now)
@@ -612,7 +594,7 @@ class ShardEngine:
 
     def usage(self, now: float) -> NodeUsage:
         """Return this node's usage statistics by namespace, without the hottest or largest keys."""
-        read = self.verbs.reads.usages(now)
+        read = self.read_counts.usages(now)
         ring_version = self.view.map.ring_version
         return replace(
             self._census.report(now),
@@ -628,7 +610,7 @@ class ShardEngine:
             self._census.recount(Wish.KEYS if has_keys else Wish.FIGURES)
         if not has_keys:
             return self.usage(now)
-        return replace(self.usage(now), hot=self.verbs.reads.hot_keys(now), big=self._census.big)
+        return replace(self.usage(now), hot=self.read_counts.hot_keys(now), big=self._census.big)
 
     def _tier_stats(self, place: int, now: float) -> TierStats:
         store = self.store

@@ -31,15 +31,17 @@ MAX_YIELDING = 4096  # rows that one commit gives up
 class ExtraCopies:
     """Discards the copies held for absent members or disks, when this disk is nearly full.
 
-    Attributes:
+    Args:
         on_parts_gone: Called with the ids of the large values whose parts were discarded.
     """
 
-    def __init__(self, store: EntryStore, rule: SecondCopies) -> None:
+    def __init__(
+        self, store: EntryStore, rule: SecondCopies, on_parts_gone: Callable[[list[bytes]], None]
+    ) -> None:
         self._store = store
         self._rule = rule
         self._slots = deque[int]()  # the next to be searched first
-        self.on_parts_gone: Callable[[list[bytes]], None] = lambda ids: None
+        self._on_parts_gone = on_parts_gone
 
     def use_map(self) -> None:
         """Cancel planned evictions after a cluster change, as an entry may now be the last copy."""
@@ -95,7 +97,7 @@ class ExtraCopies:
                 freed_bytes += room_for(held.part)
         for held in chosen:
             table.remove(held)
-        self.on_parts_gone([held.part.id for held in chosen])
+        self._on_parts_gone([held.part.id for held in chosen])
 
     def _choose_rows(self, needed_bytes: int) -> None:
         """Pick persistent entries held for absent nodes, for the next ledger commit to evict.

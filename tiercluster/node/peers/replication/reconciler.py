@@ -140,15 +140,7 @@ class Reconciler:
         self._rule = rule
         self._outbox = outbox
         self._put_off = put_off
-        self._offers = _Offers(
-            view=view,
-            store=store,
-            reads=reads,
-            peers=peers,
-            rule=rule,
-            evict=self._evict,
-            background=background,
-        )
+        self._offers = _Offers(view, store, reads, peers, rule, self._evict, background)
         # Rows numbered above `_young_after` were written recently. Every YOUNG_S it advances to
         # `_last_row`, the ledger's newest row one period earlier.
         self._young_after = self._last_row = 0

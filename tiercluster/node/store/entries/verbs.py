@@ -110,11 +110,12 @@ Stores = Callable[[Sequence[int]], Answer]  # makes the answer to a write from i
 class Verbs:
     """Executes the data requests on this node's entries.
 
+    Args:
+        declines_fill: Tells whether a recomputed value must leave the old entry of a key and slot.
+
     Attributes:
         hits: The number of hits, by place (HOT, WARM, COLD, REMOTE).
         misses: The number of keys answered without a value.
-        reads: Hits and misses by namespace.
-        declines_fill: Tells whether a recomputed value must leave the old entry of a key and slot.
     """
 
     def __init__(
@@ -126,6 +127,8 @@ class Verbs:
         purge: Purge,
         replication: Replication,
         outbox: Outbox,
+        reads: ReadCounts,
+        declines_fill: Callable[[bytes, int], bool],
     ) -> None:
         self._store = store
         self._change_log = store.change_log
@@ -137,8 +140,8 @@ class Verbs:
         self._outbox = outbox
         self._counting: dict[int, Mark] = {}  # the newest marks, by version
         self.hits = [0, 0, 0, 0]
-        self.reads = ReadCounts()
-        self.declines_fill: Callable[[bytes, int], bool] = lambda key, slot: False
+        self._reads = reads
+        self._declines_fill = declines_fill
         self.misses = self._cold_bytes = self._stored = self._not_stored = self._deleted = 0
 
     def handle(
@@ -207,7 +210,7 @@ class Verbs:
             # A miss counts as -1 in the sum.
             if is_whole and sum(sizes) + misses <= MAX_READ_BYTES:
                 self.misses += misses
-                self.reads.note(args.keys, sizes)
+                self._reads.note(args.keys, sizes)
                 return OK, Values(tuple(sizes), encodings), b"".join(values)
         return self._gather(Gathering(args.meta, sizes, flags, values), args, slots, origin, now)
 
@@ -238,7 +241,7 @@ class Verbs:
             answered = gathering.answer(now, MAX_READ_BYTES)  # which may leave out more
             if self._store.parts.changes and COLD in self._store.tier_health.writable:
                 self._count_evicted_files(gathering, args)
-            self.reads.note(args.keys, gathering.sizes)
+            self._reads.note(args.keys, gathering.sizes)
             return answered
 
         until = (now + until_of(origin, now)) / 2
@@ -270,7 +273,7 @@ class Verbs:
         if outcome.place == COLD:
             self._cold_bytes += len(outcome.value)
         if outcome.place >= COLD:
-            self.reads.recent.note_slow(key)
+            self._reads.recent.note_slow(key)
         if outcome.place == HOT:
             self._store.directory.hit(key, slot)
         elif retention.note_hit(key, outcome) and self._tiering.promoted < max_promoted:
@@ -289,7 +292,7 @@ class Verbs:
         for variant in variant_keys(key):
             if self._store.place_of(variant, slot, now) != GONE:
                 return NOT_STORED
-        if self.is_disk_behind((slot,)) or self.declines_fill(key, slot):
+        if self.is_disk_behind((slot,)) or self._declines_fill(key, slot):
             return NOT_STORED
         record = Record(
             key, self._store.directory.next_version(), ENVELOPE, claim_placeholder(token)
@@ -441,7 +444,7 @@ class Verbs:
             key = batch.keys[at]
             if old is None and has_spare(key) and self._is_token_away(key, batch.slots[at], now):
                 continue
-            if args.is_fill and self.declines_fill(key, batch.slots[at]):
+            if args.is_fill and self._declines_fill(key, batch.slots[at]):
                 of_all[at] = unstored
             elif _is_allowed(args, at, old):
                 allowed.append(at)

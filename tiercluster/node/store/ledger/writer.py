@@ -78,6 +78,7 @@ LAST_ROW = ROW_MASK - 2**32  # 68 billion writes; then the ledger is replaced by
 _ABOUT_ALL_KEYS = Kind.SCAN, Kind.DELETE_PREFIX
 _HAVE_REMEDY = FailureKind.NO_SPACE, FailureKind.READ_ONLY
 _LATE = Refusal("the disk has not recorded a change of a persistent key in time")
+_NO_COMMIT = Committed((), (), (), earliest=inf, size_bytes=0, lowest=LAST, clock=0.0)
 
 
 class LedgerState(Enum):
@@ -159,12 +160,12 @@ class LedgerWriter:
     Args:
         header: Makes a commit's header, given the time; None if this node has held no slots yet.
         is_starting: Tells whether the node has yet to decide between keeping and wiping its disk.
-
-    Attributes:
-        commits: Counts the successful commits.
         on_evicted: Called with the keys of the live entries that a commit has evicted.
         on_settled: Called when changes are committed, or need not be as the ledger is void.
         before_commit: Called before each commit. It may free room, so that none has to be evicted.
+
+    Attributes:
+        commits: Counts the successful commits.
     """
 
     def __init__(
@@ -176,10 +177,12 @@ class LedgerWriter:
         lookup: Lookup,
         wall: WallClock,
         outbox: Outbox,
-        deadline_s: float,
         header: Callable[[float], NewHeader | None],
         is_starting: Callable[[], bool],
         background: BackgroundBudget,
+        on_evicted: Callable[[Keys], None],
+        on_settled: Callable[[], None],
+        before_commit: Callable[[], None],
     ) -> None:
         self._view = view
         self._store = store
@@ -190,9 +193,11 @@ class LedgerWriter:
         self._outbox = outbox
         self._table = store.ledger
         self._budget = store.budget
-        self._deadline_s = deadline_s + SYNC_S
         self._header = header
         self._is_starting = is_starting
+        self._on_evicted = on_evicted
+        self._on_settled = on_settled
+        self._before_commit = before_commit
         self._background = background
         self._homing = background.lane()
         self._sweeping = background.lane()
@@ -204,9 +209,7 @@ class LedgerWriter:
         self._found_commits = 0, 0
         self._lifetime = -1  # the table's ``lifetime`` at the last successful commit
         self._claim: TierMap | None = None  # the map in the newest header that the disk may have
-        self._result = Committed(
-            evicted=(), swept=(), gaps=(), earliest=inf, size_bytes=0, lowest=LAST, clock=0.0
-        )
+        self._result = _NO_COMMIT
         self._held: list[_Held] = []
         self._held_bytes = 0
         self.commits = 0
@@ -223,9 +226,6 @@ class LedgerWriter:
         self._overdue_at = inf  # of the command that is under way
         self._is_bypassed = False  # see `_should_bypass`
         self._fetch_at = -inf
-        self.on_evicted: Callable[[Keys], None] = lambda keys: None
-        self.on_settled: Callable[[], None] = lambda: None
-        self.before_commit: Callable[[], None] = lambda: None
 
     def note_found(self, found: FoundLedger) -> None:
         """Remember the last commit of the ledger that was found on the disk at startup.
@@ -505,7 +505,7 @@ class LedgerWriter:
             table.dirty = {}
             table.cleared = {}
             table.awaited = 0
-            self.on_settled()
+            self._on_settled()
 
     def _is_commit_due(self, now: float) -> bool:
         table = self._table
@@ -591,7 +591,7 @@ class LedgerWriter:
         if not self._exists:
             parts.begin_records()
         ranking = self._budget.ranking
-        self.before_commit()
+        self._before_commit()
         puts = table.next_puts(self._max_put_bytes, table.max_rows)
         commit = Commit(
             number=table.commit,
@@ -681,7 +681,7 @@ class LedgerWriter:
         operation = self._recovery.operation(COLD, is_write=commit > 0, had_room=True)
         lifetime = table.lifetime
         self._is_busy = True
-        self._overdue_at = now + self._deadline_s + more_s
+        self._overdue_at = now + (self._queue.deadline_s + SYNC_S) + more_s
 
         def finish(outcome: ColdResult, now: float) -> None:
             self._is_busy = table.is_evicting = False
@@ -720,11 +720,11 @@ class LedgerWriter:
         self._recovery.succeeded(COLD, is_write=True, now=now)
         yielded = table.yielding
         table.committed(number)
-        self.on_settled()
+        self._on_settled()
         store.parts.recorded(number)
         self._budget.ranking.age(result.clock)
         self._budget.ranking.lowest_row = Rank(*result.lowest)
-        self.on_evicted(
+        self._on_evicted(
             [key for row in result.evicted for key in self._evicted(*row, yielded, now)]
         )
         for id, word, _ in result.swept:

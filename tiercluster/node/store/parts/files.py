@@ -58,11 +58,13 @@ class Moving(NamedTuple):
 class PartFiles:
     """Keeps the files of parts consistent with their in-memory table.
 
+    Args:
+        on_damage: Called with the ids of the large values whose damaged parts were discarded.
+
     Attributes:
         is_starting: Tells whether the node has yet to decide between keeping and wiping its disk.
         moving: The transfers under way, by token.
         needs_check: Files may be missing, so the scrub should look for all of them.
-        on_damage: Called with the ids of the large values whose damaged parts were discarded.
     """
 
     def __init__(
@@ -72,6 +74,7 @@ class PartFiles:
         queue: ColdQueue,
         recovery: Recovery,
         is_starting: Callable[[], bool],
+        on_damage: Callable[[list[bytes]], None],
     ) -> None:
         self._view = view
         self._store = store
@@ -85,7 +88,7 @@ class PartFiles:
         self._is_syncing = False
         self._listed: Iterator[re.Match[bytes]] | None = None  # names that are not compared yet
         self.needs_check = False
-        self.on_damage: Callable[[list[bytes]], None] = lambda ids: None
+        self._on_damage = on_damage
         self.moving: dict[int, Moving] = {}
         self._has_channels = False  # whether the cold process has ever had one
         self.unlinking = 0  # the number of delete commands in flight
@@ -260,7 +263,7 @@ class PartFiles:
         if parts:
             self._table.counts["parts_lost"] += len(parts)
             self.needs_check = True
-            self.on_damage([*dict.fromkeys(held.part.id for held in parts)])
+            self._on_damage([*dict.fromkeys(held.part.id for held in parts)])
 
     # --- the directory ----------------------------------------------------------------------------
 

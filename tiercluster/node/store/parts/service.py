@@ -113,30 +113,13 @@ class PartService:
         self._files = files
         self._outbox = outbox
         self._table = table = store.parts
-        self.replicator = Replicator(
-            view=view,
-            table=table,
-            files=files,
-            peers=peers,
-            usual_holders=usual_holders,
-            rule=rule,
-            background=background,
-        )
+        self.replicator = Replicator(view, table, files, peers, usual_holders, rule, background)
         self._background = background
         self._lane = background.lane()  # for the copies that arrive
-        table.on_removal = self.replicator.forget
+        table.watch_removals(self.replicator.forget)
         self.collector = Collector(table, files, self.replicator, peers, owner_of, store.missing)
-        self.extras = ExtraCopies(store, rule)
-        self.room = Room(
-            view=view,
-            store=store,
-            collector=self.collector,
-            outbox=outbox,
-            are_moving=self._are_moving,
-            extras=self.extras,
-        )
-        files.on_damage = self.room.tell_lacking
-        self.extras.on_parts_gone = self.room.tell_lacking
+        self.extras = ExtraCopies(store, rule, self.tell_lacking)
+        self.room = Room(view, store, self.collector, outbox, self._are_moving, self.extras)
         self.inliner = Inliner(table, files, outbox, self._has_place, self._note_hit)
         self._rule = rule
         self._offer = ChannelOffer()
@@ -212,6 +195,10 @@ class PartService:
         """Return whether the files of these dead large values have been deleted from the disk."""
         left = [value for value in values if value in self._table.ended]
         return not (left or self._table.unlinked or self._files.unlinking)
+
+    def tell_lacking(self, ids: list[bytes]) -> None:
+        """Tell the other members that this node has discarded parts of these large values."""
+        self.room.tell_lacking(ids)
 
     def _are_moving(self) -> bool:
         return self.replicator.missing > 0 or not self._files.takes_parts

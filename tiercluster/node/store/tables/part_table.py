@@ -310,14 +310,18 @@ class PartTable:
         self.are_reads_failing = False
         self.counts = Counter[str]()
         self._tombstones = OrderedDict[bytes, None]()
-        self.on_removal: Callable[[HeldPart], None] = lambda held: None
+        self._on_removal: Callable[[HeldPart], None] = lambda held: None
         self.held: dict[Part, HeldPart] = {}
         self.clear()
+
+    def watch_removals(self, on_removal: Callable[[HeldPart], None]) -> None:
+        """Have ``on_removal`` called with each part that leaves the table."""
+        self._on_removal = on_removal
 
     def clear(self) -> None:
         """Forget all parts: the disk has been emptied, or is no longer trusted."""
         while self.held:
-            self.on_removal(self.held.popitem()[1])
+            self._on_removal(self.held.popitem()[1])
         self._begin(SavedParts(None))
         self.needs_listing = self.changes > 0
 
@@ -505,7 +509,7 @@ class PartTable:
         self.unsynced.pop(held, None)
         if self._is_recorded and held.is_stored:
             self.unrecorded[part] = 0
-        self.on_removal(held)
+        self._on_removal(held)
         self.unlinked.append(part.name)
         self._account(value, -room_for(part))
         if not value.parts:

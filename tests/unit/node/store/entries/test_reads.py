@@ -41,7 +41,7 @@ def test_reads_from_all_tiers_are_counted_once() -> None:
     world.send(Get(tuple(map(key, range(110)))))
     world.get(99)
     world.get("absent")
-    assert counts(world.shard.verbs.reads)[b""] == (101, 11)
+    assert counts(world.shard.read_counts)[b""] == (101, 11)
 
 
 def test_reads_of_tags_and_locks_are_no_lookups() -> None:

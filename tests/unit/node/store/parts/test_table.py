@@ -45,7 +45,7 @@ class Disk:
         )
         store.ledger = SimpleNamespace(former=None, is_open=True, yielding={})
         view = SimpleNamespace(others_up=["n2"], map=SimpleNamespace(copies=1))
-        extras = ExtraCopies(store, SecondCopies(view))
+        extras = ExtraCopies(store, SecondCopies(view), lambda ids: None)
         self.room = Room(view, store, self.collector, self.sent, lambda: False, extras)
         self._random, self._ids = Random(seed), dict[object, bytes]()
 
