@@ -124,8 +124,8 @@ class Cluster:
             if answer := node.cold.do(node.for_cold.popleft()):
                 node.shard.cold_answer(answer, self.now)
             return True
-        if is_ready := node.shard.is_ready(self.now):
-            node.shard.tick(self.now)
+        if is_ready := node.shard.jobs.is_ready(self.now):
+            node.shard.jobs.tick(self.now)
         return bool(effects) or is_ready
 
     def _send(self, node: Node, message: ToPeer) -> None:
@@ -171,7 +171,7 @@ class Cluster:
                     other.shard.sender.contact.pong_received(node.name, self.now)
                     other.shard.sender.contact.ping_received(node.name, fully_synced_in, False)
             for node in self.nodes.values():
-                node.shard.tick(self.now)
+                node.shard.jobs.tick(self.now)
             self.run()
 
     def run_until_stable(self) -> None:

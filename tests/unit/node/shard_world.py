@@ -203,9 +203,9 @@ class World:
                 self.peers_waiting and not self.hold_peers
             )
             if not effects and not can_release:
-                if not self.shard.is_ready(self.now):
+                if not self.shard.jobs.is_ready(self.now):
                     return
-                self.shard.tick(self.now)
+                self.shard.jobs.tick(self.now)
             for effect in effects:
                 match effect:
                     case LateAnswer(origin, status, fields, body) | Release(
@@ -255,7 +255,7 @@ class World:
     def tick(self, seconds: float = 0.01, times: int = 1) -> None:
         for _ in range(times):
             self.now += seconds
-            self.shard.tick(self.now)
+            self.shard.jobs.tick(self.now)
             self.run()
 
     # --- requests -------------------------------------------------------------------------------

@@ -9,6 +9,7 @@ from math import inf
 from tiercluster.cluster.protocol.messages import Fields, Kind, Reply
 
 from .effects import Outbox, ToItself, ToPeer
+from .jobs import Counters, Job
 
 MAX_ASKED = 64  # requests in progress
 MAX_BYTES = 16 * 2**20  # of values in transit
@@ -24,7 +25,7 @@ class _Pending:
     node: str
 
 
-class PeerRequests:
+class PeerRequests(Job):
     """Tracks this node's outstanding requests to cluster members, with limits and deadlines.
 
     Args:
@@ -74,8 +75,8 @@ class PeerRequests:
         return True
 
     @property
-    def is_idle(self) -> bool:
-        return not self._asked
+    def is_busy(self) -> bool:
+        return bool(self._asked)
 
     def finish(self, token: int, reply: Reply | None, now: float) -> None:
         """Give a request its reply, or None for a failure. An unknown token is ignored."""
@@ -101,6 +102,9 @@ class PeerRequests:
         """Fail the outstanding requests to each node for which ``is_gone`` returns True."""
         for token in [token for token, asked in self._asked.items() if is_gone(asked.node)]:
             self.finish(token, None, now)
+
+    def counters(self) -> Counters:
+        return ("peer_failures", self.failures), ("peer_requests_refused", self.refused)
 
     def tick(self, now: float) -> None:
         late = [token for token, asked in self._asked.items() if asked.due <= now]

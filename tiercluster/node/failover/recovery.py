@@ -21,6 +21,7 @@ from typing import Protocol, assert_never
 
 from tiercluster.node.common.effects import Outbox
 from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.messages import RecoveryAttempted
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import TIERS, Tier, TierRecord, evidence
@@ -78,7 +79,7 @@ class _Remedies:
     since: int = 0
 
 
-class Recovery:
+class Recovery(Job):
     """Responds to a tier's failures by shrinking it, making it read-only, or failing over.
 
     In all methods, ``place`` is the tier's index in TIERS.
@@ -317,7 +318,7 @@ class Recovery:
             return "read-only"
         return "shrunk" if self._sized[place].capacity < self._full[place] else ""
 
-    def counters(self) -> tuple[tuple[str, int], ...]:
+    def counters(self) -> Counters:
         return (
             ("reallocations", self.shrinks),
             ("degradations", self.degradations),

@@ -29,6 +29,7 @@ from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.cold_messages import ColdClose, ColdKill, ColdOpen
 from tiercluster.node.common.effects import Outbox
 from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.messages import DrainDone
 from tiercluster.node.peers.replication.backfill import OUTAGE_S
@@ -71,7 +72,7 @@ class _Drain:
     reported_at: float | None = None
 
 
-class Drains:
+class Drains(Job):
     """Carries out, in the shard, the drains that the map orders for this node's tiers."""
 
     def __init__(
@@ -109,8 +110,8 @@ class Drains:
         self._is_forgetting = False  # whether a closed tier still has entries to remove
 
     @property
-    def is_idle(self) -> bool:
-        return not (self._drains or self._is_forgetting)
+    def is_busy(self) -> bool:
+        return bool(self._drains or self._is_forgetting)
 
     def is_ready(self, now: float) -> bool:
         """Whether a drain can take a step now, so that the shard should not sleep."""

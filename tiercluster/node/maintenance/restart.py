@@ -55,6 +55,7 @@ from tiercluster.node.common.cold_messages import (
 )
 from tiercluster.node.common.effects import Outbox
 from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.messages import ArrearsFound, ColdAwaited, ColdReady, StoreClosed
 from tiercluster.node.common.wall_clock import WallClock
@@ -127,7 +128,7 @@ _SERVING = _Phase.SERVING
 _OVER = _Phase.OVER
 
 
-class Shutdown:
+class Shutdown(Job):
     """Saves a stopping node's entries: moves them from memory to cold, and closes the store.
 
     Attributes:
@@ -175,6 +176,8 @@ class Shutdown:
     @property
     def is_begun(self) -> bool:
         return self._phase is not _SERVING
+
+    is_busy = is_begun  # until the process ends
 
     @property
     def is_over(self) -> bool:
@@ -297,7 +300,7 @@ class Shutdown:
             self._close(now)
         elif store.count(HOT) or store.warm.blocks.size_bytes:  # a late read promoted one
             self._begin_to_move()
-        elif self._writer.is_idle and self._queue.is_idle and self._ledger.is_flushed:
+        elif not self._writer.is_busy and self._queue.is_empty and self._ledger.is_flushed:
             self._trim_or_close(now)
 
     def _trim_or_close(self, now: float) -> None:
@@ -512,7 +515,7 @@ class _OpenedDisk:
         return Holding.decode(self.header.holding)
 
 
-class Startup:
+class Startup(Job):
     """Opens the cold store, and decides whether the entries saved there may be served.
 
     Attributes:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import replace
+from math import inf
 from typing import Protocol
 
 from tiercluster.cluster.protocol.messages import (
@@ -116,6 +117,7 @@ class ShardCore:
         self._lease = lease = ServingLease(detector)
         self._ownership = ownership = SlotOwnership(settings.id, token)
         self._sender = engine.sender
+        self._jobs = engine.jobs
         self._background = engine.background
         self._gate = gate = Gate(view, ownership, lease)
         self.reports = StatusReports(settings, token, view, now)
@@ -191,7 +193,7 @@ class ShardCore:
     def _was_suspended(self, gap_s: float, now: float) -> None:
         """Extend timeouts after a pause of this process, so as not to blame the disk or peers."""
         self._sender.stalled(now)
-        self.engine.held_up(gap_s - self._stall_s)
+        self._jobs.held_up(gap_s - self._stall_s)
 
     def _end_turn(self, now: float, turn: events.TurnEnded) -> None:
         """End an iteration of the event loop: run due timers, flush writes, and schedule the next.
@@ -213,7 +215,7 @@ class ShardCore:
         self._is_working = now >= works_from
         is_busy = self._is_working or self._sender.is_busy or self._replies.deferred
         self.due = self._ticked_at + TICK_S if is_busy else min(self._pulse.due, works_from)
-        if (is_due and turn.is_long) or (self._is_working and self.engine.is_ready(now)):
+        if (is_due and turn.is_long) or (self._is_working and self._jobs.is_ready(now)):
             self.due = now
 
     def _tick(self, now: float) -> None:
@@ -247,13 +249,13 @@ class ShardCore:
             self._subscribers.expire(now)
             self._pending_admin.expire(now)
         is_recent = now < self._whole_tick_at + WHOLE_TICK_S and not is_untidy
-        if not (is_untidy or self.engine.is_working):
+        if not is_untidy and self.engine.works_from == inf:
             self._sender.tick(now)
-        elif is_recent and self._background.has_clients(now) and self.engine.allows_brief_tick:
-            self.engine.tick_briefly(now)
+        elif is_recent and self._background.has_clients(now) and self._jobs.allows_brief_tick:
+            self._jobs.tick_briefly(now)
         else:
             self._whole_tick_at = now
-            self.engine.tick(now)
+            self._jobs.tick(now)
 
     def _count_caps(self) -> None:
         """Copy into the reported counters how often a limit has been reached."""

@@ -8,7 +8,7 @@
     parts of large values --> cold queue, peer requests
 
 `ShardCore` and `Requests` use the public components directly. The methods here are what concerns
-several components at once. ``now`` is in monotonic seconds.
+several components at once. `_list_jobs` has all background work. ``now`` is in monotonic seconds.
 """
 
 from __future__ import annotations
@@ -43,6 +43,7 @@ from tiercluster.cluster.protocol.usage import NodeUsage, encode_usage
 from tiercluster.node.access.audit import Denials
 from tiercluster.node.common.cold_messages import ColdAnswer, ColdBlocks, ColdFault
 from tiercluster.node.common.effects import Answer, Origin, Outbox
+from tiercluster.node.common.jobs import Counters, Schedule, Turn, Work
 from tiercluster.node.common.latency import IDLE
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.messages import ShardStats, TierStats
@@ -127,12 +128,13 @@ class ShardEngine:
         self._build_replication(view, store)
         self._build_persistence(view, store)
         self._build_upkeep(view, store, now)
+        self.jobs = Schedule(self._list_jobs())
 
     def _build_entries(self, store: EntryStore) -> None:
         """Build what finds entries, and moves them between the tiers."""
         queue = self.cold_queue
         self.writer = BlockWriter(store, queue)
-        self.tiering = tiering = Tiering(store, self.writer, self._recovery, self.sender)
+        self.tiering = tiering = Tiering(store, self.writer, queue, self._recovery, self.sender)
         self._sized: tuple[Sized, ...] = store.hot, store.warm, WholeDisk(store.budget)
         self._recovery.watch(self._sized, tiering.evict)
         self._second_chance = SecondChance(store, tiering, queue, self.writer)
@@ -222,7 +224,7 @@ class ShardEngine:
         )
         replication = self.replica_state, self.sender, self.receiver, self._peering
         self.startup: Startup = Startup(view, store, queue, self.wall, outbox, replication, ledger)
-        self._files = PartFiles(
+        self.files = PartFiles(
             view=view,
             store=store,
             queue=queue,
@@ -233,7 +235,7 @@ class ShardEngine:
         self.parts: PartService = PartService(
             view=view,
             store=store,
-            files=self._files,
+            files=self.files,
             peers=self.peers,
             outbox=outbox,
             owner_of=self.replica_state.owner_of,
@@ -243,7 +245,7 @@ class ShardEngine:
         )
         self._orphans = Orphans(view, store, self._reads, self.parts.collector, self.peers)
         self._restorer = Restorer(store, self._reads)
-        self.losses = Losses(view, store, self._files, self.parts, self.background.lane())
+        self.losses = Losses(view, store, self.files, self.parts, self.background.lane())
         lookups = self._lookup, self._walk, self._purge
         self.verbs = Verbs(
             store,
@@ -266,9 +268,9 @@ class ShardEngine:
         )
         self._routine = RoutineProbes(*probing)
         self._readonly = ReadOnlyProber(*probing)
-        self._light_scrub = LightScrub(store, queue, self._files, lane())
+        self._light_scrub = LightScrub(store, queue, self.files, lane())
         self._deep_scrub = DeepScrub(
-            store, queue, self._files, lane(), self.wall, lambda: self._routine.is_idle, now
+            store, queue, self.files, lane(), self.wall, lambda: not self._routine.is_busy, now
         )
         self._census = Census(store, self._reads)
         self.quotas = Quotas(view, store, self._walk, self.parts)
@@ -362,16 +364,6 @@ class ShardEngine:
         self.returns.tick(now)
         self._headers.use_map(tier_map, replica_state.incarnation)
         self.ledger.tick(now)
-
-    def held_up(self, seconds: float) -> None:
-        """Extend the timeouts of the disk, startup, shutdown and drains by a process pause.
-
-        Otherwise the pause could make them time out, and discard entries.
-        """
-        self.cold_queue.held_up(seconds)
-        self.startup.held_up(seconds)
-        self.shutdown.held_up(seconds)
-        self._drains.held_up(seconds)
 
     @property
     def is_fully_synced(self) -> bool:
@@ -468,117 +460,66 @@ class ShardEngine:
 
     # --- background work --------------------------------------------------------------------------
 
-    @property
-    def is_working(self) -> bool:
-        """Whether any background work is in progress, so that `tick` must be called frequently."""
-        return self.works_from < inf
+    def _list_jobs(self) -> tuple[Turn, ...]:
+        """List all background work, in the order of a tick. Comments say where that matters."""
+        return (
+            # First, all that can change which tiers are in service.
+            Turn(self.store.hot.faults),
+            Turn(self.store.warm.faults),
+            Turn(self._recovery),
+            Turn(self._readonly),
+            Turn(self.cold_queue, Work.WAIT, is_brief=True),
+            Turn(self._lookup, is_brief=True),  # after the queue, which may have ended its reads
+            Turn(self._routine, is_paused=self._would_probes_fail),
+            # The store notes which slots lack entries after those changes. All below rely on that.
+            Turn(self.store, is_brief=True),
+            Turn(self.startup),
+            Turn(self.ledger, Work.APART),
+            Turn(self._reads),
+            Turn(self._purge),
+            Turn(self.peers, Work.TRANSFER, is_brief=True),
+            # Peering chooses the suspended rows that the restorer then shows.
+            Turn(self._peering),
+            Turn(self._restorer),
+            Turn(self.receiver, Work.REPAIR),
+            Turn(self.reconciler, Work.REPAIR, is_brief=True),
+            Turn(self._backfill, Work.REPAIR, is_brief=True),
+            # The other holders are told of restored rows before a guest asks who has fetched them.
+            Turn(self.returns),
+            Turn(self.visits),
+            Turn(self._versions),
+            Turn(self.sender, Work.APART, is_brief=True),
+            Turn(self.auditor),
+            Turn(self.sweep),
+            Turn(self._census, is_paused=lambda now: self.shutdown.is_begun),
+            Turn(self.read_counts),
+            Turn(self.quotas),
+            Turn(self.parts.inliner, Work.WAIT, is_brief=True),
+            Turn(self.parts),
+            Turn(self._orphans),
+            Turn(self._light_scrub),
+            Turn(self._deep_scrub),
+            Turn(self.losses),
+            Turn(self._reclaimer),
+            Turn(self._drains),
+            # Entries get their second chance before the writes of a demotion can evict them.
+            Turn(self._second_chance),
+            Turn(self.tiering),
+            Turn(self.writer, Work.TRANSFER),
+            # Last, because it closes the store once the jobs above have written everything.
+            Turn(self.shutdown),
+        )
+
+    def _would_probes_fail(self, now: float) -> bool:
+        """Return whether the disk store is not open yet, or is being closed."""
+        return self.shutdown.is_begun or self.startup.is_awaited or self.startup.is_reading(now)
 
     @property
     def works_from(self) -> float:
         """The time from which background work needs frequent ticks; infinity if there is none."""
-        is_disk_idle = self.cold_queue.unanswered == self.parts.moving  # those need no ticks
-        is_answered = is_disk_idle and self.peers.is_idle and self.writer.is_idle
-        is_waiting = not (is_answered and self.parts.inliner.is_idle)
-        if self._is_repairing or is_waiting or self._has_other_work:
+        if self.jobs.is_busy:
             return -inf
-        return inf if self.ledger.is_idle else self.ledger.rests_until
-
-    @property
-    def allows_brief_tick(self) -> bool:
-        """Whether the only work is to restore missing copies, or to wait for reads and commits."""
-        is_quiet = self.peers.is_idle and self.writer.is_idle
-        return (is_quiet or self._is_repairing) and not self._has_other_work
-
-    @property
-    def _is_repairing(self) -> bool:
-        return self.receiver.is_asking or not (self._backfill.is_idle and self.reconciler.is_idle)
-
-    @property
-    def _has_other_work(self) -> bool:
-        is_idle = (
-            not (self._reads.ready or self.tiering.held_writers)
-            and not (
-                self._purge.is_ready or self._second_chance.is_needed or self.tiering.is_overfull
-            )
-            and (self._drains.is_idle and self._routine.is_idle and self.parts.is_idle)
-            and not (self.store.accounts and self.quotas.is_working)
-            and self._reclaimer.is_idle
-            and not self._is_scrub_hurried
-            and (not self.store.ledger.restoring or self._restorer.is_idle)
-            and self.losses.is_idle
-        )
-        return not is_idle or self.shutdown.is_begun or self._census.is_hurried
-
-    @property
-    def _is_scrub_hurried(self) -> bool:
-        return self._light_scrub.is_hurried or self._deep_scrub.is_hurried
-
-    def is_ready(self, now: float) -> bool:
-        """Return whether background work can continue in the next turn, without any wait."""
-        is_due = bool(self._reads.ready) or self._purge.is_ready or self.tiering.is_overfull
-        if self.store.accounts and self.quotas.is_ready:
-            return True
-        return is_due or self._backfill.is_ready(now) or self._drains.is_ready(now)
-
-    def tick_briefly(self, now: float) -> None:
-        """Run only the deadlines and the repair of missing copies.
-
-        A repair or a stream of persistent writes may last for hours, and a whole `tick` for each
-        small step would cost the clients more than that work does.
-        """
-        self.cold_queue.tick(now)
-        self._lookup.tick(now)
-        self.parts.inliner.tick(now)
-        self.store.watch_tiers()
-        self.peers.tick(now)
-        self.reconciler.tick(now)
-        self._backfill.tick(now)
-        self.sender.tick(now)
-
-    def tick(self, now: float) -> None:
-        """Check all components' timeouts, and advance each background task by one small step."""
-        self.store.hot.faults.tick(now)
-        self.store.warm.faults.tick(now)
-        self._recovery.tick(now)
-        self._readonly.tick(now)
-        self.cold_queue.tick(now)
-        self._lookup.tick(now)
-        is_closed = self.startup.is_awaited or self.startup.is_reading(now)  # a probe would fail
-        if not (self.shutdown.is_begun or is_closed):
-            self._routine.tick(now)
-        self.store.watch_tiers()
-        self.startup.tick(now)
-        self.ledger.tick(now)
-        self._reads.tick(now)
-        self._purge.tick(now)
-        self.peers.tick(now)
-        self._peering.tick(now)
-        self._restorer.tick(now)
-        self.receiver.tick(now)
-        self.reconciler.tick(now)
-        self._backfill.tick(now)
-        self.returns.tick(now)
-        self.visits.tick(now)
-        self._versions.tick(now)
-        self.sender.tick(now)
-        self.auditor.tick(now)
-        self.sweep.tick(now)
-        if not self.shutdown.is_begun:
-            self._census.tick(now)
-        self.read_counts.tick(now)
-        if self.store.accounts:
-            self.quotas.tick(now)
-        self.parts.tick(now)
-        self._orphans.tick(now)
-        self._light_scrub.tick(now)
-        self._deep_scrub.tick(now)
-        self.losses.tick(now)
-        self._reclaimer.tick(now)
-        self._drains.tick(now)
-        self._second_chance.tick(now)
-        self.tiering.is_disk_silent = self.cold_queue.is_silent(now)
-        self.tiering.tick(now)
-        self.shutdown.tick(now)
+        return self.ledger.rests_until if self.ledger.is_busy else inf
 
     # --- figures ----------------------------------------------------------------------------------
 
@@ -633,7 +574,7 @@ class ShardEngine:
         """Whether this node's stop leaves costly values that no other member has room for."""
         return self.reconciler.keeps_last_copies or self.parts.replicator.keeps_last_copies
 
-    def _copy_counters(self) -> tuple[tuple[str, int], ...]:
+    def _copy_counters(self) -> Counters:
         """Return the counters of under-replicated values, small and large together.
 
         See `cluster/protocol/last_copies.py`.
@@ -646,20 +587,16 @@ class ShardEngine:
             ("values_at_risk", rows.at_risk + parts.at_risk.values if is_read else 0),
             ("last_copies", sum(amount.values for amount in last)),
             ("last_copy_bytes", sum(amount.size_bytes for amount in last)),
-            ("disk_limit_bytes", self.store.budget.limit),
-            ("persistent_bytes", self.store.budget.ranked_bytes),
-            ("valuable_bytes", self.store.budget.valuable_bytes),
-            ("spare_bytes", self.store.budget.spare_bytes),
         )
 
-    def _repair_counters(self, now: float) -> tuple[tuple[str, int], ...]:
+    def _repair_counters(self, now: float) -> Counters:
         """Return the byte counts and copy rate from which the progress of a resync is estimated.
 
         The sizes of the slots are measured only while some are incomplete or being copied.
         """
         store = self.store
         incomplete = store.completeness.incomplete
-        slots = store.directory.kept if incomplete or not self._backfill.is_idle else []
+        slots = store.directory.kept if incomplete or self._backfill.is_busy else []
         complete = [slot for slot in slots if slot not in incomplete]
         return (
             ("complete_slot_bytes", bytes_in_slots(store, complete)),
@@ -668,36 +605,11 @@ class ShardEngine:
             ("copied_bytes_per_second", round(self.background.copied.at(now))),
         )
 
-    def counters(self) -> tuple[tuple[str, int], ...]:
-        components = (
-            self.verbs,
-            self.tiering,
-            self.writer,
-            self.sender,
-            self.receiver,
-            self._backfill,
-            self._checks,
-            self.reconciler,
-            self.auditor,
-            self.parts,
-            self.ledger,
-            self._orphans,
-            self.losses,
-            self._recovery,
-        )
+    def counters(self) -> Counters:
         return (
-            ("entries", self.store.held),
-            *(counter for component in components for counter in component.counters()),
+            *self.jobs.counters(),
+            *self.verbs.counters(),
+            *self._checks.counters(),
             *self._copy_counters(),
-            ("scrub_hurries", int(self._is_scrub_hurried)),
-            ("scrubbed_bytes", self._deep_scrub.read_bytes),
-            ("rows_damaged", self.store.ledger.counts["rows_damaged"]),
-            ("second_chances", self._second_chance.kept),
-            ("compacted", self._second_chance.compacted),
-            ("prefix_marks", self.store.clears.count),
-            ("swept", self.sweep.swept),
-            ("cold_reads_shed", self._reads.shed),
-            ("cold_operations_shed", self.cold_queue.sheds),
-            ("peer_failures", self.peers.failures),
-            ("peer_requests_refused", self.peers.refused),
+            ("scrub_hurries", int(self._light_scrub.is_busy or self._deep_scrub.is_busy)),
         )

@@ -18,6 +18,7 @@ from typing import TypeVar
 
 from tiercluster.cluster.protocol.messages import PartState
 from tiercluster.cluster.protocol.routing import ring_of
+from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.tasks import Steps, Task
 from tiercluster.node.store.background import Lane, work_of
@@ -46,7 +47,7 @@ TURN_ROWS = 2048  # looked at in one turn, and the rest of their slot
 _LACKS = PartState.ABSENT, PartState.NO_DISK, PartState.ENDED
 
 
-class Losses:
+class Losses(Job):
     """Repeatedly checks whether the copies that this node has lost exist on any other member."""
 
     def __init__(
@@ -71,7 +72,7 @@ class Losses:
         self._lost_ids: set[bytes] = set()  # of the large values that this pass has counted
         self._absent: dict[str, LastCopies] = {}  # the newest report about each member
 
-    def counters(self) -> tuple[tuple[str, int], ...]:
+    def counters(self) -> Counters:
         lost = self._missing.lost
         return (
             ("costly_values_lost", lost.total() - lost[Loss.UNACCOUNTED]),
@@ -79,8 +80,8 @@ class Losses:
         )
 
     @property
-    def is_idle(self) -> bool:
-        return self._task.is_idle
+    def is_busy(self) -> bool:
+        return not self._task.is_idle
 
     def tick(self, now: float) -> None:
         missing = self._missing

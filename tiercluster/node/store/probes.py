@@ -15,6 +15,7 @@ from tiercluster.node.common.blocks import Packer, Record, record_at
 from tiercluster.node.common.cold_messages import ColdCommand, ColdDone, ColdProbe, ColdRead
 from tiercluster.node.common.effects import Outbox
 from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.messages import Probed, ProbeDenied
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.failover.recovery_table import TRIPS_AT_ONCE, Strategy
@@ -166,7 +167,7 @@ class _Watch:
     is_probing: bool = False
 
 
-class RoutineProbes:
+class RoutineProbes(Job):
     """Probes the tiers in use, so that a faulty tier fails over however little traffic it has.
 
     A healthy tier is probed every ``routine_probe_s``. After a failed operation or probe, probes
@@ -192,7 +193,11 @@ class RoutineProbes:
         self._limits = settings.hot, settings.warm, settings.cold
         self._interval_s = settings.recovery.routine_probe_s
         self._watches: dict[int, _Watch] = {}  # by place, of the tiers in use
-        self.is_idle = True  # no tier was in doubt at the last tick
+        self._has_doubts = False  # about some tier, at the last tick
+
+    @property
+    def is_busy(self) -> bool:
+        return self._has_doubts
 
     def stop(self) -> None:
         """Reset the probing of all tiers, so that the results of running probes are ignored."""
@@ -211,7 +216,7 @@ class RoutineProbes:
                 watch.due = now + PAUSE_S
             if now >= watch.due and not watch.is_probing:
                 self._begin(place, watch, now)
-        self.is_idle = not any(watch.failures for watch in self._watches.values())
+        self._has_doubts = any(watch.failures for watch in self._watches.values())
 
     def _trust(self, place: int, now: float) -> _Watch:
         self._watches[place] = watch = _Watch(now + self._interval_s)
@@ -259,7 +264,7 @@ class RoutineProbes:
         return failure.counts and not (failure.kind is FailureKind.READ_ONLY and is_degraded)
 
 
-class ReadOnlyProber:
+class ReadOnlyProber(Job):
     """Tests whether a read-only cold tier can still be read, and when it takes writes again.
 
     It first makes one test read, and the tier fails over if that fails. Otherwise it tries a test

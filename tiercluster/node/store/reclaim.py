@@ -14,6 +14,7 @@ from __future__ import annotations
 from math import inf
 
 from tiercluster.cluster.protocol.messages import Count
+from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.tasks import Steps, Task
 
 from .entries.block_writer import BlockWriter
@@ -27,7 +28,7 @@ ABANDONED_S = 10.0  # without a request
 DEAD_SHARE = 4  # the log is rewritten only if at least 1 / DEAD_SHARE of it is dead
 
 
-class Reclaimer:
+class Reclaimer(Job):
     """Frees the disk space of a shard's deleted entries on request, in numbered rounds."""
 
     def __init__(
@@ -48,8 +49,8 @@ class Reclaimer:
         self._asked_at = -inf
 
     @property
-    def is_idle(self) -> bool:
-        return self._task.is_idle and self._wanted <= self._begun
+    def is_busy(self) -> bool:
+        return not self._task.is_idle or self._wanted > self._begun
 
     def poll(self, cursor: int, now: float) -> Count:
         """Answer a client that asks to free disk space, or polls whether that has finished.
@@ -66,7 +67,7 @@ class Reclaimer:
         return Count(0, number)
 
     def tick(self, now: float) -> None:
-        if self.is_idle:
+        if not self.is_busy:
             return
         if now > self._asked_at + ABANDONED_S or self._store.is_sealed:
             self._give_up()

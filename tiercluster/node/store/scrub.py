@@ -13,7 +13,6 @@ See docs/design/failover.md#the-scrub.
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
@@ -33,6 +32,7 @@ from tiercluster.node.common.cold_messages import (
     ColdRead,
 )
 from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.tasks import Done, Steps, Task
 from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.node.store.background import Lane, step_of, work_of
@@ -56,8 +56,11 @@ ROTATION_S = 6.5 * DAY_S
 HURRIED_BYTES = 2**30  # are read without pauses after the last damage
 
 
-class _Scrub(ABC):
-    """The base class of the background disk checks, which pause while the disk is unreadable."""
+class _Scrub(Job):
+    """The base class of the background disk checks, which pause while the disk is unreadable.
+
+    A scrub counts as busy only while it hurries, that is, goes on without its usual pauses.
+    """
 
     def __init__(self, store: EntryStore, queue: ColdQueue, files: PartFiles, lane: Lane) -> None:
         self._lane = lane
@@ -69,17 +72,12 @@ class _Scrub(ABC):
         self._due = -inf  # of the next command, unless the scrub hurries
 
     @property
-    @abstractmethod
-    def is_hurried(self) -> bool:
-        """Whether to go on without the usual pauses."""
-
-    @property
     def _may_read(self) -> bool:
         return self._files.is_readable and not self._files.is_starting()
 
     def _is_due(self) -> bool:
         now = self._task.now
-        return (now >= self._due or self.is_hurried) and self._may_read and self._lane.allows(now)
+        return (now >= self._due or self.is_busy) and self._may_read and self._lane.allows(now)
 
     def _ask(self, command: Callable[[int], ColdCommand]) -> Steps[ColdResult]:
         """Send a command to the cold process, and return its outcome."""
@@ -102,7 +100,7 @@ class LightScrub(_Scrub):
     _is_lap_hurried = False
 
     @property
-    def is_hurried(self) -> bool:
+    def is_busy(self) -> bool:
         """Whether to check files without pauses, because some are suspected to be missing."""
         return (self._is_lap_hurried or self._files.needs_check) and self._may_read
 
@@ -161,8 +159,11 @@ class DeepScrub(_Scrub):
         self._hurried_until = 0  # in terms of `read_bytes`
         self.read_bytes = 0
 
+    def counters(self) -> Counters:
+        return (("scrubbed_bytes", self.read_bytes),)
+
     @property
-    def is_hurried(self) -> bool:
+    def is_busy(self) -> bool:
         """Whether to read without pauses, because recent damage makes more damage likely."""
         return self.read_bytes < self._hurried_until and self._may_read
 

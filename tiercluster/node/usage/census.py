@@ -26,6 +26,7 @@ from tiercluster.cluster.large.placement import slot_of_part
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.cluster.protocol.usage import MAX_NAMESPACES, MAX_REPORTED_KEYS, NodeUsage, Usage
 from tiercluster.node.common.blocks import Record
+from tiercluster.node.common.jobs import Job
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.entries.block_reads import BlockReads, Reading
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
@@ -69,7 +70,7 @@ class Wish(IntEnum):
     KEYS = 2
 
 
-class Census:
+class Census(Job):
     """Counts the node's entries by namespace: on request, and periodically if they have changed.
 
     Attributes:
@@ -91,7 +92,7 @@ class Census:
         self.big: tuple[tuple[bytes, int], ...] = ()
 
     @property
-    def is_hurried(self) -> bool:
+    def is_busy(self) -> bool:
         return bool(self._wish or (self._count and self._count.wish))
 
     @property
@@ -125,9 +126,9 @@ class Census:
         The report is empty if there is no count yet, or the node owns other slots by now.
         """
         if self._result is None or self._owned != self._store.directory.owned:
-            return NodeUsage(is_counting=self.is_hurried)
+            return NodeUsage(is_counting=self.is_busy)
         age_s = 0.0 if self._counted_state == self._state else now - self._counted_at
-        return replace(self._result, age_s=age_s, is_counting=self.is_hurried)
+        return replace(self._result, age_s=age_s, is_counting=self.is_busy)
 
     def _follow_slots(self, now: float) -> None:
         if self._owned != self._store.directory.owned:

@@ -29,6 +29,7 @@ from tiercluster.cluster.large.placement import takes_parts
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
 from tiercluster.cluster.protocol.usage import Usage
 from tiercluster.node.common.blocks import Record
+from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.store.entries.accounts import (
     ENTRY_BYTES,
@@ -68,7 +69,7 @@ _PINNED = 1 << 63  # added to the rank of an entry that is to be evicted last
 _MERITS_AN_OCTAVE = 1024
 
 
-class Quotas:
+class Quotas(Job):
     """Enforces namespace quotas, by repeatedly measuring each namespace and evicting excess."""
 
     def __init__(self, view: MapView, store: EntryStore, walk: Walk, parts: PartService) -> None:
@@ -137,16 +138,15 @@ class Quotas:
     # --- when rounds run --------------------------------------------------------------------------
 
     @property
-    def is_working(self) -> bool:
-        return self._may_evict and bool(self._rounds or self._ahead(1))
+    def is_busy(self) -> bool:
+        return bool(self._accounts and self._may_evict and (self._rounds or self._ahead(1)))
 
-    @property
-    def is_ready(self) -> bool:
-        """Whether eviction is urgent, because writes have run far beyond a quota.
+    def is_ready(self, now: float) -> bool:
+        """Return whether eviction is urgent, because writes have run far beyond a quota.
 
         Writes that arrive by replication cannot be refused.
         """
-        return self._may_evict and bool(self._ahead(2))
+        return bool(self._accounts and self._may_evict and self._ahead(2))
 
     @property
     def _may_evict(self) -> bool:
@@ -185,7 +185,7 @@ class Quotas:
         return True
 
     def tick(self, now: float) -> None:
-        if not self._may_evict:
+        if not (self._accounts and self._may_evict):
             return
         store = self._store
         is_settled = not (store.unchecked or store.ledger.unloaded)

@@ -18,10 +18,11 @@ def test_a_repair_beside_clients_runs_the_other_timers_rarely(
     world = CoreWorld()
     world.pass_by(TIDY_S)
     engine = world.core.engine
-    engine.receiver.is_asking = True
+    engine.receiver.use_map(world.now)  # it is busy until its next tick
+    assert engine.receiver.is_busy
     if has_clients:
         world.value("key")
-    with patch.object(engine, "tick") as tick:
+    with patch.object(engine.jobs, "tick") as tick:
         for _ in range(round(WHOLE_TICK_S / TICK_S) + 2):
             world.pass_by(TICK_S)
     assert tick.call_count == whole_ticks
@@ -29,7 +30,7 @@ def test_a_repair_beside_clients_runs_the_other_timers_rarely(
 
 def test_rows_that_wait_for_their_commit_run_the_other_timers_rarely() -> None:
     node = Node()
-    with patch.object(node.core.engine, "tick") as tick:
+    with patch.object(node.core.engine.jobs, "tick") as tick:
         for number in range(round(3 * WHOLE_TICK_S / TICK_S)):
             node.set(number, b"value")
             node.pass_by(TICK_S)

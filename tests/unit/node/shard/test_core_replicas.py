@@ -180,7 +180,7 @@ def test_a_lost_copy_is_sent_again_without_a_tick_of_the_whole_engine() -> None:
     written = world.begin(1, put(key_of("n1", "n2")), b"v")
     world.flush()
     world.sent.clear()
-    with patch.object(engine, "tick", wraps=engine.tick) as tick:
+    with patch.object(engine.jobs, "tick", wraps=engine.jobs.tick) as tick:
         world.pass_by(QUERY_S + TICK_S)
     assert written() is None
     world.confirm()

@@ -41,7 +41,7 @@ def leave_room(world: World, size_bytes: float) -> None:
     """Other programs fill the file system, and the cold process measures that."""
     world.cold.room_bytes = size_bytes
     world.shard.store.note_space(int(size_bytes))
-    world.shard.tick(world.now)
+    world.shard.jobs.tick(world.now)
     world.run()
 
 

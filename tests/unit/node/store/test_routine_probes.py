@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from math import inf
+
 import pytest
 
 from tests.unit.node.fake_cold import is_routine
@@ -34,7 +36,7 @@ def test_a_tier_that_works_is_probed_once_in_each_interval() -> None:
     world = World()
     idle(world, 3.5 * EACH_S)
     assert (probes(world), trips(world)) == (3, [])
-    assert not world.shard.is_working
+    assert world.shard.works_from == inf
     assert world.shard.store.held == 0
 
 

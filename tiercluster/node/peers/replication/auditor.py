@@ -15,6 +15,7 @@ from collections import defaultdict
 
 from tiercluster.cluster.protocol.messages import Kind, Peek, Peeked, Reply, Status
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
+from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.store.entries.store import EntryStore
@@ -26,7 +27,7 @@ PERIOD_S = 1.0
 KEYS = 64  # checked per period
 
 
-class Auditor:
+class Auditor(Job):
     """Samples this node's replicated entries in production, to check that none is stale (I4).
 
     Attributes:
@@ -114,5 +115,5 @@ class Auditor:
             if entry.version < owner_version:
                 self.stale += 1
 
-    def counters(self) -> tuple[tuple[str, int], ...]:
+    def counters(self) -> Counters:
         return ("copies_audited", self.checked), ("copies_stale", self.stale)

@@ -26,6 +26,7 @@ from itertools import islice
 from tiercluster.cluster.protocol.messages import Pressure
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.blocks import Record
+from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.store.background import QUIET_S, BackgroundBudget, Step, step_of, work_of
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.lookup import Lookup, Outcome, Query
@@ -91,7 +92,7 @@ class _BackfillJob:
     unpaid_s: float = 0.0
 
 
-class Backfill:
+class Backfill(Job):
     """Copies missing entries of the slots that this node owns, to or from their replicas.
 
     At most one backfill runs for each receiving node.
@@ -172,8 +173,8 @@ class Backfill:
         self._own_look_at = 0.0
 
     @property
-    def is_idle(self) -> bool:
-        return not (self._jobs or self._repairs)
+    def is_busy(self) -> bool:
+        return bool(self._jobs or self._repairs)
 
     def is_ready(self, now: float) -> bool:
         """Whether a backfill can take a step now, so that the shard should not sleep."""
@@ -463,7 +464,7 @@ class Backfill:
         else:
             self._completeness.complete(done, ticket)
 
-    def counters(self) -> tuple[tuple[str, int], ...]:
+    def counters(self) -> Counters:
         return (
             ("backfilled_entries", self.entries),
             ("backfilled_bytes", self.bytes),

@@ -27,6 +27,7 @@ from tiercluster.cluster.protocol.routing import (
     holders_and_guests,
     slots_of,
 )
+from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.store.entries.change_log import SlotLog
 from tiercluster.node.store.entries.store import EntryStore
@@ -39,7 +40,7 @@ from .sender import ReplicationSender
 LINGER_S = 10.0  # for which the logs stay after the last member is back
 
 
-class Peering:
+class Peering(Job):
     """Logs which keys change while a node is away, so that it can reuse the rest of its disk.
 
     There is one log for each slot. When the node returns, it restores the persistent values whose

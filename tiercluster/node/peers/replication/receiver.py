@@ -44,6 +44,7 @@ from tiercluster.cluster.protocol.routing import SLOTS, holders, ring_of, servin
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.effects import Answer, Origin, Outbox, Remembered, ToPeer
 from tiercluster.node.common.invariants import InvariantError, require
+from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.store.background import BackgroundBudget, work_of
 from tiercluster.node.store.changes import (
@@ -99,10 +100,9 @@ class _Source:
     waiting: Origin | None = None  # of the last message that was confirmed with a lag
 
 
-class ReplicationReceiver:
+class ReplicationReceiver(Job):
     """The replica's side of replication: applies owners' changes, and requests missing entries.
 
-    - ``is_asking``: a backfill was due at the last tick, so the shard should keep ticking.
     - ``is_put_off``: some incomplete slots are not being copied, because the member that usually
       stores them is only restarting.
     """
@@ -150,7 +150,7 @@ class ReplicationReceiver:
         self._awaited_before = 0
         # When backfills may next be requested.
         self._request_at = 0.0
-        self.is_asking = self.is_put_off = False
+        self._is_asking = self.is_put_off = False
         self._messages_then = 0  # `_messages` at the last request for a backfill
         self._messages = self._applied_ops = self._refused = 0
 
@@ -165,7 +165,7 @@ class ReplicationReceiver:
                 del self._sources[node]
         self.temporary_replicas.use_map(self._view.map, now)
         self._request_at = 0.0
-        self.is_asking = True
+        self._is_asking = True
 
     def use_min_epochs(self) -> None:
         """Forget the changes kept for resending in slots whose local copy was invalidated.
@@ -516,19 +516,24 @@ class ReplicationReceiver:
 
     # --- missing entries ------------------------------------------------------------------------
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether a backfill was due at the last tick, or the map has changed since."""
+        return self._is_asking
+
     def tick(self, now: float) -> None:
         """Ask the owners for the entries of incomplete slots, if there is room for them."""
         me = self._view.me
         self.release_unchecked(now)
         if self._replica_state.is_fully_synced or me is None:
-            self.is_asking = self.is_put_off = False
+            self._is_asking = self.is_put_off = False
             return
         if now < self._request_at:
             return
         has_come = self._messages > self._messages_then
         self._messages_then = self._messages
         self._request_at = now + (REQUEST_AGAIN_S if has_come else REQUEST_SOON_S)
-        self.is_asking = self.is_put_off = False
+        self._is_asking = self.is_put_off = False
         if self._tiering.pressure & Pressure.NO_ROOM:
             return
         put_off = self.put_off(now)
@@ -537,7 +542,7 @@ class ReplicationReceiver:
             slots = [s for s in wanted if s not in put_off]
             self.is_put_off |= len(slots) < len(wanted)
             if member is not None and slots:
-                self.is_asking = True
+                self._is_asking = True
                 ticket = self._store.completeness.ticket
                 fields = StartBackfill(
                     self._node, me.incarnation, member.incarnation, tuple(slots), ticket
@@ -575,7 +580,7 @@ class ReplicationReceiver:
             self._backfill.begin(message.node, good, message.ticket)
         return _ACK
 
-    def counters(self) -> tuple[tuple[str, int], ...]:
+    def counters(self) -> Counters:
         return (
             ("copies_taken", self._applied_ops),
             ("copies_not_taken", self._refused),

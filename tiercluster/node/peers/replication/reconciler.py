@@ -42,6 +42,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.effects import Answer, Outbox, ToPeer
+from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.common.tasks import Steps, Task, ask
@@ -105,7 +106,7 @@ class _Copies(Enum):
     LACKING = auto()
 
 
-class Reconciler:
+class Reconciler(Job):
     """Shares read counts and evictions with a slot's other holders, and restores lost copies.
 
     A *row* is a persistent entry in the ledger. It is *valuable* if it was costly to compute or is
@@ -155,10 +156,10 @@ class Reconciler:
         return self._offers.lacking
 
     @property
-    def is_idle(self) -> bool:
-        return self._offers.is_idle
+    def is_busy(self) -> bool:
+        return self._offers.is_busy
 
-    def counters(self) -> tuple[tuple[str, int], ...]:
+    def counters(self) -> Counters:
         offers = self._offers
         return (
             ("rows_to_copy", self.lacking if offers.copies is _Copies.CHECKING else 0),
@@ -489,8 +490,8 @@ class _Offers:
         return self._ledger.worths.lacking.count + len(self._doubted) if self._can_offer else 0
 
     @property
-    def is_idle(self) -> bool:
-        return self._pass.is_idle and not (self._doubted and self._can_offer)
+    def is_busy(self) -> bool:
+        return not self._pass.is_idle or bool(self._doubted and self._can_offer)
 
     def evict_if_refused(self, id: int) -> None:
         """Schedule a recently written value to be offered to peers, and evicted if one is full.

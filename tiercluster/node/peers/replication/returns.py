@@ -19,6 +19,7 @@ from functools import partial
 from tiercluster.cluster.protocol.messages import OK, Ack, Kind, Reply, StartBackfill
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.common.effects import Answer
+from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.store.entries.lookup import NOT_NOW
@@ -29,7 +30,7 @@ from .replica_state import ReplicaState
 AGAIN_S = 0.5  # between two attempts
 
 
-class Returns:
+class Returns(Job):
     """Tells other nodes when entries that could not be copied to them are readable again.
 
     The copying (backfill) skips entries in a failed tier, and notes their slots in

@@ -35,6 +35,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import Choices, slot_of, slots_of
 from tiercluster.node.common.effects import Answer, Origin, Outbox, ToPeer
 from tiercluster.node.common.invariants import require
+from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.store.background import end_of_rest
 from tiercluster.node.store.changes import NO_IDEMPOTENCY_KEY, Batch
 from tiercluster.node.store.entries.change_log import ChangeLog
@@ -94,7 +95,7 @@ class OwnedSlots:
         return peer in self.replicas.get(slot, ())
 
 
-class ReplicationSender:
+class ReplicationSender(Job):
     """Sends this node's writes to its replicas, and delays responses until they confirm (I4).
 
     - ``is_pressed``: some replica has reported that it is behind with storing entries.
@@ -772,7 +773,7 @@ class ReplicationSender:
         }
         return frozenset(self.contact.silent(now, after_s) | behind)
 
-    def counters(self) -> tuple[tuple[str, int], ...]:
+    def counters(self) -> Counters:
         return (
             ("copies_sent", self.sent),
             ("copies_resent", self.resent),

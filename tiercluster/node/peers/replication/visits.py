@@ -18,6 +18,7 @@ from functools import partial
 
 from tiercluster.cluster.protocol.messages import OK, Ack, HasFetched, Kind, Reply
 from tiercluster.node.common.effects import Answer
+from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.store.entries.lookup import NOT_NOW
@@ -33,7 +34,7 @@ ASK_AGAIN_S = 0.1  # after a holder has said that it is not done
 _Questions = deque[tuple[str, HasFetched]]  # with the holder to ask
 
 
-class Visits:
+class Visits(Job):
     """Lets a returning member bring its persistent entries to slots that have moved meanwhile.
 
     The member *visits* such a slot as a *guest*: a temporary, additional replica. This class

@@ -13,6 +13,7 @@ from functools import partial
 
 from tiercluster.node.common.blocks import MAX_ENTRIES, Record, read_bytes, record_of
 from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.tiers.entry import GONE
 from tiercluster.values.serialization import head_of
@@ -57,7 +58,7 @@ _Batch = dict[NeedsFetch, int]  # with their blocks' serials
 _Readers = list[tuple[Reading, NeedsFetch]]
 
 
-class BlockReads:
+class BlockReads(Job):
     """Reads packed entries from memory and disk. Concurrent reads of an entry share one disk read.
 
     Attributes:
@@ -80,6 +81,16 @@ class BlockReads:
             self._end(reading, now)
         else:
             self._read_portion(reading, now)
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self.ready)
+
+    def is_ready(self, now: float) -> bool:
+        return self.is_busy
+
+    def counters(self) -> Counters:
+        return (("cold_reads_shed", self.shed),)
 
     def tick(self, now: float) -> None:
         if self.ready:

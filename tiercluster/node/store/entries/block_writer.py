@@ -12,6 +12,7 @@ from itertools import chain
 
 from tiercluster.node.common.cold_messages import ColdTrim, ColdWritten
 from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.store.tables.log_table import HEADER_BYTES
 from tiercluster.node.store.tiers.cold import DUE_SHARE
 from tiercluster.node.store.tiers.entry import COLD
@@ -26,7 +27,7 @@ PAUSE_S = 0.02  # after a failure
 _Chosen = list[tuple[int, bytes, Blocks]]  # number and content of each block, and where it is
 
 
-class BlockWriter:
+class BlockWriter(Job):
     """Writes blocks to the log on the disk, and shrinks that log when its space is needed.
 
     Attributes:
@@ -45,12 +46,12 @@ class BlockWriter:
         self._is_trimming = False
         self.written = self.bytes_written = 0
 
-    def counters(self) -> tuple[tuple[str, int], ...]:
+    def counters(self) -> Counters:
         return ("written_to_disk", self.written), ("cold_bytes_written", self.bytes_written)
 
     @property
-    def is_idle(self) -> bool:
-        return not (self.blocks_under_way or self._packed.leaving.size_bytes)
+    def is_busy(self) -> bool:
+        return bool(self.blocks_under_way or self._packed.leaving.size_bytes)
 
     @property
     def _is_too_large(self) -> bool:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from math import inf
 
@@ -26,6 +26,7 @@ from tiercluster.node.common.cold_messages import (
     ColdCommand,
     ColdDied,
     ColdFailed,
+    ColdMovePart,
     ColdOpening,
     ColdRead,
     ColdSpace,
@@ -35,6 +36,7 @@ from tiercluster.node.common.cold_messages import (
 )
 from tiercluster.node.common.effects import Outbox
 from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.latency import LatencyMeter, Pace
 from tiercluster.node.failover.disk_activity import DiskActivity
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
@@ -103,7 +105,7 @@ class _Wanted:
             deliver(read, now)
 
 
-class ColdQueue:
+class ColdQueue(Job):
     """Sends commands to the cold process, matches its answers, and notices a disk that hangs.
 
     Attributes:
@@ -131,6 +133,7 @@ class ColdQueue:
         self._token = 0  # 0 is that of `Startup`
         self._meters = LatencyMeter(slowness.pace_window_s), LatencyMeter(slowness.pace_window_s)
         self._never_slow_s = slowness.floor_s / 2
+        self._transfers = 0  # the commands of `transfer` that are neither answered nor given up
         self.sheds = 0
 
     # --- requests ---------------------------------------------------------------------------------
@@ -202,6 +205,16 @@ class ColdQueue:
         self._outbox.cold(command(token))
         return token
 
+    def transfer(self, order: ColdMovePart, finish: Finish, now: float, patience_s: float) -> int:
+        """Like `submit`, for the transfer of a part. It may take long, and needs no ticks."""
+
+        def ended(outcome: ColdResult, now: float) -> None:
+            self._transfers -= 1
+            finish(outcome, now)
+
+        self._transfers += 1
+        return self.submit(lambda token: replace(order, token=token), ended, now, patience_s)
+
     def close_store(self, now: float) -> None:
         """Close the store without waiting for it. If that fails, the next probe finds out."""
         self.submit(ColdClose, lambda outcome, at: None, now)
@@ -227,12 +240,15 @@ class ColdQueue:
         return sum([sent.size_bytes for sent in self._in_flight.values()])
 
     @property
-    def is_idle(self) -> bool:
+    def is_empty(self) -> bool:
         return not (self._in_flight or self._wanted)
 
     @property
-    def unanswered(self) -> int:
-        return len(self._in_flight) + len(self._wanted)
+    def is_busy(self) -> bool:
+        return len(self._in_flight) + len(self._wanted) != self._transfers
+
+    def counters(self) -> Counters:
+        return (("cold_operations_shed", self.sheds),)
 
     def flush(self, now: float) -> None:
         """Send queued reads to the disk process in batches, up to the limit on reads in flight."""

@@ -18,6 +18,7 @@ from typing import Protocol
 
 from tiercluster.cluster.protocol.messages import WRITES, Refusal, Status
 from tiercluster.node.common.effects import Answer, Origin, Outbox
+from tiercluster.node.common.jobs import Job
 
 from .block_reads import MAX_HELD_BYTES, BlockReads, Reading
 from .cold_queue import TIMEOUT_S, ColdQueue
@@ -89,7 +90,7 @@ def _is_write(origin: Origin | None) -> bool:
     return origin is not None and origin.kind in WRITES
 
 
-class Lookup:
+class Lookup(Job):
     """Looks up keys for requests, fetching entries from the disk or the replicas as needed."""
 
     def __init__(

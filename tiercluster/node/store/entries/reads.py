@@ -12,6 +12,7 @@ from itertools import compress
 
 from tiercluster.cluster.protocol.messages import LEFT_OUT, MISS
 from tiercluster.cluster.protocol.usage import MAX_NAMESPACES, MAX_REPORTED_KEYS, Usage
+from tiercluster.node.common.jobs import Job
 from tiercluster.values.keys import is_internal, namespace_of
 
 MAX_GATHERED = 256  # reads; fewer are counted at the next tick
@@ -31,7 +32,7 @@ SHARED_KEYS_A_S = 1000  # the most keys a second that are passed on
 _Counts = list[int]  # hits, misses
 
 
-class ReadCounts:
+class ReadCounts(Job):
     """Counts hits and misses by namespace.
 
     The first MAX_NAMESPACES namespaces that are read have counters of their own, and all others

@@ -17,6 +17,7 @@ from tiercluster.cluster.protocol.messages import MISS
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.failover.tier_health import NOT_LIVE, TierHealth
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.changes import Batch
@@ -99,7 +100,7 @@ Fetched = dict[int, Record | Unknown | None]  # what was read, by address; None:
 ReplicaEntries = dict[bytes, Found | Unknown | None]  # what the replicas said, by key
 
 
-class EntryStore:
+class EntryStore(Job):
     """The entries of all tiers of this node, and the rules for which of them may be read.
 
     An entry outside the hot tier has an *address*. It is positive in ``packed`` (compressed
@@ -699,6 +700,20 @@ class EntryStore:
         self.missing.known.difference_update(slots)
         self.ledger.doubt(slots)
         self.lose(set(slots).intersection(self.directory.kept), "unreadable", len(slots))
+
+    def tick(self, now: float) -> None:
+        self.watch_tiers()
+
+    def counters(self) -> Counters:
+        return (
+            ("entries", self.held),
+            ("rows_damaged", self.ledger.counts["rows_damaged"]),
+            ("prefix_marks", self.clears.count),
+            ("disk_limit_bytes", self.budget.limit),
+            ("persistent_bytes", self.budget.ranked_bytes),
+            ("valuable_bytes", self.budget.valuable_bytes),
+            ("spare_bytes", self.budget.spare_bytes),
+        )
 
     def watch_tiers(self) -> None:
         """Update which slots lack entries after a tier fails, returns, is reset or grows."""

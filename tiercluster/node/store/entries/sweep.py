@@ -11,6 +11,7 @@ from functools import partial
 
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.common.blocks import Record
+from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.store.tables.key_hashes import namespace_of
 from tiercluster.node.store.tiers.entry import HOT
 from tiercluster.node.store.tiers.hot import tidy_crowded
@@ -36,7 +37,7 @@ PURGED_KEYS = 256  # in a page, of which one turn may have several
 AGAIN_S = 30.0  # between two walks for a mark whose entries could not all be read
 
 
-class ExpirySweep:
+class ExpirySweep(Job):
     """Removes expired and invisible entries that no request touches.
 
     It takes at most a few percent of the shard's time, however many entries there are.
@@ -63,6 +64,9 @@ class ExpirySweep:
         self._index_due = max(self._index_due, now - LATEST_S)
         while now >= self._index_due:
             self._index_due += (self._release() or next(self._pruning)) / ROWS_PER_S
+
+    def counters(self) -> Counters:
+        return (("swept", self.swept),)
 
     def sweep_slot(self, now: float) -> int:
         """Remove dead hot-tier entries in the next slot. Return the number of keys checked.
@@ -141,7 +145,7 @@ class _Job:
     unread: set[int] = field(default_factory=set)  # slots
 
 
-class Purge:
+class Purge(Job):
     """Removes the entries that prefix deletes have hidden, and then the tombstones (marks).
 
         mark --a walk of its namespace begins--> counted --nothing was left unread--> gone
@@ -162,8 +166,11 @@ class Purge:
         self.waiting: list[Callable[[float], None]] = []
 
     @property
-    def is_ready(self) -> bool:
+    def is_busy(self) -> bool:
         return bool(self._jobs) and not (self._is_reading or self._store.is_loading)
+
+    def is_ready(self, now: float) -> bool:
+        return self.is_busy
 
     def clear(self, selector: bytes, slots: Sequence[int], version: int, now: float) -> Mark:
         """Delete the selected entries in these slots, up to this version, at once."""
@@ -207,7 +214,7 @@ class Purge:
             self._begin(now)
         if self._store.is_loading:
             self._notify(now)
-        if not self.is_ready:
+        if not self.is_busy:
             return
         lane = next(iter(self._jobs))
         job = self._jobs[lane] = self._jobs.pop(lane)

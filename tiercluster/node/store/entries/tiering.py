@@ -25,6 +25,7 @@ from tiercluster.cluster.protocol.messages import Pressure
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.blocks import MAX_ENTRIES, Record, record_of
 from tiercluster.node.common.failures import Failure
+from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.failover.recovery import MEMORY_WRITE, Recovery
 from tiercluster.node.failover.recovery_table import Strategy
 from tiercluster.node.failover.tier_health import NOT_LIVE
@@ -68,7 +69,7 @@ _Wanted = list[tuple[int, int]]  # serial and ordinal
 _HeldWriter = tuple[float, Callable[[], bool], Callable[[], None]]  # see `hold_writer`
 
 
-class Tiering:
+class Tiering(Job):
     """Places entries in tiers, enforces the tiers' sizes, and slows writers that outrun the disk.
 
     Attributes:
@@ -79,12 +80,18 @@ class Tiering:
     """
 
     def __init__(
-        self, store: EntryStore, writer: BlockWriter, recovery: Recovery, replicas: Replication
+        self,
+        store: EntryStore,
+        writer: BlockWriter,
+        queue: ColdQueue,
+        recovery: Recovery,
+        replicas: Replication,
     ) -> None:
         self._store = store
         self._packed = store.packed
         self._tier_health = store.tier_health
         self._writer = writer
+        self._queue = queue
         self._recovery = recovery
         self._replicas = replicas
         self.held_writers: list[_HeldWriter] = []
@@ -95,7 +102,7 @@ class Tiering:
         self.is_disk_silent = False  # then a writer that waits for it gains nothing
         self._may_demote = MAX_DEMOTED
 
-    def counters(self) -> tuple[tuple[str, int], ...]:
+    def counters(self) -> Counters:
         return (
             ("demoted", self.demoted),
             ("promoted", self.promoted),
@@ -136,8 +143,16 @@ class Tiering:
         self._may_demote = max(self._may_demote - work_us // DEMOTION_US, 0)
 
     def tick(self, now: float) -> None:
+        self.is_disk_silent = self._queue.is_silent(now)
         self._may_demote = MAX_DEMOTED
         self.rebalance(now)
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self.held_writers) or self.is_overfull
+
+    def is_ready(self, now: float) -> bool:
+        return self.is_overfull
 
     def rebalance(self, now: float) -> None:
         """Enforce the memory tiers' size limits, and answer the delayed writes that may go on."""
@@ -473,7 +488,7 @@ class Tiering:
         self.make_room(now)
 
 
-class SecondChance:
+class SecondChance(Job):
     """Saves entries from eviction by rewriting them before a full disk drops their old blocks.
 
         oldest block ... hand ... due ......................... newest block <-- warm <--.
@@ -506,7 +521,7 @@ class SecondChance:
         self.kept = self.compacted = 0
 
     @property
-    def is_needed(self) -> bool:
+    def is_busy(self) -> bool:
         return self._log.waits_for_hand and COLD in self._store.tier_health.writable
 
     def compact(self, until: int) -> None:
@@ -517,6 +532,9 @@ class SecondChance:
         self._compacts_until = until
         if until and not self.is_reading:
             self._log.rewind()
+
+    def counters(self) -> Counters:
+        return ("second_chances", self.kept), ("compacted", self.compacted)
 
     @property
     def is_compacting(self) -> bool:
@@ -529,13 +547,13 @@ class SecondChance:
         A compaction continues only when its last step is on the disk, so that data does not pile up
         in memory.
         """
-        is_ready = self.is_compacting and self._writer.is_idle
+        is_ready = self.is_compacting and not self._writer.is_busy
         return max(self._log.due_bytes, COMPACTED_BYTES if is_ready else 0)
 
     def tick(self, now: float) -> None:
         log = self._log
         budget = self._budget
-        is_calm = self._writer.is_idle and not (self.is_reading or self._store.packed.unreleased)
+        is_calm = not (self._writer.is_busy or self.is_reading or self._store.packed.unreleased)
         budget.borrow()
         if budget.is_in_debt and is_calm and log.due_bytes <= 0:
             budget.repay()

@@ -13,6 +13,7 @@ from itertools import islice
 
 from tiercluster.node.common.blocks import MAX_ENTRIES, record_of
 from tiercluster.node.common.failures import Failure
+from tiercluster.node.common.jobs import Job
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.tables.key_hashes import ALL_WORDS, WORD_BITS
 from tiercluster.node.store.tables.ledger_table import id_at
@@ -33,7 +34,7 @@ def spans(slots: Iterable[int], first: int, end: int) -> Iterator[tuple[int, ran
             yield slot, words
 
 
-class Versions:
+class Versions(Job):
     """Reads and caches the versions of entries on disk.
 
     No version is known while the disk is out of service, or for a block that could not be read.

@@ -22,6 +22,7 @@ from tiercluster.cluster.protocol.messages import Flags, Kind, Retire
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.memoize.catalog import records
 from tiercluster.node.common.blocks import Record
+from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.common.tasks import Steps, Task, ask
@@ -50,7 +51,7 @@ class _Orphan(NamedTuple):
     kept_s: float
 
 
-class Orphans:
+class Orphans(Job):
     """Finds persistent metadata entries whose values are gone, and makes them expire.
 
     These are the manifests of large values, and the catalog's records of cached function results.
@@ -83,7 +84,7 @@ class Orphans:
         self._retired = 0
         self._last_retired = 0  # by the last round
 
-    def counters(self) -> tuple[tuple[str, int], ...]:
+    def counters(self) -> Counters:
         return (("orphans_retired", self._retired),)
 
     def tick(self, now: float) -> None:

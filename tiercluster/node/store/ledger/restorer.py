@@ -10,6 +10,7 @@ from functools import partial
 from itertools import islice
 
 from tiercluster.node.common.blocks import Record
+from tiercluster.node.common.jobs import Job
 from tiercluster.node.store.entries.block_reads import PORTION, BlockReads, Reading
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.store import EntryStore, Fetched, NeedsFetch, Unknown
@@ -20,7 +21,7 @@ from tiercluster.store.selectors import prefix_of
 TURN_ROWS = 8192  # restored in one turn, and the rest of their slot
 
 
-class Restorer:
+class Restorer(Job):
     """Unhides the persistent entries that are still current after this node has missed writes.
 
     It works through the slots in `LedgerTable.restoring`, first those for which requests wait.
@@ -36,14 +37,14 @@ class Restorer:
         self._is_reading = False
 
     @property
-    def is_idle(self) -> bool:
-        store = self._store
-        can_read = store.tier_health.tiers[COLD].is_readable and not store.is_sealed
-        return not (self._ledger.restoring and can_read)
+    def is_busy(self) -> bool:
+        if not self._ledger.restoring:
+            return False
+        return self._store.tier_health.tiers[COLD].is_readable and not self._store.is_sealed
 
     def tick(self, now: float) -> None:
         """Restore the hidden entries of the next slots, pausing when a disk read is needed."""
-        if self.is_idle or self._is_reading:
+        if not self.is_busy or self._is_reading:
             return
         rows = 0
         while rows < TURN_ROWS and (suspension := self._next()):

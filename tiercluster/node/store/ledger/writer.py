@@ -34,6 +34,7 @@ from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.cold_messages import ColdCommit, ColdLedgerDone, ColdLoad
 from tiercluster.node.common.effects import Answer, Origin, Outbox
 from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.node.failover.disk_activity import SLOWEST_BYTES_PER_S
@@ -152,7 +153,7 @@ class _Held:
     until: float
 
 
-class LedgerWriter:
+class LedgerWriter(Job):
     """Commits changes to the ledger in batches.
 
     It sends each commit to the disk process, and delays the answers that depend on it.
@@ -218,7 +219,7 @@ class LedgerWriter:
         self._map_version = 0  # under which the last header was made
         self._is_provisional = False  # as in that header
         self._offset_s = 0.0  # of the wall clock, at the last commit
-        self._is_busy = False  # a commit or a load is under way
+        self._is_sending = False  # a commit or a load is under way
         self._is_fetching = False  # displaced entries are being read
         self._is_stopped = False
         self._sent_at = -inf
@@ -253,7 +254,7 @@ class LedgerWriter:
         """Send no further command, because the store is being closed."""
         self._is_stopped = True
 
-    def counters(self) -> tuple[tuple[str, int], ...]:
+    def counters(self) -> Counters:
         table = self._table
         return (
             ("persistent_entries", table.row_count),
@@ -354,14 +355,14 @@ class LedgerWriter:
         """Whether the disk has all changes, and no command is under way."""
         table = self._table
         is_due = table.pending or table.displaced or table.cleared or self._store.parts.unrecorded
-        return not (is_due or self._is_busy or self.has_stale_rows)
+        return not (is_due or self._is_sending or self.has_stale_rows)
 
     @property
-    def is_idle(self) -> bool:
+    def is_busy(self) -> bool:
         if not self._table.is_used:
-            return True
+            return False
         is_out = COLD not in self._store.tier_health.writable
-        return not self._held and (is_out or self.is_flushed)
+        return bool(self._held) or not (is_out or self.is_flushed)
 
     @property
     def rests_until(self) -> float:
@@ -413,7 +414,7 @@ class LedgerWriter:
     def _must_slow_down(self, origin: Origin, now: float) -> bool:
         """Return whether to delay a persistent write's answer, because disk commits are lagging."""
         table = self._table
-        is_slow = self._is_busy and now > self._sent_at + MAX_LAG_S
+        is_slow = self._is_sending and now > self._sent_at + MAX_LAG_S
         if not (is_slow or table.pending_bytes > MAX_LAG_BYTES) or not self._rules.takes_rows:
             return False
         return any(key in table.displaced or table.find(key, slot_of(key)) for key in origin.keys)
@@ -469,7 +470,7 @@ class LedgerWriter:
             self._prune_displaced(now)
         if self._held:
             self._release(now)
-        if self._is_busy or now < self._pause_until or not is_ours or table.former:
+        if self._is_sending or now < self._pause_until or not is_ours or table.former:
             return
         # No commit leaves while a change is deferred, as its header would vouch for the old row.
         # A disk that is out because it is full must evict in order to return.
@@ -680,11 +681,11 @@ class LedgerWriter:
         table = self._table
         operation = self._recovery.operation(COLD, is_write=commit > 0, had_room=True)
         lifetime = table.lifetime
-        self._is_busy = True
+        self._is_sending = True
         self._overdue_at = now + (self._queue.deadline_s + SYNC_S) + more_s
 
         def finish(outcome: ColdResult, now: float) -> None:
-            self._is_busy = table.is_evicting = False
+            self._is_sending = table.is_evicting = False
             self._overdue_at = inf
             if lifetime == table.lifetime and isinstance(outcome, Failure):
                 self._failed(outcome, operation, now)

@@ -212,9 +212,7 @@ class PartFiles:
             held.writes += 1
         self._has_channels |= bool(order.ticket)
         patience_s = TRANSFER_S if order.ticket else SILENT_S
-        token = self._queue.submit(
-            lambda issued: replace(order, token=issued), finish, now, patience_s
-        )
+        token = self._queue.transfer(order, finish, now, patience_s)
         self.moving[token] = Moving(sender, Right.WRITE if is_write else Right.READ, held.part)
 
     def _succeeded(

@@ -18,6 +18,7 @@ from tiercluster.cluster.protocol.codec import values_of
 from tiercluster.cluster.protocol.messages import MAX_READ_BYTES, Sender, Status, Values
 from tiercluster.node.common.cold_messages import ColdMovePart, ColdPartDone
 from tiercluster.node.common.effects import Origin, Outbox, Release
+from tiercluster.node.common.jobs import Job
 from tiercluster.node.store.entries.lookup import until_of
 from tiercluster.node.store.tables.part_table import HeldPart, PartTable, room_for
 from tiercluster.store.parts import Manifest
@@ -49,7 +50,7 @@ class _Answer:
     latest: float
 
 
-class Inliner:
+class Inliner(Job):
     """Reads files into answers.
 
     Args:
@@ -75,8 +76,8 @@ class Inliner:
         self._kept: dict[tuple[HeldPart, bytes], bytes] = {}
 
     @property
-    def is_idle(self) -> bool:
-        return not any(answer.entries for answer in self._reading)
+    def is_busy(self) -> bool:
+        return any(answer.entries for answer in self._reading)
 
     @property
     def _free_bytes(self) -> int:

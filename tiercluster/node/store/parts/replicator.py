@@ -265,10 +265,10 @@ class Replicator:
         return self._table.worth_keeping.amount
 
     @property
-    def is_idle(self) -> bool:
-        """Whether no replication work is due right now. Pending retries wait for a regular tick."""
+    def is_busy(self) -> bool:
+        """Whether replication work is due right now. Pending retries wait for a regular tick."""
         has_work = (self._table.unverified or self._rechecks) and self._files.is_readable
-        return not self._unmarked and (not has_work or self._round_at > self._ticked_at)
+        return bool(self._unmarked or (has_work and self._round_at <= self._ticked_at))
 
     # --- what sets it to work ---------------------------------------------------------------------
 

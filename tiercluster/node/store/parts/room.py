@@ -83,16 +83,16 @@ class Room:
         self._is_loan_ending = False
 
     @property
-    def is_idle(self) -> bool:
-        """Whether nothing is waiting for disk space to be freed.
+    def is_busy(self) -> bool:
+        """Whether something is waiting for disk space to be freed.
 
-        It is also False as soon as the disk has outgrown its limit, so that garbage collection
+        It is also True as soon as the disk has outgrown its limit, so that garbage collection
         begins at once.
         """
         budget = self._budget
         if self._table.values and budget.used_bytes > max(self._seen_bytes, budget.limit):
-            return False
-        return not budget.wanted_bytes and None not in self._waiting
+            return True
+        return bool(budget.wanted_bytes) or None in self._waiting
 
     def make(self, value: LargeValue, part: Part, evicts: int, now: float) -> PartState:
         """Make room for a part, evicting at most what ``evicts`` (an `Evicts`) allows.

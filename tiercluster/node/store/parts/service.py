@@ -40,6 +40,7 @@ from tiercluster.node.access.admitted import Admitted
 from tiercluster.node.access.shares import may_take
 from tiercluster.node.common.cold_messages import MAX_TRANSFERS, ColdMovePart, ColdPartDone
 from tiercluster.node.common.effects import Answer, Origin, Outbox, Release
+from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.store.background import BackgroundBudget, work_of
@@ -91,7 +92,7 @@ class _Ticket(NamedTuple):
     sender: Sender
 
 
-class PartService:
+class PartService(Job):
     """Serves the requests about parts of large values, and runs their background work.
 
     It passes ``owner_of`` on to `Collector`, and ``usual_holders`` and ``rule`` to `Replicator`.
@@ -157,7 +158,7 @@ class PartService:
         for held in [arriving for arriving in value.parts if not arriving.is_stored]:
             self._table.remove(held)
 
-    def counters(self) -> tuple[tuple[str, int], ...]:
+    def counters(self) -> Counters:
         return (
             ("parts_held", len(self._table)),
             ("parts_to_copy", self.replicator.missing if self._files.is_readable else 0),
@@ -171,18 +172,12 @@ class PartService:
         return self.replicator.sole_parts if self._table.held and self._files.is_readable else 0
 
     @property
-    def moving(self) -> int:
-        """The number of file transfers that the disk process is carrying out."""
-        return len(self._files.moving)
-
-    @property
-    def is_idle(self) -> bool:
-        if self._files.is_listing:
-            return False
-        return self.room.is_idle and (not self._table.held or self.replicator.is_idle)
+    def is_busy(self) -> bool:
+        if self._files.is_listing or self.room.is_busy:
+            return True
+        return bool(self._table.held) and self.replicator.is_busy
 
     def tick(self, now: float) -> None:
-        self.inliner.tick(now)
         if self._table.changes or self._store.budget.wanted_bytes:
             if not self._store.is_sealed:
                 self.collector.tick(now)

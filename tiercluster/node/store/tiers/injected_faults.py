@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from tiercluster.common.clock import monotonic
 from tiercluster.node.common.failures import Failure, FailureKind
+from tiercluster.node.common.jobs import Job
 
 FAULT_KINDS = ("eio", "enospc", "slow", "corrupt", "hang")
 MAX_FAULT_MS = 10_000.0  # per I/O
@@ -141,7 +142,7 @@ class Faults:
         return bytes((value[0] ^ 0xFF,)) + value[1:] if value else b"\0"
 
 
-class MemoryFaults:
+class MemoryFaults(Job):
     """Decides which operations on a memory tier fail under an injected fault.
 
     A memory tier must not hold up the shard, so nothing sleeps. An operation whose delay would

@@ -128,8 +128,8 @@ def test_a_new_holder_that_has_skipped_maps_vouches_for_no_absence() -> None:
 def test_the_logs_are_closed_some_time_after_the_last_member_is_back() -> None:
     node = Node("n1", "n2")
     node.use(2, N1, down(N2, 2), N3)
-    node.engine.tick(NOW + LINGER_S)
+    node.engine.jobs.tick(NOW + LINGER_S)
     assert node.store.change_log.slots
     node.use(3, N1, N2, N3)
-    node.engine.tick(NOW + LINGER_S)
+    node.engine.jobs.tick(NOW + LINGER_S)
     assert not node.store.change_log.slots

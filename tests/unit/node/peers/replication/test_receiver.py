@@ -109,7 +109,7 @@ class World:
 
     def tick(self, seconds: float) -> list[StartBackfill]:
         self.now += seconds
-        self.shard.tick(self.now)
+        self.shard.jobs.tick(self.now)
         return self.asked()
 
 

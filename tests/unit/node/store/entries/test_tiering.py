@@ -214,13 +214,13 @@ def test_a_long_request_leaves_its_demotions_to_the_next_tick() -> None:
     world, has_demoted = World(is_alone=True), []
     fill(world, 50)
     for number, work_us in ((50, 40), (51, 20_000)):
-        world.shard.tick(world.now)
+        world.shard.jobs.tick(world.now)
         before, value = counter(world, "demoted"), noise(number)
         request = Request(Kind.STORE, number, 1, 0, CLIENT, False, put(key(number), value), value)
         world.shard.tiering.spend(work_us)
         handle(world.shard, request, Origin(b"me", number, Kind.STORE), world.now)
         has_demoted.append(counter(world, "demoted") > before)
-    world.shard.tick(world.now)
+    world.shard.jobs.tick(world.now)
     assert has_demoted == [True, False]
     assert counter(world, "demoted") > before
 

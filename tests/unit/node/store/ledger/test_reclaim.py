@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from math import inf
+
 from tiercluster.cluster.protocol.messages import Count, Reclaim
 from tiercluster.node.store.reclaim import ABANDONED_S
 from tiercluster.tiermap import Tier
@@ -23,10 +25,10 @@ def test_a_round_that_nobody_waits_for_is_given_up_and_a_later_request_begins_an
     node.fail(Tier.COLD)
     cursor = poll(node)
     assert poll(node, cursor) == cursor > 0
-    assert node.core.engine.is_working
+    assert node.core.engine.works_from < inf
     node.now += ABANDONED_S
     node.wait(0.3)
-    assert not node.core.engine.is_working
+    assert node.core.engine.works_from == inf
     node.recover(Tier.COLD)
     assert [poll(node, cursor), poll(node, cursor)] == [cursor, 0]
 

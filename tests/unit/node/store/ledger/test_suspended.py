@@ -74,5 +74,5 @@ def test_one_turn_restores_a_limited_number_of_rows(
     monkeypatch.setattr(restorer, "TURN_ROWS", 2)
     engine = node.core.engine
     engine.store.ledger.restoring.update(dict.fromkeys(SLOTS))
-    engine.tick(node.now)
+    engine.jobs.tick(node.now)
     assert tuple(engine.store.ledger.restoring) == SLOTS[1:]

@@ -69,7 +69,7 @@ def test_a_small_part_is_copied_by_one_request(three: Nodes) -> None:
 def test_a_stream_of_writes_leaves_the_replicator_idle_between_its_rounds(make: Make) -> None:
     two = make(nodes=2)
     engine = two.cluster["n1"].core.engine
-    with patch.object(engine, "tick", wraps=engine.tick) as tick:
+    with patch.object(engine.jobs, "tick", wraps=engine.jobs.tick) as tick:
         for number in range(100):
             assert two.set(f"k{number}", value(0, 9 * PIECE))
             two.now += 0.02

@@ -265,7 +265,7 @@ def test_a_small_part_on_an_open_channel_gets_its_ticket_without_waiting_for_the
     fields = replace(fields, channel=bytes(16))
     assert shard.ask(fields).ticket
     assert shard.ask(fields).state == PartState.BUSY, "the file must be created only once"
-    assert shard.shard.parts.moving == 1
+    assert len(shard.shard.files.moving) == 1
 
 
 def test_transfers_and_tickets_share_a_limit_and_give_their_places_back() -> None:

@@ -39,9 +39,9 @@ def test_a_fault_in_memory_with_a_duration_ends_by_itself() -> None:
     world = World()
     world.ask(Fault("hot", "eio", 0.0, 1.0, 500.0))
     hot = world.shard.store.hot.faults
-    world.shard.tick(world.now + 0.4)
+    world.shard.jobs.tick(world.now + 0.4)
     assert hot.is_on
-    world.shard.tick(world.now + 0.5)
+    world.shard.jobs.tick(world.now + 0.5)
     assert not hot.is_on
 
 
