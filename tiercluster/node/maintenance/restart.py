@@ -222,7 +222,7 @@ class Shutdown(Job):
 
         `Startup` then resumes from the entries in memory.
         """
-        self._store.is_sealed = False
+        self._store.unseal()
         self._startup.in_memory = self.holding, self._unreplicated
 
     def begin(self, now: float, grace_s: float) -> None:
@@ -934,14 +934,12 @@ class Startup(Job):
         # 3. All crash before our next commit. The ledger is still valid, and has x = 1.
         if owned - slots:
             store.ledger.hold_all_keys()
-        # Incomplete slots may have had unchecked entries at the seal.
-        below = store.packed.index.leaves.keys() | store.ledger.unloaded
-        store.unchecked |= holding.incomplete & below
+        store.resume_checks(holding.incomplete)
         self._resume_replication(
             holding, unreplicated_in(disk.opened.index, self._wall, now), [0] * SLOTS
         )
         if lacks_ledger:
-            store.missing.known.difference_update(slots)
+            store.completeness.note_unknown(slots)
 
     def _is_seal_valid(self, holding: Holding) -> bool:
         """Return whether the cluster has not reset this node to empty since it saved these slots.
@@ -1035,7 +1033,7 @@ class Startup(Job):
         )
         version = self._held_until(holding)
         saved = {slot: min_epochs[slot] for slot in self._valid_slots(holding)}
-        store.missing.known.update(saved.keys() - (holding.incomplete - holding.owned))
+        store.completeness.note_known(saved.keys() - (holding.incomplete - holding.owned))
         state.resume(
             replace(holding.map, members=members, version=version), saved, holding.incomplete
         )
@@ -1106,7 +1104,7 @@ class Startup(Job):
         """
         if self._found is not None:
             self._take_ledger(0, 0.0)
-            self._store.ledger.abandon()
+            self._store.abandon_ledger()
 
     def _keep_parts(self, now: float) -> None:
         """Discard the entries on disk, but keep the parts of large values.

@@ -346,7 +346,7 @@ class ShardEngine:
             self.store.set_slots(
                 tier_map.ring_version, replica_state.min_epochs, replica_state.epoch, owned
             )
-            self.visits.brought |= self.returns.use_map()
+            self.visits.bring(self.returns.use_map())
         logs = self._peering.use_map(now)
         self.sender.use_map(tier_map, incarnation, replica_state.table, now, logs)
         # The uncommitted suffix: first drop what is hidden, then send what is left in the

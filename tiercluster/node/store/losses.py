@@ -61,7 +61,7 @@ class Losses(Job):
         self._view = view
         self._store = store
         self._missing = store.missing
-        self._unaccounted = store.completeness.unaccounted
+        self._completeness = store.completeness
         self._files = files
         self._collector = parts.collector
         self._replicator = parts.replicator
@@ -85,7 +85,7 @@ class Losses(Job):
 
     def tick(self, now: float) -> None:
         missing = self._missing
-        if self._unaccounted:
+        if self._completeness.unaccounted:
             self._count_slots()
         if missing.slots and self._is_drained:  # a drain reports what it leaves behind
             missing.slots.clear()
@@ -152,8 +152,8 @@ class Losses(Job):
 
     def _count_slots(self) -> None:
         """Count the slots without a source, unless this disk or an absent one may restore them."""
-        slots = self._unaccounted.difference(self._store.ledger.restoring)
-        self._unaccounted -= slots
+        slots = self._completeness.unaccounted.difference(self._store.ledger.restoring)
+        self._completeness.account_for(slots)
         if not (slots and self._may_have_rows):
             return
         here = slots.intersection(self._store.ledger.suspended) - set(self._store.directory.kept)
@@ -208,7 +208,7 @@ class Losses(Job):
         return unreachable
 
     def _is_backfilled(self, slot: int) -> bool:
-        is_complete = slot not in self._store.completeness.incomplete
+        is_complete = slot not in self._completeness.incomplete
         has_all_rows = is_complete and not self._store.ledger.displaced
         return has_all_rows and self._is_running and self._files.is_readable
 

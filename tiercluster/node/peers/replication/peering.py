@@ -337,10 +337,7 @@ class Peering(Job):
             suspension = ledger.suspended.get(slot)
             if suspension and (log.lacks or is_missed):
                 missed = log.missed_by(self._view.node, suspension.baseline)
-                suspension.is_refused = missed is None
-                if missed is not None and log.lacks:
-                    suspension.note(missed)
-                    ledger.restoring[slot] = None
+                ledger.judge_suspended(slot, missed, are_needed=log.lacks)
 
 
 def _holders_in(tier_map: TierMap) -> Choices:

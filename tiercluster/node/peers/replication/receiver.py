@@ -218,7 +218,7 @@ class ReplicationReceiver(Job):
         # A log of changes may cover any absence, so suspended rows wait without a deadline.
         # That includes those which were still waiting for a visit when the cluster stopped.
         if is_expected or self._view.previous.is_stopped:
-            self._visits.brought.update(store.ledger.suspended)
+            self._visits.bring(store.ledger.suspended)
         waiting = others if is_expected and not is_late else others & self._visits.brought
         store.forget_packed(others - waiting)
         if not is_late:

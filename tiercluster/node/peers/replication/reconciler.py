@@ -197,7 +197,7 @@ class Reconciler(Job):
         return Amount(whole.values + some.values, whole.size_bytes + some.size_bytes)
 
     def use_map(self) -> None:
-        self._store.completeness.filled_first = self._rule.filled_first(self._view.node)
+        self._store.completeness.use_larger_disks(self._rule.filled_first(self._view.node))
         self._offers.use_holders(self._replica_state.residents)
 
     def tick(self, now: float) -> None:
@@ -209,7 +209,7 @@ class Reconciler(Job):
         if self._recent.is_due(now):
             self.share_reads(now)
         if not self._view.map.is_replicating:  # no other node has what this one lacks
-            self._store.completeness.thinned.clear()
+            self._store.completeness.forget_thinned()
         self._intake.tick(now)
         if self._ledger.too_large:
             self._say_too_large()

@@ -37,7 +37,8 @@ from tiercluster.cluster.protocol.routing import (
     ring_of,
 )
 from tiercluster.node.common.invariants import InvariantError, require
-from tiercluster.node.store.entries.store import NOBODYS, Completeness
+from tiercluster.node.store.entries.completeness import Completeness
+from tiercluster.node.store.entries.store import NOBODYS
 from tiercluster.node.store.tiers.entry import DIVERGENT
 from tiercluster.tiermap import TierMap
 
@@ -231,7 +232,7 @@ class ReplicaState:
         ``before`` lists the nodes that stored each slot under the previous tier map.
         """
         gone = {m.id for m in self._map.members if not m.serves and m.may_keep_last_copies}
-        self._completeness.unaccounted.update(
+        self._completeness.note_unaccounted(
             slot
             for slot in self._completeness.thinned
             if gone.intersection(before[slot]).difference(self.table[slot])
@@ -240,7 +241,7 @@ class ReplicaState:
     def _use_holders(self, tier_map: TierMap, visits: Iterable[int]) -> None:
         self.table = holders_and_guests(tier_map)
         self.residents = holders(tier_map)
-        self._completeness.visited = {s for s in visits if self._node not in self.residents[s]}
+        self._completeness.use_visits(s for s in visits if self._node not in self.residents[s])
 
     def resume(
         self, held_under: TierMap, saved: Mapping[int, int], incomplete: Iterable[int]
@@ -431,7 +432,7 @@ class ReplicaState:
         self.min_epochs[slot] = 0 if self.states[slot] is CopyState.NEVER_KEPT else self.epoch
         self._forget_writes(slot, event)
         self.begun.add(slot)
-        self._completeness.known.discard(slot)
+        self._completeness.note_unknown((slot,))
         if event in (CopyEvent.GAINED_EMPTY, CopyEvent.GAINED_UNREPLICATED):
             self._completeness.complete_alone((slot,))
         else:

@@ -75,7 +75,7 @@ class Returns(Job):
         if not slots or not store.has_entries_out:
             return set()
         gone = slots.difference(store.directory.kept)
-        slots -= gone
+        self._completeness.end_passed_over(gone)
         self._state.count_lost(gone)
         kept = gone if self._view.me in self._view.map.serving else set()
         for index, lost in (store.packed.index, gone), (store.ledger.index, gone - kept):
@@ -89,7 +89,7 @@ class Returns(Job):
             self._moving |= passed_over
         if passed_over and self._has_all_back:
             self._untold |= passed_over.intersection(self._store.directory.kept)
-            passed_over.clear()
+            self._completeness.end_passed_over(tuple(passed_over))
         slots = self._untold
         if not slots or now < self._due or not self._state.incarnation:
             return

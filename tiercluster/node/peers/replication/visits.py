@@ -14,6 +14,7 @@ See docs/design/persistence.md#the-change-log. A pure core.
 from __future__ import annotations
 
 from collections import defaultdict, deque
+from collections.abc import Iterable
 from functools import partial
 
 from tiercluster.cluster.protocol.messages import OK, Ack, HasFetched, Kind, Reply
@@ -80,6 +81,10 @@ class Visits(Job):
         residents = self._state.residents
         return tuple(sorted(s for s in self.brought if self._view.node not in residents[s]))
 
+    def bring(self, slots: Iterable[int]) -> None:
+        """Record that this node has persistent values of these slots which others may lack."""
+        self.brought.update(slots)
+
     def use_holders(self) -> None:
         """Start asking anew who has fetched our values, because owners or replicas have changed.
 
@@ -92,7 +97,7 @@ class Visits(Job):
         for slot, _ in self._owners.items() - before.items():
             self.brought.add(slot)
             if slot not in self._store.ledger.suspended:
-                completeness.passed_over.add(slot)
+                completeness.pass_over((slot,))
 
     def tick(self, now: float) -> None:
         """Ask the next node whether it has fetched the values that this node returned with.
@@ -125,7 +130,7 @@ class Visits(Job):
         store = self._store
         refused = {slot for slot, rows in store.ledger.suspended.items() if rows.is_refused}
         uncounted = store.missing.slots.keys() - store.completeness.incomplete
-        store.completeness.visited -= refused
+        store.completeness.use_visits(store.completeness.visited - refused)
         self.brought -= slots - refused - uncounted
 
     def _questions_about(self, slots: set[int]) -> _Questions:

@@ -27,15 +27,17 @@ from tiercluster.node.store.tables.log_table import LogTable
 from tiercluster.node.store.tables.part_table import LargeValue, PartTable
 from tiercluster.node.store.tables.suspended import Baseline, Changes
 from tiercluster.node.store.tiers.cold import DiskBudget
-from tiercluster.node.store.tiers.entry import COLD, EXPECTED, GONE, HOT, UNCHECKED, WARM, Entry
+from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, UNCHECKED, WARM, Entry
 from tiercluster.node.store.tiers.eviction import MAX_FREQ
 from tiercluster.node.store.tiers.hot import HotTier
+from tiercluster.store.ranking import LAST
 from tiercluster.tiermap import Loss
 from tiercluster.values.serialization import COST, PERSISTENT
 
 from .accounts import Accounts
 from .change_log import ChangeLog
 from .clears import Clears
+from .completeness import Completeness
 from .packed import PackedEntries
 
 # A replica keeps an expired entry this long: a touch that came in time may still be on its way.
@@ -136,7 +138,7 @@ class EntryStore(Job):
         self.clears = Clears()
         self.change_log = ChangeLog(self.hashes)
         self.accounts = Accounts(self.forget)
-        self.completeness = Completeness(self.missing.known)
+        self.completeness = Completeness()
         self.left = Counter(dict.fromkeys(REASONS, 0))
         self.unpacked_bytes = 0
         self.is_sealed = False
@@ -285,11 +287,11 @@ class EntryStore(Job):
         if not self.ledger.is_used or isinstance(found, tuple):
             return found
         if slot in self.ledger.unloaded:
-            self.ledger.wanted.add(slot)
+            self.ledger.want((slot,))
             return OUT if self.tier_health.live[COLD] == NOT_LIVE else LATER
         id, expires = self.ledger.find(key, slot) or (0, now)
         if expires == UNCHECKED and slot in self.ledger.restoring:
-            self.ledger.restoring.move_to_end(slot, last=False)
+            self.ledger.restore_next(slot)
             return OUT if self.tier_health.live[COLD] == NOT_LIVE else LATER
         if expires <= now:
             return found
@@ -515,6 +517,11 @@ class EntryStore(Job):
         for slot in self.ledger.suspended.keys() & slots:
             self.ledger.suspended[slot].note(Changes(prefixes={selector: version}))
 
+    def resume_checks(self, slots: Iterable[int]) -> None:
+        """Wait again for the owners of these slots, which may have had unchecked entries before."""
+        below = self.packed.index.leaves.keys() | self.ledger.unloaded
+        self.unchecked |= below.intersection(slots)
+
     def end_checks(self, slots: Collection[int]) -> None:
         """Discard the hidden entries of these slots that no owner has confirmed as current."""
         self.unchecked.difference_update(slots)
@@ -527,6 +534,10 @@ class EntryStore(Job):
         """
         self.is_sealed = True
         self.directory.owned = bytes(SLOTS)
+
+    def unseal(self) -> None:
+        """Accept changes again, because the cluster resumes while this process still runs."""
+        self.is_sealed = False
 
     def put_hot(self, batch: Batch, is_promotion: bool = False) -> Failure | None:
         """Store all of these entries in hot, or none.
@@ -697,7 +708,7 @@ class EntryStore(Job):
 
     def give_up_unloaded(self, slots: Sequence[int]) -> None:
         """Discard the persistent entries of slots whose index cannot be loaded from disk."""
-        self.missing.known.difference_update(slots)
+        self.completeness.note_unknown(slots)
         self.ledger.doubt(slots)
         self.lose(set(slots).intersection(self.directory.kept), "unreadable", len(slots))
 
@@ -742,6 +753,12 @@ class EntryStore(Job):
         self.lose(None, "tier_lost", self.log.count)
         self.log.clear()
 
+    def abandon_ledger(self) -> None:
+        """Discard the persistent entries, because their disk was emptied or is not trusted."""
+        if self.budget.ranking.lowest_row != LAST:  # else the unloaded slots have no rows
+            self.completeness.note_unknown(self.ledger.unloaded)
+        self.ledger.abandon()
+
     def abandon(self, place: int) -> None:
         """Discard everything in a tier, because the tier was drained or was found empty."""
         if place == COLD:
@@ -770,7 +787,7 @@ class EntryStore(Job):
             self.packed.drop(blocks, blocks.by_number)
         if place == COLD:
             self.log.clear()
-            self.ledger.abandon()
+            self.abandon_ledger()
 
 
 class Directory:
@@ -833,184 +850,3 @@ class Directory:
             if self._hot.flags[row] >= PERSISTENT:
                 self._ledger.copy_left(key, slot)
             self._hot.drop(row)
-
-
-class Completeness:
-    r"""Tracks the slots in which this node may lack entries that another node has.
-
-    Such a slot is incomplete until a backfill has copied the missing entries to this node.
-
-        complete --entries are lost, or the slot is new here--> incomplete --backfilled--> complete
-            \--a tier is out--> incomplete --it returns with its entries, or backfilled--> complete
-
-    Eviction, expiry and deletes leave a slot complete. Losses are numbered, and a backfill takes
-    the newest number as its *ticket* before it begins: it does not make up for any later loss.
-
-    Attributes:
-        ticket: The number of the newest loss.
-        postponed: By slot, the monotonic time before which a backfill would not complete it.
-        backfillable: The slots in which a backfill is useful even so, because they lack more than
-            the entries that no tier took. Each has the number of that loss.
-        thinned: The slots that lack an entry for which the disk is too small, with the number of
-            that loss. They count as complete, so that no backfill or handover waits for the entry.
-            But another holder may have it, so a miss there still asks the replicas.
-        passed_over: The slots in which *other* holders may lack entries without knowing it, because
-            they were backfilled while this node's tier with those entries was out.
-        filled_first: The slots in which a node with a larger disk keeps what this node evicts.
-        visited: The slots that this node holds only until others have fetched its persistent
-            values, and for which it wants no backfill.
-        known: The same set as `Missing.known`.
-        unaccounted: The other slots for which no source was found, until `Losses` reports them.
-    """
-
-    def __init__(self, known: set[int] | None = None) -> None:
-        self.known = set[int]() if known is None else known
-        self.unaccounted: set[int] = set()
-        self._losses: dict[int, dict[int, int]] = {GONE: {}}  # by place: the newest of each slot
-        self._newest: dict[int, int] = {}  # the last loss of each slot, made up for or not
-        self.incomplete: set[int] = set()
-        self.postponed: dict[int, float] = {}
-        self.backfillable: dict[int, int] = {}
-        self.thinned: dict[int, int] = {}
-        self.passed_over: set[int] = set()
-        self.filled_first: set[int] = set()
-        self.visited: set[int] = set()
-        self._written_off: set[int] = set()
-        self.ticket = 0
-
-    def lose(self, slots: Iterable[int], place: int = GONE) -> None:
-        """Mark slots as incomplete, so that they are backfilled.
-
-        Args:
-            slots: The slots that lack entries.
-            place: GONE if the entries are lost for good, or the tier whose outage hides them. With
-                DIVERGENT the slots lack nothing, but need a backfill to remove entries that their
-                owner never saw.
-        """
-        self.backfillable.update(self._note(slots, place))
-
-    def expect(self, slots: Iterable[int]) -> None:
-        """Mark slots for a resync, because another node has recovered entries in them.
-
-        This is not counted as data loss, even if that node lacks some entries itself.
-        """
-        self.lose(slots, EXPECTED)
-
-    def doubt_expected(self) -> None:
-        """Treat the entries that this node still expects from other nodes (`expect`) as lost.
-
-        Call this when a node has left, because it may have been their source.
-        """
-        lost = self._losses[GONE]
-        for slot, number in self._losses.pop(EXPECTED, {}).items():
-            lost[slot] = max(lost.get(slot, 0), number)
-
-    def postpone(self, slots: Iterable[int], until: float) -> None:
-        """Mark slots as incomplete, but delay their backfill because no tier has room."""
-        self.postponed |= dict.fromkeys(self._note(slots, GONE), until)
-
-    def resume(self, slots: Iterable[int]) -> None:
-        """Let these slots fetch their missing entries again, as there may be room now.
-
-        This ends the delay that `postpone` has set.
-        """
-        for slot in self.postponed.keys() & slots:
-            del self.postponed[slot]
-            self.backfillable[slot] = self.ticket
-
-    def thin(self, slots: Iterable[int]) -> None:
-        """Record that these slots lack entries for which this node will never have room."""
-        self.ticket += 1
-        self.thinned |= dict.fromkeys(slots, self.ticket)
-
-    def may_lack(self, slot: int) -> bool:
-        """Whether another holder may have entries of the slot that this node has not."""
-        return slot in self.incomplete or slot in self.thinned
-
-    def _note(self, slots: Iterable[int], place: int) -> dict[int, int]:
-        self.ticket += 1
-        lost = dict.fromkeys(slots, self.ticket)
-        self._losses.setdefault(place, {}).update(lost)
-        self._newest.update(lost)
-        self.incomplete.update(lost)
-        return lost
-
-    def lost_since(self, ticket: int) -> list[int]:
-        """Return the slots that have lost entries since the loss counter was at ``ticket``.
-
-        Slots that have been repaired since are included.
-        """
-        newest = self._newest.items() if ticket < self.ticket else ()
-        return [slot for slot, number in newest if number > ticket]
-
-    def end_outage(self, place: int, *, is_kept: bool) -> None:
-        """End a tier's outage. Its entries are readable again if ``is_kept``, or else lost."""
-        hidden = self._losses.pop(place, {})
-        self.incomplete = set[int]().union(*self._losses.values())
-        self.postponed.clear()
-        self.backfillable = dict.fromkeys(self.incomplete, self.ticket)
-        if not is_kept:
-            self.lose(hidden)
-        self._written_off &= self.incomplete
-
-    def complete(self, slots: Iterable[int], ticket: int | None = None) -> None:
-        """Mark slots as fully synced, unless they lost entries after their resync began.
-
-        The ``ticket`` is the value of the loss counter at that beginning. With None, all losses
-        count as repaired.
-        """
-        slots = set(slots)
-        lacking = self.incomplete & slots
-        self._clear(slots, ticket)
-        self.known.update(lacking - self.incomplete)
-
-    def complete_alone(self, slots: Collection[int]) -> None:
-        """Mark slots as fully synced, because no other node has entries to copy into them."""
-        self.unaccounted |= set(slots) - self.known
-        self._clear(set(slots), None)
-        self.known.update(slots)
-
-    def release(self, slots: Collection[int]) -> None:
-        """Stop tracking losses in slots that this node no longer holds."""
-        self._clear(set(slots), None)
-        self.known.difference_update(slots)
-
-    def _clear(self, slots: set[int], ticket: int | None) -> None:
-        for slot in self.thinned.keys() & slots:
-            if ticket is None or self.thinned[slot] <= ticket:
-                del self.thinned[slot]
-        for slot in self.incomplete & slots:
-            newest = max(losses.get(slot, 0) for losses in self._losses.values())
-            # 1. A backfill of this slot begins, and brings x.
-            # 2. A tier fails, and x is lost again.
-            # 3. The backfill ends. If that completed the slot, reads of x would miss without asking
-            #    the replica that has it.
-            if ticket is None or newest <= ticket:
-                self.incomplete.remove(slot)
-                self.postponed.pop(slot, None)
-                self._written_off.discard(slot)
-                for losses in self._losses.values():
-                    losses.pop(slot, None)
-            if ticket is None or min(newest, self.backfillable.get(slot, 0)) <= ticket:
-                self.backfillable.pop(slot, None)
-
-    def lacks_for_good(self, slot: int) -> bool:
-        """Whether the slot may lack entries that only another holder can bring back."""
-        return slot in self._losses[GONE]
-
-    def write_off(self, slots: Iterable[int]) -> int:
-        """Record that no other node has the entries that these slots lack.
-
-        Returns:
-            The number of newly lost slots. A slot counts only once until it is complete again.
-        """
-        slots = set(slots)
-        self.unaccounted |= slots - self.known
-        new = slots - self._written_off
-        self._written_off |= new & self.incomplete
-        return len(new)
-
-    def due(self, now: float) -> list[int]:
-        """Return the sorted slots whose missing entries should be fetched from peers now."""
-        again = (slot for slot in self.incomplete if self.postponed.get(slot, now) <= now)
-        return sorted(self.backfillable.keys() - self.visited or set(again) - self.visited)

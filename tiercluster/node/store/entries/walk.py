@@ -197,7 +197,7 @@ class Walk:
         def finish(page: tuple[list[bytes], int] | None, now: float) -> None:
             if page is not None and not listing.prefix:  # a backfill
                 hidden = (slot for slot in listing.hidden if not self._replicas.have_all(slot))
-                completeness.passed_over.update(hidden)
+                completeness.pass_over(hidden)
             # 1. The page is chosen while its slot lacks x. Then a backfill brings x.
             # 2. This node says that it lacks nothing, so the replica's drain leaves x behind.
             # 3. The replica is asked. Unless the page is chosen again, x is on neither list.
@@ -228,7 +228,7 @@ class Walk:
         if not listing.gives_up and (is_hot_out or OUT in listing.fetched.values()):
             return None
         if listing.unloaded and (store.tier_health.live[COLD] != NOT_LIVE or not listing.gives_up):
-            store.ledger.wanted |= store.ledger.unloaded.intersection(listing.unloaded)
+            store.ledger.want(store.ledger.unloaded.intersection(listing.unloaded))
             return None
         listing.hidden.update(listing.unloaded)
         slots = [slot for slot, _ in listing.hot]

@@ -30,6 +30,7 @@ class Restorer(Job):
     def __init__(self, store: EntryStore, reads: BlockReads) -> None:
         self._store = store
         self._ledger = store.ledger
+        self._completeness = store.completeness
         self._reads = reads
         self._slot = -1
         self._suspension: Suspension | None = None  # of that slot
@@ -97,6 +98,7 @@ class Restorer(Job):
             elif not isinstance(head, Record) or changed.clears(head.key, head.version):
                 doubtful.append(address)
         self._ledger.show(self._slot, ended, doubtful)
-        self._store.completeness.unaccounted.discard(self._slot)
+        self._completeness.note_known((self._slot,))
+        self._completeness.account_for((self._slot,))
         if suspension.hidden:
-            self._store.completeness.passed_over.add(self._slot)
+            self._completeness.pass_over((self._slot,))

@@ -498,7 +498,7 @@ class LedgerWriter(Job):
             self._store.give_up_unloaded(list(table.deferred))
         if table.last_row > LAST_ROW:
             self._store.lose(None, "tier_lost", table.count)
-            table.abandon()
+            self._store.abandon_ledger()
             table.last_row = table.last_sent = 0
         is_behind = table.former or table.dirty or table.cleared or table.awaited > table.durable
         if is_behind and not self._rules.is_trusted:

@@ -216,8 +216,6 @@ class LedgerTable:
                     self.displace(key)
                     self.worths.remove(id)
             self.missing.note_given_up(self.index, self.worths)
-            if self.unloaded and self._budget.ranking.lowest_row != LAST:
-                self.missing.known.difference_update(self.unloaded)
             self._rows.left_bytes = self._budget.ledger_bytes
             self.former = self.former or self._rows
             self.is_open = False
@@ -631,6 +629,21 @@ class LedgerTable:
         self.suspended[slot].remember(self.index.leaves.get(slot, ()))
         self.index.doubt(slot)
 
+    def judge_suspended(self, slot: int, missed: Changes | None, *, are_needed: bool) -> None:
+        """Decide on a slot's suspended rows, by the owner's log of changes.
+
+        Args:
+            slot: A slot in ``suspended``.
+            missed: The changes since the rows were suspended; None if the log may not have all.
+            are_needed: The owner lacks entries. Otherwise a backfill keeps or brings all rows.
+        """
+        if self.suspended[slot].judge(missed, are_needed=are_needed):
+            self.restoring[slot] = None
+
+    def restore_next(self, slot: int) -> None:
+        """Put a slot at the head of ``restoring``, because a request waits for its rows."""
+        self.restoring.move_to_end(slot, last=False)
+
     def show(self, slot: int, ended: Iterable[int], doubtful: Iterable[int] = ()) -> None:
         """Unhide a slot's persistent entries whose keys have not changed; delete the rest.
 
@@ -649,7 +662,6 @@ class LedgerTable:
                 self._note_missing(slot, leaf, at, expires, Loss.UNVERIFIED)
             else:
                 leaf.expiries[at] = expires
-        self.missing.known.add(slot)
         del self.restoring[slot]
         self._delete_unchecked(slot)
 
@@ -680,6 +692,10 @@ class LedgerTable:
             self.hidden_in = self.commit
 
     # --- the disk's answers -----------------------------------------------------------------------
+
+    def want(self, slots: Iterable[int]) -> None:
+        """Have the index of these unloaded slots loaded first, because requests wait for it."""
+        self.wanted.update(slots)
 
     def loaded(self, rows: SlotRows) -> None:
         """Add a slot's index as read from the disk, and apply the changes deferred until now."""

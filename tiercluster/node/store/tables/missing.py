@@ -4,8 +4,8 @@ The key of a row that cannot be read is unknown, so such a row is remembered by 
 index. Any change of its key ends the doubt, and so does a copy that arrives. `store/losses.py`
 judges what remains.
 
-That needs a *known* slot: one that was backfilled, or adopted or restored from the disk. If any
-other slot has nobody to fetch it from, it is *unaccounted*, and judged as a whole.
+That needs a *known* slot (`Completeness`): one that was backfilled, or adopted or restored from the
+disk. If any other slot has nobody to fetch it from, it is *unaccounted*, and judged as a whole.
 """
 
 from __future__ import annotations
@@ -53,7 +53,6 @@ class Missing:
             their ledger.
         evicted: By key, the expiries of the entries that `count_eviction` found forced out.
         parts: The missing parts of large values, each with the cause.
-        known: The slots of which this node has all persistent entries, or knows which it lacks.
         has_kept_rows: Whether the ledger has set rows aside for an absence, and given up none.
         excused: The number of costly values that ordinary writes have evicted meanwhile. As many
             forced evictions are not counted as losses.
@@ -66,7 +65,6 @@ class Missing:
         self.slots = defaultdict[int, _MissingRows](_MissingRows)
         self.evicted: dict[bytes, float] = {}
         self.parts: dict[Part, Loss] = {}
-        self.known: set[int] = set()
         self.has_kept_rows = False
         self.excused = 0
         self.lost = Counter[Loss]()

@@ -170,6 +170,14 @@ class Suspension:
         if len(self.changed.prefixes) > MAX_PREFIXES:
             self.changed.merge_prefixes()
 
+    def judge(self, missed: Changes | None, *, are_needed: bool) -> bool:
+        """Return whether to restore the rows. See `LedgerTable.judge_suspended`."""
+        self.is_refused = missed is None
+        if missed is None or not are_needed:
+            return False
+        self.note(missed)
+        return True
+
     def remember(self, leaves: Iterable[Leaf]) -> None:
         """Save the expiries of rows that are about to be hidden."""
         for leaf in leaves:

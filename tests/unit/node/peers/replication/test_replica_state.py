@@ -18,7 +18,8 @@ from tiercluster.node.peers.replication.replica_state import (
     ReplicaState,
     next_state,
 )
-from tiercluster.node.store.entries.store import NOBODYS, Completeness
+from tiercluster.node.store.entries.completeness import Completeness
+from tiercluster.node.store.entries.store import NOBODYS
 from tiercluster.tiermap import Member, TierMap
 
 

@@ -1,0 +1,228 @@
+"""Which slots may lack entries on this node, and what is being done about that."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from tiercluster.node.store.tiers.entry import EXPECTED, GONE
+
+
+class Completeness:
+    r"""Tracks the slots in which this node may lack entries that another node has.
+
+    Such a slot is incomplete until a backfill has copied the missing entries to this node.
+
+        complete --entries are lost, or the slot is new here--> incomplete --backfilled--> complete
+            \--a tier is out--> incomplete --it returns with its entries, or backfilled--> complete
+
+    Eviction, expiry and deletes leave a slot complete. Losses are numbered, and a backfill takes
+    the newest number as its *ticket* before it begins: it does not make up for any later loss.
+
+    Attributes:
+        ticket: The number of the newest loss.
+        postponed: By slot, the monotonic time before which a backfill would not complete it.
+        backfillable: The slots in which a backfill is useful even so, because they lack more than
+            the entries that no tier took. Each has the number of that loss.
+        thinned: The slots that lack an entry for which the disk is too small, with the number of
+            that loss. They count as complete, so that no backfill or handover waits for the entry.
+            But another holder may have it, so a miss there still asks the replicas.
+        passed_over: The slots in which *other* holders may lack entries without knowing it, because
+            they were backfilled while this node's tier with those entries was out.
+        filled_first: The slots in which a node with a larger disk keeps what this node evicts.
+        visited: The slots that this node holds only until others have fetched its persistent
+            values, and for which it wants no backfill.
+        known: The slots of which this node has all persistent entries, or knows which it lacks.
+        unaccounted: The other slots for which no source was found, until `Losses` reports them.
+    """
+
+    def __init__(self) -> None:
+        self.known: set[int] = set()
+        self.unaccounted: set[int] = set()
+        self._losses: dict[int, dict[int, int]] = {GONE: {}}  # by place: the newest of each slot
+        self._newest: dict[int, int] = {}  # the last loss of each slot, made up for or not
+        self.incomplete: set[int] = set()
+        self.postponed: dict[int, float] = {}
+        self.backfillable: dict[int, int] = {}
+        self.thinned: dict[int, int] = {}
+        self.passed_over: set[int] = set()
+        self.filled_first: set[int] = set()
+        self.visited: set[int] = set()
+        self._written_off: set[int] = set()
+        self.ticket = 0
+
+    def lose(self, slots: Iterable[int], place: int = GONE) -> None:
+        """Mark slots as incomplete, so that they are backfilled.
+
+        Args:
+            slots: The slots that lack entries.
+            place: GONE if the entries are lost for good, or the tier whose outage hides them. With
+                DIVERGENT the slots lack nothing, but need a backfill to remove entries that their
+                owner never saw.
+        """
+        self.backfillable.update(self._note(slots, place))
+
+    def expect(self, slots: Iterable[int]) -> None:
+        """Mark slots for a resync, because another node has recovered entries in them.
+
+        This is not counted as data loss, even if that node lacks some entries itself.
+        """
+        self.lose(slots, EXPECTED)
+
+    def doubt_expected(self) -> None:
+        """Treat the entries that this node still expects from other nodes (`expect`) as lost.
+
+        Call this when a node has left, because it may have been their source.
+        """
+        lost = self._losses[GONE]
+        for slot, number in self._losses.pop(EXPECTED, {}).items():
+            lost[slot] = max(lost.get(slot, 0), number)
+
+    def postpone(self, slots: Iterable[int], until: float) -> None:
+        """Mark slots as incomplete, but delay their backfill because no tier has room."""
+        self.postponed |= dict.fromkeys(self._note(slots, GONE), until)
+
+    def resume(self, slots: Iterable[int]) -> None:
+        """Let these slots fetch their missing entries again, as there may be room now.
+
+        This ends the delay that `postpone` has set.
+        """
+        for slot in self.postponed.keys() & slots:
+            del self.postponed[slot]
+            self.backfillable[slot] = self.ticket
+
+    def thin(self, slots: Iterable[int]) -> None:
+        """Record that these slots lack entries for which this node will never have room."""
+        self.ticket += 1
+        self.thinned |= dict.fromkeys(slots, self.ticket)
+
+    def may_lack(self, slot: int) -> bool:
+        """Whether another holder may have entries of the slot that this node has not."""
+        return slot in self.incomplete or slot in self.thinned
+
+    def _note(self, slots: Iterable[int], place: int) -> dict[int, int]:
+        self.ticket += 1
+        lost = dict.fromkeys(slots, self.ticket)
+        self._losses.setdefault(place, {}).update(lost)
+        self._newest.update(lost)
+        self.incomplete.update(lost)
+        return lost
+
+    def lost_since(self, ticket: int) -> list[int]:
+        """Return the slots that have lost entries since the loss counter was at ``ticket``.
+
+        Slots that have been repaired since are included.
+        """
+        newest = self._newest.items() if ticket < self.ticket else ()
+        return [slot for slot, number in newest if number > ticket]
+
+    def end_outage(self, place: int, *, is_kept: bool) -> None:
+        """End a tier's outage. Its entries are readable again if ``is_kept``, or else lost."""
+        hidden = self._losses.pop(place, {})
+        self.incomplete = set[int]().union(*self._losses.values())
+        self.postponed.clear()
+        self.backfillable = dict.fromkeys(self.incomplete, self.ticket)
+        if not is_kept:
+            self.lose(hidden)
+        self._written_off &= self.incomplete
+
+    def complete(self, slots: Iterable[int], ticket: int | None = None) -> None:
+        """Mark slots as fully synced, unless they lost entries after their resync began.
+
+        The ``ticket`` is the value of the loss counter at that beginning. With None, all losses
+        count as repaired.
+        """
+        slots = set(slots)
+        lacking = self.incomplete & slots
+        self._clear(slots, ticket)
+        self.known.update(lacking - self.incomplete)
+
+    def complete_alone(self, slots: Collection[int]) -> None:
+        """Mark slots as fully synced, because no other node has entries to copy into them."""
+        self.unaccounted |= set(slots) - self.known
+        self._clear(set(slots), None)
+        self.known.update(slots)
+
+    def release(self, slots: Collection[int]) -> None:
+        """Stop tracking losses in slots that this node no longer holds."""
+        self._clear(set(slots), None)
+        self.known.difference_update(slots)
+
+    def _clear(self, slots: set[int], ticket: int | None) -> None:
+        for slot in self.thinned.keys() & slots:
+            if ticket is None or self.thinned[slot] <= ticket:
+                del self.thinned[slot]
+        for slot in self.incomplete & slots:
+            newest = max(losses.get(slot, 0) for losses in self._losses.values())
+            # 1. A backfill of this slot begins, and brings x.
+            # 2. A tier fails, and x is lost again.
+            # 3. The backfill ends. If that completed the slot, reads of x would miss without asking
+            #    the replica that has it.
+            if ticket is None or newest <= ticket:
+                self.incomplete.remove(slot)
+                self.postponed.pop(slot, None)
+                self._written_off.discard(slot)
+                for losses in self._losses.values():
+                    losses.pop(slot, None)
+            if ticket is None or min(newest, self.backfillable.get(slot, 0)) <= ticket:
+                self.backfillable.pop(slot, None)
+
+    def lacks_for_good(self, slot: int) -> bool:
+        """Whether the slot may lack entries that only another holder can bring back."""
+        return slot in self._losses[GONE]
+
+    def write_off(self, slots: Iterable[int]) -> int:
+        """Record that no other node has the entries that these slots lack.
+
+        Returns:
+            The number of newly lost slots. A slot counts only once until it is complete again.
+        """
+        slots = set(slots)
+        self.unaccounted |= slots - self.known
+        new = slots - self._written_off
+        self._written_off |= new & self.incomplete
+        return len(new)
+
+    def due(self, now: float) -> list[int]:
+        """Return the sorted slots whose missing entries should be fetched from peers now."""
+        again = (slot for slot in self.incomplete if self.postponed.get(slot, now) <= now)
+        return sorted(self.backfillable.keys() - self.visited or set(again) - self.visited)
+
+    def forget_thinned(self) -> None:
+        """Stop asking the replicas about thinned slots, because the cluster has no replicas."""
+        self.thinned.clear()
+
+    # --- what is known of lost rows ---------------------------------------------------------------
+
+    def note_known(self, slots: Iterable[int]) -> None:
+        """Record that these slots' persistent entries were adopted or restored from the disk."""
+        self.known.update(slots)
+
+    def note_unknown(self, slots: Iterable[int]) -> None:
+        """Record that these slots may lack persistent entries which this node cannot name."""
+        self.known.difference_update(slots)
+
+    def note_unaccounted(self, slots: Iterable[int]) -> None:
+        """Record that no member is left from which these slots could be filled."""
+        self.unaccounted.update(slots)
+
+    def account_for(self, slots: Iterable[int]) -> None:
+        """Record that these slots have been restored, or reported as lost."""
+        self.unaccounted.difference_update(slots)
+
+    # --- the other holders ------------------------------------------------------------------------
+
+    def pass_over(self, slots: Iterable[int]) -> None:
+        """Record that this node has entries of these slots which other holders were never sent."""
+        self.passed_over.update(slots)
+
+    def end_passed_over(self, slots: Iterable[int]) -> None:
+        """Record that the other holders are being told of those entries, or the slots have left."""
+        self.passed_over.difference_update(slots)
+
+    def use_visits(self, slots: Iterable[int]) -> None:
+        """Set the slots that this node holds only as a guest."""
+        self.visited = set(slots)
+
+    def use_larger_disks(self, slots: set[int]) -> None:
+        """Set the slots in which another holder has a larger disk."""
+        self.filled_first = slots
