@@ -100,18 +100,8 @@ class Arrears(NamedTuple):
         """Load the index of a ledger that was just adopted, and queue the missed changes."""
         store.parts.record_again(map(read_part, self.unrecorded))
         table = store.ledger
-        table.durable = self.ledger.commit
-        table.commit = self.next_commit
-        for rows in self.slots:
-            table.loaded(rows)
-        table.gaps = dict.fromkeys(self.gaps, table.commit)
-        table.expiries = {id: (table.commit, expires) for id, expires in self.expiries.items()}
-        for key, expires in self.deferred.items():
-            if expires is None:
-                table.forget(key, slot_of(key))
-            else:
-                table.retime(key, slot_of(key), expires + table.index.shift_s)
-        table.dirty = {}  # the arrears have made these changes durable
+        table.resume(self.ledger.commit, self.next_commit, self.slots)
+        table.redo(self.gaps, self.expiries, self.deferred)
         if self.unsaved:
             table.missing.lost[Loss.GIVEN_UP] += self.unsaved
 

@@ -1076,7 +1076,7 @@ class Startup(Job):
         budget = self._store.budget
         if log.oldest < opened.oldest <= log.end:  # blocks evicted to make room for the marker
             log.evict(opened.oldest)
-            budget.log_bytes = opened.size_bytes
+            budget.note_log(opened.size_bytes)
         elif budget.log_bytes and not opened.size_bytes:  # see `found_empty`
             self._store.abandon_log()
         return True

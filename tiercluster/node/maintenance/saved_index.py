@@ -323,12 +323,14 @@ def restore(
     large values nor a ledger, or the store has already made blocks of its own. ``shift_s``
     translates expiry times (`WallClock.shift_s`).
     """
-    store.directory.version = max(store.directory.version, found.header.version)
+    store.directory.raise_version(found.header.version)
     has_blocks = found.log is not None and any(slot in slots for slot in found.log.leaves)
     if not (has_ledger or has_blocks or found.parts.held) or store.packed.numbers.last:
         return False
-    if found.log is not None:
-        _restore_log(store, found.log, shift_s)
+    if (log := found.log) is not None:
+        store.log.restore(log.table.figures, zip(_COLUMNS, log.columns, strict=True))
+        store.packed.restore(log.table.last_block, log.dead)
+        store.packed.index.adopt(log.leaves, log.table.shift_s + shift_s)
     store.parts.restore(found.parts)
     store.budget.restored()
     for selector, covered, version in found.header.marks:
@@ -337,17 +339,3 @@ def restore(
     store.forget_packed(others)
     store.clears.forget_slots(others)
     return True
-
-
-def _restore_log(store: EntryStore, found: _SavedLog, shift_s: float) -> None:
-    packed = store.packed
-    index = packed.index
-    packed.numbers.last = found.table.last_block
-    packed.dropped_from = 1  # some blocks were left in memory
-    store.log.restore_figures(found.table.figures)
-    for name, column in zip(_COLUMNS, found.columns, strict=True):
-        setattr(store.log, name, column)
-    index.shift_s = found.table.shift_s + shift_s
-    index.leaves = found.leaves
-    index.count = sum(len(leaf.words) for leaves in index.leaves.values() for leaf in leaves)
-    packed.unreleased += found.dead

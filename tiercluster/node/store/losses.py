@@ -93,7 +93,7 @@ class Losses(Job):
             self._task.tick(now)
         elif not (missing.slots or missing.evicted or missing.parts):
             self._unreachable = 0
-            missing.excused = 0
+            missing.forget_excused()
             self._due = now + PAUSE_S
         elif now >= self._due:
             self._task.start(self._pass(now), now)
@@ -171,7 +171,7 @@ class Losses(Job):
         me = self._view.me
         if not (me and me.keeps_last_copies and me.has_tier and self._is_running):
             return
-        if self._may_have_rows and not self._missing.has_kept_rows:
+        if self._may_have_rows and not self._store.ledger.has_kept_rows:
             yield self._report(me.id, Whereabouts.GONE)
         elif not (_is_away(me) or me.visits or self._store.ledger.suspended):
             yield self._report(me.id, Whereabouts.BACK)
@@ -200,8 +200,7 @@ class Losses(Job):
             if causes and self._is_anybody_away:
                 unreachable += causes.total()
             else:
-                missing.lost += causes
-                del missing.slots[slot]
+                missing.lose_rows(slot, causes)
             if (searched := searched + rows) >= TURN_ROWS:
                 yield from self._rest(work_of(checks=searched))
                 searched = 0

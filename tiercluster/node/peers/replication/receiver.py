@@ -419,7 +419,7 @@ class ReplicationReceiver(Job):
         # A prefix also covers the evicted rows, which have left the index but not yet the disk.
         due = ledger.last_due if message.cleared else max(dues, default=0)
         lag.note(message.seq, due, bytes(map(bool, dues)))
-        ledger.awaited = max(ledger.awaited, due)
+        ledger.note_awaited(due)
 
     def _add_to_uncommitted(self, message: Replicate, ops: list[Op], clear: Clear | None) -> None:
         """Remember the message's changes, which another replica may lack if the owner dies.

@@ -352,8 +352,7 @@ class Reconciler(Job):
             store.completeness.thin(slots.intersection(store.directory.kept))
 
     def _say_too_large(self) -> None:
-        keys = [*self._ledger.too_large.items()]
-        self._ledger.too_large = {}
+        keys = [*self._ledger.take_too_large().items()]
         # The log may take such an entry, but evicts it without telling the other holders.
         self._store.completeness.thin(slot for _, slot in keys)
         for node, held in self._by_other_holder(keys).items():

@@ -81,8 +81,7 @@ class BlockWriter(Job):
             size += len(candidate[1])
             if size >= most:
                 break
-        self._budget.longest_write_bytes = max(self._budget.longest_write_bytes, size)
-        self._budget.next_write_bytes = size
+        self._budget.note_write(size)
         if chosen and not self._log.waits_for_hand:
             self.blocks_under_way = len(chosen)
             first = self._log.reserve(len(chosen))
@@ -156,7 +155,7 @@ class BlockWriter(Job):
     ) -> None:
         store = self._store
         self.blocks_under_way = 0
-        self._budget.next_write_bytes = 0
+        self._budget.note_write(0)
         if not isinstance(answer, ColdWritten):
             self._pause_until = now + PAUSE_S
         if first < self._log.oldest:
@@ -177,7 +176,7 @@ class BlockWriter(Job):
                 self._log.add(number, serial, block := blocks.remove(number))
                 self.written += block.live.bit_count()
         gone = self._log.evict(answer.oldest)
-        self._budget.log_bytes = answer.size_bytes
+        self._budget.note_log(answer.size_bytes)
         # If there was room, this must be another disk.
         if answer.size_bytes < min(capacity, self._budget.log_room) // 2:
             store.lose(None, "tier_lost", gone)
@@ -205,10 +204,10 @@ def trim(
     def finish(answer: ColdResult, now: float) -> None:
         if isinstance(answer, ColdWritten) and budget.log_bytes:  # else it was emptied since
             gone = log.evict(answer.oldest or end)
-            budget.log_bytes = answer.size_bytes
+            budget.note_log(answer.size_bytes)
             store.note_evicted(gone, now)
         elif isinstance(answer, ColdWritten):
-            log.has_leftovers = bool(answer.oldest)
+            log.note_leftovers(are_left=bool(answer.oldest))
         if then is not None:
             then(answer, now)
 

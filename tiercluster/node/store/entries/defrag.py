@@ -48,7 +48,7 @@ def defragment(store: EntryStore) -> Iterator[None]:
             yield
     for number in range(packed.warm.blocks.first, packed.numbers.last + 1):
         if block := packed.warm.blocks.by_number.get(number):
-            block.data = copier.copy(block.data)
+            block.reallocate(copier.copy)
         yield
 
 

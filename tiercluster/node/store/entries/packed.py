@@ -46,6 +46,12 @@ class PackedEntries:
         self.unreleased: deque[Leaf] = deque()
         self.dropped_from = NO_BLOCK
 
+    def restore(self, last_block: int, dead: Iterable[Leaf]) -> None:
+        """Continue after the blocks of an earlier process, whose ``dead`` entries are yet to go."""
+        self.numbers.skip_to(last_block)
+        self.dropped_from = 1  # some blocks were left in memory
+        self.unreleased += dead
+
     def locate(self, address: int) -> tuple[int, int, int]:
         """Find the block of the entry at an address.
 
@@ -105,7 +111,7 @@ class PackedEntries:
         number = address // MAX_ENTRIES
         bit = 1 << address % MAX_ENTRIES
         if block := self.warm.blocks.by_number.get(number) or self.leaving.by_number.get(number):
-            before, block.read = block.read, block.read | bit
+            before = block.mark(bit)
         elif (row := self._log.row_of(number)) >= 0:
             before = self._log.read[row]
             self._log.read[row] = before | bit
@@ -121,6 +127,11 @@ class PackedEntries:
         there = [number for number in numbers if number in blocks.by_number]
         self.dropped_from = min([self.dropped_from, *there])
         return sum([blocks.remove(number).live.bit_count() for number in there])
+
+    def take_dropped_from(self) -> int:
+        """Return ``dropped_from`` and reset it, because the index is about to be pruned."""
+        lowest, self.dropped_from = self.dropped_from, NO_BLOCK
+        return lowest
 
     def count(self, place: int) -> int:
         """Return the number of live entries in the blocks of the tier ``place``, WARM or COLD."""

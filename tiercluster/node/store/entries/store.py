@@ -454,7 +454,7 @@ class EntryStore(Job):
         # A new owner may lack a manifest that we have seen. Its writer then stores it again.
         self.parts.committed.clear()
         # New versions are above those that any owner gave out under an earlier ring.
-        self.directory.version = max(self.directory.version, ring_version << VERSION_SHIFT)
+        self.directory.raise_version(ring_version << VERSION_SHIFT)
         self.set_min_epochs(min_epochs, epoch)
 
     def set_min_epochs(self, min_epochs: Sequence[int], epoch: int) -> None:
@@ -817,6 +817,10 @@ class Directory:
     @property
     def count(self) -> int:
         return self._hot.policy.count
+
+    def raise_version(self, version: int) -> None:
+        """Make all later versions higher than this one."""
+        self.version = max(self.version, version)
 
     def next_versions(self, count: int) -> range:
         """Allocate ``count`` entry versions, each higher than any before."""

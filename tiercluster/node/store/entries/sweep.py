@@ -113,8 +113,7 @@ class ExpirySweep(Job):
         oldest = 0
         while True:
             log = self._store.log
-            dropped_from = packed.dropped_from
-            packed.dropped_from = NO_BLOCK
+            dropped_from = packed.take_dropped_from()
             has_lost = dropped_from != NO_BLOCK or log.oldest != oldest
             oldest = log.oldest
             for slot in list(index.leaves):

@@ -205,7 +205,7 @@ class LedgerWriter(Job):
         # Persistent entries have piled up in other tiers during an outage of the disk.
         self._has_backlog = False
         # A new ledger numbers its commits unlike any other, so that the number identifies it.
-        self._table.commit = xxh32_intdigest(view.token.encode()) << 30 | 1
+        self._table.number_commits_from(xxh32_intdigest(view.token.encode()) << 30 | 1)
         self._shrinks_in = 0  # the first commit that has to shrink the files
         self._found_commits = 0, 0
         self._lifetime = -1  # the table's ``lifetime`` at the last successful commit
@@ -455,11 +455,12 @@ class LedgerWriter(Job):
         table = self._table
         health = self._store.tier_health
         self._is_bypassed = self._should_bypass(now)
-        table.is_used |= self._view.map.has_ledgers
+        if self._view.map.has_ledgers:
+            table.begin_use()
         if table.is_used:
             self._enforce_limits()
         is_ours = not (self._is_starting() or self._is_stopped)
-        table.is_open = is_ours and self._rules.takes_rows
+        table.set_open(is_open=is_ours and self._rules.takes_rows)
         if self.commits and not table.is_open:
             self._behind_after = self.commits
         if not table.is_used:
@@ -499,13 +500,10 @@ class LedgerWriter(Job):
         if table.last_row > LAST_ROW:
             self._store.lose(None, "tier_lost", table.count)
             self._store.abandon_ledger()
-            table.last_row = table.last_sent = 0
+            table.renumber_rows()
         is_behind = table.former or table.dirty or table.cleared or table.awaited > table.durable
         if is_behind and not self._rules.is_trusted:
-            table.former = None
-            table.dirty = {}
-            table.cleared = {}
-            table.awaited = 0
+            table.note_void()
             self._on_settled()
 
     def _is_commit_due(self, now: float) -> bool:
@@ -617,10 +615,8 @@ class LedgerWriter(Job):
             max_swept_bytes=self._allot_sweep(now),
             yielding=[*table.yielding],
         )
-        table.commit += 1
-        table.read = dict(islice(table.read.items(), len(commit.read), None))
-        table.is_evicting = self._budget.ledger_bytes + table.pending_bytes > commit.max_bytes
-        table.is_evicting |= bool(commit.yielding)
+        is_too_large = self._budget.ledger_bytes + table.pending_bytes > commit.max_bytes
+        table.sent(len(commit.read), may_evict=is_too_large or bool(commit.yielding))
         self._sent_at = now
         self._offset_s = self._wall.offset_s
         rows = len(puts) + len(commit.expiries) + len(commit.read)
@@ -685,7 +681,8 @@ class LedgerWriter(Job):
         self._overdue_at = now + (self._queue.deadline_s + SYNC_S) + more_s
 
         def finish(outcome: ColdResult, now: float) -> None:
-            self._is_sending = table.is_evicting = False
+            self._is_sending = False
+            table.answered()
             self._overdue_at = inf
             if lifetime == table.lifetime and isinstance(outcome, Failure):
                 self._failed(outcome, operation, now)
@@ -717,7 +714,7 @@ class LedgerWriter(Job):
         self.commits += 1
         self._failures = 0
         self._result = result._replace(evicted=(), swept=())
-        self._budget.ledger_bytes = result.size_bytes
+        self._budget.note_ledger(result.size_bytes)
         self._recovery.succeeded(COLD, is_write=True, now=now)
         yielded = table.yielding
         table.committed(number)

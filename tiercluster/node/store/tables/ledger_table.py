@@ -16,11 +16,12 @@ A new process reads the index back a few slots at a time. Changes to the other s
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import islice
 from math import ceil
 
-from tiercluster.cluster.protocol.routing import SLOTS
+from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.common.blocks import MAX_ENTRIES, Record
 from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.node.store.tiers.entry import COLD, UNCHECKED
@@ -114,6 +115,7 @@ class LedgerTable:
         is_used: Whether this node has had a ledger or a persistent entry. If not, skip all calls.
         is_open: Whether new entries are taken; the writer decides.
         is_evicting: Whether a commit is under way that may remove live rows.
+        has_kept_rows: Whether rows were set aside for an absence, and none were given up since.
         commit: The number of the next commit. The next five attributes store, for each item, the
             number of the commit that makes it durable.
         dirty: The keys whose older values the disk may have.
@@ -148,7 +150,7 @@ class LedgerTable:
     def __init__(self, budget: DiskBudget, hashes: KeyHashes) -> None:
         self._budget = budget
         self._hashes = hashes
-        self.is_used = self.is_open = self.is_evicting = False
+        self.is_used = self.is_open = self.is_evicting = self.has_kept_rows = False
         self.commit = 1
         self.lifetime = 0
         self.last_row = self.last_sent = self.hidden_in = 0
@@ -180,8 +182,19 @@ class LedgerTable:
         self.versions: dict[int, int] = {}  # of the large rows, by id
         self._copies = defaultdict[int, dict[int, bytes]](dict)  # by slot and id, the key
         self._copy_count = self._deferred_count = self._found_count = 0
-        self._budget.ledger_bytes = self._budget.pending_bytes = 0
+        self._budget.note_ledger(0)
+        self._budget.add_pending(-self.pending_bytes)
         self._budget.ranking.lowest_row = LAST
+
+    def number_commits_from(self, first: int) -> None:
+        self.commit = first
+
+    def begin_use(self) -> None:
+        """Start to track changes, because some member of the cluster has a persistent entry."""
+        self.is_used = True
+
+    def set_open(self, *, is_open: bool) -> None:
+        self.is_open = is_open
 
     def adopt(self, found: FoundLedger, count: int, shift_s: float) -> None:
         """Take over the ledger of an earlier process. Its index is loaded later, slot by slot.
@@ -193,9 +206,9 @@ class LedgerTable:
         """
         self.is_used = True
         self._found_count = count
-        self.index.shift_s = shift_s
+        self.index.adopt({}, shift_s)
         self.commit = found.commit + 1
-        self._budget.ledger_bytes = found.size_bytes
+        self._budget.note_ledger(found.size_bytes)
         self.last_row = self.last_sent = found.last_row
         self.durable = found.commit
         self.hidden_in = self.awaited = 0  # its commits have other numbers
@@ -208,6 +221,29 @@ class LedgerTable:
         ranking.written = max(ranking.written, written)
         ranking.lowest_row = Rank(*found.lowest)
 
+    def resume(self, durable: int, next_commit: int, slots: Iterable[SlotRows]) -> None:
+        """Continue an adopted ledger where an earlier process has left it, with its index."""
+        self.durable = durable
+        self.commit = next_commit
+        for rows in slots:
+            self.loaded(rows)
+
+    def redo(
+        self,
+        gaps: Iterable[int],
+        expiries: Mapping[int, float | None],
+        deferred: Mapping[bytes, float | None],
+    ) -> None:
+        """Queue the changes that an earlier process has saved as `Arrears`."""
+        self.gaps = dict.fromkeys(gaps, self.commit)
+        self.expiries = {id: (self.commit, expires) for id, expires in expiries.items()}
+        for key, expires in deferred.items():
+            if expires is None:
+                self.forget(key, slot_of(key))
+            else:
+                self.retime(key, slot_of(key), expires + self.index.shift_s)
+        self.dirty = {}  # the arrears have made these changes durable
+
     def abandon(self) -> None:
         """Discard the ledger's entries, because its disk was emptied or is no longer trusted."""
         if self.is_used:
@@ -215,6 +251,7 @@ class LedgerTable:
                 for id, key in copies.items():
                     self.displace(key)
                     self.worths.remove(id)
+            self.has_kept_rows = False
             self.missing.note_given_up(self.index, self.worths)
             self._rows.left_bytes = self._budget.ledger_bytes
             self.former = self.former or self._rows
@@ -222,6 +259,17 @@ class LedgerTable:
             self.lifetime = self.lifetime + 1
             self.hidden_in = self.commit
             self._begin()
+
+    def renumber_rows(self) -> None:
+        """Give out row numbers from the start again. Call this only after `abandon`."""
+        self.last_row = self.last_sent = 0
+
+    def note_void(self) -> None:
+        """Stop waiting for the disk to remove old values, as no restart would trust them now."""
+        self.former = None
+        self.dirty = {}
+        self.cleared = {}
+        self.awaited = 0
 
     @property
     def pending_bytes(self) -> int:
@@ -377,10 +425,15 @@ class LedgerTable:
         if (priority := self._priority(key, word, worth)) < TOKEN_PRIORITY:
             budget.ranking.newest = priority
         self.pending[id] = Put(*row, worth, stamp, priority, *record)
-        budget.pending_bytes += size_bytes + PUT_BYTES
+        budget.add_pending(size_bytes + PUT_BYTES)
         if len(value) >= CHECKED_BYTES:
             self.versions[id] = version
         return id
+
+    def take_too_large(self) -> dict[bytes, int]:
+        """Return and forget the keys that were too large to persist, each with its slot."""
+        keys, self.too_large = self.too_large, {}
+        return keys
 
     def displace(self, key: bytes) -> None:
         """Remember that a persistent entry is not in the ledger yet, so it is written later."""
@@ -448,7 +501,7 @@ class LedgerTable:
 
     def _drop_pending(self, id: int) -> None:
         if put := self.pending.pop(id, None):
-            self._budget.pending_bytes -= len(put.key) + len(put.value) + PUT_BYTES
+            self._budget.add_pending(-(len(put.key) + len(put.value) + PUT_BYTES))
 
     def retime(self, key: bytes, slot: int, expires: float) -> None:
         """Give the key's row a new expiry. A hidden row stays hidden."""
@@ -595,6 +648,10 @@ class LedgerTable:
             self._deferred_count -= len(self.deferred.pop(slot, ()))
         return doubted
 
+    def note_awaited(self, commit: int) -> None:
+        """Record that another node delays its answers until this commit is on the disk."""
+        self.awaited = max(self.awaited, commit)
+
     def hold_all_keys(self) -> None:
         """Delay the answers about all keys until the next commit is on the disk."""
         self.cleared[b""] = self.commit
@@ -620,7 +677,7 @@ class LedgerTable:
             return
         suspension = self.suspended.setdefault(slot, Suspension(baseline))
         suspension.note(changed)
-        self.missing.has_kept_rows = True
+        self.has_kept_rows = True
         self.restoring.pop(slot, None)
         self.forget_copies((slot,))
         self._hide(slot)
@@ -676,7 +733,7 @@ class LedgerTable:
             if (suspension := self.suspended[slot]).is_refused:
                 for row in suspension.unchanged(self.index.leaves.get(slot, ())):
                     self._note_missing(slot, *row, Loss.UNVERIFIED)
-                    self.missing.has_kept_rows = False
+                    self.has_kept_rows = False
             self._delete_unchecked(slot)
 
     def _delete_unchecked(self, slot: int) -> None:
@@ -756,6 +813,16 @@ class LedgerTable:
         self.last_sent = self.last_row
         return puts
 
+    def sent(self, reads: int, *, may_evict: bool) -> None:
+        """Record that a commit has left, with the first ``reads`` items of ``read``."""
+        self.commit += 1
+        self.read = dict(islice(self.read.items(), reads, None))
+        self.is_evicting = may_evict
+
+    def answered(self) -> None:
+        """Record that no commit is under way any more, whether it has succeeded or not."""
+        self.is_evicting = False
+
     def committed(self, number: int) -> None:
         """Forget the pending changes that the commit sent last has made durable."""
         self.durable = number
@@ -786,5 +853,5 @@ def _all_numbers() -> Numbers:
     number as it was stored.
     """
     numbers = Numbers()
-    numbers.last = ROW_MASK // MAX_ENTRIES
+    numbers.skip_to(ROW_MASK // MAX_ENTRIES)
     return numbers

@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from array import array
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from tiercluster.node.store.tiers.cold import DUE_SHARE, DiskBudget
@@ -123,7 +123,7 @@ class LogTable:
 
     def _set_segments(self, segments: list[tuple[int, int]]) -> None:
         self._segments = segments
-        self._budget.segment_bytes = segments[0][1] if segments else 0
+        self._budget.note_segment(segments[0][1] if segments else 0)
 
     def occupy(self, serial: int, size_bytes: int) -> None:
         """Count the disk space of a block that may have been written, even if its write timed out.
@@ -203,7 +203,7 @@ class LogTable:
         size_bytes = (bits & ~large).bit_count() * each
         if large:
             size_bytes += (bits & large).bit_count() * (in_large // large.bit_count())
-        self._budget.live_log_bytes += sign * size_bytes
+        self._budget.add_live(sign * size_bytes)
 
     def pass_to(self, serial: int) -> None:
         """Advance the clock hand, which looks for entries to save from eviction, to this serial."""
@@ -245,8 +245,11 @@ class LogTable:
         self._trim(with_rows=True)
         self.ahead_bytes = 0
         self.count = 0
-        self._budget.log_bytes = 0
-        self._budget.live_log_bytes = 0
+        self._budget.reset_log(0, 0, self._budget.longest_write_bytes)
+
+    def note_leftovers(self, *, are_left: bool) -> None:
+        """Record whether the store still has blocks from before `clear`."""
+        self.has_leftovers = are_left
 
     def saved_figures(self) -> list[Any]:
         """Return the counters to save for a restart, in the order of the stored format."""
@@ -255,11 +258,12 @@ class LogTable:
         serials = self.first, self.oldest, self.hand
         return [*sizes, budget.longest_write_bytes, self._segments, self.count, *serials]
 
-    def restore_figures(self, figures: Sequence[Any]) -> None:
-        """Take over the `saved_figures` of an earlier process."""
-        budget = self._budget
-        budget.log_bytes, budget.live_log_bytes, self.ahead_bytes = figures[:3]
-        budget.longest_write_bytes, segments, self.count = figures[3:6]
+    def restore(self, figures: Sequence[Any], columns: Iterable[tuple[str, array[int]]]) -> None:
+        """Take over the `saved_figures` of an earlier process, and its columns with their names."""
+        for name, column in columns:
+            setattr(self, name, column)
+        size_bytes, live_bytes, self.ahead_bytes, longest_bytes, segments, self.count = figures[:6]
+        self._budget.reset_log(size_bytes, live_bytes, longest_bytes)
         self.first, self.oldest, self.hand = figures[6:]
         self._set_segments(segments)
 

@@ -53,7 +53,6 @@ class Missing:
             their ledger.
         evicted: By key, the expiries of the entries that `count_eviction` found forced out.
         parts: The missing parts of large values, each with the cause.
-        has_kept_rows: Whether the ledger has set rows aside for an absence, and given up none.
         excused: The number of costly values that ordinary writes have evicted meanwhile. As many
             forced evictions are not counted as losses.
         lost: The losses that are certain, since the process started.
@@ -65,7 +64,6 @@ class Missing:
         self.slots = defaultdict[int, _MissingRows](_MissingRows)
         self.evicted: dict[bytes, float] = {}
         self.parts: dict[Part, Loss] = {}
-        self.has_kept_rows = False
         self.excused = 0
         self.lost = Counter[Loss]()
         self._copied_bytes = 0  # the bytes of incoming copies not yet matched with evictions
@@ -91,7 +89,6 @@ class Missing:
 
         This object takes ownership of ``worths``, the entries' usage statistics, and modifies it.
         """
-        self.has_kept_rows = False
         for slot in index.leaves:
             self.slots[slot].ledgers.append((index, worths))
 
@@ -138,6 +135,11 @@ class Missing:
         ]
         return Counter(causes), searched
 
+    def lose_rows(self, slot: int, causes: Counter[Loss]) -> None:
+        """Count a slot's missing entries as lost for good, by the result of `rows_in`."""
+        self.lost += causes
+        del self.slots[slot]
+
     # --- forced evictions -------------------------------------------------------------------------
 
     def note_copy(self, size_bytes: int, now: float, *, is_offer: bool = False) -> None:
@@ -179,6 +181,10 @@ class Missing:
         is_forced = self.count_eviction(bytes_in(worth), band_in(worth), now)
         if is_forced and len(self.evicted) < MAX_MISSING:
             self.evicted[key] = expires
+
+    def forget_excused(self) -> None:
+        """Stop excusing forced evictions, because none is in doubt any more."""
+        self.excused = 0
 
     def lose(self, cause: Loss) -> None:
         """Count a value as permanently lost, by cause.

@@ -184,6 +184,12 @@ class PackedIndex:
             leaf.earliest = leaf.expiries[at] = UNCHECKED
         return row is not None
 
+    def adopt(self, leaves: Mapping[int, list[Leaf]], shift_s: float) -> None:
+        """Take over the index of an earlier process. Other slots may follow by `load`."""
+        self.shift_s = shift_s
+        self.leaves.update(leaves)
+        self.count += sum(len(leaf.words) for of_slot in leaves.values() for leaf in of_slot)
+
     def load(self, slot: int, columns: Sequence[bytes]) -> None:
         """Load the index of a slot that is still empty, from serialized, sorted arrays."""
         if not columns:

@@ -537,8 +537,7 @@ class PartTable:
 
     def _report_sizes(self) -> None:
         largest = self._totals.largest
-        self._budget.file_bytes = self._totals.by_band.total
-        self._budget.largest_value_bytes = largest.size_bytes if largest else 0
+        self._budget.note_parts(self._totals.by_band.total, largest.size_bytes if largest else 0)
 
     # --- eviction ---------------------------------------------------------------------------------
 

@@ -59,7 +59,7 @@ class DiskBudget:
     The log holds ordinary entries, the ledger holds persistent entries (rows), and parts hold large
     values.
 
-    Each of these three stores keeps its own sizes up to date here. All sizes are in bytes.
+    Each of these three stores reports its own sizes here. All sizes are in bytes.
 
     Attributes:
         capacity: The tier's current size limit. `lend` can raise it, and a full disk lowers it.
@@ -127,6 +127,40 @@ class DiskBudget:
         """
         self.headroom_bytes = min(size_bytes // HEADROOM_SHARE, MAX_HEADROOM_BYTES)
         self._space_bytes = size_bytes - self.headroom_bytes
+
+    # --- the sizes that the stores report ---------------------------------------------------------
+
+    def reset_log(self, size_bytes: int, live_bytes: int, longest_write_bytes: int) -> None:
+        """Replace all figures of the log, because it was emptied or adopted."""
+        self.log_bytes = size_bytes
+        self.live_log_bytes = live_bytes
+        self.longest_write_bytes = longest_write_bytes
+
+    def note_log(self, size_bytes: int) -> None:
+        self.log_bytes = size_bytes
+
+    def add_live(self, size_bytes: int) -> None:
+        """Count more live entries in the log, or fewer if the size is negative."""
+        self.live_log_bytes += size_bytes
+
+    def note_write(self, size_bytes: int) -> None:
+        """Record the size of the next write to the log; 0 once that has ended."""
+        self.longest_write_bytes = max(self.longest_write_bytes, size_bytes)
+        self.next_write_bytes = size_bytes
+
+    def note_segment(self, size_bytes: int) -> None:
+        self.segment_bytes = size_bytes
+
+    def note_ledger(self, size_bytes: int) -> None:
+        self.ledger_bytes = size_bytes
+
+    def add_pending(self, size_bytes: int) -> None:
+        """Count more rows that the ledger has yet to write, or fewer if the size is negative."""
+        self.pending_bytes += size_bytes
+
+    def note_parts(self, size_bytes: int, largest_value_bytes: int) -> None:
+        self.file_bytes = size_bytes
+        self.largest_value_bytes = largest_value_bytes
 
     # --- loans ------------------------------------------------------------------------------------
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from tiercluster.node.common.blocks import MAX_ENTRIES, Packer, Record, front_bytes, record_at
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.settings import TierSettings
@@ -24,6 +26,9 @@ class Numbers:
 
     def __init__(self) -> None:
         self.last = 0
+
+    def skip_to(self, last: int) -> None:
+        self.last = last
 
     def next(self) -> int:
         self.last += 1
@@ -50,6 +55,15 @@ class Block:
         self.data = b""
         self.count = self.live = self.read = self.raw_bytes = self.large = self.large_share = 0
         self.version = 0
+
+    def mark(self, bit: int) -> int:
+        """Record a read of the entry with this bit. Return the bits that were set before."""
+        before, self.read = self.read, self.read | bit
+        return before
+
+    def reallocate(self, copy: Callable[[bytes], bytes]) -> None:
+        """Replace the packed entries by a copy of them, to defragment memory."""
+        self.data = copy(self.data)
 
 
 class Blocks:
