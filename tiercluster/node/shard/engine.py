@@ -297,9 +297,7 @@ class ShardEngine:
         """Adopt a new tier map, and put this node's tiers into or out of service to match it."""
         self.view.advance(state, now)
         self.background.use_map(state.map)
-        self.store.is_redundant = state.map.copies > 1 and not state.map.may_hide_entries
-        if not self.store.hashes.secret:  # a process never changes its cluster
-            self.store.hashes.use_secret(state.map.hash_secret)
+        self.store.use_map(state.map)
         self.tier_health.update(now)
         self._recovery.restore_recovered()
         self._keep_disk_if_rejoined()
@@ -454,7 +452,7 @@ class ShardEngine:
         """
         self.seal()
         self.reconciler.share_reads(now)
-        self._second_chance.is_stopped = True
+        self._second_chance.stop()
         self._routine.stop()
         self.shutdown.begin(now, grace_s)
 

@@ -111,8 +111,7 @@ class LightScrub(_Scrub):
             self._task.start(self._lap(), now)
 
     def _lap(self) -> Steps[None]:
-        self._is_lap_hurried = self._files.needs_check
-        self._files.needs_check = False
+        self._is_lap_hurried = self._files.take_needs_check()
         parts = [*self._parts.held.values()]
         pages = ceil(len(parts) / PAGE_PARTS)
         for first in range(pages):

@@ -111,9 +111,7 @@ class Quotas(Job):
                 self._listed_epoch = -1
             account = accounts[name]
             sizes = (limit_bytes, int(limit_bytes * share), factor)
-            if (account.limit_bytes, account.share_bytes, account.part_factor) != sizes:
-                account.limit_bytes, account.share_bytes, account.part_factor = sizes
-                account.resized_at = self._view.applied_at
+            if account.resize(sizes, self._view.applied_at):
                 self._rounds.pop(account, None)
                 self._last[account] = (-inf, None)
                 self._routine_at = 0.0
@@ -180,7 +178,7 @@ class Quotas(Job):
             if account and self._is_ahead(account, 1):
                 self._step(account, WRITER_US, now)
                 if self._is_ahead(account, 2):
-                    account.refused += 1
+                    account.note_refused()
                     return False
         return True
 
@@ -239,8 +237,7 @@ class Quotas(Job):
         kinds += _Ranking(entries.shared), _Ranking(entries.hot, MAX_KEPT_ROWS)
         for kind in kinds:
             work_us += yield from kind.count()
-        account.entry_bytes = sum([kind.size_bytes for kind in kinds])
-        account.written_bytes -= written_bytes
+        account.note_count(sum([kind.size_bytes for kind in kinds]), written_bytes)
         if self._free_bytes(account) < 0:
             state = None  # so that another round follows
             room_bytes = account.max_entry_bytes(self._parts.room.trim(account, self._now))
@@ -249,7 +246,7 @@ class Quotas(Job):
                 fixed_bytes = 0 if self._store.ledger.is_open else kinds.pop(1).size_bytes
                 yield from _evict(account, kinds, room_bytes * (1 - 1 / SLACK_SHARE), fixed_bytes)
         else:
-            account.over_since = inf
+            account.note_over(inf)
         self._last[account] = began, state
         self._routine_at = self._now + work_us / 1e6 / TIME_SHARE
 
@@ -265,9 +262,7 @@ class Quotas(Job):
             while position != END:
                 slots = self._store.directory.kept
                 ended = list[float]()
-                page = Listing(
-                    prefix, slots, position, heads=False, enough=LISTED_KEYS, most=LISTED_KEYS
-                )
+                page = Listing(prefix, slots, position, heads=False, most=LISTED_KEYS)
                 self._walk.read(page, ended.append, self._now)
                 yield
                 while not ended:
@@ -370,9 +365,8 @@ class _Ranking:
         for ranks, sizes, handles, evict, work_us in self._kept or self._chunks():
             due = [at for at, rank in enumerate(ranks) if rank <= highest]
             for at in due:
-                if evict(ranks[at], handles[at]):
-                    account.evicted += 1
-                account.entry_bytes -= sizes[at]
+                was_there = evict(ranks[at], handles[at])
+                account.note_evicted(1 if was_there else 0, sizes[at])
                 self.size_bytes -= sizes[at]
                 if self.size_bytes <= max_bytes:
                     return
@@ -424,11 +418,11 @@ class _Entries:
             The work done, in estimated microseconds.
         """
         if not self._store.budget.ranking.rows.valuable:
-            self._account.valuable_bytes = 0.0
+            self._account.note_valuable(0.0)
             return 0.0
         valuable = _Ranking(self._valuable)
         work_us = yield from valuable.count()
-        self._account.valuable_bytes = valuable.size_bytes
+        self._account.note_valuable(valuable.size_bytes)
         if valuable.size_bytes:
             self._spared_above = valuable.highest_beyond(SPARED_SHARE * self._room_bytes)
         return work_us

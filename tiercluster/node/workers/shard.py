@@ -248,8 +248,8 @@ class ShardWorker:
         return UseCredentials(Admitted(self._credentials, before))
 
     def _use_rights(self, restrictions: Mapping[str, Rights]) -> None:
-        store = self._core.engine.store
-        store.trusts_hashes = not any(rights.can_invent_names for rights in restrictions.values())
+        can_invent_names = any(rights.can_invent_names for rights in restrictions.values())
+        self._core.engine.store.use_rights(can_invent_names=can_invent_names)
 
     def _report_keys(self, keys: NodeKeys) -> None:
         counters = self._core.reports.counters

@@ -59,6 +59,7 @@ PAUSE_S = 0.05  # after a page that could not be read
 REPAIRS_S = 0.2  # for which a backfill waits after a repair, as more are likely to come
 
 _SELF = ""  # the node of the job in which the owner backfills itself
+_background_query = partial(Query, origin=None, is_background=True)
 
 
 @dataclass(slots=True, eq=False)
@@ -253,9 +254,9 @@ class Backfill(Job):
             keys = [(key, slot_of(key)) for key in islice(job.wanted, step.entries)]
             act = partial(self._repaired, job, keys)
             job.is_busy = True
-            query = Query(keys, act, None, now + 2 * TIMEOUT_S, max_bytes=step.size_bytes)
-            query.is_background = True
-            query.doubts_absence = True
+            query = _background_query(
+                keys, act, until=now + 2 * TIMEOUT_S, max_bytes=step.size_bytes, doubts_absence=True
+            )
             self._lookup.run(query, now)
 
     def _repaired(self, job: _BackfillJob, keys: Keys, outcomes: list[Outcome], now: float) -> None:
@@ -320,11 +321,17 @@ class Backfill(Job):
         elif check.position < check.end:
             self._checks.compare(check, partial(self._compared, job, check), now)
         else:
-            listing = Listing(b"", job.page, job.position, heads=False, most_bytes=step.size_bytes)
-            listing.enough = listing.most = step.entries
-            listing.gives_up = self.gives_up(now)
-            listing.until = check.end
-            listing.skips = check.kept
+            listing = Listing(
+                prefix=b"",
+                slots=job.page,
+                first=job.position,
+                heads=False,
+                most=step.entries,
+                gives_up=self.gives_up(now),
+                until=check.end,
+                most_bytes=step.size_bytes,
+                skips=check.kept,
+            )
             self._walk.keys(listing, partial(self._listed, job, listing.fetched), now)
 
     def _offered(self, job: _BackfillJob, check: Check | None, now: float) -> None:
@@ -371,10 +378,15 @@ class Backfill(Job):
             job.keys = [(key, slot) for key, slot in job.keys if self._lacks(key, slot, now)]
         act = partial(self._deliver, job)
         seen, job.seen = job.seen, {}
-        query = Query(job.keys, act, None, now + 2 * TIMEOUT_S, fetched=seen)
-        query.max_bytes = self._step(job, now).size_bytes
-        query.shows_out = True
-        query.is_background = True
+        step = self._step(job, now)
+        query = _background_query(
+            job.keys,
+            act,
+            until=now + 2 * TIMEOUT_S,
+            max_bytes=step.size_bytes,
+            fetched=seen,
+            shows_out=True,
+        )
         self._lookup.run(query, now)
 
     def _lacks(self, key: bytes, slot: int, now: float) -> bool:

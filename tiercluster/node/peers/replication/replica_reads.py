@@ -341,10 +341,11 @@ class ReplicaAnswers:
         keys = list(zip(asked.keys, slots, strict=True))
         until = now + TIMEOUT_S / 2
         heads = asked.heads and not any(divergent_writes)
-        query = Query(keys, answer, origin, until, heads, max_bytes=PORTION_BYTES)
+        max_bytes = PORTION_BYTES
         if asked.step_bytes:
-            query.max_bytes = min(asked.step_bytes, self._lane.step(now).size_bytes)
-        query.shows_out = asked.must_be_sure or (asked.is_backfill and not self._gives_up(now))
+            max_bytes = min(asked.step_bytes, self._lane.step(now).size_bytes)
+        shows_out = asked.must_be_sure or (asked.is_backfill and not self._gives_up(now))
+        query = Query(keys, answer, origin, until, heads, max_bytes, shows_out=shows_out)
         return self._lookup.run(query, now)
 
     def keys(self, asked: ReplicaKeys, version: int, origin: Origin, now: float) -> Answer | None:
@@ -370,8 +371,9 @@ class ReplicaAnswers:
 
         if not self._may_answer(slots, version):
             return _NO_REPLICA
-        listing = Listing(asked.prefix, slots, asked.slot << WORD_BITS | asked.word)
-        listing.enough = listing.most = min(asked.most or PAGE, PAGE)
-        listing.gives_up = bool(asked.prefix) or self._gives_up(now)  # a backfill has no prefix
+        first = asked.slot << WORD_BITS | asked.word
+        most = min(asked.most or PAGE, PAGE)
+        gives_up = bool(asked.prefix) or self._gives_up(now)  # a backfill has no prefix
+        listing = Listing(asked.prefix, slots, first, most=most, gives_up=gives_up)
         self._walk.keys(listing, listed, now)
         return None

@@ -55,6 +55,34 @@ class Account:
     def slack_bytes(self) -> int:
         return max(self.share_bytes // SLACK_SHARE, MIN_SLACK_BYTES)
 
+    def resize(self, sizes: tuple[int, int, float], now: float) -> bool:
+        """Set the limit, this node's share and the part factor. Return whether any has changed."""
+        if sizes == (self.limit_bytes, self.share_bytes, self.part_factor):
+            return False
+        self.limit_bytes, self.share_bytes, self.part_factor = sizes
+        self.resized_at = now
+        return True
+
+    def note_count(self, entry_bytes: float, written_before: int) -> None:
+        """Record a count of the entries, which began when ``written_bytes`` was as given."""
+        self.entry_bytes = entry_bytes
+        self.written_bytes -= written_before
+
+    def note_valuable(self, size_bytes: float) -> None:
+        self.valuable_bytes = size_bytes
+
+    def note_over(self, since: float) -> None:
+        """Record since when the large values exceed the quota; infinity if they do not."""
+        self.over_since = since
+
+    def note_evicted(self, count: int, entry_bytes: float = 0.0) -> None:
+        """Count evictions, and the bytes by which they have reduced the counted entries."""
+        self.evicted += count
+        self.entry_bytes -= entry_bytes
+
+    def note_refused(self) -> None:
+        self.refused += 1
+
     def max_entry_bytes(self, part_bytes: float) -> float:
         return self.share_bytes - part_bytes / self.part_factor
 

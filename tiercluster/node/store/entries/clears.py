@@ -57,6 +57,20 @@ class Mark:
         if selection_of(self.selector).counts(key):
             self.count += 1
 
+    def note_released(self, count: int) -> None:
+        """Count live entries of ``cut`` or ``ledger_cut`` whose space has been freed."""
+        self.count += count
+
+    def end_scan(self, next_at: float) -> None:
+        """Record the end of a scan, and when to repeat it if it could not read all entries."""
+        self.is_counted = True
+        self.due = next_at
+
+    def take_count(self) -> int:
+        """Return ``count`` and reset it, because it is being reported."""
+        count, self.count = self.count, 0
+        return count
+
 
 class Clears:
     """The tombstones of this node's prefix deletes.
@@ -113,6 +127,11 @@ class Clears:
 
     def may_hide(self, keys: Iterable[bytes]) -> bool:
         return any(key[:n] in self.by_prefix for n in self._lengths for key in keys)
+
+    def scan_again(self) -> None:
+        """Make all scans due at once, because a tier that they could not read is back."""
+        for mark in self:
+            mark.due = 0.0
 
     def forget_slots(self, slots: Collection[int]) -> None:
         """Stop applying tombstones to these slots, which their owners are about to refill."""

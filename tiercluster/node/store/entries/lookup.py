@@ -71,8 +71,8 @@ class Query:
     origin: Origin | None
     until: float
     heads: bool = False
-    rounds: int = MAX_ROUNDS
     max_bytes: int = MAX_HELD_BYTES
+    rounds: int = MAX_ROUNDS
     shows_out: bool = False
     doubts_absence: bool = False
     is_background: bool = False

@@ -31,7 +31,7 @@ from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, UNCHECKED, WARM,
 from tiercluster.node.store.tiers.eviction import MAX_FREQ
 from tiercluster.node.store.tiers.hot import HotTier
 from tiercluster.store.ranking import LAST
-from tiercluster.tiermap import Loss
+from tiercluster.tiermap import Loss, TierMap
 from tiercluster.values.serialization import COST, PERSISTENT
 
 from .accounts import Accounts
@@ -436,6 +436,15 @@ class EntryStore(Job):
 
     # --- changes ----------------------------------------------------------------------------------
 
+    def use_map(self, tier_map: TierMap) -> None:
+        self.is_redundant = tier_map.copies > 1 and not tier_map.may_hide_entries
+        if not self.hashes.secret:  # a process never changes its cluster
+            self.hashes.use_secret(tier_map.hash_secret)
+
+    def use_rights(self, *, can_invent_names: bool) -> None:
+        """Record whether some restricted client may choose the names of namespaces."""
+        self.trusts_hashes = not can_invent_names
+
     def set_slots(
         self, ring_version: int, min_epochs: Sequence[int], epoch: int, owned: bytes
     ) -> None:
@@ -736,8 +745,7 @@ class EntryStore(Job):
             was, self._live[place] = self._live[place], live
             if was == NOT_LIVE and live != NOT_LIVE:
                 self.completeness.end_outage(place, is_kept=True)
-                for mark in self.clears:  # the purge can read the tier's entries now
-                    mark.due = 0.0
+                self.clears.scan_again()
             elif was != NOT_LIVE and live == NOT_LIVE and self.count(place):
                 self.completeness.lose(self.directory.kept, place)
 

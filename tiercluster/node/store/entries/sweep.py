@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
+from tiercluster.cluster.protocol.messages import TRUSTED
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.jobs import Counters, Job
@@ -16,6 +17,7 @@ from tiercluster.node.store.tables.key_hashes import namespace_of
 from tiercluster.node.store.tiers.entry import HOT
 from tiercluster.node.store.tiers.hot import tidy_crowded
 from tiercluster.store.key_slots import slots_with
+from tiercluster.store.selectors import prefix_of
 
 from .clears import MAX_MARKS, Mark
 from .packed import NO_BLOCK
@@ -171,18 +173,26 @@ class Purge(Job):
     def is_ready(self, now: float) -> bool:
         return self.is_busy
 
-    def clear(self, selector: bytes, slots: Sequence[int], version: int, now: float) -> Mark:
-        """Delete the selected entries in these slots, up to this version, at once."""
-        mark = Mark(selector, bytearray(SLOTS), version)
+    def clear(
+        self, selector: bytes, slots: Sequence[int], version: int, now: float, by: int = TRUSTED
+    ) -> Mark:
+        """Delete the selected entries in these slots, up to this version, at once.
+
+        ``by`` is the application that has asked this node for the delete.
+        """
         index = self._store.packed.index
-        words = self._store.hashes.words_of(mark.prefix)
-        is_whole = selector == namespace_of(mark.prefix) and self._store.trusts_hashes
+        ledger = self._store.ledger
+        prefix = prefix_of(selector)
+        words = self._store.hashes.words_of(prefix)
+        is_whole = selector == namespace_of(prefix) and self._store.trusts_hashes
+        covered = bytearray(SLOTS)
+        cut = []
         for slot in slots:
-            mark.slots[slot] = 1
+            covered[slot] = 1
             if is_whole and slot in index.leaves:
-                mark.cut += index.cut(slot, words)
-        if self._store.ledger.is_used:
-            mark.ledger_cut = self._store.ledger.clear(selector, slots, is_whole)
+                cut += index.cut(slot, words)
+        ledger_cut = ledger.clear(selector, slots, is_whole) if ledger.is_used else []
+        mark = Mark(selector, covered, version, cut, ledger_cut, application=by)
         self._store.clears.add(mark)
         if repeated := set(self._store.clears.repeated_by(mark)):
             self._store.clears.remove(repeated)
@@ -218,13 +228,13 @@ class Purge(Job):
         lane = next(iter(self._jobs))
         job = self._jobs[lane] = self._jobs.pop(lane)
         if mark := next((mark for mark in job.marks if mark.cut or mark.ledger_cut), None):
-            mark.count += self._release(mark, now)
+            mark.note_released(self._release(mark, now))
             self._notify(now)
             return
         self._is_reading = True
         prefix = job.marks[0].prefix if len(job.marks) == 1 else lane[0]
-        listing = Listing(prefix, job.slots, job.position, enough=PURGED_KEYS, most=PURGED_KEYS)
-        listing.with_copied = True  # a copy may leave hot while the page is read
+        # With the copied rows, because a copy may leave hot while the page is read.
+        listing = Listing(prefix, job.slots, job.position, most=PURGED_KEYS, with_copied=True)
         self._walk.read(listing, partial(self._remove, lane, listing), now)
 
     def _release(self, mark: Mark, now: float) -> int:
@@ -271,8 +281,7 @@ class Purge(Job):
         if listing.end == END:
             del self._jobs[lane]
             for mark in job.marks:
-                mark.is_counted = True
-                mark.due = now + AGAIN_S
+                mark.end_scan(now + AGAIN_S)
             store.clears.remove(
                 {mark for mark in job.marks if job.unread.isdisjoint(slots_with(mark.prefix))}
             )

@@ -536,6 +536,9 @@ class SecondChance(Job):
     def counters(self) -> Counters:
         return ("second_chances", self.kept), ("compacted", self.compacted)
 
+    def stop(self) -> None:
+        self.is_stopped = True
+
     @property
     def is_compacting(self) -> bool:
         return self._log.hand < self._compacts_until and not self._log.is_crowded

@@ -356,10 +356,18 @@ class Verbs:
             return gathering.answer(now, MAX_READ_BYTES)
 
         until = (now + until_of(origin, now)) / 2
-        query = Query(keys, answer, origin, until, args.heads, max_bytes=PORTION_BYTES)
         # A slot may be complete here without the entries that a replica has on a disk that is out.
-        query.doubts_absence = store.tier_health.is_disk_out_elsewhere
-        query.shows_out = True
+        doubts = store.tier_health.is_disk_out_elsewhere
+        query = Query(
+            keys,
+            answer,
+            origin,
+            until,
+            args.heads,
+            PORTION_BYTES,
+            shows_out=True,
+            doubts_absence=doubts,
+        )
         return self._lookup.run(query, now)
 
     def _may_return(self, key: bytes, slot: int, now: float) -> bool:
@@ -772,8 +780,7 @@ class Verbs:
         if not has_room or self._replication.pressure(slots) & Pressure.MARKS:
             return _MANY_MARKS
         version = store.directory.next_version()
-        self._counting[version] = mark = self._purge.clear(args.selector, slots, version, now)
-        mark.application = application
+        self._counting[version] = self._purge.clear(args.selector, slots, version, now, application)
         if len(self._counting) > 2 * MAX_MARKS:
             del self._counting[next(iter(self._counting))]
         self._replication.clear(args.selector, slots, version)
@@ -785,7 +792,7 @@ class Verbs:
             return OK, Count(0, LAST), b""
 
         def answer(now: float) -> None:
-            count, mark.count = mark.count, 0
+            count = mark.take_count()
             self._outbox.answer(
                 origin, (OK, Count(count, LAST if mark.is_counted else version), b"")
             )

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field
 from heapq import merge, nsmallest
+from math import inf
 from operator import itemgetter
 
 from tiercluster.node.common.blocks import Record, read_bytes
@@ -37,8 +38,8 @@ class Listing:
     Attributes:
         slots: The slots to go through, in ascending order.
         first: The position at which the page begins.
-        enough: The page ends after the slot in which it reaches this many entries.
-        most: It ends within a slot at this many entries, or at ``most_bytes``.
+        most: The page ends at this many entries, or at ``most_bytes``, even within a slot.
+        enough: It also ends after the slot in which it reaches this many entries.
         end: The position at which it has ended.
         hot: The page's entries in the hot tier at one moment, including expired and hidden ones.
         below: Its entries in the other tiers at that moment.
@@ -49,8 +50,8 @@ class Listing:
     slots: Sequence[int]
     first: int
     heads: bool = True
-    enough: int = PAGE
     most: int = PAGE
+    enough: float = inf
     # Whether to go on without a tier that is out of service, instead of failing the page.
     gives_up: bool = True
     until: int = END  # the position at which the page ends at the latest
@@ -121,7 +122,7 @@ class Walk:
             )
             if listing.first >= base + words.stop or not (rows or is_below):
                 continue
-            is_enough = count >= listing.enough or checked >= PAGE_CHECKS
+            is_enough = count >= min(listing.enough, listing.most) or checked >= PAGE_CHECKS
             if is_enough or (is_unloaded and store.is_loading and base > listing.first):
                 listing.end = base
                 return

@@ -347,6 +347,5 @@ def _to_seek(value: LargeValue, manifest: Manifest) -> list[Part]:
     Successive calls rotate through all files. A small sample is enough, because a lost node takes
     many of a value's files with it.
     """
-    first, value.sampled = value.sampled, value.sampled + SOUGHT_PARTS
-    numbers = {at % len(manifest.numbers) for at in range(first, value.sampled)}
+    numbers = {at % len(manifest.numbers) for at in value.next_sample(SOUGHT_PARTS)}
     return [manifest.part(value.key, at) for at in sorted(numbers) if not value.has_part(at)]

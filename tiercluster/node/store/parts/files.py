@@ -141,7 +141,7 @@ class PartFiles:
             return None
         if silent_s < max(cost_s, patience_s, HUNG_S):
             return PartState.BUSY
-        self._table.are_reads_failing = True
+        self._table.note_reads(are_failing=True)
         return PartState.OUT
 
     def is_loaded(self, now: float) -> bool:
@@ -199,8 +199,7 @@ class PartFiles:
         def finish(outcome: ColdResult, now: float) -> None:
             del self.moving[token]
             if is_write:
-                held.writes -= 1
-                held.written_at = now
+                held.end_write(now, has_succeeded=isinstance(outcome, ColdPartDone))
             if held in self._table and isinstance(outcome, Failure):
                 self._failed(held, outcome, operation, now)
             elif held in self._table and isinstance(outcome, ColdPartDone):
@@ -209,7 +208,7 @@ class PartFiles:
             return done(None, now)
 
         if is_write:
-            held.writes += 1
+            held.begin_write()
         self._has_channels |= bool(order.ticket)
         patience_s = TRANSFER_S if order.ticket else SILENT_S
         token = self._queue.transfer(order, finish, now, patience_s)
@@ -224,9 +223,8 @@ class PartFiles:
         now: float,
     ) -> None:
         is_write = operation.is_write
-        held.has_file = True
         if outcome.is_complete:
-            self._table.are_reads_failing = False
+            self._table.note_reads(are_failing=False)
             self._recovery.succeeded(COLD, is_write, now)
             self._store.tier_health.succeeded(COLD, now, operation.breaker_epoch, is_write=is_write)
             way = "part_bytes_direct" if order.ticket else "part_bytes_relayed"
@@ -247,7 +245,7 @@ class PartFiles:
         elif failure.kind is FailureKind.CORRUPT:
             self.give_up([held])
         elif failure.counts:
-            self._table.are_reads_failing = True
+            self._table.note_reads(are_failing=True)
         if failure is not GIVEN_UP:
             self._recovery.failed(COLD, failure, now, operation)
 
@@ -275,13 +273,18 @@ class PartFiles:
         self._sync(now)
         if not self.is_readable:  # anything may happen to the files meanwhile
             self._listed = None
-            table.needs_listing = True
+            table.doubt_files()
         elif table.needs_listing and now >= self._list_at and not self.is_starting():
-            table.needs_listing = False
+            table.begin_listing()
             self._list_at = now + LISTING_AGAIN_S
             self._list(now)
         elif self.is_listing:
             self._remove_strays()
+
+    def take_needs_check(self) -> bool:
+        """Return ``needs_check`` and reset it, because the scrub begins to look for all files."""
+        was_needed, self.needs_check = self.needs_check, False
+        return was_needed
 
     def unlink(self, now: float) -> None:
         """Have the files of all removed parts unlinked.
@@ -292,10 +295,10 @@ class PartFiles:
 
         def finish(outcome: ColdResult, now: float) -> None:
             self.unlinking -= 1
-            table.needs_listing |= isinstance(outcome, Failure)
+            if isinstance(outcome, Failure):
+                table.doubt_files()
 
-        if names := " ".join(table.unlinked):
-            table.unlinked = []
+        if names := " ".join(table.take_unlinked()):
             self.unlinking += 1
             self._queue.submit(lambda token: ColdRemoveParts(token, names), finish, now, TRANSFER_S)
 
@@ -328,7 +331,7 @@ class PartFiles:
                 self._listed = _NAME.finditer(bytes(outcome.data))
                 self._remove_strays()
             else:
-                self._table.needs_listing = True
+                self._table.doubt_files()
 
         self.needs_check = True
         self._queue.submit(ColdListParts, finish, now, DIRECTORY_S)

@@ -307,13 +307,7 @@ class Replicator:
         items = [*islice(self._to_mark, MARKED_PARTS)]
         parts = [held for held in items if held is not None]
         self._unmarked = max(self._unmarked - len(parts), 1) if len(items) == MARKED_PARTS else 0
-        for held in parts:
-            if held.is_stored and held in self._table:
-                self._table.unverified[held] = None
-
-    def doubt(self, value: LargeValue) -> None:
-        """Treat the value's parts as under-replicated until their replicas are checked."""
-        self._table.unverified |= {held: None for held in value.parts if held.is_stored}
+        self._table.doubt(parts)
 
     def recheck(self, value: LargeValue) -> None:
         """Queue a check of the value's replicas, which also sends its hit count to their nodes."""

@@ -365,7 +365,7 @@ class Room:
         """Return whether the value alone exceeds its namespace's quota, and count that refusal."""
         account = self._store.accounts.get(value.namespace)
         if account and value_bytes > account.limit_bytes:
-            account.refused += 1
+            account.note_refused()
             return True
         return False
 
@@ -390,7 +390,7 @@ class Room:
             return PartState.OVER_QUOTA
         sizes = {v: n for v, n in counted.items() if v is not value and not v.is_being_written(now)}
         if sum(sizes.values()) < excess:
-            account.refused += 1
+            account.note_refused()
             return PartState.OVER_QUOTA
         self._evict_own(account, sizes, excess, value.priority)
         return None
@@ -421,9 +421,9 @@ class Room:
         excess = sum(sizes.values()) - account.max_part_bytes(max(fitting, default=0))
         since = min(account.over_since, now)
         if excess > 0 and not (self._collector.has_looked(since, now) or now > since + COLLECTOR_S):
-            account.over_since = since  # ended values go first, so this is left to the next round
+            account.note_over(since)  # ended values go first, so this is left to the next round
             return sum(sizes.values()) - excess
-        account.over_since = inf
+        account.note_over(inf)
         return sum(sizes.values()) - self._evict_own(account, sizes, excess, inf)
 
     def _live_values(self, account: Account) -> list[LargeValue]:
@@ -449,7 +449,7 @@ class Room:
                 freed += size_bytes
         if victims:
             self._table.age_only(sizes, min(newcomer, victims[-1].priority))
-            account.evicted += len(victims)
+            account.note_evicted(len(victims))
             self._evict(victims)
             self._drop_everywhere([victim.id for victim in victims])
         return freed

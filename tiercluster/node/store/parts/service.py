@@ -20,7 +20,6 @@ from typing import NamedTuple
 
 from tiercluster.cluster.large.tickets import NUMBER_BYTES, ChannelTicket
 from tiercluster.cluster.protocol.messages import (
-    TRUSTED,
     Ack,
     DropValues,
     Evicts,
@@ -226,11 +225,11 @@ class PartService(Job):
         value = self._table.values.get(id)
         budget = self._store.budget
         if value and (drop.limit_bytes, drop.is_short) != NOT_TO_FOLLOW:
-            value.was_evicted = True
+            value.note_evicted_elsewhere()
         if drop.is_final or (value and budget.follows(value.band, drop.limit_bytes, drop.is_short)):
             self._table.end(id)
         elif value and (drop.limit_bytes, drop.is_short) == NOT_TO_FOLLOW:
-            self.replicator.doubt(value)
+            self._table.doubt(value.parts)
         elif value:
             self.replicator.recheck(value)
 
@@ -244,7 +243,7 @@ class PartService(Job):
                 table.end_lease(table.values[part.id])
         ids = dict.fromkeys(part.id for part in parts if args.use and part in table.held)
         for value in map(table.values.__getitem__, ids):
-            value.read_at = now
+            value.note_use(now)
             if args.use == Use.HIT:
                 self._note_hit(value.id, now)
         if args.use:
@@ -334,7 +333,7 @@ class PartService(Job):
     ) -> Answer | None:
         value = self._table.value_for(part, args.cost, args.hits, args.lease_s)
         counts = self._table.counts
-        _note_writer(value, sender)
+        value.note_writer(sender.application)
         if self.room.exceeds_limit(value, args.value_bytes):
             return _moved(PartState.OVER_QUOTA)
         is_last = args.is_copy and args.evicts > Evicts.LESSER
@@ -375,10 +374,10 @@ class PartService(Job):
             self._answer_late(origin, answer(outcome.data) if outcome else _moved(PartState.FAILED))
 
         if args.is_write:
-            held.written_at = now
-            _note_writer(self._table.values[held.part.id], sender)
+            held.note_writer(now)
+            self._table.values[held.part.id].note_writer(sender.application)
         else:
-            self._table.values[held.part.id].read_at = now
+            self._table.values[held.part.id].note_use(now)
         if args.start == args.end or args.start > held.written:  # tell the writer where to go on
             return answer()
         order = ColdMovePart(0, args.part, args.start, args.end, args.is_write, body)
@@ -433,12 +432,6 @@ class PartService(Job):
 
 
 _STORED = (PartState.STORED,)
-
-
-def _note_writer(value: LargeValue, sender: Sender) -> None:
-    """Record which application writes the value, unless the sender is a member copying it."""
-    if sender.application != TRUSTED:
-        value.writer = sender.application
 
 
 def _with_costs(answer: Answer, evicted: int, rest_ms: int = 0) -> Answer:

@@ -114,6 +114,23 @@ class LargeValue:
     def is_being_written(self, now: float) -> bool:
         return not self.is_finished and any(held.is_active(now, WRITER_S) for held in self.parts)
 
+    def note_use(self, now: float) -> None:
+        """Record that a reader is at work, so that the files stay for a while if the value ends."""
+        self.read_at = now
+
+    def note_writer(self, application: int) -> None:
+        """Record which application writes the value, unless it is a member that copies it."""
+        if application != TRUSTED:
+            self.writer = application
+
+    def note_evicted_elsewhere(self) -> None:
+        self.was_evicted = True
+
+    def next_sample(self, count: int) -> range:
+        """Return the positions of the next parts that the collector is to look for."""
+        self.sampled += count
+        return range(self.sampled - count, self.sampled)
+
     def index_of(self, number: int) -> int:
         """Return the position in ``parts`` at which the part with this number is, or belongs."""
         return bisect_left(self.parts, number, key=lambda held: held.part.number)
@@ -151,6 +168,18 @@ class HeldPart:
 
     def is_active(self, now: float, within_s: float) -> bool:
         return self.writes > 0 or now < self.written_at + within_s
+
+    def note_writer(self, now: float) -> None:
+        """Record a sign of the part's writer."""
+        self.written_at = now
+
+    def begin_write(self) -> None:
+        self.writes += 1
+
+    def end_write(self, now: float, *, has_succeeded: bool) -> None:
+        self.writes -= 1
+        self.written_at = now
+        self.has_file |= has_succeeded
 
 
 def room_for(part: Part) -> int:
@@ -434,6 +463,10 @@ class PartTable:
                 self.unrecorded[held.part] = 0
                 self.unsynced[held] = None
 
+    def doubt(self, parts: Iterable[HeldPart]) -> None:
+        """Have the replicator look for the other copies of those parts that are stored."""
+        self.unverified |= {held: None for held in parts if held.is_stored and held in self}
+
     def note_finished(self, value: LargeValue) -> None:
         """Record that the value's writer no longer has an upload lease."""
         value.is_finished = True
@@ -538,6 +571,23 @@ class PartTable:
     def _report_sizes(self) -> None:
         largest = self._totals.largest
         self._budget.note_parts(self._totals.by_band.total, largest.size_bytes if largest else 0)
+
+    # --- the files --------------------------------------------------------------------------------
+
+    def note_reads(self, *, are_failing: bool) -> None:
+        self.are_reads_failing = are_failing
+
+    def doubt_files(self) -> None:
+        """Record that the disk may have other files than the table, or lack some."""
+        self.needs_listing = True
+
+    def begin_listing(self) -> None:
+        self.needs_listing = False
+
+    def take_unlinked(self) -> list[str]:
+        """Return and forget the names of the files that are to be removed."""
+        names, self.unlinked = self.unlinked, []
+        return names
 
     # --- eviction ---------------------------------------------------------------------------------
 
