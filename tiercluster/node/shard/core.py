@@ -224,7 +224,7 @@ class ShardCore:
         if now >= self._pulse.due:
             self._pulse.beat(now)
             self._heartbeats.ping_due(now, self._pulse.due, self._is_fully_synced(now))
-            self.engine.replica_reads.timeout_multiplier = self._lease.timeout_multiplier
+            self.engine.replica_reads.use_timeout_multiplier(self._lease.timeout_multiplier)
             self._report_turn(now)
             if now >= self._ownership.agreed_at:
                 self.engine.replica_state.dedup_window.owners_agreed(now)
@@ -273,7 +273,7 @@ class ShardCore:
         keys = keys_of(request) if is_data else ()
         origin = Origin(identity, request.rid, kind, deadline, None, keys, self.view.version)
         if is_data:
-            self._pulse.hurried_at = now
+            self._pulse.note_request(now)
             if now >= self._background.waits_until and kind not in _OF_BACKGROUND_WORK:
                 self._background.note_request(now, work_of(len(request.body), checks=len(keys)))
                 origin.counted_at = now
@@ -408,8 +408,7 @@ class ShardCore:
             case UseMap(state) if state.map.version >= self.view.version:
                 self._use_map(state, now)
             case Withhold(nodes, ready, timeout_multiplier):
-                self._heartbeats.withheld = nodes
-                self._heartbeats.may_grant = ready
+                self._heartbeats.withhold(nodes, may_grant=ready)
                 self._heartbeats.set_timeout_multiplier(timeout_multiplier)
                 self._report_turn(now)
                 self._update_gate()
@@ -428,7 +427,7 @@ class ShardCore:
             case LendDisk(max_bytes):
                 self.engine.parts.room.lend(max_bytes)
             case HandOver():
-                self._heartbeats.hands_over = True
+                self._heartbeats.hand_over()
                 self._heartbeats.ping_all(now, self._is_fully_synced(now))
             case StopServing(grace_s):
                 self._stop(grace_s, now)
@@ -437,7 +436,7 @@ class ShardCore:
 
     def _stop(self, grace_s: float, now: float) -> None:
         """Stop serving, and begin to save the entries."""
-        self._heartbeats.is_leaving = not self.view.map.is_stopped  # else nobody takes over
+        self._heartbeats.leave()
         self.engine.seal()
         self._update_gate()
         self.engine.begin_stop(now, grace_s)
@@ -579,12 +578,6 @@ class ShardCore:
         unreachable = self._unreachable(now)
         is_full = self.engine.receiver.waits_for_room
         sole_parts = self.engine.parts.sole_parts + self.engine.reconciler.lacking
-        self._heartbeats.sole_parts = sole_parts
-        progress = self._background.progress.steps
-        self._heartbeats.progress = progress
-        self._heartbeats.keeps_last_copies = self.engine.keeps_last_copies
-        passed_over = self.engine.returns.has_passed_over
-        self._heartbeats.has_suspended = bool(self.engine.store.ledger.suspended or passed_over)
         has_ledger = self.engine.store.ledger.is_used
         ledger_to_void = self.engine.ledger.version_to_void
         health = self.engine.tier_health
@@ -613,9 +606,13 @@ class ShardCore:
             is_read_only=is_read_only,
             last_copies=tuple(self.engine.losses.last_copies()),
             visits=visits,
-            progress=progress,
-            keeps_last_copies=self._heartbeats.keeps_last_copies,
+            progress=self._background.progress.steps,
+            keeps_last_copies=self.engine.keeps_last_copies,
         )
+        has_suspended = (
+            bool(self.engine.store.ledger.suspended) or self.engine.returns.has_passed_over
+        )
+        self._heartbeats.report(turn, has_suspended=has_suspended)
         if self.engine.store.is_sealed:
             turn = replace(turn, complete_in=self.engine.shutdown.holding.complete_in)
         if lost := self.engine.store.missing.lost:

@@ -43,6 +43,7 @@ from tiercluster.node.common.messages import (
     PeerLatency,
     PingReceived,
     ShardStats,
+    ShardTurn,
     SplitBrainDetected,
     SplitBrainLost,
 )
@@ -126,11 +127,31 @@ class Heartbeats:
         self.withheld: frozenset[str] = frozenset()
         self.may_grant = False
         self.is_leaving = self.hands_over = False
-        # The shard sets these four, and each ping reports them in the `Ping` fields of that name.
-        self.sole_parts = 0
-        self.progress = 0
-        self.keeps_last_copies = False
-        self.has_suspended = False
+        # Each ping has these four in the `Ping` fields of that name.
+        self._sole_parts = 0
+        self._progress = 0
+        self._keeps_last_copies = False
+        self._has_suspended = False
+
+    def withhold(self, nodes: frozenset[str], *, may_grant: bool) -> None:
+        """Grant no leases to these members from now on, and none at all unless ``may_grant``."""
+        self.withheld = nodes
+        self.may_grant = may_grant
+
+    def hand_over(self) -> None:
+        """Say in each ping that this node wants to stop."""
+        self.hands_over = True
+
+    def leave(self) -> None:
+        """Say in each ping that this node has stopped serving, if others are to take over."""
+        self.is_leaving = not self._view.map.is_stopped
+
+    def report(self, turn: ShardTurn, *, has_suspended: bool) -> None:
+        """Say in each ping how far this node's copying is, and what only its disk may have."""
+        self._sole_parts = turn.sole_parts
+        self._progress = turn.progress
+        self._keeps_last_copies = turn.keeps_last_copies
+        self._has_suspended = has_suspended
 
     def update_members(self, now: float) -> None:
         """Update, from the view's new map, whom to ping and whose grants the lease needs.
@@ -193,7 +214,7 @@ class Heartbeats:
         """
         self._timeout_multiplier = factor
         lent = () if self._grants.is_grantor else self._timeout_multiplier_of.values()
-        self._lease.timeout_multiplier = max([factor, *lent])
+        self._lease.use_timeout_multiplier(max([factor, *lent]))
 
     def reportable(self, now: float) -> frozenset[str]:
         """Return the suspected members that may be reported as unreachable.
@@ -382,11 +403,11 @@ class Heartbeats:
             hands_over=self.hands_over,
             lacking=self._replica_state.missing,
             asks=asks,
-            sole_parts=self.sole_parts,
+            sole_parts=self._sole_parts,
             commit=self._sender.durable,
-            has_suspended=self.has_suspended,
-            progress=self.progress,
-            keeps_last_copies=self.keeps_last_copies,
+            has_suspended=self._has_suspended,
+            progress=self._progress,
+            keeps_last_copies=self._keeps_last_copies,
         )
         for node in nodes:
             self._outbox.append(ToPeer(node, Kind.PEER_PING, ping, b"", 0))
@@ -609,6 +630,9 @@ class Pulse:
         self._quiet_s = settings.heartbeat_s * settings.rarest_beats
         self._interval_s = self._usual_s
         self.due = 0.0
+        self.hurried_at = now
+
+    def note_request(self, now: float) -> None:
         self.hurried_at = now
 
     def beat(self, now: float) -> None:

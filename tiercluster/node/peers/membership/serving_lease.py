@@ -69,6 +69,9 @@ class ServingLease:
         self.timeout_multiplier = 1.0  # how many times longer than usual an answer may take
         self.held_until = math.inf
 
+    def use_timeout_multiplier(self, factor: float) -> None:
+        self.timeout_multiplier = factor
+
     def use_map(
         self, version: int, others: Iterable[str], needed: int, now: float, is_on_etcd: bool = False
     ) -> None:

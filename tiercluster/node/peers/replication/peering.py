@@ -20,7 +20,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 
-from tiercluster.cluster.protocol.messages import Departure, SlotHistory
+from tiercluster.cluster.protocol.messages import SlotHistory
 from tiercluster.cluster.protocol.routing import (
     SLOTS,
     Choices,
@@ -206,10 +206,12 @@ class Peering(Job):
             if not is_held or is_anew:
                 self._logs.pop(slot, None)
             if is_held and begins and old.version:
-                log = self._begin_interval(slot, last, is_anew=is_anew)
+                log = self._logs.setdefault(slot, SlotLog(last, last, lacks=is_anew))
+                commits = {node: self._sender.contact.commits.get(node, 0) for node in left}
+                log.begin_interval(self._began[slot], commits, unsettled.get(slot))
                 # A slot counts as complete without the rows on a failed disk of its source.
-                log.lacks |= not diskless.isdisjoint((*was[:1], *left))
-                self._note_departures(log, left, unsettled.get(slot))
+                if self._owner_lacks(slot) or not diskless.isdisjoint((*was[:1], *left)):
+                    log.note_lack()
                 if (is_anew and not is_known) or self._gives_way(slot, old):
                     log.forget_until(log.began)
             if slot in self._logs:
@@ -228,31 +230,9 @@ class Peering(Job):
         has_run_on = self._view.node in _stayed(old, new)  # so no stop of the cluster was skipped
         return new.follows(old) or (has_run_on and new.previous_holders_version <= old.version)
 
-    def _begin_interval(self, slot: int, last: int, *, is_anew: bool) -> SlotLog:
-        """Start a new section in a slot's log of changed keys, and return the log.
-
-        A section (*interval*) begins whenever the slot changes its owner or loses a replica.
-
-        Args:
-            slot: The slot. Its log is created if it has none.
-            last: The map version with which the previous section began.
-            is_anew: Whether this node's copy of the slot has just started from scratch.
-        """
-        log = self._logs.setdefault(slot, SlotLog(last, last, lacks=is_anew))
-        log.began = self._began[slot]
-        if self._store.directory.owned[slot]:
-            log.lacks |= self._store.completeness.may_lack(slot)
-        return log
-
-    def _note_departures(
-        self, log: SlotLog, nodes: Iterable[str], unsettled: Changes | None
-    ) -> None:
-        for node in nodes:
-            commit = self._sender.contact.commits.get(node, 0)
-            log.departures += (Departure(node, log.began, commit),)
-        if unsettled:
-            log.current.update(unsettled)
-        log.trim()
+    def _owner_lacks(self, slot: int) -> bool:
+        """Return whether this node owns the slot, and may lack some of its entries."""
+        return bool(self._store.directory.owned[slot]) and self._store.completeness.may_lack(slot)
 
     def _gives_way(self, slot: int, old: TierMap) -> bool:
         """Return whether the slot is to be recovered from a replica that survived a crash intact.
@@ -283,7 +263,7 @@ class Peering(Job):
 
     def _note_absences(self) -> None:
         has_suspended = any(self._sender.contact.has_suspended.values())
-        self._store.change_log.is_awaited = self._close_at == inf or has_suspended
+        self._store.change_log.set_awaited(is_awaited=self._close_at == inf or has_suspended)
 
     def _note_losses(self) -> list[int]:
         """Mark and return the owned slots that have just lost entries for the first time.
@@ -296,7 +276,7 @@ class Peering(Job):
         owned = [slot for slot in lost if store.directory.owned[slot] and slot in self._logs]
         new = [slot for slot in owned if not self._logs[slot].lacks]
         for slot in new:
-            self._logs[slot].lacks = True
+            self._logs[slot].note_lack()
         return new
 
     # --- restoring --------------------------------------------------------------------------------

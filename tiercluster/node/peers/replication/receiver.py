@@ -374,7 +374,7 @@ class ReplicationReceiver(Job):
         self._replica_state.dedup_window.message_from(message.node, now)
         # Only a client's write has an idempotency key; those of a backfill are all zeros.
         if message.idempotency_keys != bytes(len(message.idempotency_keys)):
-            self._replica_state.dedup_window.written_at = now
+            self._replica_state.dedup_window.note_write(now)
             if now >= self._background.waits_until:
                 self._background.note_request(now)
         sent_at = min(message.sent_ms / 1000 or now, now)  # a delay must not lengthen a TTL

@@ -84,6 +84,9 @@ class ReplicaReads:
         self.forget = sender.unwatch
         self.is_new = state.is_new
 
+    def use_timeout_multiplier(self, factor: float) -> None:
+        self.timeout_multiplier = factor
+
     def exist(self, slot: int) -> bool:
         """Whether the slot has a replica that can be asked."""
         return bool(self._sender.replicas_of(slot))

@@ -574,6 +574,10 @@ class DeduplicationWindow:
         # 3. The owner answers MOVED. We cannot tell whether the retry was applied, so it fails.
         return max(agreed_at, min(agreed_at, self.written_at) + WATCH_S)
 
+    def note_write(self, now: float) -> None:
+        """Record that a client's write has come in a stream."""
+        self.written_at = now
+
     def owners_agreed(self, now: float) -> None:
         """Record that every previous owner has applied the current map or lost its lease.
 

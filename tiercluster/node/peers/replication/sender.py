@@ -36,7 +36,6 @@ from tiercluster.cluster.protocol.routing import Choices, slot_of, slots_of
 from tiercluster.node.common.effects import Answer, Origin, Outbox, ToPeer
 from tiercluster.node.common.invariants import require
 from tiercluster.node.common.jobs import Counters, Job
-from tiercluster.node.store.background import end_of_rest
 from tiercluster.node.store.changes import NO_IDEMPOTENCY_KEY, Batch
 from tiercluster.node.store.entries.change_log import ChangeLog
 from tiercluster.node.store.entries.store import Found, ReplicaEntries
@@ -255,8 +254,7 @@ class ReplicationSender(Job):
         require(node not in self._streams, "a stream ends before the next one to its peer begins")
         self._set_pressure(node, 0)
         self._epoch += 1
-        self._streams[node] = Stream(node, to, self._epoch, now)
-        self._streams[node].position = self._position
+        self._streams[node] = Stream(node, to, self._epoch, now, self._position)
 
     def _end(self, stream: Stream) -> None:
         """End the stream to a node, and stop waiting for its confirmations.
@@ -542,7 +540,7 @@ class ReplicationSender(Job):
             self._position += OP_BYTES
         for node, stream in self._streams.items():
             held = tuple([slot for slot in slots if self.owned.is_kept_by(node, slot)])
-            stream.message(self.now).clear = selector, held, version
+            stream.put_clear((selector, held, version), self.now)
 
     def send_backfill(
         self,
@@ -565,7 +563,7 @@ class ReplicationSender(Job):
             self._queue(
                 Op(kind, slot, key, version, flags, expires, value, NO_IDEMPOTENCY_KEY), (node,)
             )
-            self._streams[node].copied_in = self._streams[node].seq
+            self._streams[node].note_copy()
 
     def has_copies_ahead(self, node: str) -> bool:
         """Return whether a new write to this replica would queue behind background copies."""
@@ -588,9 +586,7 @@ class ReplicationSender(Job):
         stream = self._streams.get(node)
         good = tuple([slot for slot in slots if self.owned.is_kept_by(node, slot)])
         if stream is not None and good:
-            message = stream.message(self.now)
-            message.ticket = min(message.ticket, ticket) if message.backfilled else ticket
-            message.backfilled += good  # after the ops of the message
+            stream.put_backfilled(good, ticket, self.now)
 
     def backlog(self, node: str) -> int:
         """Return the bytes that a replica has yet to confirm, or -1 if it has no stream.
@@ -657,7 +653,8 @@ class ReplicationSender(Job):
         """Send what was queued since the last flush, as far as the window allows."""
         self.now = now
         for stream in self._streams.values():
-            stream.position = self._position
+            if stream.position != self._position:
+                stream.advance(self._position)
             if not stream.unconfirmed:
                 continue
             for message in stream.to_send():
@@ -678,8 +675,6 @@ class ReplicationSender(Job):
         sent_ms = self.contact.clock_ms(stream.node, now)
         may_lag = self._ledger.dirty or self._ledger.cleared or stream.own_lag.due
         lag = self._own_lag(stream, message) if may_lag else None
-        if lag or self._replicated < self._position:
-            stream.is_unsettled = True
         marks = sent_ms, self._position, self._replicated, lag, self._ledger.durable
         fields, body = stream.pack(message, self._node, self._incarnation, now, *marks)
         self._outbox.append(ToPeer(stream.node, Kind.REPLICATE, fields, body, 0))
@@ -703,8 +698,6 @@ class ReplicationSender(Job):
             self.contact.note_commit(node, reply.durable)
         if reply.why:
             self.refused += 1
-        if reply.rest_ms:
-            stream.rests_until = end_of_rest(reply.rest_ms, now)
         if reply.pressure or node in self._pressure:
             self._set_pressure(node, reply.pressure)
         if reply.lag or self._barriers.raised:
@@ -733,8 +726,7 @@ class ReplicationSender(Job):
         """
         for stream in self._streams.values():
             if not stream.unconfirmed and now >= stream.waiting_since + self._poll_s(stream):
-                stream.is_unsettled = False
-                stream.message(now)
+                stream.poll(now)
             if query := stream.due_query(now):
                 self._send(stream, query, now)
 
@@ -754,7 +746,7 @@ class ReplicationSender(Job):
         """Restart the replicas' timeouts, because this process was paused and heard nothing."""
         self.contact.stalled(now)
         for stream in self._streams.values():
-            stream.waiting_since = now
+            stream.restart_timeout(now)
 
     def awaited(self, since: float) -> list[str]:
         """Return the replicas that owe a confirmation and have sent none since ``since``."""

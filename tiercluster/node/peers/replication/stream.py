@@ -35,6 +35,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.node.common.effects import Answer, Origin, Outbox, Release
 from tiercluster.node.common.invariants import InvariantError
+from tiercluster.node.store.background import end_of_rest
 from tiercluster.node.store.changes import NO_IDEMPOTENCY_KEY
 from tiercluster.node.store.entries.store import ReplicaEntries
 from tiercluster.node.store.tiers.entry import NEVER
@@ -173,11 +174,12 @@ class Stream:
       replicas or on the owner's disk. It keeps them until a later message says that they are.
     """
 
-    def __init__(self, node: str, to: str, epoch: int, now: float) -> None:
+    def __init__(self, node: str, to: str, epoch: int, now: float, position: int = 0) -> None:
         self.node = node
         self.to = to
         self.epoch = epoch
-        self.seq = self.position = 0
+        self.seq = 0
+        self.position = position
         self.open: Message | None = None
         self.copied_in = 0
         self.rests_until = -NEVER
@@ -237,6 +239,25 @@ class Stream:
         self.size += cost
         self.ops += len(ops)
 
+    def put_clear(self, clear: Clear, now: float) -> None:
+        """Queue a prefix delete."""
+        self.message(now).clear = clear
+
+    def note_copy(self) -> None:
+        """Record that the change queued last is a copy of a backfill."""
+        self.copied_in = self.seq
+
+    def put_backfilled(self, slots: tuple[int, ...], ticket: int, now: float) -> None:
+        """Queue the statement that these slots are copied, after the changes queued so far."""
+        message = self.message(now)
+        message.ticket = min(message.ticket, ticket) if message.backfilled else ticket
+        message.backfilled += slots
+
+    def poll(self, now: float) -> None:
+        """Queue an empty message, which brings both ends up to date."""
+        self.is_unsettled = False
+        self.message(now)
+
     def keep(self, keeps: Sequence[Keep], now: float) -> None:
         """Queue the statement that these entries on the replica's disk are current."""
         message = self.message(now)
@@ -269,6 +290,13 @@ class Stream:
         return all_gone
 
     # --- sending --------------------------------------------------------------------------------
+
+    def advance(self, position: int) -> None:
+        """Take the sender's count of queued bytes, for the messages that are opened from now on."""
+        self.position = position
+
+    def restart_timeout(self, now: float) -> None:
+        self.waiting_since = now
 
     def to_send(self) -> list[Message]:
         """Close the open message, and return the messages to send now, as the window allows."""
@@ -327,8 +355,10 @@ class Stream:
         """Encode a message for the wire, as fields and body.
 
         ``node`` and ``incarnation`` identify the sender; `ReplicationSender._send` explains the
-        last five arguments.
+        last five arguments. If they leave changes unsettled, the stream remembers that.
         """
+        if lag or replicated < position:
+            self.is_unsettled = True
         prefix, cleared, version = message.clear or (b"", (), 0)
         columns = zip(*message.ops, strict=True) if message.ops else ((),) * len(Op._fields)
         kinds, _, keys, versions, flags, expiries, values, idempotency_keys = columns
@@ -383,6 +413,8 @@ class Stream:
     def confirm(self, reply: Confirmed, now: float) -> list[Message]:
         """Remove and return the messages that the peer has, according to its reply."""
         popped = self._pop_up_to(reply.applied)
+        if reply.rest_ms:
+            self.rests_until = end_of_rest(reply.rest_ms, now)
         if popped:
             self.waiting_since = now
         if not self.unconfirmed:

@@ -10,7 +10,7 @@ opens, exchanges and closes the logs. See docs/design/persistence.md#the-change-
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from tiercluster.cluster.protocol.messages import Departure, SlotHistory
@@ -54,6 +54,26 @@ class SlotLog:
         if self.began not in self.intervals:
             self.intervals[self.began] = Changes()
         return self.intervals[self.began]
+
+    def begin_interval(
+        self, version: int, left: Mapping[str, int], unsettled: Changes | None
+    ) -> None:
+        """Start a new interval, because the slot has changed its owner or lost a holder.
+
+        Args:
+            version: The map version with which the interval begins.
+            left: The holders that have left, each with the last commit that it has reported.
+            unsettled: The changes that those holders may lack.
+        """
+        self.began = version
+        self.departures += tuple(Departure(node, version, commit) for node, commit in left.items())
+        if unsettled:
+            self.current.update(unsettled)
+        self.trim()
+
+    def note_lack(self) -> None:
+        """Record that the slot's owner lacks entries, which an absent node may have."""
+        self.lacks = True
 
     def trim(self) -> None:
         """Shrink this change log to its size limits.
@@ -135,6 +155,9 @@ class ChangeLog:
         self._hashes = hashes
         self.slots: dict[int, SlotLog] = {}
         self.is_awaited = False  # some member is away, or has said that it has suspended rows
+
+    def set_awaited(self, *, is_awaited: bool) -> None:
+        self.is_awaited = is_awaited
 
     def note_keys(self, keys: Sequence[bytes], slots: Sequence[int]) -> None:
         """Record that these keys were written, deleted or given a new expiry."""
