@@ -149,7 +149,7 @@ def replica_changes_s(node: SimNode) -> float:
 
 def last_version(node: SimNode) -> int:
     """Return the newest version that the node has given to a write."""
-    return int(_engine(node).store.directory.version)
+    return int(_engine(node).store.version)
 
 
 def visible(node: SimNode, key: bytes) -> Found | None:

@@ -40,10 +40,9 @@ def test_the_audit_finds_a_node_that_keeps_old_entries(monkeypatch: pytest.Monke
 
     def forgets(self: Tiering, batch: Batch) -> bool:
         directory = self._store.directory
+        owned = self._store.owned
         pairs = enumerate(zip(batch.keys, batch.slots, strict=True))
-        taken = [
-            at for at, (k, slot) in pairs if directory.owned[slot] or not directory.get(k, slot)
-        ]
+        taken = [at for at, (k, slot) in pairs if owned[slot] or not directory.get(k, slot)]
         return put_in_hot(self, batch.select(taken))
 
     monkeypatch.setattr(Tiering, "put_in_hot", forgets)

@@ -15,7 +15,7 @@ from tiercluster.node.peers.replication.sender import ReplicationSender
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.shard.requests import PASS, Gate
 from tiercluster.node.store.entries import verbs
-from tiercluster.node.store.entries.store import NOBODYS, Directory, EntryStore
+from tiercluster.node.store.entries.store import NOBODYS, EntryStore
 from tiercluster.node.store.entries.verbs import Gathering, Verbs
 from tiercluster.tiermap import apply, decode_command
 
@@ -29,9 +29,7 @@ def _no_min_epochs(original: Any) -> Any:
     def set_min_epochs(self: EntryStore, min_epochs: Any, epoch: int) -> None:
         original(self, [0] * len(min_epochs), epoch)
         if not self.is_sealed:
-            self.directory.kept = [
-                slot for slot, min_epoch in enumerate(min_epochs) if min_epoch != NOBODYS
-            ]
+            self.kept = [slot for slot, min_epoch in enumerate(min_epochs) if min_epoch != NOBODYS]
 
     return set_min_epochs
 
@@ -80,10 +78,10 @@ def _open_to_one_key(original: Any) -> Any:
 
 def _one_version_a_turn(stack: ExitStack) -> None:
     """Give all writes in one turn of the shard the same version."""
-    given: set[Directory] = set()
+    given: set[EntryStore] = set()
 
     def made(original: Any) -> Any:
-        def next_versions(self: Directory, count: int) -> Any:
+        def next_versions(self: EntryStore, count: int) -> Any:
             versions = [self.version] * count if self in given else original(self, count)
             given.add(self)
             return versions
@@ -94,11 +92,11 @@ def _one_version_a_turn(stack: ExitStack) -> None:
         def tick(self: ShardCore, now: float) -> None:
             original(self, now)
             shard: Any = self.engine
-            given.discard(shard.store.directory)
+            given.discard(shard.store)
 
         return tick
 
-    all_of(wrapped(Directory, "next_versions", made), wrapped(ShardCore, "_tick", ends))(stack)
+    all_of(wrapped(EntryStore, "next_versions", made), wrapped(ShardCore, "_tick", ends))(stack)
 
 
 def _cut_short(original: Any) -> Any:

@@ -185,7 +185,7 @@ class Shutdown(Job):
 
     @property
     def _cold_is_usable(self) -> bool:
-        return COLD in self._store.tier_health.writable
+        return self._store.is_disk_writable
 
     def seal(
         self,
@@ -204,11 +204,8 @@ class Shutdown(Job):
         """
         self._unsettled = unsettled
         store = self._store
-        directory = self._store.directory
-        slots = frozenset(
-            slot for slot, min_epoch in enumerate(directory.min_epochs) if min_epoch != NOBODYS
-        )
-        owned = frozenset(slot for slot in slots if directory.owned[slot])
+        slots = frozenset(slot for slot, epoch in enumerate(store.min_epochs) if epoch != NOBODYS)
+        owned = frozenset(slot for slot in slots if store.owned[slot])
         lacking = frozenset(filter(store.completeness.may_lack, range(SLOTS)))
         self.holding = Holding(tier_map, incarnation, slots, owned, lacking)
         logs = store.change_log.slots
@@ -432,7 +429,7 @@ class LedgerHeaders:
         ``incarnation`` is empty if it holds none.
         """
         if incarnation:
-            self._last = tier_map, incarnation, self._store.directory.owned
+            self._last = tier_map, incarnation, self._store.owned
             self._holding = b""
 
     def make(self, now: float) -> NewHeader | None:
@@ -782,7 +779,7 @@ class Startup(Job):
         if kept and me and me.disk_of:
             holding, unreplicated = kept
             if me.disk_of == holding.incarnation and self._is_seal_valid(holding):
-                self._resume_replication(holding, unreplicated, self._store.directory.min_epochs)
+                self._resume_replication(holding, unreplicated, self._store.min_epochs)
         if me is None:
             return
         # Two empty incarnations are no match. A process that has not joined has none, and neither
@@ -1039,8 +1036,8 @@ class Startup(Job):
         )
         self._peering.suspend()
         store.set_min_epochs(state.min_epochs, state.epoch)
-        if not store.tier_health.tiers[COLD].is_readable:
-            store.completeness.lose(store.directory.kept, COLD)
+        if not store.is_disk_readable:
+            store.completeness.lose(store.kept, COLD)
         self._receiver.use_min_epochs()
         # A change that only some holders have must be sent again:
         # 1. A applies x = 2, and the cluster stops before its replica B has that.

@@ -116,7 +116,7 @@ class Header(NamedTuple):
         return cls(
             holding=holding,
             stamp=stamp,
-            version=store.directory.version,
+            version=store.version,
             rows=store.ledger.row_count,
             ledger_shift_s=store.ledger.index.shift_s,
             marks=[(mark.selector, bytes(mark.slots), mark.version) for mark in store.clears],
@@ -323,7 +323,7 @@ def restore(
     large values nor a ledger, or the store has already made blocks of its own. ``shift_s``
     translates expiry times (`WallClock.shift_s`).
     """
-    store.directory.raise_version(found.header.version)
+    store.raise_version(found.header.version)
     has_blocks = found.log is not None and any(slot in slots for slot in found.log.leaves)
     if not (has_ledger or has_blocks or found.parts.held) or store.packed.numbers.last:
         return False

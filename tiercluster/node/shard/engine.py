@@ -594,7 +594,7 @@ class ShardEngine:
         """
         store = self.store
         incomplete = store.completeness.incomplete
-        slots = store.directory.kept if incomplete or self._backfill.is_busy else []
+        slots = store.kept if incomplete or self._backfill.is_busy else []
         complete = [slot for slot in slots if slot not in incomplete]
         return (
             ("complete_slot_bytes", bytes_in_slots(store, complete)),

@@ -156,7 +156,7 @@ class Losses(Job):
         self._completeness.account_for(slots)
         if not (slots and self._may_have_rows):
             return
-        here = slots.intersection(self._store.ledger.suspended) - set(self._store.directory.kept)
+        here = slots.intersection(self._store.ledger.suspended) - set(self._store.kept)
         if here:  # they have moved away while this disk was out
             self._absent[self._view.node] = self._report(self._view.node, Whereabouts.AWAY)
         absent = list(_absent_holders(self._view.map, slots - here))

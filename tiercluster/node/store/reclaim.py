@@ -22,7 +22,6 @@ from .entries.store import EntryStore
 from .entries.tiering import SecondChance
 from .ledger.writer import LedgerWriter
 from .parts.service import PartService
-from .tiers.entry import COLD
 
 ABANDONED_S = 10.0  # without a request
 DEAD_SHARE = 4  # the log is rewritten only if at least 1 / DEAD_SHARE of it is dead
@@ -106,5 +105,5 @@ class Reclaimer(Job):
         yield from self._drop_dead_files()
 
     def _drop_dead_files(self) -> Steps[None]:
-        yield from self._task.until(lambda: COLD in self._store.tier_health.writable)
+        yield from self._task.until(lambda: self._store.is_disk_writable)
         yield [self._writer.drop_dead_files]

@@ -102,7 +102,7 @@ class Census(Job):
         Expired entries change the value with a short delay.
         """
         store = self._store
-        changes = store.directory.version, store.held, store.clears.count
+        changes = store.version, store.held, store.clears.count
         return (
             changes,
             store.is_loading,
@@ -125,14 +125,14 @@ class Census(Job):
 
         The report is empty if there is no count yet, or the node owns other slots by now.
         """
-        if self._result is None or self._owned != self._store.directory.owned:
+        if self._result is None or self._owned != self._store.owned:
             return NodeUsage(is_counting=self.is_busy)
         age_s = 0.0 if self._counted_state == self._state else now - self._counted_at
         return replace(self._result, age_s=age_s, is_counting=self.is_busy)
 
     def _follow_slots(self, now: float) -> None:
-        if self._owned != self._store.directory.owned:
-            self._owned = self._store.directory.owned
+        if self._owned != self._store.owned:
+            self._owned = self._store.owned
             self._due = now + STABLE_AFTER_S
             self._wish = max(self._wish, self._count.wish if self._count else Wish.NOTHING)
             self._count = None
@@ -236,7 +236,7 @@ class _Count:
         self.began = self._now = now
         self.work_us = 0.0
         self.big: tuple[tuple[bytes, int], ...] = ()
-        self._slots = list(compress(range(SLOTS), store.directory.owned))
+        self._slots = list(compress(range(SLOTS), store.owned))
         out = [place for place, live in enumerate(store.tier_health.live) if live == NOT_LIVE]
         is_complete = not any(map(store.completeness.may_lack, self._slots))
         self._is_lacking = not is_complete or store.is_loading or any(map(store.count, out))
@@ -337,8 +337,8 @@ class _Count:
         """
         store = self._store
         stored = [held.part for held in value.parts if held.is_stored]
-        if stored and value not in store.parts.ended and store.tier_health.live[COLD] != NOT_LIVE:
-            mine = [part.size_bytes for part in stored if store.directory.owned[slot_of_part(part)]]
+        if stored and value not in store.parts.ended and not store.is_out(COLD):
+            mine = [part.size_bytes for part in stored if store.owned[slot_of_part(part)]]
             size_bytes = max(part.offset + part.size_bytes for part in stored)
             self._sum_of(value.key).add(0, sum(mine), size_bytes)
             self._note_big(_Candidate(size_bytes, value.key))
@@ -433,7 +433,7 @@ class _Count:
                 return 0
             address = address_of(id)
         place = self._store.locate(address)[0]
-        return 0 if place == GONE or self._store.tier_health.live[place] == NOT_LIVE else address
+        return 0 if place == GONE or self._store.is_out(place) else address
 
     # --- what has to be read ----------------------------------------------------------------------
 

@@ -99,7 +99,7 @@ class Quotas(Job):
             del accounts[account.name], self._last[account]
             self._rounds.pop(account, None)
         # A member without slots may still be asked to stand in for a part.
-        share = len(self._store.directory.kept) / SLOTS or 1
+        share = len(self._store.kept) / SLOTS or 1
         # Members take over the parts of a disk that is out at once, and its slots only when it has
         # left the placement.
         placed = [member for member in tier_map.serving if member.is_placed]
@@ -148,7 +148,7 @@ class Quotas(Job):
 
     @property
     def _may_evict(self) -> bool:
-        return bool(self._store.directory.kept) and not self._store.is_sealed
+        return bool(self._store.kept) and not self._store.is_sealed
 
     def _counted_bytes(self, account: Account) -> float:
         return max(account.entry_bytes, 0) + self._store.parts.bytes_by_namespace[account.name]
@@ -187,9 +187,9 @@ class Quotas(Job):
             return
         store = self._store
         is_settled = not (store.unchecked or store.ledger.unloaded)
-        if is_settled and self._listed_epoch != store.directory.epoch:
+        if is_settled and self._listed_epoch != store.epoch:
             self._listing = self._list_shared()
-            self._listed_epoch = store.directory.epoch
+            self._listed_epoch = store.epoch
         self._now = now
         next(self._listing, None)
         for account in self._ahead(1):
@@ -260,7 +260,7 @@ class Quotas(Job):
         for prefix in SHARED:
             position = 0
             while position != END:
-                slots = self._store.directory.kept
+                slots = self._store.kept
                 ended = list[float]()
                 page = Listing(prefix, slots, position, heads=False, most=LISTED_KEYS)
                 self._walk.read(page, ended.append, self._now)
@@ -577,7 +577,7 @@ class _Entries:
         They count toward the quota only while the disk accepts writes.
         """
         ledger = self._store.ledger
-        counts = COLD in self._store.tier_health.writable
+        counts = self._store.is_disk_writable
 
         def evict(slot: int, rank: int, word: int) -> bool:
             # The row is only hidden until the disk has removed it, which keeps invariant I8.

@@ -34,7 +34,7 @@ def test_a_clean_stop_saves_everything_and_a_start_takes_it_over() -> None:
     world = World(is_alone=True)
     fill(world, 50)
     world.store("zip", b"a" * 10_000, flags=9, ttl=60.0)
-    newest = world.shard.store.directory.version
+    newest = world.shard.store.version
     stop(world)
     assert world.cold.marker == ("boot-1", 1)
     restarted(world)

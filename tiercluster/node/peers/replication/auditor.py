@@ -69,7 +69,7 @@ class Auditor(Job):
         for _ in range(SLOTS):
             self._slot = (self._slot + 1) % SLOTS
             slot = self._slot
-            if directory.owned[slot]:
+            if self._store.owned[slot]:
                 continue
             for entry in directory.entries(slot):
                 if self._store.is_visible(entry.key, slot, now):

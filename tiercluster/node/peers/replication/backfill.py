@@ -272,7 +272,7 @@ class Backfill(Job):
         for (key, slot), outcome in zip(keys, outcomes, strict=True):
             if outcome is not LATER or is_stuck:
                 del job.wanted[key]
-            is_ours = self._store.directory.owned[slot]
+            is_ours = self._store.owned[slot]
             if is_ours and isinstance(outcome, Found) and (job.node or outcome.place == REMOTE):
                 self._copy(job, key, slot, outcome, unsettled, now)
         self._pay(job, now)
@@ -289,9 +289,7 @@ class Backfill(Job):
             return
         self._own_look_at = now + OWN_LOOK_S
         self._own_ticket = self._completeness.ticket
-        owned = [
-            slot for slot in self._completeness.incomplete if self._store.directory.owned[slot]
-        ]
+        owned = [slot for slot in self._completeness.incomplete if self._store.owned[slot]]
         if not owned:
             return
         # Where this node is the only holder, nobody has more than it has.

@@ -24,7 +24,7 @@ from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.second_copies import SHORT_OUTAGE_S, SecondCopies
 from tiercluster.node.store.tables.worths import band_in, bytes_in, hits_in, worth_of
-from tiercluster.node.store.tiers.entry import COLD, GONE
+from tiercluster.node.store.tiers.entry import GONE
 from tiercluster.store.ranking import is_valuable
 from tiercluster.values.serialization import COST, PERSISTENT
 
@@ -106,7 +106,7 @@ class Intake:
         if evicts == Evicts.NEVER:
             self._postponed.add(slot)
             store.completeness.postpone((slot,), now + SHORT_OUTAGE_S)
-        elif is_wanted_back or store.directory.owned[slot] or self._view.map.old_ring:
+        elif is_wanted_back or store.owned[slot] or self._view.map.old_ring:
             store.completeness.thin((slot,))
 
     def place(self, record: Record, slot: int, expires: float, now: float) -> None:
@@ -140,7 +140,7 @@ class Intake:
             completeness.resume(due)
 
     def _admits(self, record: Record, slot: int, hits: int, evicts: Evicts) -> bool:
-        if evicts > Evicts.LESSER or COLD not in self._store.tier_health.writable:
+        if evicts > Evicts.LESSER or not self._store.is_disk_writable:
             return True
         if record.flags & PERSISTENT:
             return self._admits_row(slot, worth_of(record, hits), evicts)
@@ -208,7 +208,7 @@ class Intake:
         state = self._state_of(key, slot, worth, evicts, put_off, now)
         # A member that returns restores its rows only in slots that are known to lack some.
         is_left = offer.returns and state in NO_ROOM
-        if is_left or (state == RowState.FULL and self._store.directory.owned[slot]):
+        if is_left or (state == RowState.FULL and self._store.owned[slot]):
             self._store.completeness.thin((slot,))
         return state
 

@@ -177,7 +177,7 @@ class Peering(Job):
             self._logs[slot].precede(saved_logs[slot])
         if not self._store.is_sealed:
             self._inherited = {}
-        owned = [slot for slot in moved if self._store.directory.owned[slot]]
+        owned = [slot for slot in moved if self._store.owned[slot]]
         return self._share({*owned, *self._note_losses()})
 
     def _use_holders(self, old: TierMap, new: TierMap) -> list[int]:
@@ -232,7 +232,7 @@ class Peering(Job):
 
     def _owner_lacks(self, slot: int) -> bool:
         """Return whether this node owns the slot, and may lack some of its entries."""
-        return bool(self._store.directory.owned[slot]) and self._store.completeness.may_lack(slot)
+        return bool(self._store.owned[slot]) and self._store.completeness.may_lack(slot)
 
     def _gives_way(self, slot: int, old: TierMap) -> bool:
         """Return whether the slot is to be recovered from a replica that survived a crash intact.
@@ -273,7 +273,7 @@ class Peering(Job):
         store = self._store
         lost = store.completeness.lost_since(self._ticket) if self._logs else ()
         self._ticket = store.completeness.ticket
-        owned = [slot for slot in lost if store.directory.owned[slot] and slot in self._logs]
+        owned = [slot for slot in lost if store.owned[slot] and slot in self._logs]
         new = [slot for slot in owned if not self._logs[slot].lacks]
         for slot in new:
             self._logs[slot].note_lack()

@@ -206,7 +206,7 @@ class ReplicationReceiver(Job):
     def release_unchecked(self, now: float) -> None:
         """Free the space of hidden, possibly stale entries that no owner is going to validate."""
         store = self._store
-        min_epochs = store.directory.min_epochs
+        min_epochs = store.min_epochs
         me = self._view.me
         if not store.unchecked or store.is_sealed:
             self._checks_due = math.inf

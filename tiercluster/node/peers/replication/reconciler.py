@@ -56,7 +56,6 @@ from tiercluster.node.store.tables.batches import ROW_BITS, ROW_MASK
 from tiercluster.node.store.tables.ledger_table import address_of
 from tiercluster.node.store.tables.worths import band_in, bytes_in, hits_in, with_hits
 from tiercluster.node.store.tiers.cold import NOT_TO_FOLLOW
-from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.store.ranking import Amount, is_valuable
 from tiercluster.tiermap import Tier
 from tiercluster.values.keys import is_token
@@ -318,7 +317,7 @@ class Reconciler(Job):
             keys: Pairs of a key and its slot.
         """
         budget = self._store.budget
-        owned = self._store.directory.owned
+        owned = self._store.owned
         if not self._view.map.is_replicating or self._store.is_sealed:
             return
         alone = Keys()
@@ -349,7 +348,7 @@ class Reconciler(Job):
         store = self._store
         slots = self._rule.filled_first(self._view.node).difference(store.completeness.thinned)
         if slots and (self._intake.declined or store.left["evicted"]):
-            store.completeness.thin(slots.intersection(store.directory.kept))
+            store.completeness.thin(slots.intersection(store.kept))
 
     def _say_too_large(self) -> None:
         keys = [*self._ledger.take_too_large().items()]
@@ -389,7 +388,7 @@ class Reconciler(Job):
     def _evict(self, key: bytes, slot: int) -> None:
         self._store.forget(key, slot)
         self._store.left["evicted"] += 1
-        if self._store.directory.owned[slot]:
+        if self._store.owned[slot]:
             self._sender.evict(slot, key)
 
     # --- copies -----------------------------------------------------------------------------------
@@ -480,7 +479,7 @@ class _Offers:
     @property
     def _can_offer(self) -> bool:
         store = self._store
-        is_readable = store.tier_health.tiers[COLD].is_readable
+        is_readable = store.is_disk_readable
         return self._ledger.row_count > 0 and is_readable and not store.is_sealed
 
     @property
@@ -545,7 +544,7 @@ class _Offers:
         mine = [slot for slot, nodes in enumerate(table) if view.node in nodes]
         self.short_slots = {slot for slot in mine if len(self._disks[slot]) < needed}
         # Without replicas, the stand-ins of a failed disk have got nothing from it.
-        is_cut_off = view.map.copies == 1 and not self._store.tier_health.tiers[COLD].is_readable
+        is_cut_off = view.map.copies == 1 and not self._store.is_disk_readable
         self.sole_slots = {slot for slot in mine if is_cut_off or not self._disks[slot]}
 
     def tick(self, now: float) -> None:

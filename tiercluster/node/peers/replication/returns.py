@@ -60,7 +60,7 @@ class Returns(Job):
 
     def use_map(self) -> set[int]:
         """Return the slots that may have moved away without their rows, for `visits`."""
-        moved = self._moving.difference(self._store.directory.kept)
+        moved = self._moving.difference(self._store.kept)
         if not self._view.map.old_ring:
             self._moving.clear()
         return moved | self._leave_unreadable()
@@ -74,7 +74,7 @@ class Returns(Job):
         slots = self._completeness.passed_over
         if not slots or not store.has_entries_out:
             return set()
-        gone = slots.difference(store.directory.kept)
+        gone = slots.difference(store.kept)
         self._completeness.end_passed_over(gone)
         self._state.count_lost(gone)
         kept = gone if self._view.me in self._view.map.serving else set()
@@ -88,7 +88,7 @@ class Returns(Job):
         if passed_over and self._view.map.old_ring and self._store.has_entries_out:
             self._moving |= passed_over
         if passed_over and self._has_all_back:
-            self._untold |= passed_over.intersection(self._store.directory.kept)
+            self._untold |= passed_over.intersection(self._store.kept)
             self._completeness.end_passed_over(tuple(passed_over))
         slots = self._untold
         if not slots or now < self._due or not self._state.incarnation:

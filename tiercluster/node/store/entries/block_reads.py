@@ -14,7 +14,6 @@ from functools import partial
 from tiercluster.node.common.blocks import MAX_ENTRIES, Record, read_bytes, record_of
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.jobs import Counters, Job
-from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.tiers.entry import GONE
 from tiercluster.values.serialization import head_of
 
@@ -107,7 +106,7 @@ class BlockReads(Job):
             place, serial, size_bytes = store.locate(below.address)
             size_bytes = read_bytes(size_bytes, reading.heads)
             total += size_bytes
-            if place == GONE or store.tier_health.live[place] == NOT_LIVE:
+            if place == GONE or store.is_out(place):
                 reading.fetched[below.address] = None if place == GONE else OUT
             elif not serial:
                 self._keep(reading, below, store.unpack(*below, place, now, reading.heads))

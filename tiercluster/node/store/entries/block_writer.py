@@ -15,7 +15,6 @@ from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.store.tables.log_table import HEADER_BYTES
 from tiercluster.node.store.tiers.cold import DUE_SHARE
-from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.node.store.tiers.warm import Blocks
 
 from .cold_queue import ColdQueue, ColdResult, Finish
@@ -68,7 +67,7 @@ class BlockWriter(Job):
 
         Does nothing while another write is in flight.
         """
-        is_open = COLD in self._store.tier_health.writable
+        is_open = self._store.is_disk_writable
         self._budget.borrow()
         is_busy = self.blocks_under_way or now < self._pause_until
         if is_busy or not is_open or self._log.waits_for_hand:
@@ -101,7 +100,7 @@ class BlockWriter(Job):
         """
         if not self._is_too_large or self._log.waits_for_hand or self._is_trimming:
             return
-        if COLD in self._store.tier_health.writable and now >= self._pause_until:
+        if self._store.is_disk_writable and now >= self._pause_until:
             self._trim(max(self._budget.log_bytes - 1, 0), now)
 
     def give_way(self, now: float) -> None:

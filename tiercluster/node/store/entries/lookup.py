@@ -191,7 +191,7 @@ class Lookup(Job):
 
     def _again(self, query: Query, now: float) -> None:
         origin = query.origin
-        owned = self._store.directory.owned
+        owned = self._store.owned
         # A write passed the gate before its wait:
         # 1. A CAS on x waits for the disk. Meanwhile the slot moves, and this node is its replica.
         # 2. The new owner accepts another CAS on the same version.

@@ -75,7 +75,7 @@ class Retention:
     def tick(self) -> None:
         log = self._store.log
         budget = self._store.budget
-        is_open = COLD in self._store.tier_health.writable
+        is_open = self._store.is_disk_writable
         if budget.live_log_bytes <= budget.log_room * ROOMY_SHARE or not is_open:
             self.admission = None
         elif log.is_crowded and log.is_full:

@@ -110,6 +110,11 @@ class EntryStore(Job):
 
     Attributes:
         budget: The room on the disk, which ``log``, ``ledger`` and ``parts`` share.
+        epoch: A counter that rises whenever this node may have missed writes. New entries carry it.
+        min_epochs: For each slot, the epoch below which entries are invisible (`replica_state`).
+        kept: The slots whose entries this node keeps.
+        owned: 1 for each slot that this node owns, otherwise 0.
+        version: New entries get versions above this number.
         unchecked: The slots with possibly outdated entries, which stay hidden until the slot's
             owner validates them. In any other slot such entries are removed.
         left: Counts the entries that were evicted or lost, by REASONS.
@@ -131,6 +136,11 @@ class EntryStore(Job):
         self.packed = PackedEntries(settings, self.log, self.hashes)
         self.warm = self.packed.warm
         self.directory = Directory(self.hot, self.ledger)
+        self.min_epochs: list[int] = [0] * SLOTS
+        self.kept: list[int] = []
+        self.epoch = 0
+        self.owned = bytes((1,)) * SLOTS
+        self.version = 0
         self.unchecked: set[int] = set()
         # The rows of a cleared namespace are found by 39 bits of its hash, unless a restricted
         # client could clear names until one has the hash of another: then their keys are compared.
@@ -160,7 +170,7 @@ class EntryStore(Job):
         entry begins here.
         """
         by_slot = self.directory.rows
-        min_epochs = self.directory.min_epochs
+        min_epochs = self.min_epochs
         stamps = self.hot.stamps
         expires = self.hot.expires
         rows = []
@@ -205,7 +215,7 @@ class EntryStore(Job):
 
         That is ``now`` on the slot's owner, and GRACE_S earlier on a replica.
         """
-        return now if self.directory.owned[slot] else now - GRACE_S
+        return now if self.owned[slot] else now - GRACE_S
 
     # --- reading ----------------------------------------------------------------------------------
 
@@ -236,6 +246,18 @@ class EntryStore(Job):
         if any(rows):
             self._hot_breaker.record_success(now)
         return sizes, flags, values
+
+    def is_out(self, place: int) -> bool:
+        """Return whether a tier is out of service, so that its entries cannot be read."""
+        return self.tier_health.live[place] == NOT_LIVE
+
+    @property
+    def is_disk_readable(self) -> bool:
+        return self.tier_health.tiers[COLD].is_readable
+
+    @property
+    def is_disk_writable(self) -> bool:
+        return COLD in self.tier_health.writable
 
     @property
     def is_all_in_hot(self) -> bool:
@@ -459,11 +481,11 @@ class EntryStore(Job):
         """
         if self.is_sealed:
             return
-        self.directory.owned = owned
+        self.owned = owned
         # A new owner may lack a manifest that we have seen. Its writer then stores it again.
         self.parts.committed.clear()
         # New versions are above those that any owner gave out under an earlier ring.
-        self.directory.raise_version(ring_version << VERSION_SHIFT)
+        self.raise_version(ring_version << VERSION_SHIFT)
         self.set_min_epochs(min_epochs, epoch)
 
     def set_min_epochs(self, min_epochs: Sequence[int], epoch: int) -> None:
@@ -478,11 +500,10 @@ class EntryStore(Job):
         """
         if self.is_sealed:
             return
-        directory = self.directory
         hidden = self.hidden_by(min_epochs)
-        directory.min_epochs = list(min_epochs)
-        directory.epoch = epoch
-        directory.kept = [slot for slot, min_epoch in enumerate(min_epochs) if min_epoch != NOBODYS]
+        self.min_epochs = list(min_epochs)
+        self.epoch = epoch
+        self.kept = [slot for slot, min_epoch in enumerate(min_epochs) if min_epoch != NOBODYS]
         self.doubt(hidden)
 
     def hidden_by(self, min_epochs: Sequence[int]) -> list[int]:
@@ -490,7 +511,7 @@ class EntryStore(Job):
 
         These are the slots whose number in ``min_epochs`` is above their current minimum.
         """
-        before = min_epochs if self.is_sealed else self.directory.min_epochs
+        before = min_epochs if self.is_sealed else self.min_epochs
         return [slot for slot, min_epoch in enumerate(min_epochs) if min_epoch > before[slot]]
 
     def doubt(self, slots: Sequence[int]) -> None:
@@ -542,11 +563,23 @@ class EntryStore(Job):
         This process then owns no slot, so a write that was waiting for a tier is not applied.
         """
         self.is_sealed = True
-        self.directory.owned = bytes(SLOTS)
+        self.owned = bytes(SLOTS)
 
     def unseal(self) -> None:
         """Accept changes again, because the cluster resumes while this process still runs."""
         self.is_sealed = False
+
+    def raise_version(self, version: int) -> None:
+        """Make all later versions higher than this one."""
+        self.version = max(self.version, version)
+
+    def next_versions(self, count: int) -> range:
+        """Allocate ``count`` entry versions, each higher than any before."""
+        self.version += count
+        return range(self.version - count + 1, self.version + 1)
+
+    def next_version(self) -> int:
+        return self.next_versions(1)[0]
 
     def put_hot(self, batch: Batch, is_promotion: bool = False) -> Failure | None:
         """Store all of these entries in hot, or none.
@@ -567,7 +600,7 @@ class EntryStore(Job):
         slots, keys, versions, flags, expiries, values = batch
         if failure := hot.check_write(values):
             return failure
-        stamp = hot.stamp(directory.epoch, self.tier_health.generation(HOT))
+        stamp = hot.stamp(self.epoch, self.tier_health.generation(HOT))
         for at, key in enumerate(keys):
             slot = slots[at]
             rows = directory.rows[slot]
@@ -645,7 +678,7 @@ class EntryStore(Job):
         """
         if count:
             self.left[reason] += count
-            self.completeness.lose(self.directory.kept if slots is None else slots)
+            self.completeness.lose(self.kept if slots is None else slots)
 
     def note_missing(self, value: LargeValue, cause: Loss) -> None:
         """Record that this node is about to lose its parts of a large value, and why."""
@@ -660,7 +693,7 @@ class EntryStore(Job):
         """
         if not count:
             return
-        slots = self.directory.kept if slots is None else slots
+        slots = self.kept if slots is None else slots
         if self.budget.is_shrunk or not self.tier_health.tiers[COLD].is_readable:
             self.left["tier_lost"] += count
             self.completeness.postpone(slots, now + SHRUNK_S)
@@ -684,7 +717,7 @@ class EntryStore(Job):
         has_ended = self._was_short and not self.budget.is_short
         self._was_short = self.budget.is_short
         if has_ended and self.completeness.thinned:
-            self.completeness.lose(self.completeness.thinned.keys() & self.directory.kept)
+            self.completeness.lose(self.completeness.thinned.keys() & self.kept)
 
     def drop(self, slot: int, now: float) -> None:
         """Record that no tier could store an entry, and delay refetching it from other nodes."""
@@ -719,7 +752,7 @@ class EntryStore(Job):
         """Discard the persistent entries of slots whose index cannot be loaded from disk."""
         self.completeness.note_unknown(slots)
         self.ledger.doubt(slots)
-        self.lose(set(slots).intersection(self.directory.kept), "unreadable", len(slots))
+        self.lose(set(slots).intersection(self.kept), "unreadable", len(slots))
 
     def tick(self, now: float) -> None:
         self.watch_tiers()
@@ -747,7 +780,7 @@ class EntryStore(Job):
                 self.completeness.end_outage(place, is_kept=True)
                 self.clears.scan_again()
             elif was != NOT_LIVE and live == NOT_LIVE and self.count(place):
-                self.completeness.lose(self.directory.kept, place)
+                self.completeness.lose(self.kept, place)
 
     def keep_disk(self) -> None:
         """Keep the disk's entries although the tier was reset, which would normally discard them.
@@ -771,7 +804,7 @@ class EntryStore(Job):
         """Discard everything in a tier, because the tier was drained or was found empty."""
         if place == COLD:
             if self.parts:
-                self.completeness.lose(self.directory.kept)
+                self.completeness.lose(self.kept)
             for value in self.parts.values.values():
                 self.note_missing(value, Loss.GIVEN_UP)
             self.parts.clear()
@@ -786,7 +819,7 @@ class EntryStore(Job):
         count = self.count(place)
         self.left["tier_lost"] += count
         if count and self._live[place] != NOT_LIVE:
-            self.completeness.lose(self.directory.kept)
+            self.completeness.lose(self.kept)
         self.completeness.end_outage(place, is_kept=False)
         if place == HOT:
             self.ledger.forget_copies(range(SLOTS))
@@ -799,44 +832,22 @@ class EntryStore(Job):
 
 
 class Directory:
-    """The index of the hot tier's keys by slot, and which slots this node keeps and owns.
+    """The index of the hot tier's keys, by slot.
 
     Attributes:
         rows: For each slot, a dict from its keys to their positions in the hot tier's arrays.
-        epoch: A counter that rises whenever this node may have missed writes. New entries carry it.
-        min_epochs: For each slot, the epoch below which entries are invisible (`replica_state`).
-        kept: The slots whose entries this node keeps.
-        owned: 1 for each slot that this node owns, otherwise 0.
-        version: New entries get versions above this number.
     """
 
-    __slots__ = ("_hot", "_ledger", "epoch", "min_epochs", "kept", "owned", "rows", "version")
+    __slots__ = ("_hot", "_ledger", "rows")
 
     def __init__(self, hot: HotTier, ledger: LedgerTable) -> None:
         self._hot = hot
         self._ledger = ledger
         self.rows: list[dict[bytes, int]] = [{} for _ in range(SLOTS)]
-        self.min_epochs: list[int] = [0] * SLOTS
-        self.kept: list[int] = []
-        self.epoch = 0
-        self.owned = bytes((1,)) * SLOTS
-        self.version = 0
 
     @property
     def count(self) -> int:
         return self._hot.policy.count
-
-    def raise_version(self, version: int) -> None:
-        """Make all later versions higher than this one."""
-        self.version = max(self.version, version)
-
-    def next_versions(self, count: int) -> range:
-        """Allocate ``count`` entry versions, each higher than any before."""
-        self.version += count
-        return range(self.version - count + 1, self.version + 1)
-
-    def next_version(self) -> int:
-        return self.next_versions(1)[0]
 
     def get(self, key: bytes, slot: int) -> Entry | None:
         row = self.rows[slot].get(key)

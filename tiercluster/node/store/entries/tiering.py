@@ -207,7 +207,7 @@ class Tiering(Job):
             self._store.forget(record.key, slot)
             return GONE
         place = self.place(record, slot, expires, now)
-        if place != GONE or COLD in store.tier_health.writable:
+        if place != GONE or store.is_disk_writable:
             return place
         if not self._replicas.can_keep(slot, needs_disk):
             return GONE
@@ -321,7 +321,7 @@ class Tiering(Job):
         """
         store = self._store
         is_sick = self._replicas.is_on and store.budget.is_short
-        may_leave = store.directory.owned[slot] and not (is_sick or entry.flags & PERSISTENT)
+        may_leave = store.owned[slot] and not (is_sick or entry.flags & PERSISTENT)
         if not (may_leave and store.is_visible(entry.key, slot, now)):
             self.demote(entry, slot, now)
             return
@@ -522,7 +522,7 @@ class SecondChance(Job):
 
     @property
     def is_busy(self) -> bool:
-        return self._log.waits_for_hand and COLD in self._store.tier_health.writable
+        return self._log.waits_for_hand and self._store.is_disk_writable
 
     def compact(self, until: int) -> None:
         """Start rewriting the disk log's live entries, so that its old blocks can be deleted.
@@ -564,7 +564,7 @@ class SecondChance(Job):
             self._writer.give_way(now)
         if is_calm and budget.is_shared and not self._store.is_sealed:
             self._writer.make_way_for_files(now)
-        if self._due_bytes <= 0 or self.is_reading or COLD not in self._store.tier_health.writable:
+        if self._due_bytes <= 0 or self.is_reading or not self._store.is_disk_writable:
             return
         written = self._writer.written - self._credited
         self._credited = self._writer.written
@@ -607,7 +607,7 @@ class SecondChance(Job):
         store = self._store
         log = self._log
         self.is_reading = False
-        if isinstance(read, Failure) or COLD not in store.tier_health.writable:
+        if isinstance(read, Failure) or not store.is_disk_writable:
             return
         is_crowded = log.is_crowded
         for (serial, ordinal), record in zip(wanted, map(record_of, read), strict=True):

@@ -239,7 +239,7 @@ class Verbs:
             if args.inline_bytes:
                 origin.manifests = gathering.make_room_for_files(args, MAX_READ_BYTES)
             answered = gathering.answer(now, MAX_READ_BYTES)  # which may leave out more
-            if self._store.parts.changes and COLD in self._store.tier_health.writable:
+            if self._store.parts.changes and self._store.is_disk_writable:
                 self._count_evicted_files(gathering, args)
             self._reads.note(args.keys, gathering.sizes)
             return answered
@@ -294,9 +294,7 @@ class Verbs:
                 return NOT_STORED
         if self.is_disk_behind((slot,)) or self._declines_fill(key, slot):
             return NOT_STORED
-        record = Record(
-            key, self._store.directory.next_version(), ENVELOPE, claim_placeholder(token)
-        )
+        record = Record(key, self._store.next_version(), ENVELOPE, claim_placeholder(token))
         place = self._put_one(record, slot, now + CLAIM_S, now)
         self._tiering.make_room(now)
         return NOT_STORED if place == GONE else record.version
@@ -433,7 +431,7 @@ class Verbs:
         """Return the entries of a STORE request as a batch, with new versions."""
         count = len(slots)
         ttls = args.ttls
-        versions = self._store.directory.next_versions(count)
+        versions = self._store.next_versions(count)
         values = values_of(body, args.sizes)
         if len(ttls) == 1:  # for all keys
             expiries = [expires_at(ttls[0], now)] * count
@@ -487,7 +485,7 @@ class Verbs:
         This precedes the write of the key itself, so the answer waits until the replicas have both.
         """
         flags = RAW | args.flags[at] & ~ENCODING
-        version = self._store.directory.next_version()
+        version = self._store.next_version()
         record = Record(args.attached_keys[at], version, flags, args.attached_values[at])
         self._put_one(record, slot, expires_at(args.attached_ttls[at], now), now)
 
@@ -564,7 +562,7 @@ class Verbs:
             return bool(replication.pressure(slots) & Pressure.BEHIND)
 
         def result() -> Answer:
-            if COLD in store.tier_health.writable:
+            if store.is_disk_writable:
                 return answer(versions)
             for at in on_disk:
                 is_gone = store.place_of(keys[at], slots[at], now) == GONE
@@ -727,7 +725,7 @@ class Verbs:
                 return OK, Counter(is_found, is_integer, total, versions[0]), b""
             return _NO_TIER if self._store.tier_health.is_emergency else _NOT_KEPT
 
-        version = self._store.directory.next_version()
+        version = self._store.next_version()
         record = Record(args.key, version, flags, b"%d" % total)
         return self._write(Batch.of(record, slot, expires), answer, origin, now)
 
@@ -735,7 +733,7 @@ class Verbs:
 
     def _owned(self, prefix: bytes) -> list[int]:
         slots = slots_with(prefix)
-        return list(compress(slots, self._store.directory.owned[slots.start : slots.stop]))
+        return list(compress(slots, self._store.owned[slots.start : slots.stop]))
 
     def scan(self, args: Scan, origin: Origin, now: float) -> Answer | None:
         """Answer a SCAN with a page of keys, which may be longer than ``limit``, or empty.
@@ -745,10 +743,10 @@ class Verbs:
         if not 0 <= args.cursor < SLOTS << TAG_BITS:
             return _NO_CURSOR
         slot, tag = divmod(args.cursor, 1 << TAG_BITS)
-        owned = self._store.directory.owned
+        owned = self._store.owned
 
         def listed(page: tuple[list[bytes], int] | None, now: float) -> None:
-            if page is None or owned != self._store.directory.owned:
+            if page is None or owned != self._store.owned:
                 self._outbox.answer(origin, NOT_NOW)
                 return
             keys, end = page
@@ -779,7 +777,7 @@ class Verbs:
         )
         if not has_room or self._replication.pressure(slots) & Pressure.MARKS:
             return _MANY_MARKS
-        version = store.directory.next_version()
+        version = store.next_version()
         self._counting[version] = self._purge.clear(args.selector, slots, version, now, application)
         if len(self._counting) > 2 * MAX_MARKS:
             del self._counting[next(iter(self._counting))]

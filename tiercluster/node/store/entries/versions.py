@@ -14,7 +14,6 @@ from itertools import islice
 from tiercluster.node.common.blocks import MAX_ENTRIES, record_of
 from tiercluster.node.common.failures import Failure
 from tiercluster.node.common.jobs import Job
-from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.tables.key_hashes import ALL_WORDS, WORD_BITS
 from tiercluster.node.store.tables.ledger_table import id_at
 from tiercluster.node.store.tiers.entry import COLD
@@ -128,7 +127,7 @@ class Versions(Job):
 
     @property
     def _is_readable(self) -> bool:
-        return self._store.tier_health.live[COLD] != NOT_LIVE
+        return not self._store.is_out(COLD)
 
     def _at(self, address: int) -> int:
         """Return the version of a live entry on disk; 0 for any other, or if it is not known."""

@@ -14,7 +14,6 @@ from math import inf
 from operator import itemgetter
 
 from tiercluster.node.common.blocks import Record, read_bytes
-from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.tables.key_hashes import WORD_BITS
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, Entry
 from tiercluster.node.store.tiers.hot import bucket_of
@@ -109,7 +108,7 @@ class Walk:
         listing.unloaded = []
         listing.end = END
         ledger = store.ledger
-        with_copied = listing.with_copied or store.tier_health.live[HOT] == NOT_LIVE
+        with_copied = listing.with_copied or store.is_out(HOT)
         # A backfill's page is limited by its values, which the owner is about to ask for.
         counts_keys_only = listing.heads and bool(prefix)
         count = size_bytes = checked = 0
@@ -225,10 +224,10 @@ class Walk:
         """
         store = self._store
         keys = []
-        is_hot_out = listing.hot and store.tier_health.live[HOT] == NOT_LIVE
+        is_hot_out = listing.hot and store.is_out(HOT)
         if not listing.gives_up and (is_hot_out or OUT in listing.fetched.values()):
             return None
-        if listing.unloaded and (store.tier_health.live[COLD] != NOT_LIVE or not listing.gives_up):
+        if listing.unloaded and (not store.is_out(COLD) or not listing.gives_up):
             store.ledger.want(store.ledger.unloaded.intersection(listing.unloaded))
             return None
         listing.hidden.update(listing.unloaded)

@@ -95,7 +95,7 @@ class Orphans(Job):
             self._commit = store.ledger.commit
             self._changed_at = now
         may_retire = store.ledger.is_open and not store.is_sealed  # else it would void the ledger
-        has_all_rows = bool(store.directory.kept) and not store.ledger.unloaded
+        has_all_rows = bool(store.kept) and not store.ledger.unloaded
         if may_retire and has_all_rows and now >= self._task.now + self._pause_s(now):
             self._read(self._next_page(now), now)
 
@@ -131,7 +131,7 @@ class Orphans(Job):
         Each item has the slot, the key hash, the address and the expiry.
         """
         ledger = self._store.ledger
-        owned = self._store.directory.owned
+        owned = self._store.owned
         first_slot, first_word = self._position
         for slot in range(first_slot, SLOTS):
             if owned[slot] and slot in ledger.index.leaves:

@@ -15,7 +15,7 @@ from tiercluster.node.store.entries.block_reads import PORTION, BlockReads, Read
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.store import EntryStore, Fetched, NeedsFetch, Unknown
 from tiercluster.node.store.tables.suspended import Suspension
-from tiercluster.node.store.tiers.entry import COLD, UNCHECKED
+from tiercluster.node.store.tiers.entry import UNCHECKED
 from tiercluster.store.selectors import prefix_of
 
 TURN_ROWS = 8192  # restored in one turn, and the rest of their slot
@@ -41,7 +41,7 @@ class Restorer(Job):
     def is_busy(self) -> bool:
         if not self._ledger.restoring:
             return False
-        return self._store.tier_health.tiers[COLD].is_readable and not self._store.is_sealed
+        return self._store.is_disk_readable and not self._store.is_sealed
 
     def tick(self, now: float) -> None:
         """Restore the hidden entries of the next slots, pausing when a disk read is needed."""

@@ -296,7 +296,7 @@ class LedgerWriter(Job):
 
     @property
     def _is_failing(self) -> bool:
-        is_out = COLD not in self._store.tier_health.writable
+        is_out = not self._store.is_disk_writable
         return is_out or self._is_bypassed or self._failures > 0 or self._table.former is not None
 
     def _should_bypass(self, now: float) -> bool:
@@ -361,7 +361,7 @@ class LedgerWriter(Job):
     def is_busy(self) -> bool:
         if not self._table.is_used:
             return False
-        is_out = COLD not in self._store.tier_health.writable
+        is_out = not self._store.is_disk_writable
         return bool(self._held) or not (is_out or self.is_flushed)
 
     @property
@@ -544,7 +544,7 @@ class LedgerWriter(Job):
 
     @property
     def _holds_slots(self) -> bool:
-        return bool(self._store.directory.kept) and not self._store.is_sealed
+        return bool(self._store.kept) and not self._store.is_sealed
 
     def _max_bytes(self, is_growing: bool) -> int:
         """Return the size limit of the ledger, given the space for large values and the log.
@@ -701,7 +701,7 @@ class LedgerWriter(Job):
         self._failures += 1
         self._pause_until = now + PAUSE_S
         is_hopeless = self._failures >= TRIP_FAILURES or failure.kind is FailureKind.CORRUPT
-        is_in_use = self._store.tier_health.tiers[COLD].is_readable
+        is_in_use = self._store.is_disk_readable
         if is_hopeless and is_in_use and failure.counts and failure.kind not in _HAVE_REMEDY:
             self._store.tier_health.trip(COLD, failure, now)
         else:

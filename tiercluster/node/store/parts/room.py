@@ -404,7 +404,7 @@ class Room:
         """
         if not (values and self._are_moving()):
             return {value: value.size_bytes for value in values}
-        min_epochs = self._store.directory.min_epochs
+        min_epochs = self._store.min_epochs
 
         def size_of(value: LargeValue) -> int:
             parts = (held.part for held in value.parts if held.written_at <= moving_until)

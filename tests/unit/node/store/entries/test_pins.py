@@ -62,7 +62,7 @@ def claim(world: World, name: str) -> int:
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("is_owner", [True, False])
 def test_a_flood_evicts_no_pinned_entry(world: World, is_owner: bool) -> None:
-    world.shard.store.directory.owned = bytes((is_owner,)) * SLOTS
+    world.shard.store.owned = bytes((is_owner,)) * SLOTS
     for entry in PINNED.values():
         put(world, *entry)
     world.store("sealed", in_envelope(b"", RAW, NO_METADATA), flags=ENVELOPE)
