@@ -72,34 +72,24 @@ class _Drain:
     reported_at: float | None = None
 
 
+@dataclass(eq=False, repr=False)
 class Drains(Job):
     """Carries out, in the shard, the drains that the map orders for this node's tiers."""
 
-    def __init__(
-        self,
-        view: MapView,
-        store: EntryStore,
-        tiering: Tiering,
-        writer: BlockWriter,
-        queue: ColdQueue,
-        replicas: ReplicationSender,
-        parts: Replicator,
-        rows: Reconciler,
-        outbox: Outbox,
-        background: BackgroundBudget,
-    ) -> None:
-        self._parts = parts
-        self._rows = rows
-        self._view = view
-        self._store = store
-        self._tier_health = store.tier_health
-        self._tiering = tiering
-        self._writer = writer
-        self._queue = queue
-        self._replicas = replicas
-        self._outbox = outbox
-        self._lane = background.lane()
-        self._progress = background.progress
+    _view: MapView
+    _store: EntryStore
+    _tiering: Tiering
+    _writer: BlockWriter
+    _queue: ColdQueue
+    _replicas: ReplicationSender
+    _parts: Replicator
+    _rows: Reconciler
+    _outbox: Outbox
+    _background: BackgroundBudget
+
+    def __post_init__(self) -> None:
+        self._tier_health = self._store.tier_health
+        self._lane = self._background.lane()
         self._is_moving = False  # whether the last step has moved entries
         self._drains: dict[int, _Drain] = {}
         self._closed_with = 0  # the number of entries that tiers still held when closed
@@ -207,7 +197,7 @@ class Drains(Job):
         if drain.work is None or self._is_moved(drain) or not self._lane.allows(now):
             return
         if drain.work.moved:
-            self._progress.advance(("tier", drain.place), self._store.count(drain.place))
+            self._background.progress.advance(("tier", drain.place), self._store.count(drain.place))
         step = self._lane.step(now)
         if drain.place == WARM:  # its blocks leave whole, and only when the disk has answered
             drain.work.step(step.size_bytes, now)

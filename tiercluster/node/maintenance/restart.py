@@ -128,6 +128,7 @@ _SERVING = _Phase.SERVING
 _OVER = _Phase.OVER
 
 
+@dataclass(eq=False, repr=False)
 class Shutdown(Job):
     """Saves a stopping node's entries: moves them from memory to cold, and closes the store.
 
@@ -136,31 +137,19 @@ class Shutdown(Job):
         closed: How many entries were saved and lost; None until the store is closed.
     """
 
-    def __init__(
-        self,
-        store: EntryStore,
-        tiering: Tiering,
-        writer: BlockWriter,
-        queue: ColdQueue,
-        sweep: ExpirySweep,
-        token: str,
-        wall: WallClock,
-        startup: Startup,
-        headers: LedgerHeaders,
-        ledger: LedgerWriter,
-        outbox: Outbox,
-    ) -> None:
-        self._store = store
-        self._tiering = tiering
-        self._writer = writer
-        self._queue = queue
-        self._sweep = sweep
-        self._token = token
-        self._wall = wall
-        self._startup = startup
-        self._headers = headers
-        self._ledger = ledger
-        self._outbox = outbox
+    _store: EntryStore
+    _tiering: Tiering
+    _writer: BlockWriter
+    _queue: ColdQueue
+    _sweep: ExpirySweep
+    _token: str
+    _wall: WallClock
+    _startup: Startup
+    _headers: LedgerHeaders
+    _ledger: LedgerWriter
+    _outbox: Outbox
+
+    def __post_init__(self) -> None:
         self._phase = _Phase.SERVING
         self._deadline = self._grace_s = 0.0
         self._swept = 0  # slots that have been swept for expired entries
@@ -512,6 +501,7 @@ class _OpenedDisk:
         return Holding.decode(self.header.holding)
 
 
+@dataclass(eq=False, repr=False)
 class Startup(Job):
     """Opens the cold store, and decides whether the entries saved there may be served.
 
@@ -523,23 +513,16 @@ class Startup(Job):
             cluster was stopped.
     """
 
-    def __init__(
-        self,
-        view: MapView,
-        store: EntryStore,
-        queue: ColdQueue,
-        wall: WallClock,
-        outbox: Outbox,
-        replication: tuple[ReplicaState, ReplicationSender, ReplicationReceiver, Peering],
-        ledger: LedgerWriter,
-    ) -> None:
-        self._ledger = ledger
-        self._view = view
-        self._store = store
-        self._queue = queue
-        self._wall = wall
-        self._outbox = outbox
-        self._replica_state, self._sender, self._receiver, self._peering = replication
+    _view: MapView
+    _store: EntryStore
+    _queue: ColdQueue
+    _wall: WallClock
+    _outbox: Outbox
+    _replication: tuple[ReplicaState, ReplicationSender, ReplicationReceiver, Peering]
+    _ledger: LedgerWriter
+
+    def __post_init__(self) -> None:
+        self._replica_state, self._sender, self._receiver, self._peering = self._replication
         self.state = DiskState.DECIDED  # until `begin`
         self._attempts_left = OPEN_ATTEMPTS
         # Until when the cold process may take to load its code, or to read the saved index.
@@ -551,7 +534,7 @@ class Startup(Job):
         self._found: FoundLedger | None = None
         self.undecided: ColdOpened | None = None
         self.arrears: Arrears | None = None
-        self._opens_as = view.token
+        self._opens_as = self._view.token
         self._is_resumed_unopened = False
         self.entries = 0
         # The saved index, if it was decoded ahead of the join.

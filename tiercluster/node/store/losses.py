@@ -14,6 +14,7 @@ to see it return. The marked member then says itself whether it has kept its row
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import TypeVar
 
 from tiercluster.cluster.protocol.messages import PartState
@@ -47,25 +48,19 @@ TURN_ROWS = 2048  # looked at in one turn, and the rest of their slot
 _LACKS = PartState.ABSENT, PartState.NO_DISK, PartState.ENDED
 
 
+@dataclass(eq=False, repr=False)
 class Losses(Job):
     """Repeatedly checks whether the copies that this node has lost exist on any other member."""
 
-    def __init__(
-        self,
-        view: MapView,
-        store: EntryStore,
-        files: PartFiles,
-        parts: PartService,
-        lane: Lane,
-    ) -> None:
-        self._view = view
-        self._store = store
-        self._missing = store.missing
-        self._completeness = store.completeness
-        self._files = files
-        self._collector = parts.collector
-        self._replicator = parts.replicator
-        self._lane = lane
+    _view: MapView
+    _store: EntryStore
+    _files: PartFiles
+    _parts: PartService
+    _lane: Lane
+
+    def __post_init__(self) -> None:
+        self._missing = self._store.missing
+        self._completeness = self._store.completeness
         self._task = Task()
         self._due = 0.0
         self._unreachable = 0  # values, as of the last pass
@@ -219,7 +214,7 @@ class Losses(Job):
         if tier_map.old_ring or any(m.is_backfilling or m.is_leaving for m in tier_map.up):
             return set()
         evicted = self._missing.evicted
-        entries = yield from self._collector.inspect(keys, heads=True)
+        entries = yield from self._parts.collector.inspect(keys, heads=True)
         for key, entry in entries.items():
             if evicted.pop(key) > self._task.now and entry is None:
                 self._missing.lose(Loss.EVICTED)
@@ -236,11 +231,11 @@ class Losses(Job):
         missing = self._missing.parts
         placement = self._files.placement
         asked = [(node, part) for part in parts for node in placement.members(part)]
-        states = yield from self._replicator.find(asked, placement)
+        states = yield from self._parts.replicator.find(asked, placement)
         found = {part for (_, part), state in states.items() if state == PartState.STORED}
         lacking = [part for part in parts if part not in found]
-        nowhere = yield from self._collector.nowhere(lacking, _LACKS)
-        entries = yield from self._collector.inspect(part.key for part in lacking)
+        nowhere = yield from self._parts.collector.nowhere(lacking, _LACKS)
+        entries = yield from self._parts.collector.inspect(part.key for part in lacking)
         for part in parts:
             if part in found or (part.key in entries and self._is_moot(part, entries[part.key])):
                 del missing[part]
@@ -262,7 +257,7 @@ class Losses(Job):
         if id not in self._lost_ids:
             self._lost_ids.add(id)
             self._missing.lose(cause)
-            self._collector.end(id, "large_values_lost")
+            self._parts.collector.end(id, "large_values_lost")
 
 
 def _absent_holders(tier_map: TierMap, slots: set[int]) -> Iterator[set[str]]:

@@ -42,6 +42,7 @@ PAUSE_S = 0.1  # between the probes of a tier in doubt
 _HAVE_STRATEGY = TRIPS_AT_ONCE | {FailureKind.NO_SPACE, FailureKind.READ_ONLY}
 
 
+@dataclass(eq=False, repr=False)
 class Probes:
     """Runs the health probes of tiers that the control worker or an operator requests.
 
@@ -53,25 +54,17 @@ class Probes:
     ``before_probe`` and ``found_empty``: see `Startup`.
     """
 
-    def __init__(
-        self,
-        store: EntryStore,
-        queue: ColdQueue,
-        recovery: Recovery,
-        settings: NodeSettings,
-        outbox: Outbox,
-        before_probe: Callable[[], None],
-        found_empty: Callable[[bool], bool],
-        ledger: LedgerWriter,
-    ) -> None:
-        self._queue = queue
-        self._ledger = ledger
-        self._before_probe = before_probe
-        self._found_empty = found_empty
-        self._recovery = recovery
-        self._store = store
-        self._deadline_s = settings.cold.deadline_s
-        self._outbox = outbox
+    _store: EntryStore
+    _queue: ColdQueue
+    _recovery: Recovery
+    _settings: NodeSettings
+    _outbox: Outbox
+    _before_probe: Callable[[], None]
+    _found_empty: Callable[[bool], bool]
+    _ledger: LedgerWriter
+
+    def __post_init__(self) -> None:
+        self._deadline_s = self._settings.cold.deadline_s
 
     def probe(self, tier: Tier, now: float) -> None:
         place = TIERS.index(tier)
@@ -167,6 +160,7 @@ class _Watch:
     is_probing: bool = False
 
 
+@dataclass(eq=False, repr=False)
 class RoutineProbes(Job):
     """Probes the tiers in use, so that a faulty tier fails over however little traffic it has.
 
@@ -179,19 +173,15 @@ class RoutineProbes(Job):
     same recovery as a failed write would (`recovery_table`).
     """
 
-    def __init__(
-        self,
-        store: EntryStore,
-        queue: ColdQueue,
-        recovery: Recovery,
-        settings: NodeSettings,
-    ) -> None:
-        self._store = store
-        self._tier_health = store.tier_health
-        self._queue = queue
-        self._recovery = recovery
-        self._limits = settings.hot, settings.warm, settings.cold
-        self._interval_s = settings.recovery.routine_probe_s
+    _store: EntryStore
+    _queue: ColdQueue
+    _recovery: Recovery
+    _settings: NodeSettings
+
+    def __post_init__(self) -> None:
+        self._tier_health = self._store.tier_health
+        self._limits = self._settings.hot, self._settings.warm, self._settings.cold
+        self._interval_s = self._settings.recovery.routine_probe_s
         self._watches: dict[int, _Watch] = {}  # by place, of the tiers in use
         self._has_doubts = False  # about some tier, at the last tick
 

@@ -11,6 +11,7 @@ rounds, and a round is given up once nobody asks: it may be waiting for a disk t
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from math import inf
 
 from tiercluster.cluster.protocol.messages import Count
@@ -27,22 +28,17 @@ ABANDONED_S = 10.0  # without a request
 DEAD_SHARE = 4  # the log is rewritten only if at least 1 / DEAD_SHARE of it is dead
 
 
+@dataclass(eq=False, repr=False)
 class Reclaimer(Job):
     """Frees the disk space of a shard's deleted entries on request, in numbered rounds."""
 
-    def __init__(
-        self,
-        store: EntryStore,
-        parts: PartService,
-        writer: BlockWriter,
-        hand: SecondChance,
-        ledger: LedgerWriter,
-    ) -> None:
-        self._store = store
-        self._parts = parts
-        self._writer = writer
-        self._hand = hand
-        self._ledger = ledger
+    _store: EntryStore
+    _parts: PartService
+    _writer: BlockWriter
+    _hand: SecondChance
+    _ledger: LedgerWriter
+
+    def __post_init__(self) -> None:
         self._task = Task()
         self._wanted = self._begun = self._ended = 0  # the numbers of rounds
         self._asked_at = -inf

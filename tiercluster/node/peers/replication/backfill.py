@@ -93,6 +93,7 @@ class _BackfillJob:
     unpaid_s: float = 0.0
 
 
+@dataclass(eq=False, repr=False)
 class Backfill(Job):
     """Copies missing entries of the slots that this node owns, to or from their replicas.
 
@@ -103,29 +104,19 @@ class Backfill(Job):
         bytes: The total size of their values.
     """
 
-    def __init__(
-        self,
-        store: EntryStore,
-        tiering: Tiering,
-        lookup: Lookup,
-        walk: Walk,
-        replicas: ReplicaReads,
-        sender: ReplicationSender,
-        checks: Checks,
-        background: BackgroundBudget,
-        intake: Intake,
-    ) -> None:
-        self._store = store
-        self._completeness = store.completeness
-        self._tiering = tiering
-        self._lookup = lookup
-        self._walk = walk
-        self._replicas = replicas
-        self._sender = sender
-        self._checks = checks
-        self._background = background
-        self._lane = background.lane()
-        self._intake = intake
+    _store: EntryStore
+    _tiering: Tiering
+    _lookup: Lookup
+    _walk: Walk
+    _replicas: ReplicaReads
+    _sender: ReplicationSender
+    _checks: Checks
+    _background: BackgroundBudget
+    _intake: Intake
+
+    def __post_init__(self) -> None:
+        self._completeness = self._store.completeness
+        self._lane = self._background.lane()
         self._repairs: dict[str, _BackfillJob] = {}
         self._jobs: dict[str, _BackfillJob] = {}
         # The last time at which all tiers that contain entries were in service.

@@ -64,6 +64,7 @@ class Check:
         return version in self.offered.get(slot, ())
 
 
+@dataclass(eq=False, repr=False)
 class Checks:
     """Finds the entries that a replica still has on disk, so that a backfill can skip them.
 
@@ -73,19 +74,13 @@ class Checks:
         kept: How many entries the owners did not have to send to this node.
     """
 
-    def __init__(
-        self,
-        store: EntryStore,
-        versions: Versions,
-        sender: ReplicationSender,
-        peers: PeerRequests,
-        outbox: Outbox,
-    ) -> None:
-        self._store = store
-        self._versions = versions
-        self._sender = sender
-        self._peers = peers
-        self._outbox = outbox
+    _store: EntryStore
+    _versions: Versions
+    _sender: ReplicationSender
+    _peers: PeerRequests
+    _outbox: Outbox
+
+    def __post_init__(self) -> None:
         self.kept = 0
 
     def counters(self) -> tuple[tuple[str, int], ...]:

@@ -100,6 +100,7 @@ class _Source:
     waiting: Origin | None = None  # of the last message that was confirmed with a lag
 
 
+@dataclass(eq=False, repr=False)
 class ReplicationReceiver(Job):
     """The replica's side of replication: applies owners' changes, and requests missing entries.
 
@@ -107,43 +108,28 @@ class ReplicationReceiver(Job):
       stores them is only restarting.
     """
 
-    def __init__(
-        self,
-        view: MapView,
-        store: EntryStore,
-        tiering: Tiering,
-        replica_state: ReplicaState,
-        outbox: Outbox,
-        purge: Purge,
-        backfill: Backfill,
-        contact: Contact,
-        uncommitted: UncommittedSuffix,
-        checks: Checks,
-        intake: Intake,
-        background: BackgroundBudget,
-        peering: Peering,
-        visits: Visits,
-    ) -> None:
-        self._node = view.node
-        self._store = store
-        self._tiering = tiering
-        self._replica_state = replica_state
-        self._outbox = outbox
-        self._purge = purge
-        self._backfill = backfill
-        self._contact = contact
-        self._uncommitted = uncommitted
-        self._checks = checks
-        self._intake = intake
-        self._background = background
-        self._lane = background.lane()
-        self._peering = peering
-        self._visits = visits
+    _view: MapView
+    _store: EntryStore
+    _tiering: Tiering
+    _replica_state: ReplicaState
+    _outbox: Outbox
+    _purge: Purge
+    _backfill: Backfill
+    _contact: Contact
+    _uncommitted: UncommittedSuffix
+    _checks: Checks
+    _intake: Intake
+    _background: BackgroundBudget
+    _peering: Peering
+    _visits: Visits
+
+    def __post_init__(self) -> None:
+        self._node = self._view.node
+        self._lane = self._background.lane()
         # When to discard the possibly stale entries that no owner has validated.
         self._checks_due = math.inf
-        self._min_epochs = list(replica_state.min_epochs)  # as of the last `use_min_epochs`
-        self.temporary_replicas = TemporaryReplicas(view.node)
-        self._view = view
+        self._min_epochs = list(self._replica_state.min_epochs)  # as of the last `use_min_epochs`
+        self.temporary_replicas = TemporaryReplicas(self._view.node)
         # By owner, how far its stream has been applied. Only current incarnations are listed.
         self._sources: dict[str, _Source] = {}
         # The last commit for which an owner waited when the holders last changed.

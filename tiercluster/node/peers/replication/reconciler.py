@@ -21,6 +21,7 @@ from __future__ import annotations
 from array import array
 from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
 from math import inf
@@ -105,6 +106,7 @@ class _Copies(Enum):
     LACKING = auto()
 
 
+@dataclass(eq=False, repr=False)
 class Reconciler(Job):
     """Shares read counts and evictions with a slot's other holders, and restores lost copies.
 
@@ -113,34 +115,31 @@ class Reconciler(Job):
     only while another member restarts.
     """
 
-    def __init__(
-        self,
-        view: MapView,
-        store: EntryStore,
-        recent: RecentReads,
-        reads: BlockReads,
-        replica_state: ReplicaState,
-        sender: ReplicationSender,
-        backfill: Backfill,
-        intake: Intake,
-        rule: SecondCopies,
-        peers: PeerRequests,
-        outbox: Outbox,
-        put_off: Callable[[float], Container[int]],
-        background: BackgroundBudget,
-    ) -> None:
-        self._view = view
-        self._store = store
-        self._ledger = store.ledger
-        self._recent = recent
-        self._replica_state = replica_state
-        self._sender = sender
-        self._backfill = backfill
-        self._intake = intake
-        self._rule = rule
-        self._outbox = outbox
-        self._put_off = put_off
-        self._offers = _Offers(view, store, reads, peers, rule, self._evict, background)
+    _view: MapView
+    _store: EntryStore
+    _recent: RecentReads
+    _reads: BlockReads
+    _replica_state: ReplicaState
+    _sender: ReplicationSender
+    _backfill: Backfill
+    _intake: Intake
+    _rule: SecondCopies
+    _peers: PeerRequests
+    _outbox: Outbox
+    _put_off: Callable[[float], Container[int]]
+    _background: BackgroundBudget
+
+    def __post_init__(self) -> None:
+        self._ledger = self._store.ledger
+        self._offers = _Offers(
+            self._view,
+            self._store,
+            self._reads,
+            self._peers,
+            self._rule,
+            self._evict,
+            self._background,
+        )
         # Rows numbered above `_young_after` were written recently. Every YOUNG_S it advances to
         # `_last_row`, the ledger's newest row one period earlier.
         self._young_after = self._last_row = 0
@@ -420,6 +419,7 @@ class Reconciler(Job):
         return bytes(states)
 
 
+@dataclass(eq=False, repr=False)
 class _Offers:
     """Repeatedly offers other nodes the persistent entries (rows) of which they may lack a copy.
 
@@ -434,25 +434,17 @@ class _Offers:
             no other node had room.
     """
 
-    def __init__(
-        self,
-        view: MapView,
-        store: EntryStore,
-        reads: BlockReads,
-        peers: PeerRequests,
-        rule: SecondCopies,
-        evict: Callable[[bytes, int], None],
-        background: BackgroundBudget,
-    ) -> None:
-        self._view = view
-        self._store = store
-        self._ledger = store.ledger
-        self._reads = reads
-        self._peers = peers
-        self._rule = rule
-        self._evict = evict
-        self._lane = background.lane()
-        self._progress = background.progress
+    _view: MapView
+    _store: EntryStore
+    _reads: BlockReads
+    _peers: PeerRequests
+    _rule: SecondCopies
+    _evict: Callable[[bytes, int], None]
+    _background: BackgroundBudget
+
+    def __post_init__(self) -> None:
+        self._ledger = self._store.ledger
+        self._lane = self._background.lane()
         # By row id, when to offer a row that is to be evicted if refused (`evict_if_refused`).
         self._undecided: dict[int, float] = {}
         # The absent members that were expected back soon, when the last pass began.
@@ -604,7 +596,7 @@ class _Offers:
         The value has all its copies, needs none, or cannot get any.
         """
         self._ledger.worths.note_copies(id, is_lacking=False)
-        self._progress.advance("rows", self.lacking)
+        self._background.progress.advance("rows", self.lacking)
 
     def _batches(self, ids: Iterable[int]) -> Iterator[list[int]]:
         batch = list[int]()

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 
@@ -58,31 +59,25 @@ ASKED_KEYS = 1000  # in one message
 _NO_REPLICA = Status.REFUSED, Refusal("this node is not a replica of these keys"), b""
 
 
+@dataclass(eq=False, repr=False)
 class ReplicaReads:
     """Lets an owner fetch entries and lists of keys from the replicas of incomplete slots.
 
     A replica that answers no ping for ``silent_s * timeout_multiplier`` counts as failed.
     """
 
-    def __init__(
-        self,
-        sender: ReplicationSender,
-        state: ReplicaState,
-        tiering: Tiering,
-        peers: PeerRequests,
-        hashes: KeyHashes,
-        silent_s: float,
-    ) -> None:
-        self._sender = sender
-        self._tiering = tiering
-        self._peers = peers
-        self._hashes = hashes
-        self._silent_s = silent_s
+    _sender: ReplicationSender
+    _state: ReplicaState
+    _tiering: Tiering
+    _peers: PeerRequests
+    _hashes: KeyHashes
+    _silent_s: float
+
+    def __post_init__(self) -> None:
         self.timeout_multiplier = 1.0
-        self._state = state
         self._whole: set[int] = set()  # see `have_all`
-        self.forget = sender.unwatch
-        self.is_new = state.is_new
+        self.forget = self._sender.unwatch
+        self.is_new = self._state.is_new
 
     def use_timeout_multiplier(self, factor: float) -> None:
         self.timeout_multiplier = factor
@@ -282,6 +277,7 @@ def _joined(
     return [key for key in dict.fromkeys(keys) if late.get(key, True)], end
 
 
+@dataclass(eq=False, repr=False)
 class ReplicaAnswers:
     """The replica's side: answers an owner's requests for entries and for lists of keys.
 
@@ -290,25 +286,17 @@ class ReplicaAnswers:
     this node's failed tiers (`Backfill.gives_up`).
     """
 
-    def __init__(
-        self,
-        lookup: Lookup,
-        walk: Walk,
-        completeness: Completeness,
-        uncommitted: UncommittedSuffix,
-        outbox: Outbox,
-        may_answer: Callable[[Sequence[int], int], bool],
-        gives_up: Callable[[float], bool],
-        background: BackgroundBudget,
-    ) -> None:
-        self._lookup = lookup
-        self._walk = walk
-        self._completeness = completeness
-        self._uncommitted = uncommitted
-        self._outbox = outbox
-        self._may_answer = may_answer
-        self._gives_up = gives_up
-        self._lane = background.lane()
+    _lookup: Lookup
+    _walk: Walk
+    _completeness: Completeness
+    _uncommitted: UncommittedSuffix
+    _outbox: Outbox
+    _may_answer: Callable[[Sequence[int], int], bool]
+    _gives_up: Callable[[float], bool]
+    _background: BackgroundBudget
+
+    def __post_init__(self) -> None:
+        self._lane = self._background.lane()
 
     def get(self, asked: ReplicaGet, version: int, origin: Origin, now: float) -> Answer | None:
         """As a replica, answer the owner's request for entries that it lacks.

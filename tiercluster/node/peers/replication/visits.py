@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Iterable
+from dataclasses import dataclass
 from functools import partial
 
 from tiercluster.cluster.protocol.messages import OK, Ack, HasFetched, Kind, Reply
@@ -35,6 +36,7 @@ ASK_AGAIN_S = 0.1  # after a holder has said that it is not done
 _Questions = deque[tuple[str, HasFetched]]  # with the holder to ask
 
 
+@dataclass(eq=False, repr=False)
 class Visits(Job):
     """Lets a returning member bring its persistent entries to slots that have moved meanwhile.
 
@@ -46,21 +48,14 @@ class Visits(Job):
             other nodes may lack.
     """
 
-    def __init__(
-        self,
-        view: MapView,
-        store: EntryStore,
-        state: ReplicaState,
-        sender: ReplicationSender,
-        returns: Returns,
-        peers: PeerRequests,
-    ) -> None:
-        self._view = view
-        self._store = store
-        self._state = state
-        self._sender = sender
-        self._returns = returns
-        self._peers = peers
+    _view: MapView
+    _store: EntryStore
+    _state: ReplicaState
+    _sender: ReplicationSender
+    _returns: Returns
+    _peers: PeerRequests
+
+    def __post_init__(self) -> None:
         self.brought: set[int] = set()
         # The owner of each slot of which this node is a temporary replica.
         self._owners: dict[int, str] = {}

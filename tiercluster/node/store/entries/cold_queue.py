@@ -105,6 +105,7 @@ class _Wanted:
             deliver(read, now)
 
 
+@dataclass(eq=False, repr=False)
 class ColdQueue(Job):
     """Sends commands to the cold process, matches its answers, and notices a disk that hangs.
 
@@ -113,26 +114,20 @@ class ColdQueue(Job):
         sheds: Counts the operations that never reached the process.
     """
 
-    def __init__(
-        self,
-        deadline_s: float,
-        disk: DiskActivity,
-        tier_health: TierHealth,
-        recovery: Recovery,
-        outbox: Outbox,
-        slowness: SlownessSettings,
-    ) -> None:
-        self.deadline_s = deadline_s
-        self.disk = disk
-        self._tier_health = tier_health
-        self._recovery = recovery
-        self._outbox = outbox
+    deadline_s: float
+    disk: DiskActivity
+    _tier_health: TierHealth
+    _recovery: Recovery
+    _outbox: Outbox
+    _slowness: SlownessSettings
+
+    def __post_init__(self) -> None:
         self._wanted: deque[_Wanted] = deque()
         self.waiting = 0  # blocks or entries that `flush` has yet to send
         self._in_flight: dict[int, _Sent] = {}  # the oldest first
         self._token = 0  # 0 is that of `Startup`
-        self._meters = LatencyMeter(slowness.pace_window_s), LatencyMeter(slowness.pace_window_s)
-        self._never_slow_s = slowness.floor_s / 2
+        self._meters = [LatencyMeter(self._slowness.pace_window_s) for _ in (_READS, _WRITES)]
+        self._never_slow_s = self._slowness.floor_s / 2
         self._transfers = 0  # the commands of `transfer` that are neither answered nor given up
         self.sheds = 0
 

@@ -90,22 +90,17 @@ def _is_write(origin: Origin | None) -> bool:
     return origin is not None and origin.kind in WRITES
 
 
+@dataclass(eq=False, repr=False)
 class Lookup(Job):
     """Looks up keys for requests, fetching entries from the disk or the replicas as needed."""
 
-    def __init__(
-        self,
-        store: EntryStore,
-        reads: BlockReads,
-        queue: ColdQueue,
-        replicas: Replicas,
-        outbox: Outbox,
-    ) -> None:
-        self._store = store
-        self._reads = reads
-        self._queue = queue
-        self._replicas = replicas
-        self._outbox = outbox
+    _store: EntryStore
+    _reads: BlockReads
+    _queue: ColdQueue
+    _replicas: Replicas
+    _outbox: Outbox
+
+    def __post_init__(self) -> None:
         # The queries that wait for the disk, with the time and the keys for asking the replicas.
         self._impatient: dict[Query, tuple[float, Keys]] = {}
 

@@ -19,6 +19,7 @@ Writers may outrun a disk, this node's or a replica's:
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 from tiercluster.cluster.protocol.messages import Pressure
@@ -69,6 +70,7 @@ _Wanted = list[tuple[int, int]]  # serial and ordinal
 _HeldWriter = tuple[float, Callable[[], bool], Callable[[], None]]  # see `hold_writer`
 
 
+@dataclass(eq=False, repr=False)
 class Tiering(Job):
     """Places entries in tiers, enforces the tiers' sizes, and slows writers that outrun the disk.
 
@@ -79,23 +81,17 @@ class Tiering(Job):
         was_full: The last result of `make_room`.
     """
 
-    def __init__(
-        self,
-        store: EntryStore,
-        writer: BlockWriter,
-        queue: ColdQueue,
-        recovery: Recovery,
-        replicas: Replication,
-    ) -> None:
-        self._store = store
-        self._packed = store.packed
-        self._tier_health = store.tier_health
-        self._writer = writer
-        self._queue = queue
-        self._recovery = recovery
-        self._replicas = replicas
+    _store: EntryStore
+    _writer: BlockWriter
+    _queue: ColdQueue
+    _recovery: Recovery
+    _replicas: Replication
+
+    def __post_init__(self) -> None:
+        self._packed = self._store.packed
+        self._tier_health = self._store.tier_health
         self.held_writers: list[_HeldWriter] = []
-        self.retention = Retention(store)
+        self.retention = Retention(self._store)
         self._index_in_hot = self._index_in_warm = self._index_beyond = 0  # bytes
         self.demoted = self.promoted = 0
         self.was_full = False

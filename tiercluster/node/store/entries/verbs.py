@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from itertools import accumulate, compress
 
 from tiercluster.cluster.protocol.codec import values_of
@@ -107,6 +108,7 @@ Change = Callable[[list[Found | None], float], Answer | None]
 Stores = Callable[[Sequence[int]], Answer]  # makes the answer to a write from its versions
 
 
+@dataclass(eq=False, repr=False)
 class Verbs:
     """Executes the data requests on this node's entries.
 
@@ -118,30 +120,20 @@ class Verbs:
         misses: The number of keys answered without a value.
     """
 
-    def __init__(
-        self,
-        store: EntryStore,
-        tiering: Tiering,
-        lookup: Lookup,
-        walk: Walk,
-        purge: Purge,
-        replication: Replication,
-        outbox: Outbox,
-        reads: ReadCounts,
-        declines_fill: Callable[[bytes, int], bool],
-    ) -> None:
-        self._store = store
-        self._change_log = store.change_log
-        self._tiering = tiering
-        self._lookup = lookup
-        self._walk = walk
-        self._purge = purge
-        self._replication = replication
-        self._outbox = outbox
+    _store: EntryStore
+    _tiering: Tiering
+    _lookup: Lookup
+    _walk: Walk
+    _purge: Purge
+    _replication: Replication
+    _outbox: Outbox
+    _reads: ReadCounts
+    _declines_fill: Callable[[bytes, int], bool]
+
+    def __post_init__(self) -> None:
+        self._change_log = self._store.change_log
         self._counting: dict[int, Mark] = {}  # the newest marks, by version
         self.hits = [0, 0, 0, 0]
-        self._reads = reads
-        self._declines_fill = declines_fill
         self.misses = self._cold_bytes = self._stored = self._not_stored = self._deleted = 0
 
     def handle(

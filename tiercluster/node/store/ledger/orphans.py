@@ -13,6 +13,7 @@ an ordinary entry of the same version. See docs/design/large-values.md#removal.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 from math import inf
 from typing import NamedTuple
 
@@ -51,6 +52,7 @@ class _Orphan(NamedTuple):
     kept_s: float
 
 
+@dataclass(eq=False, repr=False)
 class Orphans(Job):
     """Finds persistent metadata entries whose values are gone, and makes them expire.
 
@@ -61,24 +63,18 @@ class Orphans(Job):
         view: Identifies this process, whose token picks the slot at which the search begins.
     """
 
-    def __init__(
-        self,
-        view: MapView,
-        store: EntryStore,
-        reads: BlockReads,
-        collector: Collector,
-        peers: PeerRequests,
-    ) -> None:
-        self._node = view.node
-        self._store = store
-        self._reads = reads
-        self._collector = collector
-        self._peers = peers
+    _view: MapView
+    _store: EntryStore
+    _reads: BlockReads
+    _collector: Collector
+    _peers: PeerRequests
+
+    def __post_init__(self) -> None:
         self._task = Task()
         self._is_reading = False
         # The slot and word at which the next page begins. If each process began at the first slot,
         # the later ones would never have their turn on a node that is restarted often.
-        self._position = xxh32_intdigest(view.token.encode()) % SLOTS, 0
+        self._position = xxh32_intdigest(self._view.token.encode()) % SLOTS, 0
         self._commit = 0
         self._changed_at = -inf
         self._retired = 0
@@ -159,7 +155,7 @@ class Orphans(Job):
             return
         # By a request, so that it passes the gate, and is replicated like any other write.
         retire = Retire(*zip(*orphans, strict=True))
-        (reply,) = yield [ask(self._peers, self._node, Kind.RETIRE, retire)]
+        (reply,) = yield [ask(self._peers, self._view.node, Kind.RETIRE, retire)]
         if reply is not None and isinstance(reply.fields, Flags):
             self._last_retired = sum(reply.fields.found)
             self._retired += self._last_retired

@@ -153,6 +153,7 @@ class _Held:
     until: float
 
 
+@dataclass(eq=False, repr=False)
 class LedgerWriter(Job):
     """Commits changes to the ledger in batches.
 
@@ -169,43 +170,29 @@ class LedgerWriter(Job):
         commits: Counts the successful commits.
     """
 
-    def __init__(
-        self,
-        view: MapView,
-        store: EntryStore,
-        queue: ColdQueue,
-        recovery: Recovery,
-        lookup: Lookup,
-        wall: WallClock,
-        outbox: Outbox,
-        header: Callable[[float], NewHeader | None],
-        is_starting: Callable[[], bool],
-        background: BackgroundBudget,
-        on_evicted: Callable[[Keys], None],
-        on_settled: Callable[[], None],
-        before_commit: Callable[[], None],
-    ) -> None:
-        self._view = view
-        self._store = store
-        self._queue = queue
-        self._recovery = recovery
-        self._lookup = lookup
-        self._wall = wall
-        self._outbox = outbox
-        self._table = store.ledger
-        self._budget = store.budget
-        self._header = header
-        self._is_starting = is_starting
-        self._on_evicted = on_evicted
-        self._on_settled = on_settled
-        self._before_commit = before_commit
-        self._background = background
-        self._homing = background.lane()
-        self._sweeping = background.lane()
+    _view: MapView
+    _store: EntryStore
+    _queue: ColdQueue
+    _recovery: Recovery
+    _lookup: Lookup
+    _wall: WallClock
+    _outbox: Outbox
+    _header: Callable[[float], NewHeader | None]
+    _is_starting: Callable[[], bool]
+    _background: BackgroundBudget
+    _on_evicted: Callable[[Keys], None]
+    _on_settled: Callable[[], None]
+    _before_commit: Callable[[], None]
+
+    def __post_init__(self) -> None:
+        self._table = self._store.ledger
+        self._budget = self._store.budget
+        self._homing = self._background.lane()
+        self._sweeping = self._background.lane()
         # Persistent entries have piled up in other tiers during an outage of the disk.
         self._has_backlog = False
         # A new ledger numbers its commits unlike any other, so that the number identifies it.
-        self._table.number_commits_from(xxh32_intdigest(view.token.encode()) << 30 | 1)
+        self._table.number_commits_from(xxh32_intdigest(self._view.token.encode()) << 30 | 1)
         self._shrinks_in = 0  # the first commit that has to shrink the files
         self._found_commits = 0, 0
         self._lifetime = -1  # the table's ``lifetime`` at the last successful commit

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator
+from dataclasses import dataclass
 from itertools import chain, count, islice
 from math import ceil, inf
 
@@ -59,6 +60,7 @@ SOUGHT_PARTS = 2  # parts of a value that are looked for in a round
 Entry = tuple[int, bytes] | None  # flags and value; None: it is gone
 
 
+@dataclass(eq=False, repr=False)
 class Collector:
     """The garbage collector for large values. It runs routinely, and at once if room is needed.
 
@@ -66,21 +68,14 @@ class Collector:
         owner_of: Returns the owner of a slot, or "" if there is none.
     """
 
-    def __init__(
-        self,
-        table: PartTable,
-        files: PartFiles,
-        replicator: Replicator,
-        peers: PeerRequests,
-        owner_of: Callable[[int], str],
-        missing: Missing,
-    ) -> None:
-        self._missing = missing
-        self._table = table
-        self._files = files
-        self._replicator = replicator
-        self._peers = peers
-        self._owner_of = owner_of
+    _table: PartTable
+    _files: PartFiles
+    _replicator: Replicator
+    _peers: PeerRequests
+    _owner_of: Callable[[int], str]
+    _missing: Missing
+
+    def __post_init__(self) -> None:
         self._routine = Task()
         self._hurried = Task()
         self._first_tick_at = inf
@@ -89,7 +84,7 @@ class Collector:
         self._changed_at = -inf
         self._clean_since = -inf
         self._hurried_at = 0.0  # when the last hurried round began
-        self._samples = _samples_of(table)
+        self._samples = _samples_of(self._table)
         self._garbage = 0.0  # the share of the last sample's bytes that had ended
         self._clean_until = 0  # in terms of `PartTable.changes`
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
 from typing import NamedTuple
@@ -55,6 +55,7 @@ class Moving(NamedTuple):
     part: Part
 
 
+@dataclass(eq=False, repr=False)
 class PartFiles:
     """Keeps the files of parts consistent with their in-memory table.
 
@@ -67,28 +68,21 @@ class PartFiles:
         needs_check: Files may be missing, so the scrub should look for all of them.
     """
 
-    def __init__(
-        self,
-        view: MapView,
-        store: EntryStore,
-        queue: ColdQueue,
-        recovery: Recovery,
-        is_starting: Callable[[], bool],
-        on_damage: Callable[[list[bytes]], None],
-    ) -> None:
-        self._view = view
-        self._store = store
-        self._queue = queue
-        self._recovery = recovery
-        self._table = store.parts
-        self._tier = store.tier_health.tiers[COLD]
-        self.is_starting = is_starting
+    _view: MapView
+    _store: EntryStore
+    _queue: ColdQueue
+    _recovery: Recovery
+    is_starting: Callable[[], bool]
+    _on_damage: Callable[[list[bytes]], None]
+
+    def __post_init__(self) -> None:
+        self._table = self._store.parts
+        self._tier = self._store.tier_health.tiers[COLD]
         self._placement: Placement | None = None
         self._list_at = 0.0
         self._is_syncing = False
         self._listed: Iterator[re.Match[bytes]] | None = None  # names that are not compared yet
         self.needs_check = False
-        self._on_damage = on_damage
         self.moving: dict[int, Moving] = {}
         self._has_channels = False  # whether the cold process has ever had one
         self.unlinking = 0  # the number of delete commands in flight

@@ -50,6 +50,7 @@ class _Answer:
     latest: float
 
 
+@dataclass(eq=False, repr=False)
 class Inliner(Job):
     """Reads files into answers.
 
@@ -58,19 +59,13 @@ class Inliner(Job):
         note_hit: Counts a read of the value with this id.
     """
 
-    def __init__(
-        self,
-        table: PartTable,
-        files: PartFiles,
-        outbox: Outbox,
-        has_place: Callable[[Sender, float], bool],
-        note_hit: Callable[[bytes, float], None],
-    ) -> None:
-        self._table = table
-        self._files = files
-        self._outbox = outbox
-        self._has_place = has_place
-        self._note_hit = note_hit
+    _table: PartTable
+    _files: PartFiles
+    _outbox: Outbox
+    _has_place: Callable[[Sender, float], bool]
+    _note_hit: Callable[[bytes, float], None]
+
+    def __post_init__(self) -> None:
         self._reading: list[_Answer] = []  # until the disk answers, even if they have been sent
         # By the file and its manifest's entry; the least recently read first.
         self._kept: dict[tuple[HeldPart, bytes], bytes] = {}

@@ -136,6 +136,7 @@ def _is_small(part: Part) -> bool:
     return part.size_bytes <= bytes_of(1)
 
 
+@dataclass(eq=False, repr=False)
 class Replicator:
     """Replicates this node's parts (the files of large values) to the members that lack them.
 
@@ -144,22 +145,15 @@ class Replicator:
     ``usual_holders``, see `TemporaryReplicas`.
     """
 
-    def __init__(
-        self,
-        view: MapView,
-        table: PartTable,
-        files: PartFiles,
-        peers: PeerRequests,
-        usual_holders: UsualHolders,
-        rule: SecondCopies,
-        background: BackgroundBudget,
-    ) -> None:
-        self._view = view
-        self._table = table
-        self._files = files
-        self._peers = peers
-        self._usual_holders = usual_holders
-        self._rule = rule
+    _view: MapView
+    _table: PartTable
+    _files: PartFiles
+    _peers: PeerRequests
+    _usual_holders: UsualHolders
+    _rule: SecondCopies
+    _background: BackgroundBudget
+
+    def __post_init__(self) -> None:
         self._task = Task()
         self._round_at = 0.0
         self._copiers = [Task() for _ in range(MAX_SMALL_COPIES)]
@@ -176,10 +170,7 @@ class Replicator:
         self._awaited: Sequence[tuple[str, ...]] = ()  # the holders for which copies were put off
         self._detours = Detours()
         self._channels = IdleChannels[bytes](lambda name: None)  # the cold process closes them
-        self._lane = background.lane()
-        self._has_clients = background.has_clients
-        self._copied = background.copied
-        self._progress = background.progress
+        self._lane = self._background.lane()
         self._pass = _Pass()
         self._rests_until = 0.0  # the end of the pause that receivers of copies have asked for
         self._version = 0
@@ -427,7 +418,7 @@ class Replicator:
                 if held in table:
                     self._decide(held, placement, states)
             if self._is_leaving and any(held not in table.unverified for held in due):
-                self._progress.advance("parts", self.pending)
+                self._background.progress.advance("parts", self.pending)
             self._pass.seen_bytes += sum([room_for(held.part) for held in due])
             self._pass.lacking_bytes += self._ordered_bytes
         self._start_copies(self._task.now)
@@ -566,17 +557,17 @@ class Replicator:
     def _copy_all(self, task: Task) -> Steps[None]:
         while self._to_copy and task.now >= max(self._lane.due, self._rests_until):
             node, held = next(iter(self._to_copy))
-            is_light = _is_small(held.part) and not self._has_clients(task.now)
+            is_light = _is_small(held.part) and not self._background.has_clients(task.now)
             if not (is_light or task in self._copiers[:MAX_COPIES]):
                 return
             evicts = self._to_copy.pop((node, held))
             version = self._view.version
             state = yield from self._copy(task, node, held, evicts)
             if state == PartState.STORED:
-                self._copied.add(held.part.size_bytes, task.now)
+                self._background.copied.add(held.part.size_bytes, task.now)
                 self._lane.spend(work_of_part(held.part), task.now)
                 if self._is_leaving:
-                    self._progress.advance(("part", node, held.part), 0)
+                    self._background.progress.advance(("part", node, held.part), 0)
             else:
                 self._lane.spend(FILE_S, task.now)
             is_enough = self._is_leaving and not self._awaits_stand_ins

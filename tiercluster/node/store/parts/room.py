@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict
 from collections.abc import Callable
+from dataclasses import dataclass
 from itertools import takewhile
 from math import inf
 from operator import attrgetter
@@ -52,6 +53,7 @@ MAX_WAITING = 1024  # parts
 BATCH_SHARE = 64
 
 
+@dataclass(eq=False, repr=False)
 class Room:
     """Decides whether a part fits on the disk, and evicts for it.
 
@@ -59,23 +61,16 @@ class Room:
         are_moving: Tells whether parts may still have to be sent to other members.
     """
 
-    def __init__(
-        self,
-        view: MapView,
-        store: EntryStore,
-        collector: Collector,
-        outbox: Outbox,
-        are_moving: Callable[[], bool],
-        extras: ExtraCopies,
-    ) -> None:
-        self._extras = extras
-        self._view = view
-        self._collector = collector
-        self._outbox = outbox
-        self._table = store.parts
-        self._budget = store.budget
-        self._store = store
-        self._are_moving = are_moving
+    _view: MapView
+    _store: EntryStore
+    _collector: Collector
+    _outbox: Outbox
+    _are_moving: Callable[[], bool]
+    _extras: ExtraCopies
+
+    def __post_init__(self) -> None:
+        self._table = self._store.parts
+        self._budget = self._store.budget
         # The times of the first and the last request for room; None stands for the log.
         self._waiting = OrderedDict[Part | None, tuple[float, float]]()
         self._wanted_until = self._loading_at = 0.0
