@@ -13,7 +13,7 @@ to see it return. The marked member then says itself whether it has kept its row
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -260,7 +260,7 @@ class Losses(Job):
             self._parts.collector.end(id, "large_values_lost")
 
 
-def _absent_holders(tier_map: TierMap, slots: set[int]) -> Iterator[set[str]]:
+def _absent_holders(tier_map: TierMap, slots: Iterable[int]) -> Iterator[set[str]]:
     """Yield for each slot the absent members that would hold it if they were back."""
     ring = ring_of(tier_map)
     absent = {m.id for m in tier_map.present if m.may_keep_last_copies}

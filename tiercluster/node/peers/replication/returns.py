@@ -74,7 +74,7 @@ class Returns(Job):
         slots = self._completeness.passed_over
         if not slots or not store.has_entries_out:
             return set()
-        gone = slots.difference(store.kept)
+        gone = set(slots).difference(store.kept)
         self._completeness.end_passed_over(gone)
         self._state.count_lost(gone)
         kept = gone if self._view.me in self._view.map.serving else set()

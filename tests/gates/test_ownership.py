@@ -1,0 +1,65 @@
+"""The check that only the module of a class changes its fields."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+from tests import ROOT
+from tiercluster.node.shard.engine import ShardEngine
+from tiercluster.node.settings import NodeSettings
+
+from .ownership import SLOT_STATE
+
+OWNER = """
+class Completeness:
+    def __init__(self) -> None:
+        self.count = 0
+        self.incomplete: set[int] = set()
+        self.thinned: dict[int, int] = {}
+
+def reset(completeness: Completeness) -> None:
+    completeness.count = 0
+    completeness.incomplete.clear()
+"""
+USER = """
+from tiercluster.node.store.owner import Completeness
+
+class Other:
+    count = 0
+
+def use(completeness: Completeness, other: Other) -> None:
+    other.count = completeness.count + len(completeness.incomplete - {1}) + completeness.thinned[1]
+    completeness.count = 1  # refused
+    completeness.count += 1  # refused
+    _, completeness.count = 1, 2  # refused
+    completeness.incomplete |= {1}  # refused
+    completeness.incomplete.add(1)  # refused
+    alias = completeness.thinned
+    alias[1] = 1  # refused
+"""
+
+
+def test_only_changes_from_another_module_fail_the_check(tmp_path: Path) -> None:
+    folder = tmp_path / "tiercluster" / "node" / "store"
+    folder.mkdir(parents=True)
+    (folder / "owner.py").write_text(OWNER)
+    (folder / "user.py").write_text(USER)
+    (plugin,) = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["mypy"]["plugins"]
+    (tmp_path / "mypy.ini").write_text(f"[mypy]\nplugins = {ROOT / plugin}\n")
+    command = [sys.executable, "-m", "mypy", "--explicit-package-bases", "tiercluster"]
+    output = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True).stdout
+    lines = enumerate(USER.splitlines(), 1)
+    refused = {("user", str(number)) for number, line in lines if line.endswith("# refused")}
+    assert set(re.findall(r"(\w+)\.py:(\d+): error", output)) == refused, output
+
+
+def test_the_read_only_fields_exist() -> None:
+    """Otherwise a field would escape the check by being renamed."""
+    store = ShardEngine(NodeSettings(), "boot").store
+    owners = {type(owner).__name__: owner for owner in (store, store.completeness, store.ledger)}
+    for class_name, fields in SLOT_STATE.items():
+        assert vars(owners[class_name]).keys() >= set(fields)
