@@ -60,6 +60,7 @@ from .excuses import Excuses
 from .internals import has_memory_fault
 from .misses import Misses
 from .promises import INF, Call, Promises, Violation
+from .slots import judge_slots
 
 if TYPE_CHECKING:
     from tests.simulation.models.node_model import SimNode
@@ -252,6 +253,7 @@ class Checkers:
         self._judge_owners(node)
         self.copies.looked_at(node, has_new_map)
         self.misses.stepped()
+        judge_slots(node.name, core.engine.store)
 
     def _judge_map(self, node: SimNode, old: TierMap, new: TierMap) -> None:
         self._loop.note(node.name, f"uses map {new.version}")

@@ -5,9 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from tests.simulation.checkers.misses import ABSENT, COMPLETE, LOST
+from tests.simulation.checkers.slots import LEGAL_STATE
 from tiercluster.cluster.protocol import routing
 from tiercluster.cluster.protocol.messages import OK, Flags
 from tiercluster.node.peers.replication import replica_reads
+from tiercluster.node.store.entries.completeness import Completeness
 from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.entries.sweep import Purge
 from tiercluster.node.store.entries.tiering import Tiering
@@ -37,6 +39,15 @@ def _empties_slots(original: Any) -> Any:
         return original(self, prefix, slots, *rest)
 
     return clear
+
+
+def _stays_due(original: Any) -> Any:
+    def complete(self: Completeness, *args: Any) -> None:
+        due = dict(self.backfillable)
+        original(self, *args)
+        self.backfillable = due
+
+    return complete
 
 
 def _disk_goes_unnoticed(original: Any) -> Any:
@@ -125,4 +136,7 @@ LOSS_BUGS: dict[str, Bug] = {
         wrapped(Verbs, "touch", _unknown_is_absent), 2, ABSENT, LOST
     ),
     "a scan lists only hot": _of_users(wrapped(Walk, "_own_keys", _lists_only_hot), 0, LOST),
+    "a complete slot stays due for a backfill": _of_users(
+        wrapped(Completeness, "complete", _stays_due), 0, LEGAL_STATE
+    ),
 }

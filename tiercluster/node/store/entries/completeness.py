@@ -1,4 +1,8 @@
-"""Which slots may lack entries on this node, and what is being done about that."""
+"""Which slots may lack entries on this node, and what is being done about that.
+
+A slot is in ``incomplete`` exactly if it is in ``backfillable``, in ``postponed`` or in both. See
+docs/internals/protocol.md#the-state-of-a-slot.
+"""
 
 from __future__ import annotations
 

@@ -11,6 +11,9 @@ leaves the index only after the disk has removed it, or by a change that makes i
 until the next commit. Answers about dirty keys are held (`ledger/writer.py`).
 
 A new process reads the index back a few slots at a time. Changes to the other slots are *deferred*.
+
+A slot in ``wanted`` or ``deferred`` is always in ``unloaded``, and one in ``restoring`` is always
+in ``suspended``. See docs/internals/protocol.md#the-state-of-a-slot.
 """
 
 from __future__ import annotations
