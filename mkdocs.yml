@@ -135,6 +135,18 @@ nav:
   - Internals:
       - Architecture: internals/architecture.md
       - Protocol: internals/protocol.md
+      - Stories:
+          - Overview: internals/stories/README.md
+          - internals/stories/01-a-disk-fails.md
+          - internals/stories/02-a-drain.md
+          - internals/stories/03-a-busy-disk.md
+          - internals/stories/04-a-frozen-owner.md
+          - internals/stories/05-a-replica-out-of-sync.md
+          - internals/stories/06-a-full-stop.md
+          - internals/stories/07-a-crash-of-all.md
+          - internals/stories/08-a-void-ledger.md
+          - internals/stories/09-a-disk-returns.md
+          - internals/stories/10-arrears.md
       - Simulation: internals/simulation.md
   - Design:
       - Overview: design/README.md

@@ -20,7 +20,7 @@ from tests import ROOT
 from .process import WAIT_TIMEOUT_S
 
 DOCS = ROOT / "docs"
-FOR_CONTRIBUTORS = {*DOCS.glob("internals/*.md"), *DOCS.glob("design/*.md")}
+FOR_CONTRIBUTORS = {*DOCS.glob("internals/**/*.md"), *DOCS.glob("design/*.md")}
 USER_PAGES = sorted({*DOCS.rglob("*.md")} - FOR_CONTRIBUTORS)
 WITH_EXAMPLES = [ROOT / "README.md", *USER_PAGES]
 

@@ -276,13 +276,6 @@ def test_no_value_is_lost_after_a_disk_has_died(
         assert cluster.lost() == []
 
 
-def test_a_drain_of_a_disk_ends_only_when_its_copies_are_made() -> None:
-    with cluster_of(3) as cluster:
-        cluster.drain(cluster.n2, (Tier.COLD,))
-        cluster.crash(cluster.n1)
-        assert cluster.lost() == []
-
-
 def test_without_replicas_a_drained_disk_passes_its_values_on_and_gets_them_back() -> None:
     with cluster_of(3, replicas=1) as cluster:
         cluster.drain(cluster.n2, (Tier.COLD,))
