@@ -222,19 +222,19 @@ class EtcdDriver:
 
     def __init__(self, log: MapLog, now: float) -> None:
         self._log = log
-        self._barriers: list[tuple[str, float]] = []  # token and deadline
+        self._barriers: list[tuple[str, float]] = []  # id and deadline
         self._status: LeaderStatus | None = None
         self._sick = ""
         self._report_at = 0.0
         self._well_at = now
         self.pause_s = 0.0  # until the next try; 0 unless the last one has failed
 
-    def barrier(self, token: str, requested_at: float) -> None:
+    def barrier(self, barrier_id: str, requested_at: float) -> None:
         """Request a `BarrierDone` event for when all earlier commits have been applied here.
 
         The next successful read completes the barrier, because reads are linearizable.
         """
-        self._barriers.append((token, requested_at + BARRIER_S))
+        self._barriers.append((barrier_id, requested_at + BARRIER_S))
 
     def exchange(self, entry_id: str, frames: list[bytes]) -> list[ConsensusEvent[MapState]]:
         """Append the encoded commands to the command log in etcd, and then read its new entries.
@@ -273,9 +273,9 @@ class EtcdDriver:
         return events
 
     def _end_barriers(self, due_by: float, ok: bool) -> list[BarrierDone]:
-        ended = [token for token, deadline in self._barriers if deadline <= due_by]
+        ended = [barrier_id for barrier_id, deadline in self._barriers if deadline <= due_by]
         self._barriers = [barrier for barrier in self._barriers if barrier[1] > due_by]
-        return [BarrierDone(token, ok) for token in ended]
+        return [BarrierDone(barrier_id, ok) for barrier_id in ended]
 
     def _new_status(self, status: LeaderStatus) -> list[LeaderStatus]:
         last, self._status = self._status, status

@@ -189,7 +189,7 @@ class ReplicationReceiver:
         if core is None or core.view.map.version != self.newest_map.version:
             return False
         me = self.newest_map.member(node.name)
-        is_ours = me is not None and me.process == core._ownership._token
+        is_ours = me is not None and me.process == core._ownership._process_id
         return me is not None and is_ours and me.state is NodeState.UP
 
     def are_kept_beside(self, victims: tuple[str, ...]) -> bool:

@@ -171,12 +171,12 @@ class Durability:
         state.maps = deque()
         self.lose_replicas(node.name)
         self.disks.process_ended(node)
-        self._ended.add(node.token)
+        self._ended.add(node.process_id)
         (self._crashed.discard if node.disk.marker else self._crashed.add)(node.name)
         if not any(other.is_up for other in nodes):
             self._last_processes = set(self._ended)
         if not self._has_majority(nodes):
-            self._stalled = self._ended | {other.token for other in nodes}
+            self._stalled = self._ended | {other.process_id for other in nodes}
 
     def _note_arrears(self, node: SimNode, state: _Node) -> None:
         if node.has_crashed:

@@ -289,7 +289,9 @@ class Excuses:
         for node in self.nodes:
             was = old.member(node.name)
             member = new.member(node.name)
-            if not (was and member and was.has_tier and node.is_up and was.process == node.token):
+            if not (
+                was and member and was.has_tier and node.is_up and was.process == node.process_id
+            ):
                 continue
             is_ousted = member.state is NodeState.DOWN or member.out_of_sync_version == new.version
             if is_ousted and not internals.has_let_go(node):
@@ -333,7 +335,7 @@ class Excuses:
         assert node.core is not None
         believed = node.core.view.map
         me = believed.member(node.name)
-        if believed.copies > 1 or me is None or me.process != node.token:
+        if believed.copies > 1 or me is None or me.process != node.process_id:
             return
         for number in self._slots.keys() & map(slot_of, keys):
             slot = self._slots[number]

@@ -241,7 +241,11 @@ class IntactDisks:
 
     def _is_member(self, node: SimNode) -> bool:
         member = self._map.member(node.name)
-        return member is not None and member.state is NodeState.UP and member.process == node.token
+        return (
+            member is not None
+            and member.state is NodeState.UP
+            and member.process == node.process_id
+        )
 
     def _lose_record(self, name: str) -> None:
         self._give_up_all(Reason.RECORD_LOST, lambda _, copy: name in copy.servers)

@@ -355,14 +355,14 @@ class ColdModel:
         match command:
             case ColdWrite():
                 return self._write(command, took_s)
-            case ColdTrim(token, capacity_bytes):
-                return self._write(ColdWrite(token, (), capacity_bytes), took_s)
+            case ColdTrim(request_id, capacity_bytes):
+                return self._write(ColdWrite(request_id, (), capacity_bytes), took_s)
             case ColdRead():
                 return self._read(command, took_s)
-            case ColdProbe(token, is_routine=True):
-                return self._done(token, self._failure_of_probe(), took_s)
-            case ColdProbe(token, _, commits):
-                return self._probe(token, range(*commits), took_s)
+            case ColdProbe(request_id, is_routine=True):
+                return self._done(request_id, self._failure_of_probe(), took_s)
+            case ColdProbe(request_id, _, commits):
+                return self._probe(request_id, range(*commits), took_s)
             case ColdOpen():
                 return self._open(command, took_s)
             case ColdClose():
@@ -403,11 +403,11 @@ class ColdModel:
     def _closed(self) -> Failure | None:
         return None if self._is_open else Failure(FailureKind.GONE, "the store is closed")
 
-    def _done(self, token: int, failure: Failure | None, took_s: float) -> ColdAnswer:
+    def _done(self, request_id: int, failure: Failure | None, took_s: float) -> ColdAnswer:
         failure = failure or self._closed()
-        return ColdFailed(token, failure, took_s) if failure else ColdDone(token, took_s)
+        return ColdFailed(request_id, failure, took_s) if failure else ColdDone(request_id, took_s)
 
-    def _probe(self, token: int, commits: range, took_s: float) -> ColdAnswer:
+    def _probe(self, request_id: int, commits: range, took_s: float) -> ColdAnswer:
         """Open a closed store, discarding any earlier process's log, and any other ledger."""
         failure = self._failure_of_probe()
         if failure is None and not self._is_open:
@@ -419,8 +419,8 @@ class ColdModel:
             self._is_known = True
             self.disk.marker = None
         if failure is None:
-            return ColdDone(token, took_s, not self.disk.blocks, self.disk.ledger is not None)
-        return self._done(token, failure, took_s)
+            return ColdDone(request_id, took_s, not self.disk.blocks, self.disk.ledger is not None)
+        return self._done(request_id, failure, took_s)
 
     def _write(self, write: ColdWrite, took_s: float) -> ColdAnswer:
         failure = self.failure(writes=True) or self._closed()
@@ -433,30 +433,32 @@ class ColdModel:
                 size_bytes + self.disk.used_bytes - self.disk.size_bytes
             )
         if failure is not None:
-            return ColdFailed(write.token, failure, took_s)
+            return ColdFailed(write.request_id, failure, took_s)
         blocks = self.disk.blocks
         for number, block in write.blocks:
             blocks.setdefault(number, block)
         self.disk.capacity_bytes = write.capacity_bytes
         while self.disk.size_bytes > write.capacity_bytes:
             self.disk.evicted(keys_in(blocks.pop(min(blocks))))
-        return ColdWritten(write.token, min(blocks, default=0), self.disk.size_bytes, took_s)
+        return ColdWritten(write.request_id, min(blocks, default=0), self.disk.size_bytes, took_s)
 
     def _read(self, read: ColdRead, took_s: float) -> ColdAnswer:
         blocks = tuple(self.disk.block(number, read.heads) for number in read.numbers)
         failure = self._closed() or self.failure(writes=False, reads=any(blocks))
         if failure is None:
-            return ColdBlocks(read.token, _PACKER.cut(blocks, read.ordinals, read.heads), took_s)
+            return ColdBlocks(
+                read.request_id, _PACKER.cut(blocks, read.ordinals, read.heads), took_s
+            )
         if failure.kind is FailureKind.CORRUPT:
-            return ColdBlocks(read.token, (None,) * len(blocks), took_s, failure)
-        return ColdFailed(read.token, failure, took_s)
+            return ColdBlocks(read.request_id, (None,) * len(blocks), took_s, failure)
+        return ColdFailed(read.request_id, failure, took_s)
 
     def _open(self, command: ColdOpen, took_s: float) -> ColdAnswer:
-        token = command.token
+        request_id = command.request_id
         failure = self.failure(writes=True)
         self._is_open = self._is_known = failure is None
         if failure is not None:
-            return ColdFailed(token, failure, took_s)
+            return ColdFailed(request_id, failure, took_s)
         disk = self.disk
         if command.wipe:
             disk.wipe()
@@ -465,7 +467,9 @@ class ColdModel:
             disk.empty_log()
         found = cbor2.dumps(disk.ledger.open(command.process, disk.verify)) if disk.ledger else b""
         index = disk.index if marker else b""
-        return ColdOpened(token, marker, index, min(disk.blocks, default=0), disk.size_bytes, found)
+        return ColdOpened(
+            request_id, marker, index, min(disk.blocks, default=0), disk.size_bytes, found
+        )
 
     def _close(self, close: ColdClose, took_s: float) -> ColdAnswer:
         failure = self.failure(writes=True) if self._is_open else None
@@ -476,15 +480,15 @@ class ColdModel:
                 file.is_synced = True
         self._is_open = False
         if failure is not None:
-            return ColdFailed(close.token, failure, took_s)
-        return ColdDone(close.token, took_s)
+            return ColdFailed(close.request_id, failure, took_s)
+        return ColdDone(close.request_id, took_s)
 
     # --- the ledger's thread --------------------------------------------------------------------
 
     def _pass_to_ledger(self, command: ColdLedgerCommand) -> None:
         hangs = Failure(FailureKind.TIMEOUT, "the ledger's last commit has not ended")
         if failure := self._closed() or (hangs if self._ledger_work else None):
-            self._tell(ColdFailed(command.token, failure, 0.0))
+            self._tell(ColdFailed(command.request_id, failure, 0.0))
             return
         self._ledger_work = work = self._at_ledger(command)
         run_thread(self._loop, work, lambda: self._host.is_running)
@@ -517,9 +521,9 @@ class ColdModel:
         self._ledger_work = None
         if isinstance(result, Failure):
             loop.note(self._host.name, f"fails a {type(command).__name__}: {result.kind}")
-            self._tell(ColdFailed(command.token, result, loop.now - began))
+            self._tell(ColdFailed(command.request_id, result, loop.now - began))
         else:
-            self._tell(ColdLedgerDone(command.token, cbor2.dumps(result)))
+            self._tell(ColdLedgerDone(command.request_id, cbor2.dumps(result)))
         self.resume()
 
     def _commit(self, commit: Commit) -> Committed | Failure:

@@ -65,8 +65,8 @@ class Seat:
     applied: int = 0
     told: LeaderStatus | None = None
     heard_at: float = 0.0  # when a leader with a majority was last heard
-    barriers: list[tuple[str, int]] = field(default_factory=list)  # committed: token and index
-    waiting: dict[str, None] = field(default_factory=dict)  # tokens not yet answered
+    barriers: list[tuple[str, int]] = field(default_factory=list)  # committed: id and index
+    waiting: dict[str, None] = field(default_factory=dict)  # ids not yet answered
     lags_until: float = 0.0
 
 
@@ -183,29 +183,29 @@ class Consensus:
         assert encode_command(command) == frame
         self._send(node, command, None)
 
-    def barrier(self, node: str, token: str) -> None:
+    def barrier(self, node: str, barrier_id: str) -> None:
         """Start a barrier, which ends in `BarrierDone`."""
         seat = self.seats[node]
         boot = seat.voter.boot
-        seat.waiting[token] = None
-        self._try_barrier(seat, boot, token)
-        self._loop.after(BARRIER_S, self._barrier_late, seat, boot, token)
+        seat.waiting[barrier_id] = None
+        self._try_barrier(seat, boot, barrier_id)
+        self._loop.after(BARRIER_S, self._barrier_late, seat, boot, barrier_id)
 
-    def _try_barrier(self, seat: Seat, boot: int, token: str) -> None:
-        if seat.voter.boot != boot or token not in seat.waiting:
+    def _try_barrier(self, seat: Seat, boot: int, barrier_id: str) -> None:
+        if seat.voter.boot != boot or barrier_id not in seat.waiting:
             return
         if self._is_running(seat.voter.name):
             name = seat.voter.name
-            self._send(name, Barrier(id=f"barrier:{token}", by=name), token)
-        self._loop.after(BARRIER_AGAIN_S, self._try_barrier, seat, boot, token)
+            self._send(name, Barrier(id=f"barrier:{barrier_id}", by=name), barrier_id)
+        self._loop.after(BARRIER_AGAIN_S, self._try_barrier, seat, boot, barrier_id)
 
-    def _send(self, node: str, command: Command, token: str | None) -> None:
+    def _send(self, node: str, command: Command, barrier_id: str | None) -> None:
         leader = self.leader
         if leader is None or not self._hears(node, leader) or self._loop.chance(self.losses):
             self._loop.note(node, f"proposes in vain: {type(command).__name__}")
             return
         delay_s = 0.001 if leader == node else self._network.delay(node, leader)
-        self._later(delay_s, self._arrive, node, command, token, self.term)
+        self._later(delay_s, self._arrive, node, command, barrier_id, self.term)
 
     def _later(
         self,
@@ -225,14 +225,14 @@ class Consensus:
         """Return whether an already proposed copy of the command may still be committed."""
         return self._under_way[command_id] > 0
 
-    def _arrive(self, node: str, command: Command, token: str | None, term: int) -> None:
+    def _arrive(self, node: str, command: Command, barrier_id: str | None, term: int) -> None:
         loop = self._loop
         self._came(command)
         if self.leader is None or self.term != term or not self.has_majority(self.leader):
             if loop.chance(self.late):
                 self._later(loop.uniform(0.05, LATEST_S), self._commit_late, node, command)
             return
-        self._later(loop.uniform(*COMMIT_S), self._commit, node, command, token)
+        self._later(loop.uniform(*COMMIT_S), self._commit, node, command, barrier_id)
         if loop.chance(self.doubles):
             self._later(loop.uniform(0.0, 1.0), self._commit_late, node, command)
 
@@ -243,11 +243,11 @@ class Consensus:
         else:
             self._append(node, command, None)
 
-    def _commit(self, node: str, command: Command, token: str | None) -> None:
+    def _commit(self, node: str, command: Command, barrier_id: str | None) -> None:
         self._came(command)
-        self._append(node, command, token)
+        self._append(node, command, barrier_id)
 
-    def _append(self, node: str, command: Command, token: str | None) -> None:
+    def _append(self, node: str, command: Command, barrier_id: str | None) -> None:
         if self.leader is None or not self.has_majority(self.leader):
             return
         before = self.state
@@ -255,8 +255,8 @@ class Consensus:
         self.log.append(command)
         self.states.append(after)
         self._committed(command, after)
-        if token is not None:
-            self.seats[node].barriers.append((token, len(self.log)))
+        if barrier_id is not None:
+            self.seats[node].barriers.append((barrier_id, len(self.log)))
         for seat in self.seats.values():
             if self._hears(self.leader, seat.voter.name):
                 delay_s = self._network.delay(self.leader, seat.voter.name)
@@ -289,16 +289,16 @@ class Consensus:
                     seat.voter.on_consensus_event(Applied(state))
                 before = state
         while seat.barriers and seat.barriers[0][1] <= seat.applied:
-            token, index = seat.barriers.pop(0)
-            if token in seat.waiting:
-                del seat.waiting[token]
+            barrier_id, index = seat.barriers.pop(0)
+            if barrier_id in seat.waiting:
+                del seat.waiting[barrier_id]
                 version = self.states[index].map.version
-                seat.voter.on_consensus_event(BarrierDone(token, ok=True, version=version))
+                seat.voter.on_consensus_event(BarrierDone(barrier_id, ok=True, version=version))
 
-    def _barrier_late(self, seat: Seat, boot: int, token: str) -> None:
-        if seat.voter.boot == boot and token in seat.waiting:
-            del seat.waiting[token]
-            seat.voter.on_consensus_event(BarrierDone(token, ok=False))
+    def _barrier_late(self, seat: Seat, boot: int, barrier_id: str) -> None:
+        if seat.voter.boot == boot and barrier_id in seat.waiting:
+            del seat.waiting[barrier_id]
+            seat.voter.on_consensus_event(BarrierDone(barrier_id, ok=False))
 
     def _on_disk(self, seat: Seat, saved: MapState) -> int:
         """Choose how many commands a new process recovers from its snapshot and journal."""
@@ -334,8 +334,8 @@ class Consensus:
         """Return the reason why not all voters vote yet; empty if they do."""
         return ""
 
-    def use_voters(self, name: str, state: MapState, token: str) -> None:
-        """Record that the process ``token`` of this node has learned the voters."""
+    def use_voters(self, name: str, state: MapState, process_id: str) -> None:
+        """Record that the process ``process_id`` of this node has learned the voters."""
 
     def set_subscribed(self, name: str, is_subscribed: bool) -> None:
         """Set whether this node gets its maps from another member instead of its Raft worker."""

@@ -27,21 +27,21 @@ class ControlSeat:
     def __init__(self, start: Start, node: SimNode, consensus: Consensus, world_loop: Loop) -> None:
         self._node = node
         self._name = node.name
-        self._token = node.token
+        self._process_id = node.process_id
         self._consensus = consensus
         self._note = world_loop.note
         self._count = 0
-        jitter = Random(node.token).random
-        secret = Random(node.token).randbytes(16) if node.has_hash_secret else b""
+        jitter = Random(node.process_id).random
+        secret = Random(node.process_id).randbytes(16) if node.has_hash_secret else b""
         self.coordinator = Coordinator(
-            start.settings, node.token, self._new_id, jitter, node.clock(), start.saved, secret
+            start.settings, node.process_id, self._new_id, jitter, node.clock(), start.saved, secret
         )
         both: Any = self
         self.loop = ControlLoop(self.coordinator, both, both)
 
     def _new_id(self) -> str:
         self._count += 1
-        return f"{self._token}:{self._count}"
+        return f"{self._process_id}:{self._count}"
 
     def tell_shard(self, order: ShardOrder) -> bool:
         self._node.shard.order(order)
@@ -57,8 +57,8 @@ class ControlSeat:
     def propose(self, frame: bytes) -> None:
         self._consensus.propose(self._name, frame)
 
-    def barrier(self, token: str) -> None:
-        self._consensus.barrier(self._name, token)
+    def barrier(self, barrier_id: str) -> None:
+        self._consensus.barrier(self._name, barrier_id)
 
     def subscribe_to_feed(self, state: MapState, first: str, anew: bool) -> None:
         if any(member.id != self._name for member in state.map.members):
@@ -71,4 +71,4 @@ class ControlSeat:
         pass  # the model does not say which member a node follows
 
     def use_voters(self, state: MapState, is_ours: bool) -> None:
-        self._consensus.use_voters(self._name, state, self._token)
+        self._consensus.use_voters(self._name, state, self._process_id)

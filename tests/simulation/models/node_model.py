@@ -120,13 +120,13 @@ class SimNode:
         self._loop.note(self.name, f"starts, process {self.boot}")
         self.is_up = self.is_running = True
         self._is_asked_to_stop = False
-        token = self.token
+        process_id = self.process_id
         settings = start.settings
         now = self.clock()
         self._to_control: deque[ControlMessage] = deque()
         self._control_due = self._is_held_up = False
         self._control_at = 0.0
-        self.core = ShardCore(settings, token, now)
+        self.core = ShardCore(settings, process_id, now)
         self.shard = ShardSeat(
             self.core, self, self._loop, self._network, self._checkers, self._uses_wire
         )
@@ -139,7 +139,7 @@ class SimNode:
         )
         self.core.reports.direct_port = self.direct_port
         if self.channels:
-            self.core.engine.parts.use_offer(ChannelOffer(1, token.encode()))
+            self.core.engine.parts.use_offer(ChannelOffer(1, process_id.encode()))
         watch_reads(self.core, lambda place: self._checkers.read(self, place))
         watch_declines(self.core, self._checkers.excuses.evicted)
         watch_ledger(
@@ -159,7 +159,7 @@ class SimNode:
         return plan_start(self.settings, found)
 
     @property
-    def token(self) -> str:
+    def process_id(self) -> str:
         """Names this process."""
         return f"{self.name}-{self.boot}"
 
@@ -360,7 +360,7 @@ class SimNode:
     def is_stable_process(self) -> bool:
         """Whether this process runs, and is the one that the newest map has as UP."""
         member = self._consensus.state.map.member(self.name)
-        is_known = member is not None and member.process == self.token
+        is_known = member is not None and member.process == self.process_id
         return self.is_up and is_known and self.is_stable_member
 
     @property

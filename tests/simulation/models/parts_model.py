@@ -74,7 +74,7 @@ class PartsModel:
     """Carries out the cold process's commands about parts.
 
     Attributes:
-        sockets: The connections that the shard has passed on, by the token of their command.
+        sockets: The connections that the shard has passed on, by the request id of their command.
     """
 
     def __init__(
@@ -87,8 +87,8 @@ class PartsModel:
         self._loop = network.loop
         self._host = host
         self._in_order: deque[ColdMovePart | ColdRemoveParts | ColdListParts] = deque()
-        self._threads: dict[int, Thread[None]] = {}  # by the token of their first command
-        self._created: dict[int, bytes | Failure] = {}  # by the token of the transfer
+        self._threads: dict[int, Thread[None]] = {}  # by the request id of their first command
+        self._created: dict[int, bytes | Failure] = {}  # by the request id of the transfer
         self.sockets: dict[int, End] = {}
         self._idle = IdleChannels(End.close)
 
@@ -100,19 +100,19 @@ class PartsModel:
         assert not isinstance(command, ColdCutChannels), "no world has credentials"
         if failure is not None:
             self._answer(command, failure)
-            self._hang_up(command.token)
+            self._hang_up(command.request_id)
         elif isinstance(command, ColdMovePart):
             if command.creates:
-                self._queue_in_order(-command.token, command)
-            self._start(command.token, self._transfer(command))
+                self._queue_in_order(-command.request_id, command)
+            self._start(command.request_id, self._transfer(command))
         elif isinstance(command, ColdCheckParts):
             names = [read_part(packed).name for packed in cbor2.loads(command.parts)]
             missing = bytes([name not in self._disk.files for name in names])
             self._answer(command, self._cold.failure(writes=False) or missing)
         elif isinstance(command, ColdSyncParts):
-            self._start(command.token, self._sync(command))
+            self._start(command.request_id, self._sync(command))
         else:
-            self._queue_in_order(command.token, command)
+            self._queue_in_order(command.request_id, command)
 
     def _queue_in_order(
         self, thread: int, command: ColdMovePart | ColdRemoveParts | ColdListParts
@@ -124,36 +124,36 @@ class PartsModel:
     def interrupt(self) -> None:
         """Break the channels of the transfers under way, and the idle ones."""
         self._idle.expire(inf)
-        for token in self._threads:
-            self._hang_up(token)
+        for request_id in self._threads:
+            self._hang_up(request_id)
 
     def die(self) -> None:
         self._idle.expire(inf)
-        for token in list(self.sockets):
-            self._hang_up(token)
+        for request_id in list(self.sockets):
+            self._hang_up(request_id)
         while self._threads:
             self._threads.popitem()[1].close()
         self._in_order.clear()
 
-    def _start(self, token: int, work: Thread[None]) -> None:
+    def _start(self, request_id: int, work: Thread[None]) -> None:
         def thread() -> Thread[None]:
             yield from work
-            del self._threads[token]
+            del self._threads[request_id]
             self._cold.resume()
 
-        self._threads[token] = started = thread()
+        self._threads[request_id] = started = thread()
         self._loop.after(0.0, run_thread, self._loop, started, lambda: self._host.is_running)
 
-    def _hang_up(self, token: int) -> None:
-        if end := self.sockets.pop(token, None):
+    def _hang_up(self, request_id: int) -> None:
+        if end := self.sockets.pop(request_id, None):
             end.close()
 
     def _answer(self, command: ColdPartCommand, outcome: bytes | Failure) -> None:
         if isinstance(outcome, Failure):
             self._note(f"fails a {type(command).__name__}: {outcome.kind}")
-            self._tell(ColdFailed(command.token, outcome, 0.0))
+            self._tell(ColdFailed(command.request_id, outcome, 0.0))
         else:
-            self._tell(ColdPartDone(command.token, outcome))
+            self._tell(ColdPartDone(command.request_id, outcome))
 
     def _note(self, what: str) -> None:
         self._loop.note(self._host.name, what)
@@ -167,7 +167,7 @@ class PartsModel:
             failure = self._cold.failure(writes=isinstance(command, ColdMovePart))
             outcome = failure or self._change(command)
             if isinstance(command, ColdMovePart):
-                self._created[command.token] = outcome
+                self._created[command.request_id] = outcome
             else:
                 self._answer(command, outcome)
 
@@ -214,32 +214,34 @@ class PartsModel:
             if end and (order.to or order.is_write):
                 end.send(MAGIC) if order.is_write else (yield from end.receive(IDLE_S))
             self._answer(order, b"" if end or order.is_write else order.head + data + order.tail)
-            if kept := self.sockets.pop(order.token, None):
+            if kept := self.sockets.pop(order.request_id, None):
                 self._idle.add(read_ticket(order.ticket).secret, kept, self._loop.now)
         except _DiskError as error:
             self._answer(order, error.args[0])
         except OSError as error:
             self._note(f"loses the channel for {read_part(order.part).name}: {error!r}")
             was_opened = not isinstance(error, NotOpened)
-            self._tell(ColdPartDone(order.token, b"", is_complete=False, was_opened=was_opened))
-        self._hang_up(order.token)
+            self._tell(
+                ColdPartDone(order.request_id, b"", is_complete=False, was_opened=was_opened)
+            )
+        self._hang_up(order.request_id)
 
     def _await_file(self, order: ColdMovePart) -> Thread[None]:
-        while order.creates and order.token not in self._created:
+        while order.creates and order.request_id not in self._created:
             yield from self._with_notices(order, iter([PIECE_S]))
-        if failure := self._created.pop(order.token, None):
+        if failure := self._created.pop(order.request_id, None):
             raise _DiskError(failure)
 
     def _open_channel(self, order: ColdMovePart) -> Thread[End]:
         ticket = read_ticket(order.ticket)
         if idle := self._idle.take(order.channel, self._loop.now):
-            self.sockets[order.token] = idle
+            self.sockets[order.request_id] = idle
         elif order.channel:
             raise NotOpened
         if order.to:
             opening = connect(self._network, self._host, order.to, ticket, Timeouts(IDLE_S), idle)
-            return self.sockets.setdefault(order.token, (yield from opening))
-        end = self.sockets.get(order.token)
+            return self.sockets.setdefault(order.request_id, (yield from opening))
+        end = self.sockets.get(order.request_id)
         if end is None or (yield from end.receive(IDLE_S)) != ticket.secret:
             raise ConnectionAbortedError
         end.send(MAGIC)
@@ -284,7 +286,7 @@ class PartsModel:
             until = loop.now + wait_s
             while (left_s := until - loop.now) > 1e-9:
                 yield min(left_s, WATCH_S)
-                end = self.sockets.get(order.token)
+                end = self.sockets.get(order.request_id)
                 is_working = loop.now < self._cold.reported_at + SILENT_S
                 may_wait = loop.now < self._disk.free_at or (order.is_patient and is_working)
                 if end and may_wait and not order.to:

@@ -226,7 +226,7 @@ class ShardSeat:
         assert self._node.cold is not None
         if isinstance(command, ColdMovePart) and command.descriptor >= 0:
             assert self._socket is not None, "a descriptor is used after its step"
-            self._node.cold.parts.sockets[command.token], self._socket = self._socket, None
+            self._node.cold.parts.sockets[command.request_id], self._socket = self._socket, None
         return self._node.cold.command(command)
 
     def tell_control(self, report: ShardReport) -> object:

@@ -165,9 +165,9 @@ class ConsensusOfGroups(Consensus):
 
     # --- the end of a log -------------------------------------------------------------------------
 
-    def _send(self, node: str, command: Command, token: str | None) -> None:
+    def _send(self, node: str, command: Command, barrier_id: str | None) -> None:
         if self._hears_leader(self.seats[node]):
-            super()._send(node, command, token)
+            super()._send(node, command, barrier_id)
 
     def _later(
         self,
@@ -188,10 +188,10 @@ class ConsensusOfGroups(Consensus):
         group = self._group
         super()._later(delay_s, act, node, command, *args)
 
-    def _append(self, node: str, command: Command, token: str | None) -> None:
+    def _append(self, node: str, command: Command, barrier_id: str | None) -> None:
         leader = self.leader
         group = self._group
-        super()._append(node, command, token)
+        super()._append(node, command, barrier_id)
         if leader is not None and self._group != group:
             self._end_log(leader, group)
 
@@ -304,7 +304,7 @@ class ConsensusOfGroups(Consensus):
 
     # --- taking part in the next log --------------------------------------------------------------
 
-    def use_voters(self, name: str, state: MapState, token: str) -> None:
+    def use_voters(self, name: str, state: MapState, process_id: str) -> None:
         part = self._parts[name]
         group = state.map.voters_since
         if is_ours := state.map.recovered_in > self.state.map.version:
@@ -316,7 +316,9 @@ class ConsensusOfGroups(Consensus):
         if group > self.states[self.seats[name].applied].map.voters_since:  # by the saved map
             self.seats[name].applied = self._index_of(state)
         had_vote = part.has_raft_worker and part.has_vote
-        new = groups.Participation(name, part.group).after(state.map, token, had_vote or is_ours)
+        new = groups.Participation(name, part.group).after(
+            state.map, process_id, had_vote or is_ours
+        )
         part.group = group
         if not new.is_voter:
             if had_vote and not part.is_subscribed and part.on_disk is not None:

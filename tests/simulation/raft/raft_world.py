@@ -85,8 +85,8 @@ class Driven:
                 case Applied(state):
                     assert version(state) >= version(self._told), "told of an older state"
                     self._told = state
-                case BarrierDone(token, ok=True) if not self._is_succeeded():
-                    assert version(self._told) >= int(token), "a barrier was done too early"
+                case BarrierDone(barrier_id, ok=True) if not self._is_succeeded():
+                    assert version(self._told) >= int(barrier_id), "a barrier was done too early"
 
     def _is_succeeded(self) -> bool:
         """Return whether a newer log has replaced this one.

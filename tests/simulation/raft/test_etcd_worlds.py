@@ -38,14 +38,16 @@ class Node:
                 case Applied(state):
                     assert state.map.version >= self.version, "told of an older map"
                     self.version = state.map.version
-                case BarrierDone(token, ok):
-                    newest = self.barriers.pop(token)
-                    assert self.version >= newest if ok else now >= float(token) + BARRIER_S
+                case BarrierDone(barrier_id, ok):
+                    newest = self.barriers.pop(barrier_id)
+                    assert self.version >= newest if ok else now >= float(barrier_id) + BARRIER_S
                 case Sick() | Healed():
                     self.is_sick = isinstance(event, Sick)
                 case LeaderStatus(quorum=quorum):
                     self.has_quorum = quorum
-        assert all(now < float(token) + BARRIER_S for token in self.barriers), "a barrier hangs"
+        assert all(now < float(barrier_id) + BARRIER_S for barrier_id in self.barriers), (
+            "a barrier hangs"
+        )
         assert self.is_sick == (now - self.well_at > TIMEOUT_S)
         assert self.has_quorum == (self.well_at > 0 and not self.is_sick)
 

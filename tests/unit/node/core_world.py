@@ -13,8 +13,8 @@ from tiercluster.tiermap import MapState, Member, TierMap
 
 from .shard_world import CLIENT, KINDS, key, settings
 
-TOKEN = "boot"
-ALONE = TierMap("c", 1, 1, (Member("n1", "a:1", incarnation=f"{TOKEN}#1"),))
+PROCESS_ID = "boot"
+ALONE = TierMap("c", 1, 1, (Member("n1", "a:1", incarnation=f"{PROCESS_ID}#1"),))
 WITH_N2 = replace(
     ALONE, version=2, ring_version=2, members=(*ALONE.members, Member("n2", "a:2", incarnation="x"))
 )
@@ -34,7 +34,7 @@ class CoreWorld:
         self.replies: dict[tuple[bytes, int], Reply] = {}
         self.reports: list[ShardReport] = []
         config = replace(settings(), peers=peers)
-        self.core = ShardCore(config, TOKEN, self.now)
+        self.core = ShardCore(config, PROCESS_ID, self.now)
         self.step(Withhold(frozenset(), True))
         self.use(tier_map)
         self.granted()

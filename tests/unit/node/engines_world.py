@@ -129,7 +129,10 @@ class Cluster:
         return bool(effects) or is_ready
 
     def _send(self, node: Node, message: ToPeer) -> None:
-        origin, version = Origin(node.name.encode(), message.token, message.kind), self.map.version
+        origin, version = (
+            Origin(node.name.encode(), message.request_id, message.kind),
+            self.map.version,
+        )
         request = Request(message.kind, 0, version, 0, CLIENT, False, message.fields, message.body)
 
         def arrive() -> None:

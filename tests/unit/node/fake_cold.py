@@ -100,46 +100,46 @@ class FakeCold:
             return None
         failure = self._failure(command)
         if failure is not None:
-            return ColdFailed(command.token, failure, 0.001)
+            return ColdFailed(command.request_id, failure, 0.001)
         if isinstance(command, ColdPartCommand):
             outcome = self._do_part(command)
             is_failure = isinstance(outcome, FailureKind)
-            return ColdFailed(command.token, Failure(outcome), 0.0) if is_failure else outcome
+            return ColdFailed(command.request_id, Failure(outcome), 0.0) if is_failure else outcome
         match command:
-            case ColdWrite(token, blocks, capacity):
+            case ColdWrite(request_id, blocks, capacity):
                 self.blocks.update(blocks)
-                return self._do_trim(token, capacity)
-            case ColdTrim(token, capacity):
-                return self._do(ColdWrite(token, (), capacity))
-            case ColdRead(token, numbers, ordinals, heads):
+                return self._do_trim(request_id, capacity)
+            case ColdTrim(request_id, capacity):
+                return self._do(ColdWrite(request_id, (), capacity))
+            case ColdRead(request_id, numbers, ordinals, heads):
                 if self.failing is FailureKind.CORRUPT and numbers:
                     damaged = Failure(FailureKind.CORRUPT)
-                    return ColdBlocks(token, (None,) * len(numbers), 0.001, damaged)
+                    return ColdBlocks(request_id, (None,) * len(numbers), 0.001, damaged)
                 parts = Packer().cut([self.block(one, heads) for one in numbers], ordinals, heads)
-                return ColdBlocks(token, parts, 0.001)
-            case ColdProbe(token, _, commits):
+                return ColdBlocks(request_id, parts, 0.001)
+            case ColdProbe(request_id, _, commits):
                 if self.closed and self.ledger and self.ledger.last_commit not in range(*commits):
                     self.ledger = None
                 self.closed = False
-                return ColdDone(token, 0.001, not self.blocks, self.ledger is not None)
-            case ColdCommit(token, data, values):
+                return ColdDone(request_id, 0.001, not self.blocks, self.ledger is not None)
+            case ColdCommit(request_id, data, values):
                 if (commit := Commit.decode(data, [*map(memoryview, values)])).is_new:
                     self._create_ledger()
-                return ColdLedgerDone(token, cbor2.dumps(self.ledger.commit(commit)))
-            case ColdLoad(token, slots):
-                return ColdLedgerDone(token, cbor2.dumps(self.ledger.load(cbor2.loads(slots))))
-            case ColdOpen(token, wipe):
+                return ColdLedgerDone(request_id, cbor2.dumps(self.ledger.commit(commit)))
+            case ColdLoad(request_id, slots):
+                return ColdLedgerDone(request_id, cbor2.dumps(self.ledger.load(cbor2.loads(slots))))
+            case ColdOpen(request_id, wipe):
                 if wipe:
                     self.blocks.clear()
                     self.files.clear()
                     self.ledger = None
                 self.closed = False
-                return ColdOpened(token, None, b"", self.oldest, self.size_bytes)
-            case ColdClose(token, marker, index):
+                return ColdOpened(request_id, None, b"", self.oldest, self.size_bytes)
+            case ColdClose(request_id, marker, index):
                 self.closed, self.marker, self.index = True, marker, index
                 if marker and self.size_bytes + len(index) > self.room_bytes > len(index):
-                    return self._do_trim(token, self.room_bytes - len(index))
-                return ColdDone(token, 0.001)
+                    return self._do_trim(request_id, self.room_bytes - len(index))
+                return ColdDone(request_id, 0.001)
         return None
 
     def _create_ledger(self) -> None:
@@ -164,10 +164,10 @@ class FakeCold:
             case ColdCheckParts():
                 parts = map(read_part, cbor2.loads(command.parts))
                 missing = [len(self.files.get(part.name, b"")) < part.size_bytes for part in parts]
-                return ColdPartDone(command.token, bytes(missing))
+                return ColdPartDone(command.request_id, bytes(missing))
             case ColdListParts():
-                return ColdPartDone(command.token, " ".join(self.files).encode())
-        return ColdPartDone(command.token)
+                return ColdPartDone(command.request_id, " ".join(self.files).encode())
+        return ColdPartDone(command.request_id)
 
     def _move(self, order: ColdMovePart) -> ColdPartDone | FailureKind:
         if order.creates:
@@ -177,20 +177,22 @@ class FakeCold:
                 return FailureKind.NO_SPACE
             self.files[part.name] = bytearray(part.size_bytes)
         if order.ticket:
-            return ColdPartDone(order.token, is_complete=False, was_opened=False)
+            return ColdPartDone(order.request_id, is_complete=False, was_opened=False)
         if (file := self.files.get(read_part(order.part).name)) is None:
             return FailureKind.GONE if order.is_write else FailureKind.CORRUPT
         if order.is_write:
             memoryview(file)[order.start : order.end] = order.data
-            return ColdPartDone(order.token)
+            return ColdPartDone(order.request_id)
         if self.failing is FailureKind.CORRUPT or file.startswith(ROT, order.start):
             return FailureKind.CORRUPT
-        return ColdPartDone(order.token, order.head + file[order.start : order.end] + order.tail)
+        return ColdPartDone(
+            order.request_id, order.head + file[order.start : order.end] + order.tail
+        )
 
-    def _do_trim(self, token: int, capacity: float) -> ColdWritten:
+    def _do_trim(self, request_id: int, capacity: float) -> ColdWritten:
         while self.size_bytes > capacity:
             del self.blocks[min(self.blocks)]
-        return ColdWritten(token, self.oldest, self.size_bytes, 0.001)
+        return ColdWritten(request_id, self.oldest, self.size_bytes, 0.001)
 
     @property
     def oldest(self) -> int:

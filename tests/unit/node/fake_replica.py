@@ -36,7 +36,7 @@ class FakePeer:
         if self.is_dead or not isinstance(asked, ReplicaGet | ReplicaKeys):
             return None
         if isinstance(asked, ReplicaKeys):
-            return Reply(effect.kind, effect.token, 1, 0, Status.OK, self._page(asked, now))
+            return Reply(effect.kind, effect.request_id, 1, 0, Status.OK, self._page(asked, now))
         rows = [self.rows.get(k) for k in asked.keys]
         found = [row if row and row[2] > now else None for row in rows]
         values = Values(
@@ -47,7 +47,7 @@ class FakePeer:
             bytes(len(found)),
         )
         body = b"".join(row[3] for row in found if row)
-        return Reply(effect.kind, effect.token, 1, 0, Status.OK, values, body)
+        return Reply(effect.kind, effect.request_id, 1, 0, Status.OK, values, body)
 
     def _page(self, asked: ReplicaKeys, now: float) -> ReplicaPage:
         first, slots = asked.slot << WORD_BITS | asked.word, set(asked.slots)

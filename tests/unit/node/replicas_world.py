@@ -94,7 +94,7 @@ class World(CoreWorld):
     def written(self, asked: ColdWrite) -> None:
         """The disk has done it."""
         number = asked.blocks[0][0]
-        self.step(ColdWritten(asked.token, number, 1, 0.001))
+        self.step(ColdWritten(asked.request_id, number, 1, 0.001))
 
     def confirm(self) -> None:
         """Every recipient confirms its messages, until there are no more."""

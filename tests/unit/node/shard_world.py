@@ -142,9 +142,9 @@ class World:
         self.use_map()
         self.shard.store.set_slots(1, [1] * SLOTS, 1, bytes((1,)) * SLOTS)
 
-    def start(self, token: str) -> ShardEngine:
+    def start(self, process_id: str) -> ShardEngine:
         with patch("tiercluster.node.shard.engine.ReplicationSender", Replicas):
-            shard = ShardEngine(self.config, token)
+            shard = ShardEngine(self.config, process_id)
         assert isinstance(shard.sender, Replicas)
         shard.sender.peer = None if self.is_alone else self.peer
         return shard
@@ -231,7 +231,7 @@ class World:
 
     def _release_peer(self) -> None:
         effect = self.peers_waiting.popleft()
-        self.shard.peers.finish(effect.token, self.peer.do(effect, self.now), self.now)
+        self.shard.peers.finish(effect.request_id, self.peer.do(effect, self.now), self.now)
 
     def work(self, seconds: float, bytes_per_s: float = 125e6, longest_s: float = 0.0) -> None:
         """Let time pass, while the disk shows signs of life."""

@@ -145,9 +145,9 @@ class PartWorkers:
     def _cut(self, command: ColdCutChannels) -> None:
         self._close_idle()
         for transfer in self._transfers:
-            if transfer.token in command.transfers:
+            if transfer.request_id in command.transfers:
                 transfer.cut()
-        self.send(ColdPartDone(command.token))
+        self.send(ColdPartDone(command.request_id))
 
     def finish(self) -> None:
         """End all transfers, and wait until no file is open."""
@@ -176,9 +176,9 @@ class PartWorkers:
                 case ColdCheckParts():
                     data = bytes(map(self._is_missing, cbor2.loads(command.parts)))
         except OSError as error:
-            self.send(ColdFailed(command.token, from_oserror(error), 0.0))
+            self.send(ColdFailed(command.request_id, from_oserror(error), 0.0))
         else:
-            self.send(ColdPartDone(command.token, data))
+            self.send(ColdPartDone(command.request_id, data))
 
     def _create(self, command: ColdMovePart) -> None:
         self.faults.before_io(writes=True)
@@ -296,7 +296,7 @@ class _Transfer:
         self._waited_s = 0.0
         self._idle = workers.idle
         self.secret = b""  # of its ticket, once the channel is open
-        self.token = order.token
+        self.request_id = order.request_id
         self.creation: Future[None] | None = None  # of its file
         self.has_ended = threading.Event()
 
@@ -345,7 +345,7 @@ class _Transfer:
         with self._lock:
             was_answered, self._is_answered = self._is_answered, True
         if isinstance(outcome, Failure) and not was_answered:
-            self._workers.send(ColdFailed(self._order.token, outcome, 0.0))
+            self._workers.send(ColdFailed(self._order.request_id, outcome, 0.0))
         elif isinstance(outcome, ColdPartDone) and not was_answered:
             self._workers.send(outcome)
 
@@ -381,7 +381,7 @@ class _Transfer:
                 was_opened = not isinstance(error, NotOpened | ProtocolError)
             finally:
                 self._answer(
-                    ColdPartDone(self._order.token, is_complete=False, was_opened=was_opened)
+                    ColdPartDone(self._order.request_id, is_complete=False, was_opened=was_opened)
                 )
                 self._close()
 
@@ -439,7 +439,7 @@ class _Transfer:
                 (channel.send if order.to else channel.send_piece)(piece)
         if channel and order.to:
             channel.await_stored()
-        self._answer(ColdPartDone(order.token, b"" if channel or order.is_write else buffer))
+        self._answer(ColdPartDone(order.request_id, b"" if channel or order.is_write else buffer))
         if channel and order.is_write:
             channel.send(MAGIC)
 
@@ -455,7 +455,7 @@ class _Transfer:
         for start in pieces(order.start, order.end):
             self._read(file, start, buffer[: order.end - start])
         drop_cached(file.descriptor)
-        self._answer(ColdPartDone(order.token))
+        self._answer(ColdPartDone(order.request_id))
 
     def _read(self, file: PartFile, start: int, piece: memoryview) -> None:
         with self._in_turn(file, start, len(piece)), self._at_disk():

@@ -97,7 +97,7 @@ class ColdWorker:
         self._gone: Failure | None = None
         self._ledger_gone: Failure | None = None
         self._next_check = 0.0
-        self._unanswered: set[int] = set()  # tokens
+        self._unanswered: set[int] = set()  # request ids
         self._reporter = ActivityReporter(
             directory, self._work, lambda: self._faults.stall_s, self._send_unless_gone
         )
@@ -133,7 +133,7 @@ class ColdWorker:
         command: ColdCommand = decode(frame)
         if isinstance(command, ColdStop):
             return False
-        self._unanswered.add(getattr(command, "token", UNASKED))
+        self._unanswered.add(getattr(command, "request_id", UNASKED))
         self._reporter.wake()
         self._carry_out(command)
         return True
@@ -199,14 +199,14 @@ class ColdWorker:
         match command:
             case ColdWrite():
                 self._write(command, started)
-            case ColdTrim(token, capacity_bytes, before):
-                self._write(ColdWrite(token, (), capacity_bytes), started, before)
+            case ColdTrim(request_id, capacity_bytes, before):
+                self._write(ColdWrite(request_id, (), capacity_bytes), started, before)
             case ColdRead():
                 self._read(command, started)
-            case ColdProbe(token, is_routine=True):
-                self._finish(token, self._gone or self._store.probe_in_use(), started)
-            case ColdProbe(token, _, commits):
-                self._probe(token, range(*commits), started)
+            case ColdProbe(request_id, is_routine=True):
+                self._finish(request_id, self._gone or self._store.probe_in_use(), started)
+            case ColdProbe(request_id, _, commits):
+                self._probe(request_id, range(*commits), started)
             case ColdOpen():
                 self._open(command, started)
             case ColdClose():
@@ -228,7 +228,7 @@ class ColdWorker:
         if failure is None:
             self._part_workers().carry_out(command, connection)
             return
-        self._finish(command.token, failure, started)
+        self._finish(command.request_id, failure, started)
         if connection is not None:
             connection.close()
 
@@ -240,7 +240,7 @@ class ColdWorker:
         """
         failure = self._gone or self._store.check_open()
         if failure or (self._ledger_work and not self._ledger_work.done()):
-            self._finish(command.token, failure or _LEDGER_HANGS, started)
+            self._finish(command.request_id, failure or _LEDGER_HANGS, started)
             return
         work: Callable[[Faults], object]
         if isinstance(command, ColdCommit):
@@ -254,8 +254,8 @@ class ColdWorker:
 
         def answer(faults: Faults) -> ColdAnswer:
             if isinstance(result := work(faults), Failure):
-                return ColdFailed(command.token, result, monotonic() - started)
-            return ColdLedgerDone(command.token, cbor2.dumps(result))
+                return ColdFailed(command.request_id, result, monotonic() - started)
+            return ColdLedgerDone(command.request_id, cbor2.dumps(result))
 
         self._ledger_work = self._ledger_thread.submit(answer, self._part_workers().faults)
         self._ledger_work.add_done_callback(lambda done: self._send_unless_gone(done.result()))
@@ -282,26 +282,26 @@ class ColdWorker:
             failure = self._store.drop_before(before)
         took_s = monotonic() - started
         if failure is not None:
-            self._send(ColdFailed(command.token, failure, took_s))
+            self._send(ColdFailed(command.request_id, failure, took_s))
             return
         oldest = self._store.oldest
         size_bytes = self._store.size_bytes
-        self._send(ColdWritten(command.token, oldest, size_bytes, took_s))
+        self._send(ColdWritten(command.request_id, oldest, size_bytes, took_s))
 
     def _read(self, command: ColdRead, started: float) -> None:
         distinct = tuple(dict.fromkeys(command.numbers))
         found = self._gone or self._store.read(distinct, command.heads)
         took_s = monotonic() - started
         if isinstance(found, Failure):
-            self._send(ColdFailed(command.token, found, took_s))
+            self._send(ColdFailed(command.request_id, found, took_s))
             return
         blocks, damaged = found
         by_number = dict(zip(distinct, blocks, strict=True))
         wanted = map(by_number.get, command.numbers)
         excerpts = self._packer.cut(wanted, command.ordinals, command.heads)
-        self._send(ColdBlocks(command.token, excerpts, took_s, damaged))
+        self._send(ColdBlocks(command.request_id, excerpts, took_s, damaged))
 
-    def _probe(self, token: int, commits: range, started: float) -> None:
+    def _probe(self, request_id: int, commits: range, started: float) -> None:
         self._await_ledger()
         store = self._store
         failure = store.probe(commits)
@@ -309,9 +309,9 @@ class ColdWorker:
         if failure is not None and failure.kind is FailureKind.NO_SPACE:
             self._gauge.note_full(started)
         if failure is not None:
-            self._finish(token, failure, started)
+            self._finish(request_id, failure, started)
         else:
-            self._send(ColdDone(token, store.probed_s, not store.size_bytes, store.has_ledger))
+            self._send(ColdDone(request_id, store.probed_s, not store.size_bytes, store.has_ledger))
 
     def _open(self, command: ColdOpen, started: float) -> None:
         self._await_ledger()
@@ -320,13 +320,13 @@ class ColdWorker:
         opened = self._store.open(wipe=command.wipe, process=command.process)
         self._gone = None
         if isinstance(opened, Failure):
-            self._finish(command.token, opened, started)
+            self._finish(command.request_id, opened, started)
             return
         if opened.note:
             self._send(ColdNote("error", "cold_store_damaged", (("note", opened.note),)))
         log = self._store.oldest, self._store.size_bytes
         ledger = cbor2.dumps(opened.ledger) if opened.ledger else b""
-        self._send(ColdOpened(command.token, opened.marker, opened.index, *log, ledger))
+        self._send(ColdOpened(command.request_id, opened.marker, opened.index, *log, ledger))
 
     def _close(self, command: ColdClose, started: float) -> None:
         self._await_ledger()
@@ -334,17 +334,19 @@ class ColdWorker:
         had_bytes = self._store.size_bytes
         failure = store.close(command.marker, command.index)
         if failure is not None or store.size_bytes == had_bytes:
-            self._finish(command.token, failure, started)
+            self._finish(command.request_id, failure, started)
         else:
             took_s = monotonic() - started
-            self._send(ColdWritten(command.token, store.oldest, store.size_bytes, took_s))
+            self._send(ColdWritten(command.request_id, store.oldest, store.size_bytes, took_s))
 
-    def _finish(self, token: int, failure: Failure | None, started: float) -> None:
+    def _finish(self, request_id: int, failure: Failure | None, started: float) -> None:
         took_s = monotonic() - started
-        self._send(ColdFailed(token, failure, took_s) if failure else ColdDone(token, took_s))
+        self._send(
+            ColdFailed(request_id, failure, took_s) if failure else ColdDone(request_id, took_s)
+        )
 
     def _send(self, message: Message) -> None:
-        self._unanswered.discard(getattr(message, "token", UNASKED))
+        self._unanswered.discard(getattr(message, "request_id", UNASKED))
         try:
             with self._sending:
                 send(self._socket, deque(encode(message)))

@@ -25,11 +25,19 @@ _Viewed = Annotated[Buffer, Form(memoryview)]
 _Excerpts = Annotated[tuple[Buffer | None, ...], Form(tuple)]
 _Blocks = Annotated[tuple[tuple[int, Buffer], ...], Form(lambda rows: tuple(map(tuple, rows)))]
 
+
+@dataclass(frozen=True, slots=True)
+class _Numbered:
+    """A command that is answered, or its answer. Both have the same ``request_id``."""
+
+    request_id: int
+
+
 # --- shard -> cold ------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
-class ColdWrite:
+class ColdWrite(_Numbered):
     """Append blocks to the log; answered by ColdWritten.
 
     Attributes:
@@ -37,26 +45,24 @@ class ColdWrite:
         capacity_bytes: The oldest blocks are evicted to stay within this size.
     """
 
-    token: int
     blocks: _Blocks
     capacity_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
-class ColdTrim:
+class ColdTrim(_Numbered):
     """Evict the oldest blocks down to ``capacity_bytes``; answered by ColdWritten.
 
     Attributes:
         before: Also delete the files with only lower block numbers (`BlockLog.drop_before`).
     """
 
-    token: int
     capacity_bytes: int
     before: int = 0
 
 
 @dataclass(frozen=True, slots=True)
-class ColdRead:
+class ColdRead(_Numbered):
     """Read blocks, or one entry from each; answered by ColdBlocks.
 
     Attributes:
@@ -66,14 +72,13 @@ class ColdRead:
         heads: Only the metadata of each value is needed; see `head_of`.
     """
 
-    token: int
     numbers: tuple[int, ...]
     ordinals: tuple[int, ...] = ()
     heads: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class ColdProbe:
+class ColdProbe(_Numbered):
     """Write, read back, verify and delete a test block, opening the store if it is closed.
 
     The answer is a failure, or ColdDone with the time for writing and reading alone.
@@ -85,26 +90,24 @@ class ColdProbe:
             ledger. If the probe reopens the store and finds another number, that ledger is deleted.
     """
 
-    token: int
     is_routine: bool = False
     commits: tuple[int, int] = (0, 0)
 
 
 @dataclass(frozen=True, slots=True)
-class ColdOpen:
+class ColdOpen(_Numbered):
     """Open the store, and empty it if ``wipe``; answered by ColdOpened.
 
     Attributes:
         process: The unique id of the node's process, which the ledger records.
     """
 
-    token: int
     wipe: bool
     process: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class ColdClose:
+class ColdClose(_Numbered):
     """Flush and close the store, so that the disk may be unmounted.
 
     The answer is ColdDone, or ColdWritten if blocks were evicted to make room for the
@@ -117,7 +120,6 @@ class ColdClose:
             next open.
     """
 
-    token: int
     marker: tuple[str, int] | None = None
     index: _Copied = b""
 
@@ -145,14 +147,12 @@ class ColdStop:
 
 
 @dataclass(frozen=True, slots=True)
-class ColdKill:
+class ColdKill(_Numbered):
     """Kill the disk process at once, even if it is stuck in I/O; answered by ColdDied."""
-
-    token: int
 
 
 @dataclass(frozen=True, slots=True)
-class ColdMovePart:
+class ColdMovePart(_Numbered):
     """Read or write the bytes from ``start`` to ``end`` of a large value's part.
 
     The bytes travel either in this command and its answer, or over a dedicated TCP connection,
@@ -172,7 +172,6 @@ class ColdMovePart:
         head: Put before the bytes in the answer, and ``tail`` after them, which saves a copy.
     """
 
-    token: int
     part: _Copied
     start: int
     end: int
@@ -191,69 +190,61 @@ class ColdMovePart:
 
 
 @dataclass(frozen=True, slots=True)
-class ColdCutChannels:
+class ColdCutChannels(_Numbered):
     """Abort file transfers, and close all idle channels. Each transfer still gets its answer.
 
     Attributes:
-        transfers: The tokens of the `ColdMovePart` commands to abort.
+        transfers: The request ids of the `ColdMovePart` commands to abort.
     """
 
-    token: int
     transfers: Annotated[tuple[int, ...], Form(tuple)]
 
 
 @dataclass(frozen=True, slots=True)
-class ColdRemoveParts:
+class ColdRemoveParts(_Numbered):
     """Delete these parts of large values; spaces separate their names."""
 
-    token: int
     names: str
 
 
 @dataclass(frozen=True, slots=True)
-class ColdListParts:
+class ColdListParts(_Numbered):
     """List the parts of large values; the answer's ``data`` has space-separated names."""
-
-    token: int
 
 
 @dataclass(frozen=True, slots=True)
-class ColdCheckParts:
+class ColdCheckParts(_Numbered):
     """Check that parts of large values exist and have their full length.
 
     ``parts`` is a CBOR list that describes the parts (`Part.pack`). The answer's ``data`` has a
     byte for each part, which is 1 if its file is missing or too short.
     """
 
-    token: int
     parts: _Copied = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True)
-class ColdSyncParts:
+class ColdSyncParts(_Numbered):
     """Sync parts of large values, and their directory entries; spaces separate the names."""
 
-    token: int
     names: str
 
 
 @dataclass(frozen=True, slots=True)
-class ColdCommit:
+class ColdCommit(_Numbered):
     """Write an encoded `Commit` durably to the ledger. The answer contains a `Committed`."""
 
-    token: int
     data: _Copied = field(repr=False)
     values: Annotated[tuple[Buffer, ...], Form(tuple)] = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True)
-class ColdLoad:
+class ColdLoad(_Numbered):
     """Read the index of the persistent entries in some slots, given as a CBOR list.
 
     The answer has the `SlotRows` of as many leading slots as fit in one batch.
     """
 
-    token: int
     slots: _Copied = field(repr=False)
 
 
@@ -284,7 +275,7 @@ ColdCommand = (
 
 
 @dataclass(frozen=True, slots=True)
-class ColdDone:
+class ColdDone(_Numbered):
     """The disk process's answer that a command has succeeded.
 
     Attributes:
@@ -292,14 +283,13 @@ class ColdDone:
         has_ledger: A probe has found a ledger on the disk.
     """
 
-    token: int
     took_s: float
     is_empty: bool = False
     has_ledger: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class ColdWritten:
+class ColdWritten(_Numbered):
     """The blocks are stored.
 
     Attributes:
@@ -307,14 +297,13 @@ class ColdWritten:
         size_bytes: The log's size on disk.
     """
 
-    token: int
     oldest: int
     size_bytes: int
     took_s: float
 
 
 @dataclass(frozen=True, slots=True)
-class ColdBlocks:
+class ColdBlocks(_Numbered):
     """The answer to a ColdRead.
 
     Attributes:
@@ -322,14 +311,13 @@ class ColdBlocks:
         damaged: Describes the first corrupt one.
     """
 
-    token: int
     blocks: _Excerpts
     took_s: float
     damaged: Failure | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class ColdOpened:
+class ColdOpened(_Numbered):
     """The disk process's answer to a successful ColdOpen.
 
     Attributes:
@@ -339,7 +327,6 @@ class ColdOpened:
         ledger: An encoded `FoundLedger` if the disk has a ledger.
     """
 
-    token: int
     marker: tuple[str, int] | None
     index: _Copied
     oldest: int
@@ -389,7 +376,7 @@ class ColdActivity:
 
 
 @dataclass(frozen=True, slots=True)
-class ColdPartDone:
+class ColdPartDone(_Numbered):
     """The answer to a command about a large value's parts, if no disk error occurred.
 
     Attributes:
@@ -397,17 +384,15 @@ class ColdPartDone:
         was_opened: False if that connection could not even be opened.
     """
 
-    token: int
     data: _Viewed = field(default=b"", repr=False)
     is_complete: bool = True
     was_opened: bool = True
 
 
 @dataclass(frozen=True, slots=True)
-class ColdLedgerDone:
+class ColdLedgerDone(_Numbered):
     """The disk process's answer to a successful command on the ledger."""
 
-    token: int
     data: _Copied = field(repr=False)
 
 
@@ -415,14 +400,13 @@ UNASKED = -1
 
 
 @dataclass(frozen=True, slots=True)
-class ColdFailed:
+class ColdFailed(_Numbered):
     """The disk process's answer that a command has failed.
 
-    The token UNASKED means that the store's directory or the ledger was found missing between
+    The request id UNASKED means that the store's directory or the ledger was found missing between
     commands.
     """
 
-    token: int
     failure: Failure
     took_s: float
 

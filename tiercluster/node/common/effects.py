@@ -111,7 +111,7 @@ class ToItself:
 
     kind: Kind
     fields: Fields
-    token: int
+    request_id: int
 
 
 @dataclass(slots=True)
@@ -147,7 +147,7 @@ class ToCold:
 class ToPeer:
     """Send a request to another member.
 
-    ``token`` identifies the request. It is passed to `PeerRequests.finish` with the reply, or with
+    ``request_id`` is passed to `PeerRequests.finish` with the reply, or with
     None if the request has failed.
     """
 
@@ -155,7 +155,7 @@ class ToPeer:
     kind: Kind
     fields: Fields
     body: bytes
-    token: int
+    request_id: int
 
 
 @dataclass(slots=True)

@@ -13,12 +13,12 @@ class MapView:
 
     Args:
         node: This node's id.
-        token: Identifies this process.
+        process_id: Identifies this process.
     """
 
-    def __init__(self, node: str, token: str, now: float = 0.0) -> None:
+    def __init__(self, node: str, process_id: str, now: float = 0.0) -> None:
         self.node = node
-        self.token = token
+        self.process_id = process_id
         self.state = MapState()
         self.map = self.previous = self.state.map
         self.version = self.map.version
@@ -29,7 +29,7 @@ class MapView:
         self.others_up: list[str] = []
         self.grantors: tuple[str, ...] = ()
         self.has_new_grantors = False  # the lease grantors differ from those in the previous map
-        self.predecessor = ""  # the token of this node's previous process
+        self.predecessor = ""  # the id of this node's previous process
         self.last_replicated = -1  # the newest version that had replicas
         self._encoded = self._encoded_in_full = b""
 
@@ -42,12 +42,12 @@ class MapView:
         self.applied_at = now
         self.members = {m.id: m for m in new.members}
         self.me = me = self.members.get(self.node)
-        is_up = me is not None and me.state is NodeState.UP and me.process == self.token
+        is_up = me is not None and me.state is NodeState.UP and me.process == self.process_id
         self.incarnation = me.incarnation if me is not None and is_up else ""
         before, self.grantors = self.grantors, new.grantors
         self.has_new_grantors = before != self.grantors
         self.others_up = [m.id for m in new.members if m.state is NodeState.UP and m is not me]
-        if me is not None and me.process != self.token:
+        if me is not None and me.process != self.process_id:
             self.predecessor = me.process
         if new.is_replicating:
             self.last_replicated = new.version

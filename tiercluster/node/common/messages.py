@@ -203,7 +203,7 @@ class ShardTurn:
 class AdminRequested:
     """A client's PROPOSE or PROBE request, to be answered through AdminAnswer."""
 
-    token: int
+    request_id: int
     request: Request
 
 
@@ -391,9 +391,9 @@ class RunProbe:
 
 @dataclass(frozen=True, slots=True)
 class AdminAnswer:
-    """The control worker's answer to the `AdminRequested` with this token."""
+    """The control worker's answer to the `AdminRequested` with this request id."""
 
-    token: int
+    request_id: int
     status: Status
     fields: Result
 

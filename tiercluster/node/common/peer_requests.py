@@ -38,7 +38,7 @@ class PeerRequests(Job):
         self._outbox = outbox
         self._asked: dict[int, _Pending] = {}
         self._bytes = 0
-        self._token = 0
+        self._request_id = 0
         self.failures = self.refused = 0
         self._waits_until = -inf
 
@@ -64,23 +64,23 @@ class PeerRequests(Job):
         if len(self._asked) >= MAX_ASKED or self._bytes + len(body) > MAX_BYTES:
             self.refused += 1
             return False
-        self._token += 1
+        self._request_id += 1
         due = now + max(self._deadline_s, min_timeout_s)
-        self._asked[self._token] = _Pending(finish, due, len(body), node)
+        self._asked[self._request_id] = _Pending(finish, due, len(body), node)
         self._bytes += len(body)
         if node == self._node:
-            self._outbox.append(ToItself(kind, fields, self._token))
+            self._outbox.append(ToItself(kind, fields, self._request_id))
         else:
-            self._outbox.append(ToPeer(node, kind, fields, body, self._token))
+            self._outbox.append(ToPeer(node, kind, fields, body, self._request_id))
         return True
 
     @property
     def is_busy(self) -> bool:
         return bool(self._asked)
 
-    def finish(self, token: int, reply: Reply | None, now: float) -> None:
-        """Give a request its reply, or None for a failure. An unknown token is ignored."""
-        asked = self._asked.pop(token, None)
+    def finish(self, request_id: int, reply: Reply | None, now: float) -> None:
+        """Give a request its reply, or None for a failure. An unknown request id is ignored."""
+        asked = self._asked.pop(request_id, None)
         if asked is None:
             return
         self._bytes -= asked.size
@@ -88,9 +88,9 @@ class PeerRequests(Job):
             self.failures += 1
         asked.finish(reply, now)
 
-    def note_waiting(self, token: int, now: float) -> None:
+    def note_waiting(self, request_id: int, now: float) -> None:
         """Restart a request's timeout, because the peer says that it waits for a working disk."""
-        if asked := self._asked.get(token):
+        if asked := self._asked.get(request_id):
             self._waits_until = now + self._deadline_s
             asked.due = max(asked.due, self._waits_until)
 
@@ -100,13 +100,15 @@ class PeerRequests(Job):
 
     def give_up(self, is_gone: Callable[[str], bool], now: float) -> None:
         """Fail the outstanding requests to each node for which ``is_gone`` returns True."""
-        for token in [token for token, asked in self._asked.items() if is_gone(asked.node)]:
-            self.finish(token, None, now)
+        for request_id in [
+            request_id for request_id, asked in self._asked.items() if is_gone(asked.node)
+        ]:
+            self.finish(request_id, None, now)
 
     def counters(self) -> Counters:
         return ("peer_failures", self.failures), ("peer_requests_refused", self.refused)
 
     def tick(self, now: float) -> None:
-        late = [token for token, asked in self._asked.items() if asked.due <= now]
-        for token in late:
-            self.finish(token, None, now)
+        late = [request_id for request_id, asked in self._asked.items() if asked.due <= now]
+        for request_id in late:
+            self.finish(request_id, None, now)

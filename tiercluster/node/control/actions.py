@@ -49,10 +49,10 @@ class ProposeFrame:
 class AskBarrier:
     """The action of committing a no-op, to ensure that this node has applied all earlier commits.
 
-    The result arrives as a `BarrierDone` event with the same ``token``.
+    The result arrives as a `BarrierDone` event with the same ``barrier_id``.
     """
 
-    token: str
+    barrier_id: str
 
 
 @dataclass(frozen=True, slots=True)

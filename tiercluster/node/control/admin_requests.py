@@ -50,7 +50,7 @@ class _Waiting:
     It is proposed next at ``again_at``, and times out at ``until``.
     """
 
-    token: int
+    request_id: int
     command_id: str
     frame: bytes
     until: float
@@ -60,7 +60,7 @@ class _Waiting:
 class AdminRequests:
     """Tracks operators' pending commands and tier probes, so each is answered once and in time.
 
-    A request's ``token`` tells the shard where to send the answer.
+    A request's ``request_id`` tells the shard where to send the answer.
     """
 
     def __init__(self) -> None:
@@ -78,20 +78,20 @@ class AdminRequests:
         """
         if self._count() >= REQUESTS_LIMIT:
             return _refused(
-                asked.token, Status.SHED, "too many requests are waiting for a decision"
+                asked.request_id, Status.SHED, "too many requests are waiting for a decision"
             )
         match asked.request.fields:
             case Propose(command=frame):
-                return self._propose(asked.token, frame, state, now)
+                return self._propose(asked.request_id, frame, state, now)
             case Probe(tier=name) if name in set(TIERS):
                 tier = Tier(name)
-                self._probes[tier].append((asked.token, now + PROBE_S))
+                self._probes[tier].append((asked.request_id, now + PROBE_S))
                 return tier
             case Probe(tier=name):
-                return _refused(asked.token, Status.UNKNOWN_REF, f"no tier {name!r} here")
+                return _refused(asked.request_id, Status.UNKNOWN_REF, f"no tier {name!r} here")
             case _:
                 return _refused(
-                    asked.token, Status.BAD_REQUEST, "not a request for the control worker"
+                    asked.request_id, Status.BAD_REQUEST, "not a request for the control worker"
                 )
 
     @property
@@ -102,7 +102,7 @@ class AdminRequests:
         return len(self._commands) + sum(map(len, self._probes.values()))
 
     def _propose(
-        self, token: int, frame: bytes, state: MapState, now: float
+        self, request_id: int, frame: bytes, state: MapState, now: float
     ) -> AdminAnswer | RecoverVoters | None:
         """Queue a command for proposing, or answer at once if it is invalid or decided already.
 
@@ -111,24 +111,28 @@ class AdminRequests:
         try:
             command = decode_command(frame)
         except ValueError as error:
-            return _refused(token, Status.BAD_REQUEST, f"invalid command: {error}")
-        answer = _answer_in(state, token, command.id)
+            return _refused(request_id, Status.BAD_REQUEST, f"invalid command: {error}")
+        answer = _answer_in(state, request_id, command.id)
         if answer is None and isinstance(command, RecoverVoters):
             return command
         if answer is None:
-            self._commands[token] = _Waiting(token, command.id, frame, now + DECIDE_S, now)
+            self._commands[request_id] = _Waiting(
+                request_id, command.id, frame, now + DECIDE_S, now
+            )
         return answer
 
     def applied(self, state: MapState) -> list[AdminAnswer]:
         """Answer the requests whose commands have an outcome in this state."""
-        answers = [_answer_in(state, w.token, w.command_id) for w in self._commands.values()]
+        answers = [_answer_in(state, w.request_id, w.command_id) for w in self._commands.values()]
         return self._remove([a for a in answers if a is not None])
 
     def probed(self, report: Probed) -> list[AdminAnswer]:
         """Return the responses for all operators who were waiting for this tier probe's result."""
         waiting, self._probes[report.tier] = self._probes[report.tier], []
         self._probe_at.pop(report.tier, None)
-        return [AdminAnswer(token, Status.OK, _probe_report(report)) for token, _ in waiting]
+        return [
+            AdminAnswer(request_id, Status.OK, _probe_report(report)) for request_id, _ in waiting
+        ]
 
     def denied(self, report: ProbeDenied, now: float) -> list[AdminAnswer]:
         """Reschedule a probe that the tier's open breaker has denied.
@@ -167,11 +171,11 @@ class AdminRequests:
         if quorum_lost_s > QUORUM_TIMEOUT_S:
             why = why or "too few voters can reach each other"
             text = f"no quorum for {quorum_lost_s:.1f} s: {why}"
-            late = [_refused(token, Status.NO_QUORUM, text) for token in self._commands]
+            late = [_refused(request_id, Status.NO_QUORUM, text) for request_id in self._commands]
         else:
             text = f"no quorum: not decided within {DECIDE_S} s; it may still be applied"
-            overdue = [w.token for w in self._commands.values() if now >= w.until]
-            late = [_refused(token, Status.NO_QUORUM, text) for token in overdue]
+            overdue = [w.request_id for w in self._commands.values() if now >= w.until]
+            late = [_refused(request_id, Status.NO_QUORUM, text) for request_id in overdue]
         answers += self._remove(late)
         return [
             self._schedule_repeat(w, now) for w in self._commands.values() if now >= w.again_at
@@ -185,7 +189,7 @@ class AdminRequests:
     def _remove(self, answers: list[AdminAnswer]) -> list[AdminAnswer]:
         """Stop tracking the answered commands, and pass the answers on."""
         for answer in answers:
-            del self._commands[answer.token]
+            del self._commands[answer.request_id]
         return answers
 
     def _late_probes(self, now: float) -> list[AdminAnswer]:
@@ -205,12 +209,16 @@ class AdminRequests:
     def _give_up_probes(self, tier: Tier, by: float, report: Result) -> list[AdminAnswer]:
         """Remove a tier's probe requests that expire by ``by``, and respond with ``report``."""
         waiting = self._probes[tier]
-        self._probes[tier] = [(token, until) for token, until in waiting if by < until]
-        return [AdminAnswer(token, Status.OK, report) for token, until in waiting if by >= until]
+        self._probes[tier] = [(request_id, until) for request_id, until in waiting if by < until]
+        return [
+            AdminAnswer(request_id, Status.OK, report)
+            for request_id, until in waiting
+            if by >= until
+        ]
 
 
 def recover(
-    token: int, command: RecoverVoters, state: MapState, node: str, quorum_lost_s: float
+    request_id: int, command: RecoverVoters, state: MapState, node: str, quorum_lost_s: float
 ) -> tuple[AdminAnswer, MapState]:
     """Replace lost Raft voters by force, by applying the command locally without a quorum.
 
@@ -220,17 +228,17 @@ def recover(
     Return the response for the operator, and the resulting state.
     """
     if command.node != node:
-        return _refused(token, Status.REFUSED, f"only {command.node} can do that"), state
+        return _refused(request_id, Status.REFUSED, f"only {command.node} can do that"), state
     if quorum_lost_s <= ALONE_S:
         text = f"{node} has had a quorum within the last {ALONE_S:g} s: try again after that"
-        return _refused(token, Status.REFUSED, text), state
+        return _refused(request_id, Status.REFUSED, text), state
     after = apply(state, command)
-    answer = _answer_in(after, token, command.id)
+    answer = _answer_in(after, request_id, command.id)
     assert answer is not None
     return answer, state if after.map is state.map else after
 
 
-def _answer_in(state: MapState, token: int, command_id: str) -> AdminAnswer | None:
+def _answer_in(state: MapState, request_id: int, command_id: str) -> AdminAnswer | None:
     """Translate a command's outcome into an answer; None if the state has no outcome for it."""
     outcome = outcome_of(state, command_id)
     if outcome is None:
@@ -238,15 +246,15 @@ def _answer_in(state: MapState, token: int, command_id: str) -> AdminAnswer | No
     match outcome.code:
         case OutcomeCode.DONE | OutcomeCode.NOOP | OutcomeCode.STALE:
             decided = Decided(str(outcome.code), outcome.reason, outcome.version)
-            return AdminAnswer(token, Status.OK, decided)
+            return AdminAnswer(request_id, Status.OK, decided)
         case OutcomeCode.REFUSED:
-            return _refused(token, Status.REFUSED, outcome.reason)
+            return _refused(request_id, Status.REFUSED, outcome.reason)
         case OutcomeCode.UNKNOWN:
-            return _refused(token, Status.UNKNOWN_REF, outcome.reason)
+            return _refused(request_id, Status.UNKNOWN_REF, outcome.reason)
 
 
-def _refused(token: int, status: Status, text: str) -> AdminAnswer:
-    return AdminAnswer(token, status, Refusal(text))
+def _refused(request_id: int, status: Status, text: str) -> AdminAnswer:
+    return AdminAnswer(request_id, status, Refusal(text))
 
 
 def _probe_report(probed: Probed) -> Result:

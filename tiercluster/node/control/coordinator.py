@@ -112,7 +112,7 @@ class Coordinator:
     In all methods ``now`` is the monotonic clock and ``wall`` the wall clock, in seconds.
 
     Args:
-        token: A string unique to this process.
+        process_id: A string unique to this process.
         new_id: Returns a unique command id.
         jitter: Returns a random number from 0 to 1.
         saved: The map that the node starts with (`identity.plan_start`).
@@ -123,7 +123,7 @@ class Coordinator:
     def __init__(
         self,
         settings: NodeSettings,
-        token: str,
+        process_id: str,
         new_id: Callable[[], str],
         jitter: Callable[[], float],
         now: float,
@@ -135,10 +135,10 @@ class Coordinator:
         self._jitter = jitter
         # The last applied state. The version of its map never falls.
         self._state = MapState()
-        self._quorum = QuorumStatus(token, settings.joins_through, now, settings.join)
+        self._quorum = QuorumStatus(process_id, settings.joins_through, now, settings.join)
         self.counters: Counter[str] = Counter()
-        self._lifecycle = Lifecycle(settings, token, self.counters, now, hash_secret)
-        self._identity = Identity(settings, token, saved.map, now)
+        self._lifecycle = Lifecycle(settings, process_id, self.counters, now, hash_secret)
+        self._identity = Identity(settings, process_id, saved.map, now)
         self._room = RoomCheck(settings, room)
         self._resumption = Resumption(settings)
         # The shard's last periodic report.
@@ -461,14 +461,14 @@ class Coordinator:
         if isinstance(answer, Tier):
             self._actions.append(TellShard(RunProbe(answer)))
         elif isinstance(answer, RecoverVoters):
-            self._recover(asked.token, answer, now)
+            self._recover(asked.request_id, answer, now)
         elif answer is not None:
             self._answer([answer])
 
-    def _recover(self, token: int, command: RecoverVoters, now: float) -> None:
+    def _recover(self, request_id: int, command: RecoverVoters, now: float) -> None:
         """Replace lost Raft voters by force at an operator's request; adopt the new tier map."""
         lost_s = self._quorum.quorum_lost_s(now)
-        answer, state = recover(token, command, self._state, self._settings.id, lost_s)
+        answer, state = recover(request_id, command, self._state, self._settings.id, lost_s)
         self._answer([answer])
         if state is not self._state:
             self._log("critical", "voters_recovered", by=command.by, kept=command.survivors)
@@ -706,8 +706,8 @@ class Coordinator:
 
     def _ask_barrier(self, now: float) -> None:
         """Request a no-op commit if one is due, until one proves that the tier map is current."""
-        if token := self._quorum.barrier_wanted(now):
-            self._actions.append(AskBarrier(token))
+        if barrier_id := self._quorum.barrier_wanted(now):
+            self._actions.append(AskBarrier(barrier_id))
 
     def _log(self, level: str, event: str, **facts: object) -> None:
         self._actions.append(log(level, event, **facts))

@@ -212,13 +212,13 @@ class _Check(NamedTuple):
     Attributes:
         committed: The version that the log must have reached.
         voters_since: The tier map version of the last change of voters, when the test began.
-        token: The barrier's token; empty if any barrier will do.
+        barrier_id: The barrier's id; empty if any barrier will do.
         asked_at: When the barrier was requested; 0 until then.
     """
 
     committed: _Committed
     voters_since: int
-    token: str = ""
+    barrier_id: str = ""
     asked_at: float = 0.0
 
 
@@ -232,9 +232,9 @@ class Identity:
             joined.
     """
 
-    def __init__(self, settings: NodeSettings, token: str, saved: TierMap, now: float) -> None:
+    def __init__(self, settings: NodeSettings, process_id: str, saved: TierMap, now: float) -> None:
         self._settings = settings
-        self._token = token
+        self._process_id = process_id
         self._started_at = now
         # A cluster that expects a member at this address; not judged yet.
         self._sender: ClusterInfo | None = None
@@ -290,7 +290,7 @@ class Identity:
                 seen = _Committed(
                     info.version, info.voters_since, info.recovery, info.address, info.has_quorum
                 )
-                self._check = _Check(seen, tier_map.voters_since, self._next_token())
+                self._check = _Check(seen, tier_map.voters_since, self._next_barrier_id())
         elif info.expects:
             self._sender = max(self._sender or info, info, key=_rank)
         elif are_strangers(tier_map.founded, info.founded):
@@ -307,9 +307,9 @@ class Identity:
         is_newer = (info.voters_since, info.version) > (tier_map.voters_since, tier_map.version)
         return is_newer and info.recovery == tier_map.recovery
 
-    def _next_token(self) -> str:
+    def _next_barrier_id(self) -> str:
         self._barriers += 1
-        return f"{self._token}/check/{self._barriers}"
+        return f"{self._process_id}/check/{self._barriers}"
 
     def _stranger_answered(self, node: str, tier_map: TierMap) -> list[Action]:
         """Record and log, once, that another cluster answers at this member's address."""
@@ -327,7 +327,7 @@ class Identity:
         real cluster still runs. Otherwise it sets `rollback`, so that no version is used twice.
         """
         check = self._check
-        if check is None or not done.ok or check.token not in ("", done.token):
+        if check is None or not done.ok or check.barrier_id not in ("", done.barrier_id):
             return []
         self._check = None
         committed = check.committed
@@ -377,7 +377,7 @@ class Identity:
         is_outranked = sender.is_member and sender.cluster == tier_map.cluster
         is_outranked &= is_alone or (sender.has_quorum and is_namesake)
         # This process founded the sender's cluster, and the sender applied that map first.
-        if process_of(sender.founded) == self._token:
+        if process_of(sender.founded) == self._process_id:
             return
         if not tier_map.founded and (sender.is_member or sender.cluster == self._settings.cluster):
             self._refuse(NOT_FOUNDED, sender.address)
@@ -397,11 +397,11 @@ class Identity:
         A test that times out is dropped, because a pending test keeps this node from joining.
         """
         check = self._check
-        if check is None or not check.token:
+        if check is None or not check.barrier_id:
             return []
         if not check.asked_at:
             self._check = check._replace(asked_at=now)
-            return [AskBarrier(check.token)]
+            return [AskBarrier(check.barrier_id)]
         if now > check.asked_at + BARRIER_AGAIN_S:  # the next ClusterInfo starts a new test
             self._check = None
         return []

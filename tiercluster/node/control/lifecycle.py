@@ -1,6 +1,6 @@
 """The life of a node's process: joining, rejoining, readiness, stopping and exit. Pure.
 
-The process has a unique token, and each join makes it a new incarnation ``token#n``:
+The process has a unique id, and each join makes it a new incarnation ``process_id#n``:
 
     OUTSIDE --caught up with the map, NodeJoined applied--> JOINED --the shard serves--> ready
     JOINED --DOWN in the map, or replaced by another incarnation--> OUTSIDE, n + 1
@@ -97,7 +97,7 @@ class JoinStage(StrEnum):
 class Lifecycle:
     """Decides when this process joins the cluster, becomes ready, stops serving and exits.
 
-    ``token`` is unique to this process. Failures of the shard are counted in ``counters``.
+    ``process_id`` is unique to this process. Failures of the shard are counted in ``counters``.
 
     Attributes:
         weight: The weight to join with. `RoomCheck` may reset it to the member's old weight.
@@ -111,15 +111,15 @@ class Lifecycle:
     def __init__(
         self,
         settings: NodeSettings,
-        token: str,
+        process_id: str,
         counters: Counter[str],
         now: float,
         hash_secret: bytes = b"",
     ) -> None:
         self._settings = settings
         self._hash_secret = hash_secret
-        self._token = token
-        # The n of the incarnation ``token#n``. It only rises.
+        self._process_id = process_id
+        # The n of the incarnation ``process_id#n``. It only rises.
         self._joins = 1
         self.stage = JoinStage.OUTSIDE
         self.weight = settings.weight
@@ -163,7 +163,7 @@ class Lifecycle:
     @property
     def incarnation(self) -> str:
         """The id of this process's current or next membership. Each join has a new id."""
-        return f"{self._token}#{self._joins}"
+        return f"{self._process_id}#{self._joins}"
 
     @property
     def is_stopping(self) -> bool:
@@ -399,7 +399,9 @@ class Lifecycle:
     def _runs_through_stop(self) -> bool:
         """Whether this process kept running, with its entries, while the cluster is stopped."""
         me = self._map.member(self._settings.id)
-        return me is not None and self._map.is_stopped and process_of(me.disk_of) == self._token
+        return (
+            me is not None and self._map.is_stopped and process_of(me.disk_of) == self._process_id
+        )
 
     def _join_proposal(self, tier_map: TierMap) -> Proposal:
         """Build the `NodeJoined` proposal.
@@ -635,7 +637,7 @@ class Lifecycle:
         me = self._map.member(self._settings.id)
         tier_map = self._map
         lost = closed.lost
-        is_ours = me is not None and me.process == self._token
+        is_ours = me is not None and me.process == self._process_id
         if me is None or me.handed_over or not is_ours:
             lost = 0
         elif not me.disk_of if tier_map.is_stopped else (has_quorum or not me.serves):

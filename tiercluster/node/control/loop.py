@@ -117,8 +117,8 @@ class ControlLoop:
                 case ProposeFrame(frame):
                     # A full queue may drop the command. The coordinator then proposes it again.
                     self._consensus.propose(frame)
-                case AskBarrier(token):
-                    self._consensus.barrier(token)
+                case AskBarrier(barrier_id):
+                    self._consensus.barrier(barrier_id)
                 case AskStatuses(members):
                     self._shell.ask_statuses(members)
                 case SubscribeToFeed(state, first, anew):

@@ -20,7 +20,7 @@ class Source(Protocol):
 
     def start(self) -> None: ...
     def propose(self, frame: bytes) -> bool: ...
-    def barrier(self, token: str) -> None: ...
+    def barrier(self, id: str) -> None: ...
     def stop(self, timeout_s: float = 2.0) -> None: ...
 
 
@@ -115,12 +115,12 @@ class Consensus:
         """Enqueue a command; False if it was not taken."""
         return self._source.propose(frame)
 
-    def barrier(self, token: str) -> None:
+    def barrier(self, barrier_id: str) -> None:
         """Commit a no-op, to make sure that this node has applied all earlier commits.
 
-        The result arrives as a `BarrierDone` event with this token.
+        The result arrives as a `BarrierDone` event with this id.
         """
-        self._source.barrier(token)
+        self._source.barrier(barrier_id)
 
     def use_keys(self, keys: NodeKeys) -> None:
         """Pass reloaded security keys to the Raft workers and the feed."""

@@ -88,7 +88,7 @@ class MemberLink(Protocol):
 class _Proposal(NamedTuple):
     """A command that was forwarded to another member, whose reply is due by the time ``until``.
 
-    ``barrier`` is the token if the command is one of this node's own barriers, else empty.
+    ``barrier`` is the id if the command is one of this node's own barriers, else empty.
     """
 
     until: float
@@ -97,12 +97,12 @@ class _Proposal(NamedTuple):
     frame: bytes
 
 
-def barrier_frame(node: str, token: str) -> bytes:
+def barrier_frame(node: str, barrier_id: str) -> bytes:
     """Encode a no-op command whose commit proves that this node's tier map is current.
 
-    If it is passed to `MapSubscriber.propose`, a `BarrierDone` event with ``token`` follows.
+    If it is passed to `MapSubscriber.propose`, a `BarrierDone` event with ``barrier_id`` follows.
     """
-    return encode_command(Barrier(id=f"{OWN_BARRIER}{token}", by=node))
+    return encode_command(Barrier(id=f"{OWN_BARRIER}{barrier_id}", by=node))
 
 
 class MapSubscriber:
@@ -212,8 +212,8 @@ class MapSubscriber:
         if any(proposal.frame == frame for proposal in self._proposals.values()):
             return  # the member retries it already; our retries would multiply the load
         command = decode_command(frame)
-        _, is_own, token = command.id.partition(OWN_BARRIER)
-        barrier = token if is_own else ""  # an operator's barrier is an ordinary command
+        _, is_own, barrier_id = command.id.partition(OWN_BARRIER)
+        barrier = barrier_id if is_own else ""  # an operator's barrier is an ordinary command
         self._send_proposal(_Proposal(now + PROPOSAL_S, command.id, barrier, frame))
 
     def _send_proposal(self, proposal: _Proposal) -> None:
@@ -354,7 +354,7 @@ class SubscribedMap:
     def __init__(self, state: MapState, deliver: Callable[[ConsensusEvent[Any]], object]) -> None:
         self._state = state
         self._deliver = deliver
-        self._barriers: dict[str, int] = {}  # token: the version that must be applied first
+        self._barriers: dict[str, int] = {}  # id: the version that must be applied first
         # Outcomes whose version is not applied here yet.
         self._early: deque[Outcome] = deque(maxlen=MAX_OUTCOMES)
 
@@ -400,9 +400,9 @@ class SubscribedMap:
         if all(early.command_id != outcome.command_id for early in self._early):
             self._early.append(outcome)
 
-    def barrier_decided(self, token: str, version: int) -> None:
+    def barrier_decided(self, barrier_id: str, version: int) -> None:
         """Queue the success of a no-op commit, until this node's tier map reaches ``version``."""
-        self._barriers[token] = version
+        self._barriers[barrier_id] = version
 
     def catch_up(self) -> None:
         """Deliver the queued results of commands whose tier map version has now arrived."""
@@ -417,10 +417,10 @@ class SubscribedMap:
             early = (o for o in self._early if o.version > version)
             self._early = deque(early, maxlen=MAX_OUTCOMES)
             self.remember(outcomes=known)
-        for token, version in list(self._barriers.items()):
+        for barrier_id, version in list(self._barriers.items()):
             if self._state.map.version >= version:
-                del self._barriers[token]
-                self._deliver(BarrierDone(token, ok=True, version=version))
+                del self._barriers[barrier_id]
+                self._deliver(BarrierDone(barrier_id, ok=True, version=version))
 
 
 class Upstream:

@@ -46,7 +46,7 @@ class QuorumStatus:
     It also decides when to get the map by subscribing to another member (a *feed*) instead.
 
     Args:
-        token: Unique to this process; the prefix of its barriers' tokens.
+        process_id: Unique to this process; the prefix of its barriers' ids.
         join: The address through which a non-voter joins; empty for a voter.
         seed: A member's address, for use before there is a map; may be empty.
 
@@ -55,8 +55,8 @@ class QuorumStatus:
         split_brain: The last conflicting history that this node was asked to resolve.
     """
 
-    def __init__(self, token: str, join: str, now: float, seed: str = "") -> None:
-        self._token = token
+    def __init__(self, process_id: str, join: str, now: float, seed: str = "") -> None:
+        self._process_id = process_id
         self._started_at = now
         self._join = join
         self._seed = seed
@@ -98,8 +98,8 @@ class QuorumStatus:
             case Stalled(is_stalled):
                 self._stalled(is_stalled, now)
                 return [self._stall_log_line()]
-            case BarrierDone(token, ok):
-                if self.barrier_done(token, ok, now):
+            case BarrierDone(barrier_id, ok):
+                if self.barrier_done(barrier_id, ok, now):
                     after_s = round(now - self._started_at, 3)
                     return [
                         log("info", "caught_up", map_version=state.map.version, after_s=after_s)
@@ -309,12 +309,12 @@ class QuorumStatus:
         """How long there has been no quorum; 0 if there is one."""
         return 0.0 if self._quorum_lost_at is None else now - self._quorum_lost_at
 
-    def barrier_done(self, token: str, ok: bool, now: float) -> bool:
+    def barrier_done(self, barrier_id: str, ok: bool, now: float) -> bool:
         """Record the result of the no-op commit that proves a starting node's tier map current.
 
         Return True only for the first success. After a failure, the next attempt is due at once.
         """
-        if token != self._barrier_token or self.is_caught_up:
+        if barrier_id != self._barrier_id or self.is_caught_up:
             return False
         self._barrier_due = now
         self.is_caught_up = ok
@@ -323,7 +323,7 @@ class QuorumStatus:
         return ok
 
     def barrier_wanted(self, now: float) -> str:
-        """Return the token of the barrier to send through the Raft log now; "" if none is due.
+        """Return the id of the barrier to send through the Raft log now; "" if none is due.
 
         A starting node repeats barriers until one succeeds, because only that proves that its map
         is current.
@@ -332,11 +332,11 @@ class QuorumStatus:
             return ""
         self._barriers += 1
         self._barrier_due = now + BARRIER_AGAIN_S
-        return self._barrier_token
+        return self._barrier_id
 
     @property
-    def _barrier_token(self) -> str:
-        return f"{self._token}/{self._barriers}"
+    def _barrier_id(self) -> str:
+        return f"{self._process_id}/{self._barriers}"
 
     def counters(self) -> tuple[tuple[str, int], ...]:
         """Return the consensus counters for the metrics."""

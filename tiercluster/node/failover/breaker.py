@@ -95,7 +95,7 @@ class Breaker:
         # start and passes it with its result, so that results from before a change are ignored.
         self.epoch = 0
         self._probes = 0
-        # The token of the running probe, which expires at `_probe_until`; None if there is none.
+        # The id of the running probe, which expires at `_probe_until`; None if there is none.
         self._probe: int | None = None
         self._probe_until = 0.0
         self.last_trip: Trip | None = None  # kept after the breaker closes
@@ -183,7 +183,7 @@ class Breaker:
         return self._probe is not None and now < self._probe_until
 
     def try_probe(self, now: float) -> int | None:
-        """Start a probe, and return its token for `probe_result`; None if none may start now."""
+        """Start a probe, and return its id for `probe_result`; None if none may start now."""
         if self._closed or now < self._half_open_at or self.is_probing(now):
             return None
         self._probes += 1
@@ -196,9 +196,9 @@ class Breaker:
         """Seconds until the breaker is half-open; until then `try_probe` returns None."""
         return 0.0 if self._closed else max(0.0, self._half_open_at - now)
 
-    def probe_result(self, token: int, ok: bool, now: float) -> None:
-        """Record the result of a probe; ignored unless ``token`` is the last one issued."""
-        if token != self._probe:
+    def probe_result(self, probe_id: int, ok: bool, now: float) -> None:
+        """Record the result of a probe; ignored unless ``probe_id`` is the last one issued."""
+        if probe_id != self._probe:
             return
         self._probe = None
         if not ok:

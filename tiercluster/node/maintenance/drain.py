@@ -359,7 +359,7 @@ class Drains(Job):
             else:
                 then(now)
 
-        self._queue.submit(lambda token: ColdOpen(token, wipe=True), _ignore, now)
+        self._queue.submit(partial(ColdOpen, wipe=True), _ignore, now)
         self._queue.submit(ColdClose, closed, now)
 
     def _report(self, drain: _Drain, now: float) -> None:
@@ -376,7 +376,7 @@ class Drains(Job):
             self._tier_health.reopen(place)
         elif not self._is_opening:
             self._is_opening = True
-            self._queue.submit(lambda token: ColdOpen(token, wipe=True), self._opened, now)
+            self._queue.submit(partial(ColdOpen, wipe=True), self._opened, now)
 
     def _opened(self, outcome: ColdResult, now: float) -> None:
         """Finish reopening the cold tier, and trip its breaker if the store did not open."""

@@ -104,7 +104,7 @@ PROCESS_START_S = 60.0  # time for the cold process to load its code
 OPEN_S = 60.0  # time for a store with a marker to check its files, on top of reading the marker
 REOPEN_S = 0.5  # between two attempts to open a store
 OPEN_ATTEMPTS = 5  # that may end with an I/O error, or with the death of the cold process
-OPEN_TOKEN = 0  # of the first ColdOpen; those of `ColdQueue` begin at 1
+OPEN_REQUEST_ID = 0  # of the first ColdOpen; those of `ColdQueue` begin at 1
 
 # These are retried for all of OPEN_S: space may come back, and the cold process of a killed node
 # releases its lock when its last sync returns.
@@ -142,7 +142,7 @@ class Shutdown(Job):
     _writer: BlockWriter
     _queue: ColdQueue
     _sweep: ExpirySweep
-    _token: str
+    _process_id: str
     _wall: WallClock
     _startup: Startup
     _headers: LedgerHeaders
@@ -341,7 +341,7 @@ class Shutdown(Job):
         # A disk that hangs is not awaited twice: `docker stop` kills the process after 10 s.
         stalled_s = now - (self._deadline - self._grace_s)
         deadline_s = max(SYNC_S, SERVICE_DEADLINE_S - stalled_s) + len(index) / SLOWEST_BYTES_PER_S
-        self._queue.submit(lambda token: ColdClose(token, marker, index), closed, now, deadline_s)
+        self._queue.submit(partial(ColdClose, marker=marker, index=index), closed, now, deadline_s)
 
     def _arrears(self, now: float) -> Arrears | None:
         """Return what the next process needs to resume the ledger, if it is to do so."""
@@ -349,7 +349,7 @@ class Shutdown(Job):
         has_ledger = any(self._ledger.commits_on_disk) and not self._startup.is_undecided
         if not (header and has_ledger and header.map.keeps_arrears):
             return None
-        return Arrears.of(self._store, header.encoded, self._token, self.holding.owned, now)
+        return Arrears.of(self._store, header.encoded, self._process_id, self.holding.owned, now)
 
     @property
     def _is_replicated(self) -> bool:
@@ -391,7 +391,7 @@ class Shutdown(Job):
             else filter(store.completeness.may_lack, range(SLOTS))
         )
         holding = replace(holding, incomplete=holding.incomplete.union(lacking), entries=on_disk)
-        marker = holding.incarnation or self._token, store.tier_health.generation(COLD)
+        marker = holding.incarnation or self._process_id, store.tier_health.generation(COLD)
         header = Header.of(store, holding.encode(), self._wall.stamp(now), self._unsettled)
         logs = [*map(plain_log, self._logs)]
         header = header._replace(commits=self._ledger.commits_on_disk, logs=logs)
@@ -534,7 +534,7 @@ class Startup(Job):
         self._found: FoundLedger | None = None
         self.undecided: ColdOpened | None = None
         self.arrears: Arrears | None = None
-        self._opens_as = self._view.token
+        self._opens_as = self._view.process_id
         self._is_resumed_unopened = False
         self.entries = 0
         # The saved index, if it was decoded ahead of the join.
@@ -580,7 +580,7 @@ class Startup(Job):
         """Ask the cold process to open the store, keeping its contents."""
         self.state = DiskState.OPENING
         self._reopen_at = inf
-        self._outbox.cold(ColdOpen(OPEN_TOKEN, wipe=False, process=self._opens_as))
+        self._outbox.cold(ColdOpen(OPEN_REQUEST_ID, wipe=False, process=self._opens_as))
 
     def tick(self, now: float) -> None:
         """Retry opening the cold store, or fail its tier once the node runs without it."""
@@ -744,7 +744,7 @@ class Startup(Job):
         # 3. The backfill ends, and we own keys whose values are nowhere.
         if not (self.entries or self._found):
             return False
-        self.undecided = ColdOpened(OPEN_TOKEN, None, b"", 0, 0)
+        self.undecided = ColdOpened(OPEN_REQUEST_ID, None, b"", 0, 0)
         self.state = DiskState.BARE
         self.entries = 0
         self._unpacked = None
@@ -805,7 +805,7 @@ class Startup(Job):
         if self.arrears:
             self._is_resumed_unopened = True
             self._store.tier_health.trip(COLD, self._failure or _NOT_OPEN, now)
-            self._use_opened(ColdOpened(OPEN_TOKEN, None, b"", 0, 0), self.arrears.ledger)
+            self._use_opened(ColdOpened(OPEN_REQUEST_ID, None, b"", 0, 0), self.arrears.ledger)
 
     def _standing(self, me: Member, disk: _OpenedDisk) -> Standing:
         if me.disk_of and self.state is not DiskState.BARE and self._is_disk_of(me, disk):

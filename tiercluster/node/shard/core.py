@@ -72,7 +72,7 @@ from tiercluster.node.common.messages import (
     UseMap,
     Withhold,
 )
-from tiercluster.node.maintenance.restart import OPEN_TOKEN
+from tiercluster.node.maintenance.restart import OPEN_REQUEST_ID
 from tiercluster.node.peers.membership.heartbeats import Heartbeats, Pulse
 from tiercluster.node.peers.membership.serving_lease import LeaseState, ServingLease
 from tiercluster.node.peers.membership.slots import SlotOwnership
@@ -108,19 +108,19 @@ class ShardCore:
     In all methods, ``now`` is in monotonic seconds.
     """
 
-    def __init__(self, settings: NodeSettings, token: str, now: float) -> None:
+    def __init__(self, settings: NodeSettings, process_id: str, now: float) -> None:
         self._settings = settings
         detector = settings.detector
-        self.engine = engine = ShardEngine(settings, token, now)
+        self.engine = engine = ShardEngine(settings, process_id, now)
         self._outbox = outbox = engine.outbox
         self.view = view = engine.view
         self._lease = lease = ServingLease(detector)
-        self._ownership = ownership = SlotOwnership(settings.id, token)
+        self._ownership = ownership = SlotOwnership(settings.id, process_id)
         self._sender = engine.sender
         self._jobs = engine.jobs
         self._background = engine.background
         self._gate = gate = Gate(view, ownership, lease)
-        self.reports = StatusReports(settings, token, view, now)
+        self.reports = StatusReports(settings, process_id, view, now)
         self._replies = replies = Replies(view, outbox, engine.background)
         self._subscribers = Subscribers(view, replies)
         self._heartbeats = Heartbeats(
@@ -324,9 +324,9 @@ class ShardCore:
                 self._replies.send(origin, *self._heartbeats.latency_received(paced), b"", now)
 
     def _pass_to_control(self, origin: Origin, request: Request, now: float) -> None:
-        token = self._pending_admin.begin(origin, now)
-        if token:
-            self._outbox.append(ToControl(AdminRequested(token, request)))
+        request_id = self._pending_admin.begin(origin, now)
+        if request_id:
+            self._outbox.append(ToControl(AdminRequested(request_id, request)))
         else:
             text = "too many admin requests are waiting"
             self._replies.refuse(origin, Status.SHED, text, now)
@@ -341,7 +341,9 @@ class ShardCore:
                 self.engine.store.note_space(size_bytes)
             case ColdOpening(size_bytes):
                 self.engine.startup.marker_found(size_bytes, now)
-            case ColdOpened(token=token) | ColdFailed(token=token) if token == OPEN_TOKEN:
+            case ColdOpened(request_id=request_id) | ColdFailed(request_id=request_id) if (
+                request_id == OPEN_REQUEST_ID
+            ):
                 self.engine.startup.store_opened(event, now)
                 self.engine.startup.adopt_or_wipe(self._ownership, now)
             case ColdDied() if self.engine.startup.is_opening:
@@ -395,12 +397,12 @@ class ShardCore:
                 self._heartbeats.ping_not_sent(node)
             case ToPeer(node, _, Replicate(seq=seq)):
                 self._sender.not_sent(node, seq, now)
-            case ToPeer(token=token):
-                self.engine.peers.finish(token, None, now)
+            case ToPeer(request_id=request_id):
+                self.engine.peers.finish(request_id, None, now)
             case ToCold(command):
                 self.reports.count("cold_shed")
                 self.engine.cold_queue.not_sent(command, now)
-                if isinstance(command, ColdOpen) and command.token == OPEN_TOKEN:
+                if isinstance(command, ColdOpen) and command.request_id == OPEN_REQUEST_ID:
                     self.engine.startup.process_died(ColdDied("it could not be started"), now)
 
     def _handle_order(self, order: ShardOrder, now: float) -> None:
@@ -417,8 +419,8 @@ class ShardCore:
                 self.engine.parts.keep_only(admitted, now)
             case RunProbe(tier):
                 self.engine.probes.probe(tier, now)
-            case AdminAnswer(token, status, fields):
-                origin = self._pending_admin.end(token)
+            case AdminAnswer(request_id, status, fields):
+                origin = self._pending_admin.end(request_id)
                 if origin is not None:
                     self._replies.send(origin, status, fields, b"", now)
             case ConsensusReport():
@@ -633,24 +635,24 @@ class PendingAdmin:
         self._last = 0
 
     def begin(self, origin: Origin, now: float) -> int:
-        """Add a request and return its token; 0 if too many are waiting."""
+        """Add a request and return its request id; 0 if too many are waiting."""
         if len(self._waiting) >= MAX_ADMIN_REQUESTS:
             return 0
         self._last += 1
         self._waiting[self._last] = now, origin
         return self._last
 
-    def end(self, token: int) -> Origin | None:
+    def end(self, request_id: int) -> Origin | None:
         """Remove a request and return its origin; None if it has expired."""
-        return self._waiting.pop(token, (0.0, None))[1]
+        return self._waiting.pop(request_id, (0.0, None))[1]
 
     def expire(self, now: float) -> None:
         """Drop old requests: a full inbox may have lost the request or its answer."""
         while self._waiting:
-            token = next(iter(self._waiting))
-            if now < self._waiting[token][0] + ADMIN_TIMEOUT_S:
+            request_id = next(iter(self._waiting))
+            if now < self._waiting[request_id][0] + ADMIN_TIMEOUT_S:
                 return
-            del self._waiting[token]
+            del self._waiting[request_id]
 
 
 # --- the shell ------------------------------------------------------------------------------------
@@ -689,7 +691,7 @@ def drive(core: ShardCore, outbound: Outbound, event: Event, now: float) -> None
             is_taken = outbound.send_peer(
                 effect.node,
                 effect.kind,
-                effect.token,
+                effect.request_id,
                 core.view.version,
                 effect.fields,
                 effect.body,

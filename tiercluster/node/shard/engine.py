@@ -105,10 +105,10 @@ _ACK = Status.OK, Ack(), b""
 class ShardEngine:
     """The components that store and replicate a node's entries. Leases are left to `ShardCore`."""
 
-    def __init__(self, settings: NodeSettings, token: str, now: float = 0.0) -> None:
+    def __init__(self, settings: NodeSettings, process_id: str, now: float = 0.0) -> None:
         self._settings = settings
         self._joined_in: tuple[str, str] | None = None  # the map's history at the last join
-        self.view = view = MapView(settings.id, token, now)
+        self.view = view = MapView(settings.id, process_id, now)
         self.outbox = outbox = Outbox()
         self.wall = WallClock()
         self.background = BackgroundBudget()
@@ -120,7 +120,7 @@ class ShardEngine:
         self.cold_queue = ColdQueue(cold_s, disk, health, recovery, outbox, settings.slowness)
         self.peers = PeerRequests(settings.id, cold_s, outbox)
         self.store = store = EntryStore(settings, health)
-        self.replica_state = ReplicaState(settings.id, token, store.completeness)
+        self.replica_state = ReplicaState(settings.id, process_id, store.completeness)
         self.sender = ReplicationSender(settings.id, outbox, store.ledger, store.change_log)
         self._second_copies = SecondCopies(view)
         # Each step uses what the earlier ones have built. The few lambdas refer to later ones.
@@ -283,7 +283,7 @@ class ShardEngine:
         self.shutdown = Shutdown(
             *moving,
             self.sweep,
-            view.token,
+            view.process_id,
             self.wall,
             startup,
             self._headers,

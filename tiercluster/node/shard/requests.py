@@ -338,10 +338,10 @@ class Requests:
                 )
             case SetKeys():
                 self.retries.remember_set(effect, epoch, now)
-            case ToItself(kind, asked, token):
+            case ToItself(kind, asked, request_id):
                 version = self._view.version
-                request = Request.plain(kind, token, _NOBODY, asked, version)
-                origin = Origin(_ITSELF, token, kind, keys=keys_of(request), under=version)
+                request = Request.plain(kind, request_id, _NOBODY, asked, version)
+                origin = Origin(_ITSELF, request_id, kind, keys=keys_of(request), under=version)
                 self.serve(origin, request, now)
                 self._engine.cold_queue.flush(now)  # this step has sent its reads already
             case FromItself(reply):

@@ -30,9 +30,9 @@ MAX_CALL_S = 60.0  # how long a write without a deadline is remembered
 class StatusReports:
     """Builds the responses to HELLO, STATUS and EVENTS requests, and keeps the shard's counters."""
 
-    def __init__(self, settings: NodeSettings, token: str, view: MapView, now: float) -> None:
+    def __init__(self, settings: NodeSettings, process_id: str, view: MapView, now: float) -> None:
         self._settings = settings
-        self._token = token
+        self._process_id = process_id
         self._view = view
         self._started = now
         self.leader_status = ConsensusReport(
@@ -63,7 +63,7 @@ class StatusReports:
                 return Status.BAD_REQUEST, Refusal(f"no answer to {request.kind.name}")
 
     def _welcome(self) -> Welcome:
-        incarnation = self._view.incarnation or self._token
+        incarnation = self._view.incarnation or self._process_id
         return Welcome(self._settings.id, incarnation, self._view.encoded, self.direct_port)
 
     def report(
@@ -76,7 +76,7 @@ class StatusReports:
             node_status(self._settings, view.map, self.leader_status, serving, stats),
             too_far=too_far,
             pid=os.getpid(),
-            incarnation=self._token,
+            incarnation=self._process_id,
             uptime_s=round(now - self._started, 3),
             map_age_s=round(now - view.applied_at, 3),
         )

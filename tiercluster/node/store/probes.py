@@ -75,41 +75,41 @@ class Probes:
             return
         if breaker.is_probing(now):
             return
-        token = breaker.try_probe(now)
-        if token is not None or breaker.allows(now):
-            self._begin(place, token, now)
+        probe_id = breaker.try_probe(now)
+        if probe_id is not None or breaker.allows(now):
+            self._begin(place, probe_id, now)
         else:
             self._outbox.control(ProbeDenied(tier, breaker.probe_wait_s(now)))
 
-    def _begin(self, place: int, token: int | None, now: float) -> None:
-        """Start a probe of a tier. The ``token`` comes from its breaker; None if that is closed."""
+    def _begin(self, place: int, probe_id: int | None, now: float) -> None:
+        """Start a probe of a tier. Its breaker gives the ``probe_id``; None if that is closed."""
         if place == COLD:
             self._before_probe()
             self._queue.submit(
                 partial(ColdProbe, commits=self._ledger.commits_on_disk),
-                lambda outcome, at: self._cold_probed(token, outcome, at),
+                lambda outcome, at: self._cold_probed(probe_id, outcome, at),
                 now,
                 self._deadline_s + SYNC_S,
             )
         else:
-            self._end(place, token, probe_memory(self._store, place), 0.0, now)
+            self._end(place, probe_id, probe_memory(self._store, place), 0.0, now)
 
-    def _cold_probed(self, token: int | None, outcome: ColdResult, now: float) -> None:
+    def _cold_probed(self, probe_id: int | None, outcome: ColdResult, now: float) -> None:
         match outcome:
             case ColdDone(_, took_s, is_empty, has_ledger):
                 is_emptied = self._note_losses(is_empty, has_ledger)
                 failure = _LATE if took_s > self._deadline_s else None
                 if failure is None:
                     self._recovery.write_succeeded(COLD)
-                self._end(COLD, token, failure, took_s, now, is_emptied)
+                self._end(COLD, probe_id, failure, took_s, now, is_emptied)
             case Failure():
                 log = self._store.log
                 budget = self._store.budget
                 if outcome.kind is FailureKind.NO_SPACE and log.has_leftovers:
                     trim(self._store, self._queue, budget.log_bytes, now)
-                self._end(COLD, token, outcome, self._deadline_s, now)
+                self._end(COLD, probe_id, outcome, self._deadline_s, now)
             case _:
-                self._end(COLD, token, _BUSY, 0.0, now)
+                self._end(COLD, probe_id, _BUSY, 0.0, now)
 
     def _note_losses(self, is_empty: bool, has_ledger: bool) -> bool:
         """Forget the data that a probe found missing after a disk swap or a disk process restart.
@@ -131,7 +131,7 @@ class Probes:
     def _end(
         self,
         place: int,
-        token: int | None,
+        probe_id: int | None,
         failure: Failure | None,
         took_s: float,
         now: float,
@@ -139,8 +139,8 @@ class Probes:
     ) -> None:
         local = self._store.tier_health.tiers[place]
         local.is_doubted |= failure is not None and failure.counts
-        if token is not None:
-            local.breaker.probe_result(token, failure is None, now)
+        if probe_id is not None:
+            local.breaker.probe_result(probe_id, failure is None, now)
         if place == COLD and local.closed_generation is not None:
             # The probe has opened the store of a drained tier, whose disk may be removed.
             self._queue.close_store(now)
@@ -285,10 +285,10 @@ class ReadOnlyProber(Job):
         if self._is_waiting:
             return
         if not self._is_proven:
-            self._submit(lambda token: ColdRead(token, ()), self._read, now)
+            self._submit(lambda request_id: ColdRead(request_id, ()), self._read, now)
         elif now >= self._probe_at:
             self._probe_at = now + self._interval_s
-            self._submit(lambda token: ColdProbe(token, is_routine=True), self._probed, now)
+            self._submit(partial(ColdProbe, is_routine=True), self._probed, now)
 
     def _submit(self, command: Callable[[int], ColdCommand], finish: Finish, now: float) -> None:
         self._is_waiting = True

@@ -229,7 +229,7 @@ class _Child:
         self.unsent: deque[Buffer] = deque()
         self._waiting: deque[int] = deque()  # sizes of the commands that are not answered yet
         self._waiting_bytes = 0
-        self._about_parts: set[int] = set()  # tokens of unanswered part and ledger commands
+        self._about_parts: set[int] = set()  # request ids of unanswered part and ledger commands
 
     def fileno(self) -> int:
         return self._socket.fileno()
@@ -282,7 +282,7 @@ class _Child:
                 send_fds(self._connections, [b"."], [command.descriptor])
             except OSError:
                 return False
-        self._about_parts.add(command.token)
+        self._about_parts.add(command.request_id)
         self.unsent += encode(command)
         self.send()
         return True
@@ -307,11 +307,11 @@ class _Child:
         """Remove an answered command from the count of commands that the disk process has pending.
 
         Commands are answered in the order in which they were sent, except those about parts and
-        persistent entries, which are matched by their tokens.
+        persistent entries, which are matched by their request ids.
         """
-        if (token := getattr(answer, "token", UNASKED)) in self._about_parts:
-            self._about_parts.remove(token)
-        elif not (isinstance(answer, ColdFailed) and answer.token == UNASKED):
+        if (request_id := getattr(answer, "request_id", UNASKED)) in self._about_parts:
+            self._about_parts.remove(request_id)
+        elif not (isinstance(answer, ColdFailed) and answer.request_id == UNASKED):
             self._waiting_bytes -= self._waiting.popleft()
 
 

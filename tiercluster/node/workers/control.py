@@ -43,7 +43,7 @@ class ControlWorker:
 
     Args:
         settings: The node's settings.
-        token: A string unique to this process.
+        process_id: A string unique to this process.
         tell_shard: Enqueues an order for the shard, and returns False if there was no room.
         make_consensus: Creates the consensus, given the function that enqueues its events.
         ask_statuses: Starts to ask members for their statuses, without blocking.
@@ -56,7 +56,7 @@ class ControlWorker:
     def __init__(
         self,
         settings: NodeSettings,
-        token: str,
+        process_id: str,
         tell_shard: Callable[[ShardOrder], bool],
         make_consensus: Callable[[Callable[[ConsensusEvent[Any]], object]], Consensus],
         ask_statuses: Callable[[tuple[Member, ...]], None],
@@ -74,7 +74,7 @@ class ControlWorker:
         self._save = save
         self._coordinator = Coordinator(
             settings=settings,
-            token=token,
+            process_id=process_id,
             new_id=_new_id,
             jitter=random.SystemRandom().random,
             now=monotonic(),

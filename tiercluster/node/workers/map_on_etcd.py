@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class _Barrier:
-    token: str
+    barrier_id: str
     requested_at: float
 
 
@@ -72,10 +72,10 @@ class MapOnEtcd:
         """
         return self._inbox.tell(frame)
 
-    def barrier(self, token: str) -> None:
+    def barrier(self, barrier_id: str) -> None:
         """Have `BarrierDone` delivered once all earlier commits are applied here, or on timeout."""
-        if not self._inbox.tell(_Barrier(token, monotonic())):
-            self._deliver(BarrierDone(token, ok=False))
+        if not self._inbox.tell(_Barrier(barrier_id, monotonic())):
+            self._deliver(BarrierDone(barrier_id, ok=False))
 
     def stop(self, timeout_s: float = 2.0) -> None:
         self._stopping.set()  # seen within BEAT_S
@@ -122,7 +122,7 @@ class MapOnEtcd:
         taken = self._inbox.drain(TURN_LIMIT)
         for message in taken:
             if isinstance(message, _Barrier):
-                self._driver.barrier(message.token, message.requested_at)
+                self._driver.barrier(message.barrier_id, message.requested_at)
         return [message for message in taken if isinstance(message, bytes)]
 
     def _compact(self) -> None:

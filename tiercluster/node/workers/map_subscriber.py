@@ -80,14 +80,14 @@ class MapSubscriberWorker:
         """Queue a tier map command for forwarding to another member; False if the queue is full."""
         return self._inbox.tell(frame)
 
-    def barrier(self, token: str) -> None:
+    def barrier(self, barrier_id: str) -> None:
         """Request a `BarrierDone` event for when this node's tier map has all earlier commits.
 
         A no-op command is proposed, and the event follows once the map version at which it was
         committed has arrived here.
         """
-        if not self._inbox.tell(barrier_frame(self._node, token)):
-            self._deliver(BarrierDone(token, ok=False))
+        if not self._inbox.tell(barrier_frame(self._node, barrier_id)):
+            self._deliver(BarrierDone(barrier_id, ok=False))
 
     def suspect(self, node: str) -> None:
         self._inbox.tell(node)

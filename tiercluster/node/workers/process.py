@@ -205,14 +205,16 @@ class Node:
             log.warning("damage_found", what=found.damage)
         if not saved.map.members:
             forget(settings.data)
-        token = uuid.uuid4().hex
+        process_id = uuid.uuid4().hex
         self.inbox: Inbox[MainMessage] = Inbox(INBOX_LIMIT)  # for the main thread
         self._saver = MapSaver(settings.data, settings.id, saved)
         self.control = ControlWorker(
             settings,
-            token,
+            process_id,
             tell_shard=lambda order: self._shard.orders.tell(order),
-            make_consensus=lambda tell: _make_consensus(settings, flags, saved, token, keys, tell),
+            make_consensus=lambda tell: _make_consensus(
+                settings, flags, saved, process_id, keys, tell
+            ),
             ask_statuses=lambda members: threading.Thread(
                 target=self._ask_statuses, args=(members, link_keys), name="statuses", daemon=True
             ).start(),
@@ -221,7 +223,7 @@ class Node:
             saved=saved,
             save=self._saver.save,
         )
-        self._shard = ShardWorker(settings, token, self.control.report, keys, arrears)
+        self._shard = ShardWorker(settings, process_id, self.control.report, keys, arrears)
         self._http = None
         if settings.http:
             from .http import HttpServer  # noqa: PLC0415 - slow to import, and few members have one
@@ -340,14 +342,14 @@ def _make_consensus(
     settings: NodeSettings,
     flags: Voters,
     saved: MapState,
-    token: str,
+    process_id: str,
     keys: NodeKeys | None,
     tell: Callable[[ConsensusEvent[Any]], object],
 ) -> Consensus:
     def deliver(event: ConsensusEvent[Any]) -> None:
         tell(event)
 
-    workers = RaftWorkers(settings, token, keys, deliver, flags)
+    workers = RaftWorkers(settings, process_id, keys, deliver, flags)
 
     def make_feed(state: MapState, first: str) -> MapSubscriberWorker:
         return MapSubscriberWorker(settings.id, settings.join, deliver, workers.keys, state, first)

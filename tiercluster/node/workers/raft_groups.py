@@ -113,7 +113,7 @@ class RaftWorkers:
 
     Args:
         settings: The node's settings.
-        token: A string unique to this process.
+        process_id: A string unique to this process.
         keys: The node's security keys, if it has any.
         deliver: Receives the events of the current worker. Late events of earlier ones are dropped.
         flags: The addresses from --peer, which are tried besides those on disk and in the map.
@@ -122,13 +122,13 @@ class RaftWorkers:
     def __init__(
         self,
         settings: NodeSettings,
-        token: str,
+        process_id: str,
         keys: NodeKeys | None,
         deliver: Callable[[ConsensusEvent[Any]], None],
         flags: Voters = (),
     ) -> None:
         self._settings = settings
-        self._token = token
+        self._process_id = process_id
         self._deliver = deliver
         self.keys = keys
         group = groups.newest_group(settings.data)
@@ -212,7 +212,7 @@ class RaftWorkers:
         """
         wait = self._retire()
         last = self._participation
-        self._participation = participation = last.after(state.map, self._token, had_vote)
+        self._participation = participation = last.after(state.map, self._process_id, had_vote)
         if not participation.is_voter and not last.is_given_up_by(state.map):
             return None
         settings = self._raft_settings()

@@ -56,7 +56,7 @@ class RaftWorker(Generic[S]):
         self._prepare = prepare
         self._driver = RaftDriver(settings, application, time.time_ns(), no_vote_yet)
         self._lock = threading.Lock()  # of the driver's proposals
-        self._barrier_tokens: deque[str] = deque()
+        self._barrier_ids: deque[str] = deque()
         self._stopping = threading.Event()
         self._new_keys: deque[RaftKeys] = deque(maxlen=1)  # the newest
         self._addresses: tuple[tuple[str, str], ...] = ()
@@ -86,13 +86,13 @@ class RaftWorker(Generic[S]):
         self._wake()
         return is_taken
 
-    def barrier(self, token: str) -> None:
+    def barrier(self, barrier_id: str) -> None:
         """Request a `BarrierDone` event for when this node has applied all earlier Raft commits.
 
         A no-op is committed to find that out. The event reports failure after
         ``barrier_timeout_s``.
         """
-        self._barrier_tokens.append(token)
+        self._barrier_ids.append(barrier_id)
         self._wake()
 
     def use_keys(self, keys: RaftKeys) -> None:
@@ -211,8 +211,8 @@ class RaftWorker(Generic[S]):
         self._deliver_all(self._driver.expire_barriers(monotonic()))
 
     def _pass_barriers_on(self) -> None:
-        while self._barrier_tokens:
-            self._driver.barrier(self._barrier_tokens.popleft(), monotonic())
+        while self._barrier_ids:
+            self._driver.barrier(self._barrier_ids.popleft(), monotonic())
 
     def _publish(self, member: RaftMember[S]) -> None:
         problem = self._driver.sick

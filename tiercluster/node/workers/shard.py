@@ -73,7 +73,7 @@ class ShardWorker:
     def __init__(
         self,
         settings: NodeSettings,
-        token: str,
+        process_id: str,
         tell_control: Callable[[ShardReport], object],
         keys: NodeKeys | None = None,
         arrears: bytes = b"",
@@ -92,7 +92,7 @@ class ShardWorker:
         self._cold = ColdProcess(settings.cold_directory, poller, settings.data, settings.id)
         self._cold.launch()  # the join waits for it, so let it load while the rest is set up
         self.tell_cold = self._cold.tell
-        self._core = core = ShardCore(settings, token, monotonic())
+        self._core = core = ShardCore(settings, process_id, monotonic())
         counters = core.reports.counters
         step = partial(drive, core, self)
         self._clients = ClientPort(settings, self._context, poller, keys, counters)

@@ -30,7 +30,7 @@ COUNTERS_EACH_S = 1.0  # rate limit, so that a flood of messages does not flood 
 
 @dataclass(slots=True)
 class _Barrier:
-    token: str
+    barrier_id: str
     deadline: float
     next_try: float
 
@@ -85,7 +85,7 @@ class RaftDriver(Generic[S]):
         self._proposals.append((now, frame))
         return True
 
-    def barrier(self, token: str, now: float) -> None:
+    def barrier(self, barrier_id: str, now: float) -> None:
         """Request a `BarrierDone` event for when all earlier commits have been applied here.
 
         A no-op is proposed repeatedly. Any attempt that is applied completes the barrier, because
@@ -97,7 +97,7 @@ class RaftDriver(Generic[S]):
         #   2. It starts again, and requests its first barrier, with the same key.
         #   3. It replays its log, finds the key, and takes a map from before its death for current.
         key = f"{self._settings.node_id}/{self._session}/{self._barrier_count}".encode()
-        self._barriers[key] = _Barrier(token, now + self._settings.barrier_timeout_s, now)
+        self._barriers[key] = _Barrier(barrier_id, now + self._settings.barrier_timeout_s, now)
 
     def due_entries(self, can_propose: bool, now: float) -> list[bytes]:
         """Take the Raft log entries that the member should propose now.
@@ -141,7 +141,7 @@ class RaftDriver(Generic[S]):
         for key in keys:
             if barrier := self._barriers.pop(key, None):
                 version = self._application.version(consensus.state)
-                events.append(BarrierDone(barrier.token, ok=True, version=version))
+                events.append(BarrierDone(barrier.barrier_id, ok=True, version=version))
         if now >= self._counters_due:
             self._counters_due = now + COUNTERS_EACH_S
             events += self._new_counters(self._closed_counters + member.counters())
@@ -152,7 +152,7 @@ class RaftDriver(Generic[S]):
 
     def expire_barriers(self, now: float) -> list[BarrierDone]:
         late = [key for key, barrier in self._barriers.items() if now >= barrier.deadline]
-        return [BarrierDone(self._barriers.pop(key).token, ok=False) for key in late]
+        return [BarrierDone(self._barriers.pop(key).barrier_id, ok=False) for key in late]
 
     def _new_states(self, member: RaftMember[S]) -> list[Applied[S]]:
         """Return an `Applied` event for each version of the state that the node has not seen yet.

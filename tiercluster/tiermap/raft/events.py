@@ -59,13 +59,13 @@ class BarrierDone:
     """The result of a barrier: a request to catch up with all earlier commits.
 
     Attributes:
-        token: The requester's name for the barrier.
+        barrier_id: The requester's name for the barrier.
         ok: True if all entries committed before the request have been applied here; False on a
             timeout.
         version: The state's version when the barrier was applied, if the source can tell.
     """
 
-    token: str
+    barrier_id: str
     ok: bool
     version: int | None = field(default=None, compare=False)
 

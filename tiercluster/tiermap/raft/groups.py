@@ -88,7 +88,7 @@ class Participation:
 
         Args:
             tier_map: The new map.
-            process: The token of the node's running process, as in `Member.process`.
+            process: The id of the node's running process, as in `Member.process`.
             had_vote: Whether the node's disk still has the vote of an earlier group.
         """
         group = tier_map.voters_since

@@ -122,11 +122,11 @@ class Disk(World):
 
     def cut_by(self, admitted: Admitted) -> list[int]:
         """The places, in order of opening, of the channels that the cold process is to cut."""
-        tokens = [command.token for command in self.cold_waiting]  # type: ignore[union-attr]
+        request_ids = [command.request_id for command in self.cold_waiting]  # type: ignore[union-attr]
         self.shard.parts.keep_only(admitted, self.now)
         self.run()
         cuts = [one for one in self.cold_waiting if isinstance(one, ColdCutChannels)]
-        return [tokens.index(token) for cut in cuts for token in cut.transfers]
+        return [request_ids.index(request_id) for cut in cuts for request_id in cut.transfers]
 
 
 def part_of(value: int, number: int = 0) -> Part:

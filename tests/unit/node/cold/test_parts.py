@@ -181,10 +181,10 @@ def test_what_a_channel_has_written_is_read_from_any_piece_on(disk: Disk) -> Non
 
 
 def test_only_the_named_channels_are_cut(disk: Disk) -> None:
-    with disk.channel(WRITE) as kept, disk.channel(replace(WRITE, token=2)) as cut:
+    with disk.channel(WRITE) as kept, disk.channel(replace(WRITE, request_id=2)) as cut:
         disk.workers.carry_out(ColdCutChannels(3, (2,)), None)
         assert_hung_up(cut)
-        assert {disk.answer().token, disk.answer().token} == {2, 3}
+        assert {disk.answer().request_id, disk.answer().request_id} == {2, 3}
         kept.send(CONTENT)
         kept.await_stored()
     assert disk.answer() == DONE

@@ -76,7 +76,7 @@ class World:
         state: MapState | None = None,
         cold: ColdReady | None = OPEN,
         leads: LeaderStatus = LEADS,
-        token: str = "t",
+        process_id: str = "t",
         settings: NodeSettings | None = None,
         saved: MapState = NO_STATE,
         room: RoomStage = RoomStage.PASSED,
@@ -100,8 +100,8 @@ class World:
         ids = count()
         self.node = Coordinator(
             settings or SETTINGS,
-            token,
-            lambda: f"{token}-{next(ids)}",
+            process_id,
+            lambda: f"{process_id}-{next(ids)}",
             lambda: 0.5,
             self.now,
             saved,
@@ -128,8 +128,8 @@ class World:
                     if isinstance(order, Withhold):
                         self.withheld = order.nodes
                         self.tell(ShardTurn(self.now, order.nodes))
-                case AskBarrier(token):
-                    self.tell(BarrierDone(token, True, self.state.map.version))
+                case AskBarrier(barrier_id):
+                    self.tell(BarrierDone(barrier_id, True, self.state.map.version))
                 case Log():
                     self.logs.append(action)
                 case _:
@@ -203,6 +203,6 @@ def vote_out(world: World, incarnation: str) -> None:
         world.commit(command)
 
 
-def ask(world: World, command: Command, token: int = 1) -> None:
+def ask(world: World, command: Command, request_id: int = 1) -> None:
     fields = Propose(encode_command(command))
-    world.tell(AdminRequested(token, Request(Kind.PROPOSE, 1, 0, 0, b"c" * 8, False, fields)))
+    world.tell(AdminRequested(request_id, Request(Kind.PROPOSE, 1, 0, 0, b"c" * 8, False, fields)))

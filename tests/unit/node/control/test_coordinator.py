@@ -46,10 +46,10 @@ def test_a_node_neither_joins_nor_grants_until_a_barrier_succeeds() -> None:
     asked = []
     for step in range(1, 5):
         actions = node.tick(step * 0.05, 0.0)
-        asked += [a.token for a in actions if isinstance(a, AskBarrier)]
+        asked += [a.barrier_id for a in actions if isinstance(a, AskBarrier)]
         actions += node.handle(BarrierDone(asked[-1], False), step * 0.05, 0.0)
         actions += node.handle(BarrierDone("of another", True), step * 0.05, 0.0)
-        asked += [a.token for a in actions if isinstance(a, AskBarrier)]
+        asked += [a.barrier_id for a in actions if isinstance(a, AskBarrier)]
         assert not any(isinstance(a, ProposeFrame) for a in actions)
         assert TellShard(Withhold(frozenset(), True)) not in actions
     assert len(set(asked)) > 1
@@ -62,7 +62,7 @@ def test_a_node_waits_a_limited_time_for_its_cold_store_before_it_joins(
     """Nor for too short a time, where a busy host has taken long to get so far."""
     node = Coordinator(SETTINGS, "t", lambda: "id", lambda: 0.5, 0.0)
     actions = [*node.tick(0.0, 0.0), *node.tick(caught_up_at, 0.0)]
-    asked = [action.token for action in actions if isinstance(action, AskBarrier)]
+    asked = [action.barrier_id for action in actions if isinstance(action, AskBarrier)]
     actions = node.handle(BarrierDone(asked[-1], True), caught_up_at, 0.0)
     for tenths in range(1, 26):
         actions += node.tick(caught_up_at + tenths / 10, 0.0)

@@ -170,8 +170,8 @@ def test_an_open_breaker_whose_report_was_lost_is_found_by_its_statistics() -> N
 
 def answers(world: World) -> dict[int, AdminAnswer]:
     found = world.of(AdminAnswer)
-    assert len({a.token for a in found}) == len(found), "answered twice"
-    return {a.token: a for a in found}
+    assert len({a.request_id for a in found}) == len(found), "answered twice"
+    return {a.request_id: a for a in found}
 
 
 def test_an_operators_command_is_answered_with_its_outcome() -> None:
@@ -214,9 +214,9 @@ def test_a_missing_quorum_is_reported_soon_and_at_once_if_long_known() -> None:
 
 def test_a_probe_that_was_asked_for_is_answered_by_its_result() -> None:
     world = World()
-    for token, tier in ((1, "cold"), (2, "tepid")):
+    for request_id, tier in ((1, "cold"), (2, "tepid")):
         request = Request(Kind.PROBE, 1, 0, 0, b"c" * 8, False, Probe(tier))
-        world.tell(AdminRequested(token, request))
+        world.tell(AdminRequested(request_id, request))
     assert RunProbe(Tier.COLD) in world.orders
     world.tell(Probed(Tier.COLD, Failure(FailureKind.GONE, "unmounted"), 0.004))
     found = answers(world)
@@ -226,13 +226,13 @@ def test_a_probe_that_was_asked_for_is_answered_by_its_result() -> None:
     assert (report["ok"], report["failure"], report["took_ms"]) == (False, "gone", 4.0)
 
 
-def ask_probe(world: World, token: int, tier: str = "cold") -> None:
+def ask_probe(world: World, request_id: int, tier: str = "cold") -> None:
     request = Request(Kind.PROBE, 1, 0, 0, b"c" * 8, False, Probe(tier))
-    world.tell(AdminRequested(token, request))
+    world.tell(AdminRequested(request_id, request))
 
 
 def reports(world: World) -> dict[int, dict[str, object]]:
-    found = {token: answer.fields for token, answer in answers(world).items()}
+    found = {request_id: answer.fields for request_id, answer in answers(world).items()}
     return {t: cbor2.loads(f.data) for t, f in found.items() if isinstance(f, Report)}
 
 
@@ -249,7 +249,10 @@ def test_a_denied_probe_is_ordered_again_for_a_waiting_operator() -> None:
     world.run(0.15)
     assert world.of(RunProbe) == [RunProbe(Tier.COLD)]
     world.tell(Probed(Tier.COLD, None, 0.002))
-    assert {token: said["ok"] for token, said in reports(world).items()} == {1: True, 2: True}
+    assert {request_id: said["ok"] for request_id, said in reports(world).items()} == {
+        1: True,
+        2: True,
+    }
     world.run(5)
     assert world.of(RunProbe) == [RunProbe(Tier.COLD)]
 
@@ -282,8 +285,8 @@ def test_the_prober_asks_again_when_the_breaker_lets_a_probe_through() -> None:
 
 def test_each_operator_whose_probe_is_never_answered_gets_a_timeout() -> None:
     world = World()
-    for token in (1, 2):
-        ask_probe(world, token)
+    for request_id in (1, 2):
+        ask_probe(world, request_id)
     world.run(PROBE_S + 0.1)
     assert {t: said["failure"] for t, said in reports(world).items()} == {
         1: "timeout",

@@ -26,8 +26,8 @@ class Source:
         self.log.append(f"{self.name} proposes {frame.decode()}")
         return True
 
-    def barrier(self, token: str) -> None:
-        self.log.append(f"{self.name} barrier {token}")
+    def barrier(self, barrier_id: str) -> None:
+        self.log.append(f"{self.name} barrier {barrier_id}")
 
     def stop(self, timeout_s: float = 2.0) -> None:
         self.log.append(f"{self.name} stops")

@@ -132,9 +132,9 @@ def test_success_of_the_probe_lets_the_next_one_go_and_only_the_map_closes() -> 
     assert breaker.try_probe(0.5) is None
     assert breaker.probe_wait_s(0.4) == pytest.approx(0.6)
     for at in (1.0, 1.2, 1.4):
-        token = breaker.try_probe(at)
-        assert token is not None
-        breaker.probe_result(token, True, at + 0.1)
+        probe_id = breaker.try_probe(at)
+        assert probe_id is not None
+        breaker.probe_result(probe_id, True, at + 0.1)
         assert breaker.state(at + 0.1) is BreakerState.HALF_OPEN
         assert not breaker.allows(at + 0.1)
     breaker.reset(1.6)
@@ -152,9 +152,9 @@ def test_a_closed_breaker_has_forgotten_the_whole_outage() -> None:
 
 def test_failure_of_the_probe_opens_for_another_cooldown() -> None:
     breaker = tripped()
-    token = breaker.try_probe(1.0)
-    assert token is not None
-    breaker.probe_result(token, False, 1.5)
+    probe_id = breaker.try_probe(1.0)
+    assert probe_id is not None
+    breaker.probe_result(probe_id, False, 1.5)
     assert breaker.state(2.4) is BreakerState.OPEN
     assert breaker.try_probe(2.4) is None
     assert breaker.try_probe(2.5) is not None
@@ -175,7 +175,7 @@ def test_a_probe_that_is_never_answered_gives_way_to_another() -> None:
     assert lost is not None
     assert second is not None
     breaker.probe_result(lost, True, 2.1)
-    assert breaker.is_probing(2.1), "a void token ended the other probe"
+    assert breaker.is_probing(2.1), "a void probe_id ended the other probe"
     breaker.probe_result(second, True, 2.2)
     assert not breaker.is_probing(2.2)
 
@@ -306,10 +306,10 @@ def test_a_breaker_trips_only_with_cause_and_never_gets_stuck(
             case "overload":
                 assert not breaker.record_failure(now, FailureKind.TOO_LARGE)
             case "probe":
-                token = breaker.try_probe(now)
-                if token is not None and out is not None:
+                probe_id = breaker.try_probe(now)
+                if probe_id is not None and out is not None:
                     assert now >= out[1] + RULES.cooldown_s, "two probes at once"
-                out = (token, now) if token is not None else out
+                out = (probe_id, now) if probe_id is not None else out
             case "good" | "bad" if out is not None:
                 breaker.probe_result(out[0], step == "good", now)
                 out = None
@@ -318,9 +318,9 @@ def test_a_breaker_trips_only_with_cause_and_never_gets_stuck(
                 calls.clear()
                 out = None
     if not breaker.allows(now):
-        token = breaker.try_probe(now + RULES.cooldown_s + 0.001)
-        assert token is not None, "wedged"
-        breaker.probe_result(token, True, now + 2)
+        probe_id = breaker.try_probe(now + RULES.cooldown_s + 0.001)
+        assert probe_id is not None, "wedged"
+        breaker.probe_result(probe_id, True, now + 2)
         assert not breaker.allows(now + 2)
         breaker.reset(now + 2)
         assert breaker.allows(now + 2)

@@ -294,7 +294,7 @@ def test_a_slow_probe_does_not_bring_a_slow_tier_back(restarts: bool) -> None:
     world = World("n2", "n3")
     send_latencies(world, SICK, FAST, FAST)
     if restarts:
-        world = World(state=world.state, token="later")
+        world = World(state=world.state, process_id="later")
         world.others = ["n2", "n3"]
     for took_s, health in ((0.031, Health.DOWN), (0.029, Health.UP)):
         for _ in range(400):

@@ -124,7 +124,7 @@ def test_a_probe_may_wait_for_its_sync_but_writes_and_reads_within_their_deadlin
     world.hold_cold = True
     probe(world)
     world.tick(SYNC_S)
-    world.shard.cold_answer(ColdDone(world.cold_waiting[0].token, took_s), world.now)
+    world.shard.cold_answer(ColdDone(world.cold_waiting[0].request_id, took_s), world.now)
     world.run()
     (probed,) = world.reported(Probed)
     assert (probed.failure and probed.failure.kind) == failure

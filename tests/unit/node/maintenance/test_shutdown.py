@@ -68,7 +68,7 @@ def test_a_disk_that_reads_a_large_marker_is_neither_probed_nor_closed(is_stoppe
         world.shard.begin_stop(world.now, 5.0)
     world.tick(1.0, 150)
     assert world.reported(ColdAwaited) == [awaited]
-    assert world.cold.log[-1] == ColdOpen(restart.OPEN_TOKEN, wipe=False, process="boot-1")
+    assert world.cold.log[-1] == ColdOpen(restart.OPEN_REQUEST_ID, wipe=False, process="boot-1")
     world.tick(1.0, 40)
     assert not isinstance(world.cold.log[-1], ColdOpen), "its time is up"
 

@@ -155,7 +155,7 @@ def test_a_request_whose_key_goes_to_another_owner_while_it_is_read_is_not_carri
     read = next(command for command in world.cold if isinstance(command, ColdRead))
     world.use(map_of(3, N1, N2, N3))
     parts = Packer().cut([data for _, data in asked.blocks], read.ordinals)
-    world.step(ColdBlocks(read.token, parts, 0.001))
+    world.step(ColdBlocks(read.request_id, parts, 0.001))
     world.confirm()
     assert world.core.engine.store.directory.count == 0
     assert status(waits) is answer

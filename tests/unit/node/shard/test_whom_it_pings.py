@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.node.core_world import TOKEN, CoreWorld
+from tests.unit.node.core_world import PROCESS_ID, CoreWorld
 from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
     Fields,
@@ -35,7 +35,7 @@ class NonVoter(CoreWorld):
         self.silent: set[str] = set()
         self.lease_ms = 400
         members = [Member(f"f{i:03}", "a:1", incarnation="x") for i in range(non_voters)]
-        members.append(Member("n1", "a:1", incarnation=f"{TOKEN}#1"))
+        members.append(Member("n1", "a:1", incarnation=f"{PROCESS_ID}#1"))
         members += [Member(node, "a:1", "r:1", incarnation="x") for node in VOTERS]
         super().__init__(TierMap("c", 1, 1, tuple(members), "digest"), peers=())
         self.run(1.5)

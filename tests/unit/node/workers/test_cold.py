@@ -70,7 +70,7 @@ class Shard:
         self.tell(*commands)
         while True:
             answer = self.next()
-            if getattr(answer, "token", None) == getattr(commands[-1], "token", None):
+            if getattr(answer, "request_id", None) == getattr(commands[-1], "request_id", None):
                 return answer
 
 
@@ -83,8 +83,8 @@ def shard(tmp_path: Path) -> Iterator[Shard]:
     assert shard.cold.pid is None
 
 
-def write(token: int, *numbers: int, size: int = 10) -> ColdWrite:
-    return ColdWrite(token, tuple((n, b"%d" % (n % 10) * size) for n in numbers), ROOM)
+def write(request_id: int, *numbers: int, size: int = 10) -> ColdWrite:
+    return ColdWrite(request_id, tuple((n, b"%d" % (n % 10) * size) for n in numbers), ROOM)
 
 
 @pytest.mark.slow
@@ -92,7 +92,7 @@ def test_commands_are_carried_out_and_answered_in_order(shard: Shard) -> None:
     shard.tell(write(2, 7, 8), ColdRead(3, (8, 7, 9)), ColdRead(4, ()), ColdProbe(5))
     written, blocks, looked, probed = (shard.next() for _ in range(4))
     assert isinstance(written, ColdWritten)
-    assert (written.token, written.oldest) == (2, 7)
+    assert (written.request_id, written.oldest) == (2, 7)
     assert isinstance(blocks, ColdBlocks)
     assert (blocks.blocks, blocks.damaged) == ((b"8" * 10, b"7" * 10, None), None)
     assert isinstance(looked, ColdBlocks)
@@ -182,7 +182,7 @@ def test_a_vanished_directory_is_reported_without_a_command(shard: Shard, tmp_pa
     (tmp_path / "cold").rename(tmp_path / "away")
     told = shard.next()
     assert isinstance(told, ColdFailed)
-    assert (told.token, told.failure.kind) == (UNASKED, FailureKind.GONE)
+    assert (told.request_id, told.failure.kind) == (UNASKED, FailureKind.GONE)
     assert isinstance(shard.ask(ColdRead(2, (1,))), ColdFailed)
     (tmp_path / "away").rename(tmp_path / "cold")
     assert isinstance(shard.ask(ColdProbe(3)), ColdDone)
@@ -257,22 +257,22 @@ def test_a_process_that_is_stopped_refuses_at_a_limit_and_goes_on_later(
     assert told * size <= cold_module.WAITING_BYTES_LIMIT + size
     assert all(isinstance(one, ColdSpace) for one in shard.cold.drain())
     kill(shard, signal.SIGCONT)
-    for token in range(2, told + 2):
+    for request_id in range(2, told + 2):
         answer = shard.next()
         assert isinstance(answer, ColdWritten)
-        assert answer.token == token
+        assert answer.request_id == request_id
     assert isinstance(shard.ask(ColdProbe(1)), ColdDone)
 
 
 @pytest.mark.slow
 def test_commands_about_parts_have_a_limit_that_leaves_room_for_blocks(shard: Shard) -> None:
     kill(shard, signal.SIGSTOP)
-    tokens = range(10, 10 + cold_module.PART_COMMANDS_LIMIT)
-    assert all(shard.cold.tell(ColdListParts(token)) for token in tokens)
+    request_ids = range(10, 10 + cold_module.PART_COMMANDS_LIMIT)
+    assert all(shard.cold.tell(ColdListParts(request_id)) for request_id in request_ids)
     assert not shard.cold.tell(ColdListParts(2))
     assert shard.cold.tell(write(3, 1))
     kill(shard, signal.SIGCONT)
-    assert {shard.next().token for _ in range(len(tokens) + 1)} == {3, *tokens}
+    assert {shard.next().request_id for _ in range(len(request_ids) + 1)} == {3, *request_ids}
     assert shard.cold.tell(ColdListParts(4))
 
 

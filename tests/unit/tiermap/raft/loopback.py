@@ -131,14 +131,14 @@ class Loopback:
             threading.Event().wait(0.01)
         raise AssertionError("no leader")
 
-    def barrier(self, name: str, token: str) -> None:
+    def barrier(self, name: str, barrier_id: str) -> None:
         """Repeated until it is done: one that runs into an election is not."""
         ear = self.ears[name]
         for attempt in range(10):
-            this = f"{token}/{attempt}"
+            this = f"{barrier_id}/{attempt}"
             self.workers[name].barrier(this)
-            ear.wait(lambda this=this: ear.has(BarrierDone, token=this))
-            if ear.has(BarrierDone, token=this, ok=True):
+            ear.wait(lambda this=this: ear.has(BarrierDone, barrier_id=this))
+            if ear.has(BarrierDone, barrier_id=this, ok=True):
                 return
         raise AssertionError("no barrier was passed")
 

@@ -83,9 +83,9 @@ def test_a_minority_says_that_it_has_no_quorum_and_passes_no_barrier(make: MakeL
     ear = three.ears[leader]
     ear.wait(lambda: not ear.leader_status.quorum)
     three.workers[leader].barrier("alone")
-    ear.wait(lambda: ear.has(BarrierDone, token="alone"))
+    ear.wait(lambda: ear.has(BarrierDone, barrier_id="alone"))
 
-    assert ear.has(BarrierDone, token="alone", ok=False)
+    assert ear.has(BarrierDone, barrier_id="alone", ok=False)
     assert not ear.leader_status.is_leader
 
 
@@ -192,9 +192,9 @@ def test_a_member_of_another_cluster_is_ignored(make: MakeLoopback, tmp_path: Pa
     pair.start("n2")
     pair.workers["n1"].barrier("never")
     ear = pair.ears["n1"]
-    ear.wait(lambda: ear.has(BarrierDone, token="never"))
+    ear.wait(lambda: ear.has(BarrierDone, barrier_id="never"))
 
-    assert ear.has(BarrierDone, token="never", ok=False)
+    assert ear.has(BarrierDone, barrier_id="never", ok=False)
 
 
 def test_a_proposal_is_refused_if_the_inbox_is_full_or_it_is_too_large(make: MakeLoopback) -> None:

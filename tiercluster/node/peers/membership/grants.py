@@ -28,7 +28,7 @@ from .timeout_multiplier import MAX_MULTIPLIER
 DRIFT_S = 0.01  # between two clocks, within one lease
 ETCD_BLIND_S = 3.5  # until a node has surely noticed that it no longer reaches etcd
 
-_Process = tuple[str, str]  # a member's id, and the token of its process
+_Process = tuple[str, str]  # a member's id, and that of its process
 
 
 @dataclass(slots=True)

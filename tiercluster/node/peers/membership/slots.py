@@ -65,7 +65,7 @@ _NEXT = {
 class SlotOwnership:
     """Tracks which slots this process owns, and which of those it may serve already.
 
-    Each time that the process ``token`` joins, it gets an incarnation ``token#n``, which starts
+    Each time that the process joins, it gets an incarnation ``process_id#n``, which starts
     with no slots.
 
     - ``slots``: a `SlotState` for each slot, as bytes, because the gate reads them for every
@@ -76,9 +76,9 @@ class SlotOwnership:
       have confirmed that.
     """
 
-    def __init__(self, node: str, token: str) -> None:
+    def __init__(self, node: str, process_id: str) -> None:
         self._node = node
-        self._token = token
+        self._process_id = process_id
         self.incarnation = ""
         self._map = TierMap()
         self._confirmed: dict[str, tuple[str, int]] = {}  # by grantor: incarnation, map version
@@ -162,7 +162,7 @@ class SlotOwnership:
 
     def _is_ours(self, me: Member) -> bool:
         """Whether this member, which has our id, is this very process."""
-        return me.process == self._token
+        return me.process == self._process_id
 
     def _use_grantors(self, new: TierMap) -> None:
         """Take the set of lease-granting nodes from a new tier map.

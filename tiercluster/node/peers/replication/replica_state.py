@@ -135,9 +135,11 @@ class ReplicaState:
     - ``slots_lost``: how often the last node that may have had all entries of a slot has gone.
     """
 
-    def __init__(self, node: str, token: str, completeness: Completeness | None = None) -> None:
+    def __init__(
+        self, node: str, process_id: str, completeness: Completeness | None = None
+    ) -> None:
         self._node = node
-        self._token = token
+        self._process_id = process_id
         self._map = TierMap()
         # This process's incarnation while it stores any slot; otherwise empty.
         self.incarnation = ""
@@ -195,7 +197,7 @@ class ReplicaState:
         old, self._map = self._map, new
         self.begun = set()
         me = new.member(self._node)
-        if me is None or not (me.serves or me.is_backfilling) or me.process != self._token:
+        if me is None or not (me.serves or me.is_backfilling) or me.process != self._process_id:
             return self._drop_all()
         signature = new.holders_signature
         has_gap = not (new.follows(old) or new.leaves_slots_with(self._node, old))

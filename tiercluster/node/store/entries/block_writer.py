@@ -210,4 +210,4 @@ def trim(
         if then is not None:
             then(answer, now)
 
-    queue.submit(lambda token: ColdTrim(token, max_bytes, before), finish, now)
+    queue.submit(lambda request_id: ColdTrim(request_id, max_bytes, before), finish, now)

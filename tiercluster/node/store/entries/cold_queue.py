@@ -125,7 +125,7 @@ class ColdQueue(Job):
         self._wanted: deque[_Wanted] = deque()
         self.waiting = 0  # blocks or entries that `flush` has yet to send
         self._in_flight: dict[int, _Sent] = {}  # the oldest first
-        self._token = 0  # 0 is that of `Startup`
+        self._request_id = 0  # 0 is that of `Startup`
         self._meters = [LatencyMeter(self._slowness.pace_window_s) for _ in (_READS, _WRITES)]
         self._never_slow_s = self._slowness.floor_s / 2
         self._transfers = 0  # the commands of `transfer` that are neither answered nor given up
@@ -174,8 +174,8 @@ class ColdQueue(Job):
     ) -> None:
         """Write these blocks; ``finish`` gets ColdWritten or a Failure."""
         size_bytes = sum([len(data) for _, data in blocks])
-        token = self._begin(finish, now, inf, _WRITES, size_bytes)
-        self._outbox.cold(ColdWrite(token, blocks, capacity_bytes))
+        request_id = self._begin(finish, now, inf, _WRITES, size_bytes)
+        self._outbox.cold(ColdWrite(request_id, blocks, capacity_bytes))
 
     def submit(
         self,
@@ -187,18 +187,18 @@ class ColdQueue(Job):
         """Send a command whose result the breaker does not count, such as a probe or a wipe.
 
         Args:
-            command: Builds the command from its token.
+            command: Builds the command from its request id.
             finish: Called with the answer or a Failure, and the time.
             now: The monotonic time.
             patience_s: How long a silence of the disk to wait through. With infinity the command
                 is never given up, but the disk counts as hung if the command takes too long.
 
         Returns:
-            The token that identifies the command.
+            The command's request id.
         """
-        token = self._begin(finish, now, patience_s, _SERVICE)
-        self._outbox.cold(command(token))
-        return token
+        request_id = self._begin(finish, now, patience_s, _SERVICE)
+        self._outbox.cold(command(request_id))
+        return request_id
 
     def transfer(self, order: ColdMovePart, finish: Finish, now: float, patience_s: float) -> int:
         """Like `submit`, for the transfer of a part. It may take long, and needs no ticks."""
@@ -208,7 +208,9 @@ class ColdQueue(Job):
             finish(outcome, now)
 
         self._transfers += 1
-        return self.submit(lambda token: replace(order, token=token), ended, now, patience_s)
+        return self.submit(
+            lambda request_id: replace(order, request_id=request_id), ended, now, patience_s
+        )
 
     def close_store(self, now: float) -> None:
         """Close the store without waiting for it. If that fails, the next probe finds out."""
@@ -219,12 +221,12 @@ class ColdQueue(Job):
     ) -> int:
         if not self._in_flight:
             self.disk.note_first_command(now)
-        self._token += 1
+        self._request_id += 1
         epoch = self._tier_health.tiers[COLD].breaker.epoch
         shrinks = self._recovery.begun(COLD)
         sent = _Sent(finish, now, patience_s, kind, epoch, shrinks, size_bytes)
-        self._in_flight[self._token] = sent
-        return self._token
+        self._in_flight[self._request_id] = sent
+        return self._request_id
 
     @property
     def _reading(self) -> int:
@@ -263,9 +265,9 @@ class ColdQueue(Job):
                 ordinals += wanted.ordinals
                 size += wanted.size_bytes
             self.waiting -= len(numbers)
-            token = self._begin(partial(_deliver, batch), now, inf, _READS, size)
-            self._in_flight[token].reads = batch
-            self._outbox.cold(ColdRead(token, tuple(numbers), tuple(ordinals), first.heads))
+            request_id = self._begin(partial(_deliver, batch), now, inf, _READS, size)
+            self._in_flight[request_id].reads = batch
+            self._outbox.cold(ColdRead(request_id, tuple(numbers), tuple(ordinals), first.heads))
 
     # --- how the disk is doing --------------------------------------------------------------------
 
@@ -311,18 +313,18 @@ class ColdQueue(Job):
             case ColdDied(reason):
                 dead = Failure(FailureKind.DEAD, reason)
                 self._tier_health.trip(COLD, dead, now)
-                for token in list(self._in_flight):
-                    self._end(token, dead, now)
-            case ColdFailed(token, failure) if token == UNASKED:
+                for request_id in list(self._in_flight):
+                    self._end(request_id, dead, now)
+            case ColdFailed(request_id, failure) if request_id == UNASKED:
                 self._tier_health.trip(COLD, failure, now)
-            case ColdFailed(token, failure):
-                self._end(token, failure, now)
+            case ColdFailed(request_id, failure):
+                self._end(request_id, failure, now)
             case ColdActivity():
                 self.disk.note_report(answer, now)
             case ColdStarted() | ColdOpening() | ColdSpace():
                 pass
             case _:
-                sent = self._in_flight.pop(answer.token, None)
+                sent = self._in_flight.pop(answer.request_id, None)
                 if sent is not None and sent.finish is not None:
                     self._succeeded(sent, answer, now)
                     sent.finish(answer, now)
@@ -341,9 +343,9 @@ class ColdQueue(Job):
         self._tier_health.succeeded(COLD, now, sent.breaker_epoch, is_write=is_write)
         self._recovery.succeeded(COLD, is_write, now)
 
-    def _end(self, token: int, failure: Failure, now: float) -> None:
+    def _end(self, request_id: int, failure: Failure, now: float) -> None:
         """Finish an operation that failed or was abandoned."""
-        sent = self._in_flight.pop(token, None)
+        sent = self._in_flight.pop(request_id, None)
         if sent is None or sent.finish is None:
             return
         if sent.kind != _SERVICE:
@@ -354,9 +356,9 @@ class ColdQueue(Job):
     def not_sent(self, command: ColdCommand, now: float) -> None:
         """Fail a command that could not be sent because the disk process's queue was full."""
         self.sheds += 1
-        token = getattr(command, "token", None)
-        if token is not None:
-            self._end(token, SHED, now)
+        request_id = getattr(command, "request_id", None)
+        if request_id is not None:
+            self._end(request_id, SHED, now)
 
     # --- time -------------------------------------------------------------------------------------
 
@@ -378,8 +380,8 @@ class ColdQueue(Job):
                 meter.forget()
         if self._tier_health.is_emergency:
             # No tier is left, so nobody waits for the disk.
-            for token in [t for t, sent in self._in_flight.items() if sent.kind != _SERVICE]:
-                self._end(token, _OUT, now)
+            for request_id in [t for t, sent in self._in_flight.items() if sent.kind != _SERVICE]:
+                self._end(request_id, _OUT, now)
         self._give_up_commands(now, is_out)
         silent_s = self.silent_s(now)
         if is_out or silent_s >= SILENT_S:
@@ -391,15 +393,15 @@ class ColdQueue(Job):
         unheard_s = now - self.disk.heard_at if self._in_flight else 0.0
         if hung := self.disk.verdict(unheard_s, now - next(judged, now)):
             self._tier_health.trip(COLD, hung, now)
-            for token in list(self._in_flight):
-                self._end(token, hung, now)
+            for request_id in list(self._in_flight):
+                self._end(request_id, hung, now)
 
     def _give_up_commands(self, now: float, is_out: bool) -> None:
         """Fail the commands whose patience has ended.
 
         While the tier is in service they stay in flight, since their age decides the verdict.
         """
-        for token, sent in list(self._in_flight.items()):
+        for request_id, sent in list(self._in_flight.items()):
             age_s = now - sent.sent_at
             patience_s = SYNC_S if is_out and sent.patience_s == inf else sent.patience_s
             if age_s < patience_s:
@@ -409,7 +411,7 @@ class ColdQueue(Job):
                 continue
             finish, sent.finish = sent.finish, None
             if is_out or is_lost:
-                self._in_flight.pop(token, None)
+                self._in_flight.pop(request_id, None)
             if finish is not None:
                 finish(GIVEN_UP, now)
 

@@ -60,7 +60,7 @@ class Orphans(Job):
     Each node searches the slots that it owns.
 
     Args:
-        view: Identifies this process, whose token picks the slot at which the search begins.
+        view: Identifies this process, whose id picks the slot at which the search begins.
     """
 
     _view: MapView
@@ -74,7 +74,7 @@ class Orphans(Job):
         self._is_reading = False
         # The slot and word at which the next page begins. If each process began at the first slot,
         # the later ones would never have their turn on a node that is restarted often.
-        self._position = xxh32_intdigest(self._view.token.encode()) % SLOTS, 0
+        self._position = xxh32_intdigest(self._view.process_id.encode()) % SLOTS, 0
         self._commit = 0
         self._changed_at = -inf
         self._retired = 0

@@ -192,7 +192,7 @@ class LedgerWriter(Job):
         # Persistent entries have piled up in other tiers during an outage of the disk.
         self._has_backlog = False
         # A new ledger numbers its commits unlike any other, so that the number identifies it.
-        self._table.number_commits_from(xxh32_intdigest(self._view.token.encode()) << 30 | 1)
+        self._table.number_commits_from(xxh32_intdigest(self._view.process_id.encode()) << 30 | 1)
         self._shrinks_in = 0  # the first commit that has to shrink the files
         self._found_commits = 0, 0
         self._lifetime = -1  # the table's ``lifetime`` at the last successful commit
@@ -583,7 +583,7 @@ class LedgerWriter(Job):
             number=table.commit,
             is_new=not self._exists,
             header=self._next_header(now),
-            process=self._view.token,
+            process=self._view.process_id,
             gaps=[*table.gaps],
             puts=puts,
             expiries={id: expires for id, (_, expires) in table.expiries.items()},

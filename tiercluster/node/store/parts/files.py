@@ -64,7 +64,7 @@ class PartFiles:
 
     Attributes:
         is_starting: Tells whether the node has yet to decide between keeping and wiping its disk.
-        moving: The transfers under way, by token.
+        moving: The transfers under way, by request id.
         needs_check: Files may be missing, so the scrub should look for all of them.
     """
 
@@ -169,8 +169,8 @@ class PartFiles:
         All idle channels are closed, too.
         """
         revoked = [
-            token
-            for token, (sender, needed, part) in self.moving.items()
+            request_id
+            for request_id, (sender, needed, part) in self.moving.items()
             if not admitted.allows(sender, needed, part.key)
         ]
         if revoked or self._has_channels:
@@ -191,7 +191,7 @@ class PartFiles:
         operation = self._recovery.operation(COLD, is_write=is_write, had_room=order.creates)
 
         def finish(outcome: ColdResult, now: float) -> None:
-            del self.moving[token]
+            del self.moving[request_id]
             if is_write:
                 held.end_write(now, has_succeeded=isinstance(outcome, ColdPartDone))
             if held in self._table and isinstance(outcome, Failure):
@@ -205,8 +205,8 @@ class PartFiles:
             held.begin_write()
         self._has_channels |= bool(order.ticket)
         patience_s = TRANSFER_S if order.ticket else SILENT_S
-        token = self._queue.transfer(order, finish, now, patience_s)
-        self.moving[token] = Moving(sender, Right.WRITE if is_write else Right.READ, held.part)
+        request_id = self._queue.transfer(order, finish, now, patience_s)
+        self.moving[request_id] = Moving(sender, Right.WRITE if is_write else Right.READ, held.part)
 
     def _succeeded(
         self,
@@ -294,7 +294,7 @@ class PartFiles:
 
         if names := " ".join(table.take_unlinked()):
             self.unlinking += 1
-            self._queue.submit(lambda token: ColdRemoveParts(token, names), finish, now, TRANSFER_S)
+            self._queue.submit(partial(ColdRemoveParts, names=names), finish, now, TRANSFER_S)
 
     def _sync(self, now: float) -> None:
         """Sync the next few files. If that fails, their checksums will reveal any damage."""
@@ -315,7 +315,7 @@ class PartFiles:
             self._sync(now)
 
         names = " ".join([held.part.name for held in some])
-        self._queue.submit(lambda token: ColdSyncParts(token, names), finish, now, TRANSFER_S)
+        self._queue.submit(partial(ColdSyncParts, names=names), finish, now, TRANSFER_S)
 
     def _list(self, now: float) -> None:
         """List the directory to delete unknown files, and request a check for missing ones."""

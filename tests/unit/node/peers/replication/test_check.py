@@ -60,12 +60,12 @@ class Returning(Cluster):
 
     def start(self, before_open: Callable[[], object] = lambda: None) -> None:
         """It joins, and has asked for nothing yet."""
-        node, token = self["n1"], f"n1-{self.map.version}"
-        node.shard = ShardEngine(replace(settings(cold=64 * MiB), id="n1"), token)
+        node, process_id = self["n1"], f"n1-{self.map.version}"
+        node.shard = ShardEngine(replace(settings(cold=64 * MiB), id="n1"), process_id)
         node.cold.log.clear()
-        self.change("n1", state=NodeState.UP, incarnation=f"{token}#1", backfilling=True)
+        self.change("n1", state=NodeState.UP, incarnation=f"{process_id}#1", backfilling=True)
         before_open()
-        ownership = SlotOwnership("n1", token)
+        ownership = SlotOwnership("n1", process_id)
         ownership.use_map(self.map, self.now)
         node.shard.startup.store_opened(node.cold.opened(), self.now)
         node.shard.startup.adopt_or_wipe(ownership, self.now)

@@ -41,8 +41,8 @@ class SegmentedCold(FakeCold):
         self.blocks = {n: block for n, block in self.blocks.items() if n >= self.block_log.oldest}
         if self.late:
             self.late -= 1
-            return ColdFailed(command.token, Failure(FailureKind.TIMEOUT), 0.0)
-        return ColdWritten(command.token, self.oldest, self.block_log.size_bytes, 0.001)
+            return ColdFailed(command.request_id, Failure(FailureKind.TIMEOUT), 0.0)
+        return ColdWritten(command.request_id, self.oldest, self.block_log.size_bytes, 0.001)
 
 
 @pytest.fixture

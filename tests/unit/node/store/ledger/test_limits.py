@@ -97,25 +97,25 @@ def test_newcomers_have_a_share_of_a_disk_that_is_full_of_costly_rows() -> None:
 @pytest.mark.slow
 def test_the_tokens_of_unused_tags_do_not_fill_the_disk() -> None:
     node = Node(cold=MiB)
-    tokens = [Space(b"").tags().prefix + b"%016d" % number for number in range(9000)]
+    request_ids = [Space(b"").tags().prefix + b"%016d" % number for number in range(9000)]
     write(node, range(10), COSTLY)
-    for at in range(0, len(tokens), 300):
-        some, flags = tuple(tokens[at : at + 300]), bytes([PERSISTENT] * 300)
+    for at in range(0, len(request_ids), 300):
+        some, flags = tuple(request_ids[at : at + 300]), bytes([PERSISTENT] * 300)
         node.call(Store(int(Mode.SET), some, (8,) * 300, flags, (None,), ()), bytes(8 * 300))
-        assert node.call(Get((tokens[0],), False)).fields.sizes == (8,)
+        assert node.call(Get((request_ids[0],), False)).fields.sizes == (8,)
         write(node, range(100 + at, 102 + at))
         if at == 4500:
             node.start()
     assert kept(node, range(10)) == 10
     node.start()
-    assert set(node.call(Get(tuple(tokens[-900:]), False)).fields.sizes) == {8}
+    assert set(node.call(Get(tuple(request_ids[-900:]), False)).fields.sizes) == {8}
 
 
 def lose_an_answer(node: Node) -> None:
     """The next commit takes effect, but but the shard hears that it has failed."""
     node.wait(0.3)
     node.disk.do(commit := node.hanging.pop())
-    node.step(ColdFailed(commit.token, Failure(FailureKind.TIMEOUT), 0.0))
+    node.step(ColdFailed(commit.request_id, Failure(FailureKind.TIMEOUT), 0.0))
     node.resume()
     node.wait(3.0)
 

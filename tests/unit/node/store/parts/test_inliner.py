@@ -99,7 +99,7 @@ def hang_disk(
     def hang(command: Any) -> Any:
         if not isinstance(command, ColdMovePart):
             return real(command)
-        return ends_with and ColdFailed(command.token, Failure(ends_with, "injected"), 0.0)
+        return ends_with and ColdFailed(command.request_id, Failure(ends_with, "injected"), 0.0)
 
     monkeypatch.setattr(cold, "do", hang)
 
