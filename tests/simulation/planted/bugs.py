@@ -28,7 +28,7 @@ from tiercluster.node.failover.tier_health import LocalTier
 from tiercluster.node.peers.membership.heartbeats import Heartbeats
 from tiercluster.node.peers.membership.serving_lease import ServingLease
 from tiercluster.node.peers.membership.slots import SlotOwnership
-from tiercluster.node.shard.requests import Gate
+from tiercluster.node.shard.requests import RequestGate
 from tiercluster.node.shard.retries import RequestDedup
 from tiercluster.node.store.entries import verbs
 from tiercluster.node.store.entries.packed import PackedEntries
@@ -199,7 +199,7 @@ BUGS: dict[str, Bug] = (
             every_s=3.0,
         ),
         "late requests served": Bug(
-            wrapped(Gate, "check", _no_deadline),
+            wrapped(RequestGate, "check", _no_deadline),
             0,
             only(STALE),
             ("cut_client",),
@@ -235,7 +235,7 @@ BUGS: dict[str, Bug] = (
             touches=True,
         ),
         "requests under an old map served": Bug(
-            wrapped(Gate, "_check_slots", _any_map),
+            wrapped(RequestGate, "_check_slots", _any_map),
             8,
             only(STALE, COUNTED),
             ("past",),

@@ -13,7 +13,7 @@ from tiercluster.node.control.actions import ProposeFrame, TellShard
 from tiercluster.node.control.coordinator import Coordinator
 from tiercluster.node.peers.replication.sender import ReplicationSender
 from tiercluster.node.shard.core import ShardCore
-from tiercluster.node.shard.requests import PASS, Gate
+from tiercluster.node.shard.requests import PASS, RequestGate
 from tiercluster.node.store.entries import verbs
 from tiercluster.node.store.entries.store import NOBODYS, EntryStore
 from tiercluster.node.store.entries.verbs import Gathering, Verbs
@@ -70,7 +70,7 @@ def _hasty(original: Any) -> Any:
 
 
 def _open_to_one_key(original: Any) -> Any:
-    def check(self: Gate, request: Any, slots: Any, now: float) -> Any:
+    def check(self: RequestGate, request: Any, slots: Any, now: float) -> Any:
         return PASS if len(slots) == 1 else original(self, request, slots, now)
 
     return check
@@ -140,7 +140,7 @@ CHECK_BUGS: dict[str, Bug] = {
     ),
     "a value cut short": Bug(wrapped(Verbs, "get", _cut_short), 1, only("a value nobody wrote")),
     "no gate for requests of one key": Bug(
-        wrapped(Gate, "check", _open_to_one_key),
+        wrapped(RequestGate, "check", _open_to_one_key),
         2,
         only(GROW),
         ("cut", "one_way", "kill", "flap"),

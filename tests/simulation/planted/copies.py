@@ -37,8 +37,10 @@ def _in_any_order(original: Any) -> Any:
     return replicate
 
 
-def _only_says_backfilled(self: Backfill, node: str, slots: tuple[int, ...], ticket: int) -> None:
-    self._sender.backfilled(node, slots, ticket)
+def _only_says_backfilled(
+    self: Backfill, node: str, slots: tuple[int, ...], loss_number: int
+) -> None:
+    self._sender.backfilled(node, slots, loss_number)
 
 
 def _from_anybody(original: Any) -> Any:

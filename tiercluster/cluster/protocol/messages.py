@@ -1167,7 +1167,8 @@ class StartBackfill(Fields):
     """Asks the receiver to copy all entries of these slots to ``node`` (a backfill).
 
     Attributes:
-        ticket: Identifies this request, and is sent back with each slot that is completely copied.
+        ticket: The loss number of the sender (`Completeness`), which comes back with each slot that
+            is completely copied. Another name for the field would need a new PROTOCOL.
         has_more: Asks for the reverse: the receiver should start a backfill of its own, because
             ``node`` can again read entries that earlier backfills have skipped.
     """

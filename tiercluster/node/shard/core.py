@@ -73,7 +73,7 @@ from tiercluster.node.common.messages import (
     Withhold,
 )
 from tiercluster.node.maintenance.restart import OPEN_REQUEST_ID
-from tiercluster.node.peers.membership.heartbeats import Heartbeats, Pulse
+from tiercluster.node.peers.membership.heartbeats import Heartbeats, HeartbeatSchedule
 from tiercluster.node.peers.membership.serving_lease import LeaseState, ServingLease
 from tiercluster.node.peers.membership.slots import SlotOwnership
 from tiercluster.node.settings import NodeSettings
@@ -84,7 +84,7 @@ from tiercluster.tiermap import MapState, Member, NodeState, TierMap
 from . import events
 from .engine import ShardEngine
 from .events import Event, NotSent
-from .requests import DATA, Gate, Replies, Requests, keys_of
+from .requests import DATA, Replies, RequestGate, Requests, keys_of
 from .status import StatusReports
 from .subscribers import Subscribers
 
@@ -119,7 +119,7 @@ class ShardCore:
         self._sender = engine.sender
         self._jobs = engine.jobs
         self._background = engine.background
-        self._gate = gate = Gate(view, ownership, lease)
+        self._gate = gate = RequestGate(view, ownership, lease)
         self.reports = StatusReports(settings, process_id, view, now)
         self._replies = replies = Replies(view, outbox, engine.background)
         self._subscribers = Subscribers(view, replies)
@@ -130,7 +130,7 @@ class ShardCore:
         self._pending_admin = PendingAdmin()
         self._last_moment = now
         self._stall_s = detector.longest_gap_s
-        self._pulse = Pulse(detector, now)
+        self._beats = HeartbeatSchedule(detector, now)
         self._next_stats = self._next_tidy = self._next_notice = self._ticked_at = 0.0
         self._reported_serving: tuple[bool, str] | None = None
         self._reported_turn: object = None
@@ -214,16 +214,16 @@ class ShardCore:
         works_from = self.engine.works_from
         self._is_working = now >= works_from
         is_busy = self._is_working or self._sender.is_busy or self._replies.deferred
-        self.due = self._ticked_at + TICK_S if is_busy else min(self._pulse.due, works_from)
+        self.due = self._ticked_at + TICK_S if is_busy else min(self._beats.due, works_from)
         if (is_due and turn.is_long) or (self._is_working and self._jobs.is_ready(now)):
             self.due = now
 
     def _tick(self, now: float) -> None:
         """Run everything that is due: pings, expiries, reports, the shard's background work."""
         self._ticked_at = now
-        if now >= self._pulse.due:
-            self._pulse.beat(now)
-            self._heartbeats.ping_due(now, self._pulse.due, self._is_fully_synced(now))
+        if now >= self._beats.due:
+            self._beats.beat(now)
+            self._heartbeats.ping_due(now, self._beats.due, self._is_fully_synced(now))
             self.engine.replica_reads.use_timeout_multiplier(self._lease.timeout_multiplier)
             self._report_turn(now)
             if now >= self._ownership.agreed_at:
@@ -273,7 +273,7 @@ class ShardCore:
         keys = keys_of(request) if is_data else ()
         origin = Origin(identity, request.rid, kind, deadline, None, keys, self.view.version)
         if is_data:
-            self._pulse.note_request(now)
+            self._beats.note_request(now)
             if now >= self._background.waits_until and kind not in _OF_BACKGROUND_WORK:
                 self._background.note_request(now, work_of(len(request.body), checks=len(keys)))
                 origin.counted_at = now
@@ -315,8 +315,8 @@ class ShardCore:
                 )
                 if ping.asks:
                     self._heartbeats.ping_back(ping.node, now, self._is_fully_synced(now))
-                self._pulse.join(now)
-                self.due = min(self.due, self._pulse.due)
+                self._beats.join(now)
+                self.due = min(self.due, self._beats.due)
             case ClusterInfo() as theirs:
                 self._heartbeats.info_received(theirs)
                 self._replies.send(origin, Status.OK, self._heartbeats.info(now), b"", now)

@@ -1,8 +1,9 @@
 """The large bodies of writes that were refused, so that their retries need not bring them again.
 
-A write must arrive before its deadline, or it could undo a later one (`Gate.check`). On a slow link
-a large body takes longer than any timeout. So it arrives late and is refused, and its client sends
-only the header again, with a new deadline and the id of the refused request (`Slow.body_of`).
+A write must arrive before its deadline, or it could undo a later one (`RequestGate.check`). On a
+slow link a large body takes longer than any timeout. So it arrives late and is refused, and its
+client sends only the header again, with a new deadline and the id of the refused request
+(`Slow.body_of`).
 """
 
 from __future__ import annotations

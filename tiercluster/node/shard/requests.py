@@ -89,7 +89,7 @@ class Requests:
     def __init__(
         self,
         engine: ShardEngine,
-        gate: Gate,
+        gate: RequestGate,
         replies: Replies,
         reports: StatusReports,
     ) -> None:
@@ -441,7 +441,7 @@ _NO_ROOM = Admission(
 )
 
 
-class Gate:
+class RequestGate:
     """Decides whether a data request may be handled now. A batch passes whole or not at all.
 
     Attributes:

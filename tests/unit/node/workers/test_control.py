@@ -44,8 +44,8 @@ class _AtOnce:
     def propose(self, frame: bytes) -> bool:
         return self._bench.propose(frame)
 
-    def barrier(self, process_id: str) -> None:
-        self._bench.tell(BarrierDone(process_id, True))
+    def barrier(self, barrier_id: str) -> None:
+        self._bench.tell(BarrierDone(barrier_id, True))
 
     def stop(self, timeout_s: float = 2.0) -> None:
         pass

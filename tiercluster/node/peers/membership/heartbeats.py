@@ -8,8 +8,8 @@ in turn, a few at a time, so that its cost does not grow with the cluster
 (docs/design/leases.md#grantors).
 
 A grantor's pings and pongs also confirm a map, which completes a new owner's lease handoff
-(`grants`, `slots`). `Heartbeats` sends and answers the messages, `Pulse` says when the next
-heartbeat is, and `Renewals` says whom to ping then. Times are monotonic seconds.
+(`grants`, `slots`). `Heartbeats` sends and answers the messages, `HeartbeatSchedule` says when the
+next heartbeat is, and `Renewals` says whom to ping then. Times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -615,7 +615,7 @@ def neighbours(node: str, others: list[str]) -> list[str]:
     return sorted(others, key=lambda other: (crc32(other.encode()) - start) % 2**32)
 
 
-class Pulse:
+class HeartbeatSchedule:
     """The schedule of this node's heartbeats, which are half as frequent on an idle node.
 
     The node counts as idle after QUIET_S without a data request or a late heartbeat. Either of

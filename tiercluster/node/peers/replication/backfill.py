@@ -66,8 +66,8 @@ _background_query = partial(Query, origin=None, is_background=True)
 class _BackfillJob:
     """The progress of copying missing entries to one node, a page of keys at a time.
 
-    - ``tickets``: the slots still to copy. Each has the receiver's loss counter at the time of the
-      request, because the copying repairs only earlier losses.
+    - ``loss_numbers``: the slots still to copy. Each has the receiver's loss counter at the time of
+      the request, because the copying repairs only earlier losses.
     - ``page``: the slots of the current page, which ends at ``position``.
     - ``keys``: the keys of that page that are still to be copied.
     - ``seen``: records that the listing has read from disk, so that the lookup need not read them
@@ -81,7 +81,7 @@ class _BackfillJob:
     node: str
     # The number of the replication stream in which the copies are sent.
     epoch: int
-    tickets: dict[int, int] = field(default_factory=dict)
+    loss_numbers: dict[int, int] = field(default_factory=dict)
     page: list[int] = field(default_factory=list)
     position: int = 0
     keys: Keys = field(default_factory=list)
@@ -123,26 +123,26 @@ class Backfill(Job):
         self._no_outage_at = 0.0
         self._own_look_at = 0.0
         # The loss counter at the last scan of this node's own incomplete slots.
-        self._own_ticket = 0
+        self._own_loss_number = 0
         self.entries = self.bytes = 0
 
-    def begin(self, node: str, slots: tuple[int, ...], ticket: int) -> None:
+    def begin(self, node: str, slots: tuple[int, ...], loss_number: int) -> None:
         """Schedule the copying of these slots to ``node``; `tick` does the work.
 
-        The ``ticket`` is the receiver's loss counter at the time of its request. It is sent back at
-        the end, so that the receiver can tell whether it has lost more entries meanwhile. Slots
-        that are partly sent keep their older ticket.
+        The ``loss_number`` is the receiver's loss counter at the time of its request. It is sent
+        back at the end, so that the receiver can tell whether it has lost more entries meanwhile.
+        Slots that are partly sent keep their older loss number.
         """
         epoch = self._sender.epoch(node)
         job = self._jobs.get(node)
         if job is None or job.epoch != epoch:
             job = self._jobs[node] = _BackfillJob(node, epoch)
-        # A ticket says which losses a backfill makes up for:
+        # A loss number says which losses a backfill makes up for:
         # 1. A node asks for a slot, and gets the first half of its entries.
-        # 2. It loses a tier, with some of them, and asks again with a newer ticket.
-        # 3. The second half arrives. With the newer ticket the slot would count as complete.
+        # 2. It loses a tier, with some of them, and asks again with a newer loss number.
+        # 3. The second half arrives. With the newer loss number the slot would count as complete.
         begun = job.page, job.check.offered if job.check else ()
-        job.tickets.update(dict.fromkeys(set(slots).difference(*begun), ticket))
+        job.loss_numbers.update(dict.fromkeys(set(slots).difference(*begun), loss_number))
         self._sender.note_room(node)
 
     def repair(self, node: str, keys: Sequence[bytes]) -> None:
@@ -222,7 +222,7 @@ class Backfill(Job):
             self._advance_repair(job, now)
         for node, job in list(self._jobs.items()):
             is_cut = node and (job.epoch <= 0 or job.epoch != self._sender.epoch(node))
-            if is_cut or not job.tickets or self._pressure(job) & Pressure.NO_ROOM:
+            if is_cut or not job.loss_numbers or self._pressure(job) & Pressure.NO_ROOM:
                 del self._jobs[node]
             elif self._is_due(job, now):
                 job.is_busy = True
@@ -275,11 +275,13 @@ class Backfill(Job):
         This examines every incomplete slot. While there are clients it therefore runs only every
         OWN_LOOK_S, or after a new loss.
         """
-        is_recent = now < self._own_look_at and self._own_ticket == self._completeness.ticket
+        is_recent = (
+            now < self._own_look_at and self._own_loss_number == self._completeness.loss_number
+        )
         if is_recent and self._background.has_clients(now):
             return
         self._own_look_at = now + OWN_LOOK_S
-        self._own_ticket = self._completeness.ticket
+        self._own_loss_number = self._completeness.loss_number
         owned = [slot for slot in self._completeness.incomplete if self._store.owned[slot]]
         if not owned:
             return
@@ -287,7 +289,7 @@ class Backfill(Job):
         alone = [slot for slot in owned if not self._replicas.exist(slot)]
         self._completeness.complete_alone(alone)
         if due := set(owned).intersection(self._completeness.due(now)):
-            self.begin(_SELF, tuple(due), self._completeness.ticket)
+            self.begin(_SELF, tuple(due), self._completeness.loss_number)
 
     def _list(self, job: _BackfillJob, now: float) -> None:
         """Take the next step in finding out which keys to copy.
@@ -296,10 +298,10 @@ class Backfill(Job):
         which versions the replica has, compare those with our disk, and then list the remaining
         keys.
         """
-        if not any(slot >= job.position >> WORD_BITS for slot in job.tickets):
+        if not any(slot >= job.position >> WORD_BITS for slot in job.loss_numbers):
             job.position = 0
             job.check = None
-        job.page = sorted(slot for slot in job.tickets if slot >= job.position >> WORD_BITS)
+        job.page = sorted(slot for slot in job.loss_numbers if slot >= job.position >> WORD_BITS)
         check = job.check
         step = self._step(job, now)
         if not job.node:
@@ -459,15 +461,15 @@ class Backfill(Job):
         if job.check and job.position >= job.check.end:
             job.check = None
         job.position %= END
-        ticket = min(map(job.tickets.pop, done), default=0)
+        loss_number = min(map(job.loss_numbers.pop, done), default=0)
         if job.node:
-            self._sender.backfilled(job.node, done, ticket)
+            self._sender.backfilled(job.node, done, loss_number)
         else:
-            self._completeness.complete(done, ticket)
+            self._completeness.complete(done, loss_number)
 
     def counters(self) -> Counters:
         return (
             ("backfilled_entries", self.entries),
             ("backfilled_bytes", self.bytes),
-            ("slots_being_backfilled", sum(len(job.tickets) for job in self._jobs.values())),
+            ("slots_being_backfilled", sum(len(job.loss_numbers) for job in self._jobs.values())),
         )

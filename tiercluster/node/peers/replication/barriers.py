@@ -22,7 +22,7 @@ from .stream import Clear, HeldAnswer, HeldAnswers, Message, Stream
 
 
 @dataclass(slots=True, eq=False)
-class Barrier:
+class ReplicaBarrier:
     """Delays the responses to clients about certain keys until one replica has caught up.
 
     Attributes:
@@ -56,7 +56,7 @@ class Barriers:
     def __init__(self, answers: HeldAnswers, change_log: ChangeLog) -> None:
         self._answers = answers
         self._change_log = change_log
-        self.raised: list[Barrier] = []
+        self.raised: list[ReplicaBarrier] = []
 
     def await_logs(self, stream: Stream, slots: frozenset[int], position: int) -> None:
         """Delay responses about logged keys until the replica has confirmed receiving the logs.
@@ -64,7 +64,7 @@ class Barriers:
         A slot's change log lists the keys that changed while one of its nodes was away. The logs of
         ``slots`` must have just been queued in the stream.
         """
-        self._raise(Barrier(stream, stream.seq, position, slots=slots))
+        self._raise(ReplicaBarrier(stream, stream.seq, position, slots=slots))
 
     def await_commit(self, stream: Stream, message: Message, lag: LedgerLag) -> None:
         """Delay answers about the rows that a message changes until the replica has committed it.
@@ -75,14 +75,16 @@ class Barriers:
         ops = compress(message.ops, lag.has_row) if is_exact else message.ops
         keys = frozenset(op.key for op in ops if is_change(op.kind, op.flags))
         self._raise(
-            Barrier(stream, message.seq, message.position, lag.due, keys=keys, clear=message.clear)
+            ReplicaBarrier(
+                stream, message.seq, message.position, lag.due, keys=keys, clear=message.clear
+            )
         )
 
-    def _raise(self, barrier: Barrier) -> None:
+    def _raise(self, barrier: ReplicaBarrier) -> None:
         barrier.held = self._answers.hold_also(lambda origin: self._holds(barrier, origin.keys))
         self.raised.append(barrier)
 
-    def _holds(self, barrier: Barrier, keys: Sequence[bytes]) -> bool:
+    def _holds(self, barrier: ReplicaBarrier, keys: Sequence[bytes]) -> bool:
         """Return whether an answer about these keys must wait. One without keys concerns all."""
         if not (keys and barrier.keys.isdisjoint(keys)):
             return True

@@ -69,7 +69,7 @@ class Peering(Job):
         # log.
         self._unshared: dict[int, Changes] = {}
         # The store's loss counter when the logs were last updated with its losses.
-        self._ticket = 0
+        self._loss_number = 0
         # When the logs may be discarded; infinite while a member is away.
         self._close_at = inf
 
@@ -271,8 +271,8 @@ class Peering(Job):
         Only losses since a slot's change log was opened count.
         """
         store = self._store
-        lost = store.completeness.lost_since(self._ticket) if self._logs else ()
-        self._ticket = store.completeness.ticket
+        lost = store.completeness.lost_since(self._loss_number) if self._logs else ()
+        self._loss_number = store.completeness.loss_number
         owned = [slot for slot in lost if store.owned[slot] and slot in self._logs]
         new = [slot for slot in owned if not self._logs[slot].lacks]
         for slot in new:

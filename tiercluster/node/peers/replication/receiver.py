@@ -529,9 +529,9 @@ class ReplicationReceiver(Job):
             self.is_put_off |= len(slots) < len(wanted)
             if member is not None and slots:
                 self._is_asking = True
-                ticket = self._store.completeness.ticket
+                loss_number = self._store.completeness.loss_number
                 fields = StartBackfill(
-                    self._node, me.incarnation, member.incarnation, tuple(slots), ticket
+                    self._node, me.incarnation, member.incarnation, tuple(slots), loss_number
                 )
                 self._outbox.append(ToPeer(owner, Kind.BACKFILL, fields, b"", 0))
 

@@ -476,14 +476,16 @@ class ReplicaState:
 
     # --- the writes of the owners ---------------------------------------------------------------
 
-    def backfilled(self, owner: str, slots: tuple[int, ...], ticket: int | None = None) -> None:
+    def backfilled(
+        self, owner: str, slots: tuple[int, ...], loss_number: int | None = None
+    ) -> None:
         """Mark slots as complete, because their owner has sent all its entries.
 
         Slots that ``owner`` does not own are ignored. So are slots that have lost entries again
-        since the copying was requested, which is the moment that ``ticket`` identifies.
+        since the copying was requested, which is the moment that ``loss_number`` identifies.
         """
         owned = [slot for slot in slots if 0 <= slot < SLOTS and self.owner_of(slot) == owner]
-        self._completeness.complete(owned, ticket)
+        self._completeness.complete(owned, loss_number)
 
     def doubt(self, slots: Iterable[int], now: float) -> None:
         """Request a backfill for slots in which this node has writes that the new owner may lack.

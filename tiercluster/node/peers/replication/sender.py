@@ -581,12 +581,12 @@ class ReplicationSender(Job):
         if good and (stream := self._streams.get(node)):
             stream.keep(good, self.now)
 
-    def backfilled(self, node: str, slots: tuple[int, ...], ticket: int = 0) -> None:
+    def backfilled(self, node: str, slots: tuple[int, ...], loss_number: int = 0) -> None:
         """Tell the node that it has been sent all entries of these slots."""
         stream = self._streams.get(node)
         good = tuple([slot for slot in slots if self.owned.is_kept_by(node, slot)])
         if stream is not None and good:
-            stream.put_backfilled(good, ticket, self.now)
+            stream.put_backfilled(good, loss_number, self.now)
 
     def backlog(self, node: str) -> int:
         """Return the bytes that a replica has yet to confirm, or -1 if it has no stream.

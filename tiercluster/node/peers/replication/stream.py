@@ -132,7 +132,7 @@ class Message:
     keeps: Sequence[Keep] = ()
     logs: tuple[SlotHistory, ...] = ()
     backfilled: tuple[int, ...] = ()
-    ticket: int = 0  # the lowest ticket of the backfilled slots
+    loss_number: int = 0  # the lowest loss number of the backfilled slots
     held: list[HeldAnswer] = field(default_factory=list)
     size: int = 0
     sent_at: float = 0.0
@@ -247,10 +247,11 @@ class Stream:
         """Record that the change queued last is a copy of a backfill."""
         self.copied_in = self.seq
 
-    def put_backfilled(self, slots: tuple[int, ...], ticket: int, now: float) -> None:
+    def put_backfilled(self, slots: tuple[int, ...], loss_number: int, now: float) -> None:
         """Queue the statement that these slots are copied, after the changes queued so far."""
         message = self.message(now)
-        message.ticket = min(message.ticket, ticket) if message.backfilled else ticket
+        if not message.backfilled or loss_number < message.loss_number:
+            message.loss_number = loss_number
         message.backfilled += slots
 
     def poll(self, now: float) -> None:
@@ -382,7 +383,7 @@ class Stream:
             cleared,
             message.backfilled,
             version,
-            message.ticket,
+            message.loss_number,
             position,
             replicated,
             *(_kept(message.keeps, now) if message.keeps else ((), (), ())),

@@ -20,10 +20,10 @@ class Completeness:
             \--a tier is out--> incomplete --it returns with its entries, or backfilled--> complete
 
     Eviction, expiry and deletes leave a slot complete. Losses are numbered, and a backfill takes
-    the newest number as its *ticket* before it begins: it does not make up for any later loss.
+    the newest *loss number* before it begins: it does not make up for any later loss.
 
     Attributes:
-        ticket: The number of the newest loss.
+        loss_number: The number of the newest loss.
         postponed: By slot, the monotonic time before which a backfill would not complete it.
         backfillable: The slots in which a backfill is useful even so, because they lack more than
             the entries that no tier took. Each has the number of that loss.
@@ -52,7 +52,7 @@ class Completeness:
         self.filled_first: set[int] = set()
         self.visited: set[int] = set()
         self._written_off: set[int] = set()
-        self.ticket = 0
+        self.loss_number = 0
 
     def lose(self, slots: Iterable[int], place: int = GONE) -> None:
         """Mark slots as incomplete, so that they are backfilled.
@@ -92,52 +92,52 @@ class Completeness:
         """
         for slot in self.postponed.keys() & slots:
             del self.postponed[slot]
-            self.backfillable[slot] = self.ticket
+            self.backfillable[slot] = self.loss_number
 
     def thin(self, slots: Iterable[int]) -> None:
         """Record that these slots lack entries for which this node will never have room."""
-        self.ticket += 1
-        self.thinned |= dict.fromkeys(slots, self.ticket)
+        self.loss_number += 1
+        self.thinned |= dict.fromkeys(slots, self.loss_number)
 
     def may_lack(self, slot: int) -> bool:
         """Whether another holder may have entries of the slot that this node has not."""
         return slot in self.incomplete or slot in self.thinned
 
     def _note(self, slots: Iterable[int], place: int) -> dict[int, int]:
-        self.ticket += 1
-        lost = dict.fromkeys(slots, self.ticket)
+        self.loss_number += 1
+        lost = dict.fromkeys(slots, self.loss_number)
         self._losses.setdefault(place, {}).update(lost)
         self._newest.update(lost)
         self.incomplete.update(lost)
         return lost
 
-    def lost_since(self, ticket: int) -> list[int]:
-        """Return the slots that have lost entries since the loss counter was at ``ticket``.
+    def lost_since(self, loss_number: int) -> list[int]:
+        """Return the slots that have lost entries since the loss counter was at ``loss_number``.
 
         Slots that have been repaired since are included.
         """
-        newest = self._newest.items() if ticket < self.ticket else ()
-        return [slot for slot, number in newest if number > ticket]
+        newest = self._newest.items() if loss_number < self.loss_number else ()
+        return [slot for slot, number in newest if number > loss_number]
 
     def end_outage(self, place: int, *, is_kept: bool) -> None:
         """End a tier's outage. Its entries are readable again if ``is_kept``, or else lost."""
         hidden = self._losses.pop(place, {})
         self.incomplete = set[int]().union(*self._losses.values())
         self.postponed.clear()
-        self.backfillable = dict.fromkeys(self.incomplete, self.ticket)
+        self.backfillable = dict.fromkeys(self.incomplete, self.loss_number)
         if not is_kept:
             self.lose(hidden)
         self._written_off &= self.incomplete
 
-    def complete(self, slots: Iterable[int], ticket: int | None = None) -> None:
+    def complete(self, slots: Iterable[int], loss_number: int | None = None) -> None:
         """Mark slots as fully synced, unless they lost entries after their resync began.
 
-        The ``ticket`` is the value of the loss counter at that beginning. With None, all losses
+        ``loss_number`` is that of the newest loss at that beginning. With None, all losses
         count as repaired.
         """
         slots = set(slots)
         lacking = self.incomplete & slots
-        self._clear(slots, ticket)
+        self._clear(slots, loss_number)
         self.known.update(lacking - self.incomplete)
 
     def complete_alone(self, slots: Collection[int]) -> None:
@@ -151,9 +151,9 @@ class Completeness:
         self._clear(set(slots), None)
         self.known.difference_update(slots)
 
-    def _clear(self, slots: set[int], ticket: int | None) -> None:
+    def _clear(self, slots: set[int], loss_number: int | None) -> None:
         for slot in self.thinned.keys() & slots:
-            if ticket is None or self.thinned[slot] <= ticket:
+            if loss_number is None or self.thinned[slot] <= loss_number:
                 del self.thinned[slot]
         for slot in self.incomplete & slots:
             newest = max(losses.get(slot, 0) for losses in self._losses.values())
@@ -161,13 +161,13 @@ class Completeness:
             # 2. A tier fails, and x is lost again.
             # 3. The backfill ends. If that completed the slot, reads of x would miss without asking
             #    the replica that has it.
-            if ticket is None or newest <= ticket:
+            if loss_number is None or newest <= loss_number:
                 self.incomplete.remove(slot)
                 self.postponed.pop(slot, None)
                 self._written_off.discard(slot)
                 for losses in self._losses.values():
                     losses.pop(slot, None)
-            if ticket is None or min(newest, self.backfillable.get(slot, 0)) <= ticket:
+            if loss_number is None or min(newest, self.backfillable.get(slot, 0)) <= loss_number:
                 self.backfillable.pop(slot, None)
 
     def lacks_for_good(self, slot: int) -> bool:

@@ -169,7 +169,7 @@ class Walk:
 
         def arrived(now: float) -> None:
             mine = self._own_keys(listing, now)
-            incomplete.update(completeness.lost_since(ticket))
+            incomplete.update(completeness.lost_since(loss_number))
             lacking = incomplete | completeness.thinned.keys()
             lacking.update(listing.hidden if listing.prefix else ())
             candidates = listing.slots if lacking else ()
@@ -214,7 +214,7 @@ class Walk:
         # 3. By the state of the slot then, no replica would be asked, and x would be on no page.
         completeness = self._store.completeness
         incomplete = set(completeness.incomplete)
-        ticket = completeness.ticket
+        loss_number = completeness.loss_number
         self.read(listing, arrived, now)
 
     def _own_keys(self, listing: Listing, now: float) -> list[bytes] | None:

@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from tiercluster.node.peers.membership.heartbeats import LATE_S, QUIET_S, Pulse, Renewals
+from tiercluster.node.peers.membership.heartbeats import (
+    LATE_S,
+    QUIET_S,
+    HeartbeatSchedule,
+    Renewals,
+)
 from tiercluster.node.peers.membership.timeout_multiplier import MANY, TimeoutMultiplier
 from tiercluster.node.settings import DetectorSettings
 
@@ -12,15 +17,15 @@ RULES = DetectorSettings()
 USUAL_S = RULES.heartbeat_s
 
 
-def pause_s(pulse: Pulse, late_s: float = 0.0) -> float:
+def pause_s(pulse: HeartbeatSchedule, late_s: float = 0.0) -> float:
     """From the next heartbeat, which may come late, to the one after it."""
     now = pulse.due + late_s
     pulse.beat(now)
     return pulse.due - now
 
 
-def quiet(rules: DetectorSettings = RULES) -> Pulse:
-    pulse = Pulse(rules, 100.0)
+def quiet(rules: DetectorSettings = RULES) -> HeartbeatSchedule:
+    pulse = HeartbeatSchedule(rules, 100.0)
     pulse.beat(100.0)
     while pulse.due < 100.0 + QUIET_S + 1.0:
         pause_s(pulse)
@@ -28,7 +33,7 @@ def quiet(rules: DetectorSettings = RULES) -> Pulse:
 
 
 def test_a_quiet_node_pings_half_as_often() -> None:
-    pulse = Pulse(RULES, 100.0)
+    pulse = HeartbeatSchedule(RULES, 100.0)
     pulse.beat(100.0)
     assert pause_s(pulse) == pytest.approx(USUAL_S)
     assert pause_s(quiet()) == pytest.approx(2 * USUAL_S)
@@ -61,7 +66,7 @@ def test_a_quiet_node_pings_in_step_with_the_others() -> None:
 
 
 def test_a_hurried_node_is_not_hurried_further_by_the_pings_of_others() -> None:
-    pulse = Pulse(RULES, 100.0)
+    pulse = HeartbeatSchedule(RULES, 100.0)
     pulse.beat(100.0)
     pulse.join(100.0 + 0.6 * USUAL_S)
     assert pulse.due == 100.0 + USUAL_S

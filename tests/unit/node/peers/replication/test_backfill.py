@@ -476,11 +476,11 @@ def test_replicas_are_backfilled_after_a_long_outage_only_if_none_was_whole(has_
         cluster.recover(node, Tier.COLD)
     cluster.tick(OUTAGE_S / 2, 3)
     cluster.run_until_stable()
-    before = cluster["n2"].shard.store.completeness.ticket
+    before = cluster["n2"].shard.store.completeness.loss_number
     cluster.recover("n1", Tier.COLD, keep=True)
     cluster.run_until_stable()
     assert cluster.lacking(values) == []
-    assert (cluster["n2"].shard.store.completeness.ticket > before) is has_lost
+    assert (cluster["n2"].shard.store.completeness.loss_number > before) is has_lost
 
 
 def test_a_delete_by_pattern_reaches_the_rows_on_the_disk_of_a_replica() -> None:
