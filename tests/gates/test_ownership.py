@@ -9,8 +9,8 @@ import tomllib
 from pathlib import Path
 
 from tests import ROOT
-from tiercluster.node.shard.engine import ShardEngine
 from tiercluster.node.settings import NodeSettings
+from tiercluster.node.shard.engine import ShardEngine
 
 from .ownership import SLOT_STATE
 
@@ -60,6 +60,8 @@ def test_only_changes_from_another_module_fail_the_check(tmp_path: Path) -> None
 def test_the_read_only_fields_exist() -> None:
     """Otherwise a field would escape the check by being renamed."""
     store = ShardEngine(NodeSettings(), "boot").store
-    owners = {type(owner).__name__: owner for owner in (store, store.completeness, store.ledger)}
+    owners = {
+        type(owner).__name__: owner for owner in (store, store.completeness, store.ledger_index)
+    }
     for class_name, fields in SLOT_STATE.items():
         assert vars(owners[class_name]).keys() >= set(fields)

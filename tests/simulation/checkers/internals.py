@@ -88,12 +88,12 @@ def max_changed_keys() -> int:
 
 
 def not_persisted(node: SimNode) -> int:
-    return int(_engine(node).store.ledger.counts["not_persisted"])
+    return int(_engine(node).store.ledger_index.counts["not_persisted"])
 
 
 def clearing(node: SimNode) -> tuple[bytes, ...]:
     """Return the selectors of the deletes that the node's ledger has yet to record."""
-    return tuple(_engine(node).store.ledger.cleared)
+    return tuple(_engine(node).store.ledger_index.cleared)
 
 
 def ledger_work(node: SimNode) -> list[str]:
@@ -101,7 +101,7 @@ def ledger_work(node: SimNode) -> list[str]:
     engine = _engine(node)
     ledger = node.disk.ledger
     store = engine.store
-    table = engine.store.ledger
+    table = engine.store.ledger_index
     if not table.is_used:
         return []
     names = "pending displaced dirty cleared expiries gaps deferred unloaded former pending_bytes"
@@ -113,7 +113,7 @@ def ledger_work(node: SimNode) -> list[str]:
     work["other rows"] = on_disk ^ {id_at(address) for _, address, _ in rows}
     stored = {part.name for part, held in store.parts.held.items() if held.is_stored}
     work["other files"] = stored.symmetric_difference(ledger.synced_files() if ledger else ())
-    work["void"] = dict(engine.ledger.counters())["ledger_void"]
+    work["void"] = dict(engine.ledger_writer.counters())["ledger_void"]
     return [f"{name}: {what}" for name, what in work.items() if what]
 
 
@@ -135,7 +135,7 @@ def owned_count(node: SimNode) -> int:
 def unchecked(node: SimNode) -> int:
     """Return how many unchecked entries take room in the node's indexes."""
     store = _engine(node).store
-    slots = *store.packed.index.leaves.values(), *store.ledger.index.leaves.values()
+    slots = *store.packed.index.leaves.values(), *store.ledger_index.index.leaves.values()
     return sum(part.expiries.count(UNCHECKED) for parts in slots for part in parts)
 
 
@@ -165,13 +165,13 @@ def visible(node: SimNode, key: bytes) -> Found | None:
     row = store.packed.index.find(key, slot) if entry is None else None
     if row and (found := _visible_at(node, key, *row)):
         return found
-    row = store.ledger.find(key, slot) if store.ledger.is_used else None
+    row = store.ledger_index.find(key, slot) if store.ledger_index.is_used else None
     return _visible_at(node, key, address_of(row[0]), row[1]) if row else None
 
 
 def is_loading(node: SimNode) -> bool:
     """Return whether some of its ledger's index has yet to be read back."""
-    return node.core is not None and bool(_engine(node).store.ledger.unloaded)
+    return node.core is not None and bool(_engine(node).store.ledger_index.unloaded)
 
 
 def _visible_at(node: SimNode, key: bytes, address: int, expires: float) -> Found | None:
@@ -199,7 +199,7 @@ def _record(
     node: SimNode, store: EntryStore, address: int, place: int, serial: int
 ) -> Record | None:
     if address < 0 and not serial:
-        return store.ledger.pending_record(address)
+        return store.ledger_index.pending_record(address)
     if not serial:
         found = (store.warm.blocks if place == WARM else store.packed.leaving).read(address)
         return None if isinstance(found, Failure) else found
@@ -240,26 +240,30 @@ def watch_ledger(
     ``waits`` gets the keys of each such answer, unless one of the keys changed before the index was
     read back. ``overflows`` is called when too many keys have changed by then.
     """
-    writer = core.engine.ledger
+    writer = core.engine.ledger_writer
     store = core.engine.store
     unseen = set[bytes]()
     holds = writer.holds
-    change_unseen = store.ledger._change_unseen
+    change_unseen = store.ledger_index._change_unseen
 
     def watched_holds(origin: Origin, *rest: Any) -> bool:
         is_held: bool = holds(origin, *rest)
-        if is_held and origin.keys and not unseen & store.ledger.dirty.keys() & {*origin.keys}:
+        if (
+            is_held
+            and origin.keys
+            and not unseen & store.ledger_index.dirty.keys() & {*origin.keys}
+        ):
             waits(origin.keys)
         return is_held
 
     def watched_change(key: bytes, *rest: Any) -> None:
         change_unseen(key, *rest)
         unseen.add(key)
-        if store.ledger.defers_too_many:
+        if store.ledger_index.defers_too_many:
             overflows()
 
     writer.holds = watched_holds
-    store.ledger._change_unseen = watched_change
+    store.ledger_index._change_unseen = watched_change
 
 
 def watch_declines(core: Any, declined: Callable[[list[bytes]], None]) -> None:

@@ -50,7 +50,7 @@ class Trust(Enum):
 def judge_slots(name: str, store: EntryStore) -> None:
     """Check that each slot of this node is in one state of each of the three enums."""
     fill = store.completeness
-    rows = store.ledger
+    rows = store.ledger_index
     _judge(
         name,
         Fill,

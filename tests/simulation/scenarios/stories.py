@@ -289,7 +289,7 @@ def _label(value: bytes) -> str:
 def _copy_on(node: SimNode, key: bytes) -> str:
     if found := internals.visible(node, key):
         return _label(found.value)
-    row = node.core.engine.store.ledger.find(key, slot_of(key))
+    row = node.core.engine.store.ledger_index.find(key, slot_of(key))
     if row is None:
         return "-"
     return "hidden" if row[1] == UNCHECKED else "out"

@@ -60,7 +60,7 @@ class Arrears(NamedTuple):
         cls, store: EntryStore, header: bytes, process: str, owned: Container[int], now: float
     ) -> Arrears:
         """Collect the arrears of a closed store, which is of no use afterwards."""
-        table = store.ledger
+        table = store.ledger_index
         unsaved = _count_unsaved(store, owned, now)
         for mark in store.clears:
             while mark.ledger_cut:
@@ -99,7 +99,7 @@ class Arrears(NamedTuple):
     def apply(self, store: EntryStore) -> None:
         """Load the index of a ledger that was just adopted, and queue the missed changes."""
         store.parts.record_again(map(read_part, self.unrecorded))
-        table = store.ledger
+        table = store.ledger_index
         table.resume(self.ledger.commit, self.next_commit, self.slots)
         table.redo(self.gaps, self.expiries, self.deferred)
         if self.unsaved:
@@ -107,7 +107,7 @@ class Arrears(NamedTuple):
 
 
 def _count_unsaved(store: EntryStore, owned: Container[int], now: float) -> int:
-    table = store.ledger
+    table = store.ledger_index
     keys = {key for key in table.displaced if not table.find(key, slot_of(key))}
     keys.update(put.key for put in table.pending.values())
     ours = [key for key in keys if slot_of(key) in owned and not is_internal(key)]
@@ -117,8 +117,8 @@ def _count_unsaved(store: EntryStore, owned: Container[int], now: float) -> int:
 def _summary(store: EntryStore, header: bytes, process: str) -> FoundLedger:
     ranking = store.budget.ranking
     return FoundLedger(
-        commit=store.ledger.durable,
-        last_row=store.ledger.last_row,
+        commit=store.ledger_index.durable,
+        last_row=store.ledger_index.last_row,
         size_bytes=store.budget.ledger_bytes,
         header=header,
         processes=(process,),

@@ -143,7 +143,7 @@ class Drains(Job):
         counts = self._store.parts.counts
         parts = counts["parts_lost"] + counts["large_values_displaced"]
         entries = left["unreadable"] + left["tier_lost"]
-        rows = self._store.ledger.counts["lost_in_handover"]
+        rows = self._store.ledger_index.counts["lost_in_handover"]
         return entries + rows + parts - self._closed_with
 
     def _evacuation(self, place: int) -> Evacuation | None:

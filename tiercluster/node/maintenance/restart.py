@@ -146,7 +146,7 @@ class Shutdown(Job):
     _wall: WallClock
     _startup: Startup
     _headers: LedgerHeaders
-    _ledger: LedgerWriter
+    _ledger_writer: LedgerWriter
     _outbox: Outbox
 
     def __post_init__(self) -> None:
@@ -227,7 +227,10 @@ class Shutdown(Job):
 
     def _is_late(self, now: float) -> bool:
         """Whether saving has made no progress for the grace period. Progress restarts it."""
-        moved = sum(work.moved for work in self._work), self._writer.written + self._ledger.commits
+        moved = (
+            sum(work.moved for work in self._work),
+            self._writer.written + self._ledger_writer.commits,
+        )
         if moved != (self._moved, self._written):
             self._moved, self._written = moved
             self._deadline = now + self._grace_s
@@ -286,7 +289,7 @@ class Shutdown(Job):
             self._close(now)
         elif store.count(HOT) or store.warm.blocks.size_bytes:  # a late read promoted one
             self._begin_to_move()
-        elif not self._writer.is_busy and self._queue.is_empty and self._ledger.is_flushed:
+        elif not self._writer.is_busy and self._queue.is_empty and self._ledger_writer.is_flushed:
             self._trim_or_close(now)
 
     def _trim_or_close(self, now: float) -> None:
@@ -310,7 +313,7 @@ class Shutdown(Job):
         Afterwards, tell the control worker how many entries were saved and how many were lost.
         """
         self._phase = _Phase.CLOSING
-        self._ledger.stop()
+        self._ledger_writer.stop()
         store = self._store
         marker, index = self._to_save(now)
         on_disk = self._startup.entries or store.log.count + self._in_ledger
@@ -346,7 +349,7 @@ class Shutdown(Job):
     def _arrears(self, now: float) -> Arrears | None:
         """Return what the next process needs to resume the ledger, if it is to do so."""
         header = self._headers.make(now)
-        has_ledger = any(self._ledger.commits_on_disk) and not self._startup.is_undecided
+        has_ledger = any(self._ledger_writer.commits_on_disk) and not self._startup.is_undecided
         if not (header and has_ledger and header.map.keeps_arrears):
             return None
         return Arrears.of(self._store, header.encoded, self._process_id, self.holding.owned, now)
@@ -360,7 +363,7 @@ class Shutdown(Job):
 
     @property
     def _in_ledger(self) -> int:
-        return max(0, self._store.ledger.row_count - len(self._store.ledger.pending))
+        return max(0, self._store.ledger_index.row_count - len(self._store.ledger_index.pending))
 
     def _to_save(self, now: float) -> tuple[tuple[str, int] | None, bytes]:
         """Return the clean-stop marker and the index to write when the store is closed.
@@ -377,7 +380,11 @@ class Shutdown(Job):
         cold = store.tier_health.tiers[COLD]
         found = self._startup.undecided
         # A store that is still opening would get an empty index, which disowns its ledger.
-        if self._startup.is_opening or self._startup.has_crashed or self._ledger.has_stale_rows:
+        if (
+            self._startup.is_opening
+            or self._startup.has_crashed
+            or self._ledger_writer.has_stale_rows
+        ):
             return None, b""
         if found is not None and found.marker is not None and not cold.is_barred:
             # Stopped before the disk was adopted, so keep the previous process's index.
@@ -394,7 +401,7 @@ class Shutdown(Job):
         marker = holding.incarnation or self._process_id, store.tier_health.generation(COLD)
         header = Header.of(store, holding.encode(), self._wall.stamp(now), self._unsettled)
         logs = [*map(plain_log, self._logs)]
-        header = header._replace(commits=self._ledger.commits_on_disk, logs=logs)
+        header = header._replace(commits=self._ledger_writer.commits_on_disk, logs=logs)
         return marker, saved(store, header, self._unreplicated)
 
 
@@ -519,7 +526,7 @@ class Startup(Job):
     _wall: WallClock
     _outbox: Outbox
     _replication: tuple[ReplicaState, ReplicationSender, ReplicationReceiver, Peering]
-    _ledger: LedgerWriter
+    _ledger_writer: LedgerWriter
 
     def __post_init__(self) -> None:
         self._replica_state, self._sender, self._receiver, self._peering = self._replication
@@ -684,7 +691,7 @@ class Startup(Job):
     def _opened_late(self, opened: ColdOpened, now: float) -> None:
         """Keep only the ledger of the arrears, of a store that opens after they were applied."""
         found = _ledger_in(opened)
-        if found is None or found.commit not in range(*self._ledger.commits_on_disk):
+        if found is None or found.commit not in range(*self._ledger_writer.commits_on_disk):
             self.wipe(now)
         elif opened.size_bytes:
             self._empty_log(now)
@@ -711,7 +718,7 @@ class Startup(Job):
             then = Holding.decode(header.holding).map
             ready = replace(ready, ledger_map=then, processes=tuple(ledger.processes))
         if ledger and answer.index:
-            self._ledger.note_found(ledger)
+            self._ledger_writer.note_found(ledger)
         self.undecided = answer
         if answer.index and answer.marker is not None:
             self.entries = holding_in(answer.index).entries
@@ -869,7 +876,7 @@ class Startup(Job):
         # 3. The new log begins at the stop, so we would restore x.
         is_current = self._has_held_on(holding) and node in self._view.previous.stop.served
         last_map = self._view.previous if is_current else holding.map
-        baseline = Baseline(last_map.version, self._store.ledger.durable)
+        baseline = Baseline(last_map.version, self._store.ledger_index.durable)
         if not self.has_crashed:
             return {slot: baseline for slot in slots if slot in holding.slots}
         table = holders_and_guests(holding.map)
@@ -913,7 +920,7 @@ class Startup(Job):
         # 2. A client reads x = 2, which we fetch from the replica.
         # 3. All crash before our next commit. The ledger is still valid, and has x = 1.
         if owned - slots:
-            store.ledger.hold_all_keys()
+            store.ledger_index.hold_all_keys()
         store.resume_checks(holding.incomplete)
         self._resume_replication(
             holding, unreplicated_in(disk.opened.index, self._wall, now), [0] * SLOTS
@@ -1070,7 +1077,7 @@ class Startup(Job):
         found, self._found = self._found, None
         assert found is not None
         claim = holding_in(found.header).map if found.header else None
-        self._ledger.adopt(found, claim, count, shift_s)
+        self._ledger_writer.adopt(found, claim, count, shift_s)
         if self.arrears and self.has_crashed:
             self.arrears.apply(self._store)
         elif self.arrears:  # the disk has missed nothing, and can load its index without a pause

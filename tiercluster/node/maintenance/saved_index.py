@@ -117,12 +117,12 @@ class Header(NamedTuple):
             holding=holding,
             stamp=stamp,
             version=store.version,
-            rows=store.ledger.row_count,
-            ledger_shift_s=store.ledger.index.shift_s,
+            rows=store.ledger_index.row_count,
+            ledger_shift_s=store.ledger_index.index.shift_s,
             marks=[(mark.selector, bytes(mark.slots), mark.version) for mark in store.clears],
             suspended={
                 slot: (rows.baseline, rows.changed.plain)
-                for slot, rows in store.ledger.suspended.items()
+                for slot, rows in store.ledger_index.suspended.items()
             },
             unsettled={slot: changes.plain for slot, changes in unsettled.items()},
         )

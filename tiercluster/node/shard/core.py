@@ -208,9 +208,9 @@ class ShardCore:
         if self._heartbeats.has_news:  # the grantors wait to hear that a new ring is applied
             self._heartbeats.send_news(now, self._is_fully_synced(now))
         self._sender.flush(now)
-        ledger = self.engine.ledger
-        if self.engine.store.ledger.is_used and (now >= self.due or ledger.is_urgent):
-            ledger.tick(now)
+        ledger_writer = self.engine.ledger_writer
+        if self.engine.store.ledger_index.is_used and (now >= self.due or ledger_writer.is_urgent):
+            ledger_writer.tick(now)
         works_from = self.engine.works_from
         self._is_working = now >= works_from
         is_busy = self._is_working or self._sender.is_busy or self._replies.deferred
@@ -580,8 +580,8 @@ class ShardCore:
         unreachable = self._unreachable(now)
         is_full = self.engine.receiver.waits_for_room
         sole_parts = self.engine.parts.sole_parts + self.engine.reconciler.lacking
-        has_ledger = self.engine.store.ledger.is_used
-        ledger_to_void = self.engine.ledger.version_to_void
+        has_ledger = self.engine.store.ledger_index.is_used
+        ledger_to_void = self.engine.ledger_writer.version_to_void
         health = self.engine.tier_health
         writes_to_disk = COLD in health.writable
         is_read_only = health.tiers[COLD].is_read_only
@@ -612,7 +612,7 @@ class ShardCore:
             keeps_last_copies=self.engine.keeps_last_copies,
         )
         has_suspended = (
-            bool(self.engine.store.ledger.suspended) or self.engine.returns.has_passed_over
+            bool(self.engine.store.ledger_index.suspended) or self.engine.returns.has_passed_over
         )
         self._heartbeats.report(turn, has_suspended=has_suspended)
         if self.engine.store.is_sealed:

@@ -121,7 +121,7 @@ class ShardEngine:
         self.peers = PeerRequests(settings.id, cold_s, outbox)
         self.store = store = EntryStore(settings, health)
         self.replica_state = ReplicaState(settings.id, process_id, store.completeness)
-        self.sender = ReplicationSender(settings.id, outbox, store.ledger, store.change_log)
+        self.sender = ReplicationSender(settings.id, outbox, store.ledger_index, store.change_log)
         self._second_copies = SecondCopies(view)
         # Each step uses what the earlier ones have built. The few lambdas refer to later ones.
         self._build_entries(store)
@@ -207,7 +207,7 @@ class ShardEngine:
         queue = self.cold_queue
         outbox = self.outbox
         self._headers = LedgerHeaders(store, self._peering, self.wall)
-        self.ledger = ledger = LedgerWriter(
+        self.ledger_writer = ledger = LedgerWriter(
             view,
             store,
             queue,
@@ -264,7 +264,7 @@ class ShardEngine:
         lane = self.background.lane
         probing = store, queue, self._recovery, self._settings
         self.probes = Probes(
-            *probing, self.outbox, startup.before_probe, startup.found_empty, self.ledger
+            *probing, self.outbox, startup.before_probe, startup.found_empty, self.ledger_writer
         )
         self._routine = RoutineProbes(*probing)
         self._readonly = ReadOnlyProber(*probing)
@@ -275,7 +275,7 @@ class ShardEngine:
         self._census = Census(store, self._reads)
         self.quotas = Quotas(view, store, self._walk, self.parts)
         self._reclaimer = Reclaimer(
-            store, self.parts, self.writer, self._second_chance, self.ledger
+            store, self.parts, self.writer, self._second_chance, self.ledger_writer
         )
         moving = store, self.tiering, self.writer, queue
         copying = self.sender, self.parts.replicator, self.reconciler
@@ -287,7 +287,7 @@ class ShardEngine:
             self.wall,
             startup,
             self._headers,
-            self.ledger,
+            self.ledger_writer,
             self.outbox,
         )
 
@@ -361,7 +361,7 @@ class ShardEngine:
         self.reconciler.use_map()
         self.returns.tick(now)
         self._headers.use_map(tier_map, replica_state.incarnation)
-        self.ledger.tick(now)
+        self.ledger_writer.tick(now)
 
     @property
     def is_fully_synced(self) -> bool:
@@ -472,7 +472,7 @@ class ShardEngine:
             # The store notes which slots lack entries after those changes. All below rely on that.
             Turn(self.store, is_brief=True),
             Turn(self.startup),
-            Turn(self.ledger, Work.APART),
+            Turn(self.ledger_writer, Work.APART),
             Turn(self._reads),
             Turn(self._purge),
             Turn(self.peers, Work.TRANSFER, is_brief=True),
@@ -517,7 +517,7 @@ class ShardEngine:
         """The time from which background work needs frequent ticks; infinity if there is none."""
         if self.jobs.is_busy:
             return -inf
-        return self.ledger.rests_until if self.ledger.is_busy else inf
+        return self.ledger_writer.rests_until if self.ledger_writer.is_busy else inf
 
     # --- figures ----------------------------------------------------------------------------------
 

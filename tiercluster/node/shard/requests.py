@@ -96,7 +96,7 @@ class Requests:
         self._engine = engine
         self._verbs = engine.verbs
         self._sender = engine.sender
-        self._ledger = engine.store.ledger
+        self._ledger_index = engine.store.ledger_index
         self._accounts = engine.store.accounts
         self._gate = gate
         self._view = engine.view
@@ -276,7 +276,7 @@ class Requests:
         Replication keeps the response true if this node dies. For persistent values, the commit to
         disk keeps it true even if all nodes die.
         """
-        if self._ledger.is_used and self._engine.ledger.holds(origin, answer, now):
+        if self._ledger_index.is_used and self._engine.ledger_writer.holds(origin, answer, now):
             self._replies.defer(origin, now)
             return
         status, fields, body = answer

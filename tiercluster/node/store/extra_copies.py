@@ -46,12 +46,12 @@ class ExtraCopies:
     def use_map(self) -> None:
         """Cancel planned evictions after a cluster change, as an entry may now be the last copy."""
         self._slots = deque(sorted(self._rule.extra))
-        self._store.ledger.yielding.clear()
+        self._store.ledger_index.yielding.clear()
 
     @property
     def is_freeing(self) -> bool:
         """Whether the next ledger commit will free disk space by evicting extra copies."""
-        return bool(self._store.ledger.yielding) and self._store.ledger.is_open
+        return bool(self._store.ledger_index.yielding) and self._store.ledger_index.is_open
 
     def includes(self, part: Part) -> bool:
         """Whether this node would hold the part only in place of an absent member or disk."""
@@ -65,7 +65,7 @@ class ExtraCopies:
         if not self._slots or self._store.is_sealed:
             return
         self._drop_parts(needed_bytes)
-        if self._store.ledger.is_open:
+        if self._store.ledger_index.is_open:
             self._choose_rows(needed_bytes)
 
     def _shortfall(self, needed_bytes: int) -> Callable[[int], int]:
@@ -75,7 +75,7 @@ class ExtraCopies:
         and so need less freed.
         """
         budget = self._store.budget
-        ledger = self._store.ledger
+        ledger = self._store.ledger_index
         leaving = filter(None, map(ledger.worths.get, ledger.yielding))
         needed_bytes += budget.margin_bytes - budget.room_of_rows(sum(map(bytes_in, leaving)))
         return cache(lambda band: needed_bytes - budget.extra_room(band))
@@ -104,7 +104,7 @@ class ExtraCopies:
 
         The manifests of large values are skipped, because they free little space.
         """
-        ledger = self._store.ledger
+        ledger = self._store.ledger_index
         shortfall = self._shortfall(needed_bytes)
         freed_bytes = 0
         passed = 0

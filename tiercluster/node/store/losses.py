@@ -147,11 +147,11 @@ class Losses(Job):
 
     def _count_slots(self) -> None:
         """Count the slots without a source, unless this disk or an absent one may restore them."""
-        slots = self._completeness.unaccounted.difference(self._store.ledger.restoring)
+        slots = self._completeness.unaccounted.difference(self._store.ledger_index.restoring)
         self._completeness.account_for(slots)
         if not (slots and self._may_have_rows):
             return
-        here = slots.intersection(self._store.ledger.suspended) - set(self._store.kept)
+        here = slots.intersection(self._store.ledger_index.suspended) - set(self._store.kept)
         if here:  # they have moved away while this disk was out
             self._absent[self._view.node] = self._report(self._view.node, Whereabouts.AWAY)
         absent = list(_absent_holders(self._view.map, slots - here))
@@ -166,9 +166,9 @@ class Losses(Job):
         me = self._view.me
         if not (me and me.keeps_last_copies and me.has_tier and self._is_running):
             return
-        if self._may_have_rows and not self._store.ledger.has_kept_rows:
+        if self._may_have_rows and not self._store.ledger_index.has_kept_rows:
             yield self._report(me.id, Whereabouts.GONE)
-        elif not (_is_away(me) or me.visits or self._store.ledger.suspended):
+        elif not (_is_away(me) or me.visits or self._store.ledger_index.suspended):
             yield self._report(me.id, Whereabouts.BACK)
 
     def _report(self, node: str, whereabouts: Whereabouts) -> LastCopies:
@@ -203,7 +203,7 @@ class Losses(Job):
 
     def _is_backfilled(self, slot: int) -> bool:
         is_complete = slot not in self._completeness.incomplete
-        has_all_rows = is_complete and not self._store.ledger.displaced
+        has_all_rows = is_complete and not self._store.ledger_index.displaced
         return has_all_rows and self._is_running and self._files.is_readable
 
     def _judge_evicted(self, keys: list[bytes]) -> Steps[set[bytes]]:

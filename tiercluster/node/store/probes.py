@@ -61,7 +61,7 @@ class Probes:
     _outbox: Outbox
     _before_probe: Callable[[], None]
     _found_empty: Callable[[bool], bool]
-    _ledger: LedgerWriter
+    _ledger_writer: LedgerWriter
 
     def __post_init__(self) -> None:
         self._deadline_s = self._settings.cold.deadline_s
@@ -86,7 +86,7 @@ class Probes:
         if place == COLD:
             self._before_probe()
             self._queue.submit(
-                partial(ColdProbe, commits=self._ledger.commits_on_disk),
+                partial(ColdProbe, commits=self._ledger_writer.commits_on_disk),
                 lambda outcome, at: self._cold_probed(probe_id, outcome, at),
                 now,
                 self._deadline_s + SYNC_S,
@@ -118,7 +118,7 @@ class Probes:
             Whether all of the tier's data is gone.
         """
         has_lost_log = is_empty and self._store.budget.log_bytes > 0
-        had_ledger = any(self._ledger.commits_on_disk)
+        had_ledger = any(self._ledger_writer.commits_on_disk)
         has_lost_index = is_empty and self._found_empty(has_ledger)
         if has_ledger:
             if has_lost_log:

@@ -36,7 +36,7 @@ class Reclaimer(Job):
     _parts: PartService
     _writer: BlockWriter
     _hand: SecondChance
-    _ledger: LedgerWriter
+    _ledger_writer: LedgerWriter
 
     def __post_init__(self) -> None:
         self._task = Task()
@@ -86,8 +86,8 @@ class Reclaimer(Job):
         yield from self._task.until(lambda: self._parts.are_removed(ended))
         yield from self._task.until(lambda: not store.packed.unreleased)
         yield from self._compact_log()
-        self._ledger.shrink()
-        yield from self._task.until(lambda: not self._ledger.is_shrinking)
+        self._ledger_writer.shrink()
+        yield from self._task.until(lambda: not self._ledger_writer.is_shrinking)
         self._ended = number
 
     def _compact_log(self) -> Steps[None]:

@@ -171,7 +171,7 @@ class DeepScrub(_Scrub):
         return is_ready and super()._is_due()
 
     def tick(self, now: float) -> None:
-        damaged = self._parts.counts["parts_lost"] + self._store.ledger.counts["rows_damaged"]
+        damaged = self._parts.counts["parts_lost"] + self._store.ledger_index.counts["rows_damaged"]
         if damaged > self._damaged:
             self._damaged = damaged
             self._hurried_until = self.read_bytes + HURRIED_BYTES
@@ -195,7 +195,7 @@ class DeepScrub(_Scrub):
             for held in by_slot.pop(slot, ()):
                 yield from self._read_part(held)
             words = ALL_WORDS
-            while words and slot in self._store.ledger.index.leaves:
+            while words and slot in self._store.ledger_index.index.leaves:
                 words = yield from self._read_rows(slot, words)
 
     def _count(self, size_bytes: int, work_s: float) -> None:
@@ -243,7 +243,7 @@ class DeepScrub(_Scrub):
     def _read_rows(self, slot: int, words: range) -> Steps[range]:
         """Verify the first page of rows in a range of key hashes. Return the rest of the range."""
         yield from self._task.until(self._is_due)
-        ledger = self._store.ledger
+        ledger = self._store.ledger_index
         lifetime = ledger.lifetime
         page, rest = self._page(slot, words)
         read = partial(ColdRead, numbers=tuple(page), ordinals=(0,) * len(page))
@@ -268,7 +268,7 @@ class DeepScrub(_Scrub):
         Returns:
             The key hash and address of each, by block number; and the range of hashes after them.
         """
-        ledger = self._store.ledger
+        ledger = self._store.ledger_index
         page: dict[int, tuple[int, int]] = {}
         page_bytes = 0
         step = step_of(is_small=True)  # the reads of clients queue behind it

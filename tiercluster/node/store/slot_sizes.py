@@ -23,7 +23,7 @@ def bytes_in_slots(store: EntryStore, slots: Sequence[int]) -> int:
         return 0
     sample = slots[:: len(slots) // SAMPLED_SLOTS + 1]
     size_bytes = _bytes_only_in_hot(store, sample)
-    for index in store.packed.index, store.ledger.index:
+    for index in store.packed.index, store.ledger_index.index:
         size_bytes += sum(
             [_bytes_in(index.leaves[slot]) for slot in sample if slot in index.leaves]
         )
@@ -40,7 +40,7 @@ def _bytes_only_in_hot(store: EntryStore, slots: Sequence[int]) -> float:
     count = 0
     for slot in slots:
         keys = store.directory.rows[slot]
-        if keys and not store.ledger.find(next(iter(keys)), slot):
+        if keys and not store.ledger_index.find(next(iter(keys)), slot):
             count += len(keys)
     return count * (hot.size_bytes / max(hot.count, 1) - OVERHEAD_BYTES)
 

@@ -240,7 +240,9 @@ class _Count:
         out = [place for place, live in enumerate(store.tier_health.live) if live == NOT_LIVE]
         is_complete = not any(map(store.completeness.may_lack, self._slots))
         self._is_lacking = not is_complete or store.is_loading or any(map(store.count, out))
-        self._stride = ceil((store.packed.index.count + store.ledger.count) / SAMPLE_ROWS) or 1
+        self._stride = (
+            ceil((store.packed.index.count + store.ledger_index.count) / SAMPLE_ROWS) or 1
+        )
         self._is_sampled = self._stride > 1
         self._sums: dict[int, _Sum] = {}  # by the hash of the namespace
         self._other = _Sum()
@@ -262,8 +264,8 @@ class _Count:
         for slot in self._slots:
             yield from self._count_hot(slot)
             yield from self._count_packed(slot, self._packed.index)
-            if self._store.ledger.count:
-                yield from self._count_packed(slot, self._store.ledger.index)
+            if self._store.ledger_index.count:
+                yield from self._count_packed(slot, self._store.ledger_index.index)
         # Not the OrderedDict's own view, which takes ten times as long.
         for value in list(self._store.parts.values.values()):
             yield from self._count_parts(value)
@@ -429,7 +431,7 @@ class _Count:
             return 0
         address = index.address(leaf.locations[at])
         if index is not self._packed.index:
-            if self._store.ledger.is_copied(id := slot << ROW_BITS | address):
+            if self._store.ledger_index.is_copied(id := slot << ROW_BITS | address):
                 return 0
             address = address_of(id)
         place = self._store.locate(address)[0]

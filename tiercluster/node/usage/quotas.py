@@ -186,7 +186,7 @@ class Quotas(Job):
         if not (self._accounts and self._may_evict):
             return
         store = self._store
-        is_settled = not (store.unchecked or store.ledger.unloaded)
+        is_settled = not (store.unchecked or store.ledger_index.unloaded)
         if is_settled and self._listed_epoch != store.epoch:
             self._listing = self._list_shared()
             self._listed_epoch = store.epoch
@@ -213,7 +213,7 @@ class Quotas(Job):
     @property
     def _state(self) -> object:
         store = self._store
-        hidden = len(store.unchecked), len(store.ledger.unloaded), store.ledger.is_open
+        hidden = len(store.unchecked), len(store.ledger_index.unloaded), store.ledger_index.is_open
         return store.held, store.count(HOT), store.parts.changes, self._view.version, hidden
 
     def _step(self, account: Account, max_us: float, now: float) -> None:
@@ -243,7 +243,7 @@ class Quotas(Job):
             room_bytes = account.max_entry_bytes(self._parts.room.trim(account, self._now))
             if account.entry_bytes > room_bytes:
                 # A ledger that takes no changes frees nothing, so the log must leave it its room.
-                fixed_bytes = 0 if self._store.ledger.is_open else kinds.pop(1).size_bytes
+                fixed_bytes = 0 if self._store.ledger_index.is_open else kinds.pop(1).size_bytes
                 yield from _evict(account, kinds, room_bytes * (1 - 1 / SLACK_SHARE), fixed_bytes)
         else:
             account.note_over(inf)
@@ -405,7 +405,7 @@ class _Entries:
         self._is_hot_counted = False
         self._expired_bytes = 0.0
         self._room_bytes = max(free_bytes, 0) * (1 - 1 / SLACK_SHARE)
-        self._last_row = store.ledger.last_row
+        self._last_row = store.ledger_index.last_row
         self._spared_above = inf  # ledger rows with a higher `_merit` are evicted last
 
     def choose_spared(self) -> Generator[float, None, float]:
@@ -433,7 +433,7 @@ class _Entries:
         The caller uses them to decide which to protect from eviction. The internal entries that
         represent tags are left out: they would all qualify, whether their tags are in use or not.
         """
-        ledger = self._store.ledger
+        ledger = self._store.ledger_index
         for slot in [*ledger.index.leaves]:
             for leaf in ledger.index.leaves.get(slot, [])[:]:
                 is_current = leaf in ledger.index.leaves.get(slot, ())
@@ -456,7 +456,7 @@ class _Entries:
         Returns:
             None unless the entry is expensive to recompute or often read.
         """
-        band = band_in(self._store.ledger.worths.get(id))
+        band = band_in(self._store.ledger_index.worths.get(id))
         if not is_valuable(band):
             return None
         age = max(self._last_row - (id & ROW_MASK), 1)
@@ -477,7 +477,7 @@ class _Entries:
         may_be_spared = (
             self._spares_any and flags & PERSISTENT and key.startswith(self._prefixes[0])
         )
-        found = self._store.ledger.find(key, slot_of(key)) if may_be_spared else None
+        found = self._store.ledger_index.find(key, slot_of(key)) if may_be_spared else None
         return found is not None and self._is_spared(found[0])
 
     def hot(self) -> Iterator[_Chunk]:
@@ -576,7 +576,7 @@ class _Entries:
 
         They count toward the quota only while the disk accepts writes.
         """
-        ledger = self._store.ledger
+        ledger = self._store.ledger_index
         counts = self._store.is_disk_writable
 
         def evict(slot: int, rank: int, word: int) -> bool:
@@ -590,7 +590,7 @@ class _Entries:
     def _rows(
         self, index: Callable[[], PackedIndex], evict: Callable[[int, int, int], bool]
     ) -> Iterator[_Chunk]:
-        ledger = self._store.ledger
+        ledger = self._store.ledger_index
         for slot in [*index().leaves]:
             for leaf in index().leaves.get(slot, [])[:]:
                 is_current = leaf in index().leaves.get(slot, ())

@@ -46,6 +46,6 @@ def test_a_turn_skips_the_ledger_unless_an_answer_waits_for_it() -> None:
     node.set("old", b"changed")
     assert node.now == began
     node.core.has_work = True
-    with patch.object(node.core.engine.ledger, "tick") as tick:
+    with patch.object(node.core.engine.ledger_writer, "tick") as tick:
         node.set("new", b"value")
     tick.assert_not_called()

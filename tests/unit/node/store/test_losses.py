@@ -79,12 +79,12 @@ def test_an_entry_that_left_hot_while_the_ledger_was_out_is_no_loss(make: Make) 
     alone.set("key", b"value", cost=HOUR_S)
     alone.wait(1)
     [(key, row)] = [pair for rows in store(alone).directory.rows for pair in rows.items()]
-    store(alone).ledger.is_open = False
+    store(alone).ledger_index.is_open = False
     tiering = alone.cluster["n1"].core.engine.tiering
     tiering.demote(store(alone).hot.entry(row), slot_of(key), alone.now)
     store(alone).abandon(COLD)
     alone.wait(5)
-    assert store(alone).ledger.find(key, slot_of(key))
+    assert store(alone).ledger_index.find(key, slot_of(key))
     assert store(alone).missing.lost == {}
 
 
@@ -93,9 +93,9 @@ def test_suspended_rows_are_a_loss_if_the_log_could_not_vouch_for_them(
     make: Make, is_refused: bool, lost: int
 ) -> None:
     fill(alone := make(1, 1), small=3, prefix="{slot}")
-    (slot,) = store(alone).ledger.index.leaves
+    (slot,) = store(alone).ledger_index.index.leaves
     store(alone).suspend({slot: Baseline(1)}, {})
-    store(alone).ledger.suspended[slot].is_refused = is_refused
+    store(alone).ledger_index.suspended[slot].is_refused = is_refused
     alone.wait(3)
     assert store(alone).missing.lost[Loss.UNVERIFIED] == lost
 

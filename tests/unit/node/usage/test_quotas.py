@@ -170,7 +170,7 @@ def test_a_ledger_whose_commits_are_late_still_counts() -> None:
     node.wait(1)
     node.hangs = (ColdCommit,)
     node.set("late", b"1")
-    while node.core.engine.store.ledger.is_open:
+    while node.core.engine.store.ledger_index.is_open:
         node.wait(0.1)
     keys = fill(node, TEAM.prefix, 1000)
     node.resume()

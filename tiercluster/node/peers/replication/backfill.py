@@ -449,7 +449,7 @@ class Backfill(Job):
             is_popular = found.place == HOT and self._store.directory.was_read(key, slot)
             is_optional = bool(found.flags & PERSISTENT) or not is_popular
             # A write that another holder or a ledger may lack must enter the uncommitted suffix.
-            is_optional &= key not in unsettled and key not in self._store.ledger.dirty
+            is_optional &= key not in unsettled and key not in self._store.ledger_index.dirty
             self._sender.send_backfill(job.node, slot, key, *found[:4], is_optional)
         else:
             self._intake.take(found.record(key), slot, found.expires, now)

@@ -88,7 +88,7 @@ class Intake:
         is_volatile = not record.flags & PERSISTENT
         usual = self._rule.evicts(self._view.node, slot, now, is_volatile=is_volatile)
         evicts = max(wish.evicts, usual) if wish else usual
-        replaced = store.ledger.worth(key, slot)
+        replaced = store.ledger_index.worth(key, slot)
         hits = wish.hits if wish else 0
         if (
             replaced
@@ -115,7 +115,7 @@ class Intake:
         A persistent entry that is here already is overwritten even by the same version, because
         finding out its version would take a disk read.
         """
-        ledger = self._store.ledger
+        ledger = self._store.ledger_index
         wish = self._wishes.pop(record.key, None)
         hits = max(wish.hits if wish else 0, hits_in(ledger.worth(record.key, slot)))
         self._tiering.place_copy(record, slot, expires, now)
@@ -164,7 +164,7 @@ class Intake:
         """
         store = self._store
         if bytes_in(worth) > self._budget.largest:
-            return RowState.HELD if store.ledger.worth(key, slot) else RowState.TOO_LARGE
+            return RowState.HELD if store.ledger_index.worth(key, slot) else RowState.TOO_LARGE
         is_here = store.place_of(key, slot, now) != GONE
         return RowState.HELD if is_here or self._is_beyond_quota(key, worth) else None
 
@@ -219,14 +219,14 @@ class Intake:
         me = self._view.me
         if (state := self.without_need(key, slot, worth, now)) is not None:
             return state
-        is_coming = store.ledger.worth(key, slot) or (me is not None and me.is_backfilling)
+        is_coming = store.ledger_index.worth(key, slot) or (me is not None and me.is_backfilling)
         if slot in store.completeness.incomplete and (is_coming or slot in put_off):
             # The row must have its hits as soon as it comes, not with the next offer:
             # 1. The backfill brings it without them, and then a disk's worth of cheap rows.
             # 2. This node becomes the owner, and evicts it. The other holders follow.
             self._remember(key, self._wishes.get(key) or _Wish(hits_in(worth), Evicts.NEVER, -inf))
             return RowState.LACKING
-        if not store.ledger.is_open or store.is_loading or not is_valuable(band_in(worth)):
+        if not store.ledger_index.is_open or store.is_loading or not is_valuable(band_in(worth)):
             return RowState.LACKING
         if not self._admits_row(slot, worth, evicts):
             return RowState.FULL

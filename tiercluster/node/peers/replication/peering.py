@@ -83,7 +83,7 @@ class Peering(Job):
         found = defaultdict[int, Changes](Changes)
         keys, clears = self._sender.unsettled()
         for key, slot in zip(keys, slots_of(keys), strict=True):
-            if not only_rows or store.ledger.find(key, slot):
+            if not only_rows or store.ledger_index.find(key, slot):
                 found[slot].add_key(store.hashes.fingerprint_of(key))
         for prefix, slots, version in clears:
             for slot in slots:
@@ -130,12 +130,12 @@ class Peering(Job):
         keys do not change can be restored later.
         """
         store = self._store
-        if store.ledger.is_used and (slots := store.hidden_by(self._state.min_epochs)):
+        if store.ledger_index.is_used and (slots := store.hidden_by(self._state.min_epochs)):
             # Rows have no baseline if only skipped maps hide them:
             # 1. We replicate a slot, skip a map, and hide its rows. No holder has begun a log.
             # 2. The owner deletes x, and both crash before our ledger has that.
             # 3. Our header would say that the logs have all changes since the suspension.
-            logged = (self._surely_logged() | store.ledger.suspended.keys()) & set(slots)
+            logged = (self._surely_logged() | store.ledger_index.suspended.keys()) & set(slots)
             store.suspend(dict.fromkeys(logged, Baseline(self._held_in)), self.unsettled())
 
     def _surely_logged(self) -> set[int]:
@@ -309,7 +309,7 @@ class Peering(Job):
         self._restore(slots)
 
     def _restore(self, slots: Iterable[int]) -> None:
-        ledger = self._store.ledger
+        ledger = self._store.ledger_index
         # A log that began anew has forgotten that entries are lacking, but the map has not.
         is_missed = self._view.me is not None and self._view.me.keeps_last_copies
         for slot in slots:

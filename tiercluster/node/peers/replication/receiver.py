@@ -183,7 +183,7 @@ class ReplicationReceiver(Job):
         """
         state = self._replica_state
         if state.since_version == self._view.version:
-            self._awaited_before = self._store.ledger.awaited
+            self._awaited_before = self._store.ledger_index.awaited
         slots = self._uncommitted.mark_divergent(self._source_of_slot())
         if slots:
             state.doubt(slots, now)
@@ -204,7 +204,7 @@ class ReplicationReceiver(Job):
         # A log of changes may cover any absence, so suspended rows wait without a deadline.
         # That includes those which were still waiting for a visit when the cluster stopped.
         if is_expected or self._view.previous.is_stopped:
-            self._visits.bring(store.ledger.suspended)
+            self._visits.bring(store.ledger_index.suspended)
         waiting = others if is_expected and not is_late else others & self._visits.brought
         store.forget_packed(others - waiting)
         if not is_late:
@@ -257,7 +257,7 @@ class ReplicationReceiver(Job):
         lag = None
         source = self._sources[message.node] if applied else None
         if source is not None and source.lag.due:
-            lag = source.lag.report(self._store.ledger)
+            lag = source.lag.report(self._store.ledger_index)
             source.waiting = origin
         confirmed = Confirmed(
             mine,
@@ -268,13 +268,13 @@ class ReplicationReceiver(Job):
             is_query,
             rest_ms,
             lag,
-            self._store.ledger.durable,
+            self._store.ledger_index.durable,
         )
         return OK, confirmed, b""
 
     def report_commit(self) -> None:
         """Confirm again to the owners that wait for this ledger, as it has committed or is void."""
-        ledger = self._store.ledger
+        ledger = self._store.ledger_index
         for source in self._sources.values():
             if source.lag.due and source.waiting:
                 confirmed = Confirmed(
@@ -308,7 +308,7 @@ class ReplicationReceiver(Job):
         # 1. We apply x = 2, and our ledger still has x = 1. The owner dies.
         # 2. The next owner was out of sync. It fetches x = 2 from us, and a client reads that.
         # 3. We crash, and restore x = 1.
-        ledger = self._store.ledger
+        ledger = self._store.ledger_index
         if min(self._awaited_before, ledger.awaited) > ledger.durable:
             return False
         state = self._replica_state
@@ -378,7 +378,7 @@ class ReplicationReceiver(Job):
             slots = sorted(replicated.intersection(message.cleared))
             self._purge.clear(message.prefix, slots, message.cleared_version, now)
             clear = message.prefix, tuple(slots), message.cleared_version
-        if self._store.ledger.dirty or self._store.ledger.cleared:
+        if self._store.ledger_index.dirty or self._store.ledger_index.cleared:
             self._note_lag(source.lag, message)
         if message.position > message.replicated or message.lag or self._uncommitted:
             ops = [*map(Op._make, zip(message.kinds, *columns, repeat(NO_IDEMPOTENCY_KEY)))]
@@ -399,7 +399,7 @@ class ReplicationReceiver(Job):
 
     def _note_lag(self, lag: OwnLag, message: Replicate) -> None:
         """Record the commit of this ledger for which the answers about a message must wait."""
-        ledger = self._store.ledger
+        ledger = self._store.ledger_index
         ops = zip(message.keys, message.kinds, message.flags, strict=True)
         dues = [ledger.due_for((key,)) if is_change(kind, flags) else 0 for key, kind, flags in ops]
         # A prefix also covers the evicted rows, which have left the index but not yet the disk.

@@ -130,7 +130,7 @@ class Reconciler(Job):
     _background: BackgroundBudget
 
     def __post_init__(self) -> None:
-        self._ledger = self._store.ledger
+        self._ledger_index = self._store.ledger_index
         self._offers = _Offers(
             self._view,
             self._store,
@@ -187,7 +187,7 @@ class Reconciler(Job):
 
         If ``with_lacking`` is true, add such values of other slots that may lack a copy.
         """
-        worths = self._ledger.worths
+        worths = self._ledger_index.worths
         whole = worths.valuable.of(slots)
         if not (with_lacking and self.lacking):
             return whole
@@ -201,7 +201,7 @@ class Reconciler(Job):
     def tick(self, now: float) -> None:
         if now >= self._aged_at + YOUNG_S:
             self._young_after = self._last_row
-            self._last_row = self._ledger.last_row
+            self._last_row = self._ledger_index.last_row
             self._aged_at = now
             self._doubt_misses()
         if self._recent.is_due(now):
@@ -209,7 +209,7 @@ class Reconciler(Job):
         if not self._view.map.is_replicating:  # no other node has what this one lacks
             self._store.completeness.forget_thinned()
         self._intake.tick(now)
-        if self._ledger.too_large:
+        if self._ledger_index.too_large:
             self._say_too_large()
         self._offers.tick(now)
 
@@ -258,7 +258,7 @@ class Reconciler(Job):
 
         Only the owner sees reads, so replicas would otherwise evict popular values.
         """
-        ledger = self._ledger
+        ledger = self._ledger_index
         counts = self._recent.pop(now, is_wanted=ledger.is_used or self._sender.is_on)
         keys = [*zip(counts, slots_of([*counts]), strict=True)]
         worths = dict[bytes, int]()
@@ -288,7 +288,7 @@ class Reconciler(Job):
                 store.note_read_elsewhere(key, slot, hits_in(worth))
             else:
                 self._note_read_without_row(key, slot, hits_in(worth))
-            is_due = store.ledger.is_open and slot not in store.completeness.incomplete
+            is_due = store.ledger_index.is_open and slot not in store.completeness.incomplete
             is_missed = is_row and is_due and is_valuable(band_in(worth))
             if is_missed and self._intake.without_need(key, slot, worth, now) is None:
                 lacking.append(key)
@@ -301,7 +301,7 @@ class Reconciler(Job):
         Such an owner cannot tell the other replicas that the value has become popular enough to
         need all its copies. So this node marks its own copy to be offered to them.
         """
-        ledger = self._ledger
+        ledger = self._ledger_index
         before = ledger.worth(key, slot) if ledger.is_used else 0
         self._store.note_read_elsewhere(key, slot, hits)
         if before and not is_valuable(band_in(before)) and (found := ledger.find(key, slot)):
@@ -350,7 +350,7 @@ class Reconciler(Job):
             store.completeness.thin(slots.intersection(store.kept))
 
     def _say_too_large(self) -> None:
-        keys = [*self._ledger.take_too_large().items()]
+        keys = [*self._ledger_index.take_too_large().items()]
         # The log may take such an entry, but evicts it without telling the other holders.
         self._store.completeness.thin(slot for _, slot in keys)
         for node, held in self._by_other_holder(keys).items():
@@ -364,7 +364,7 @@ class Reconciler(Job):
 
     def _follow(self, evicted: RowsEvicted, now: float) -> None:
         """Handle a peer's evictions: evict each value here too, or mark it as under-replicated."""
-        ledger = self._ledger
+        ledger = self._ledger_index
         budget = self._store.budget
         for key, slot in zip(evicted.keys, slots_of(evicted.keys), strict=True):
             id, expires = ledger.find(key, slot) or (0, now)
@@ -403,7 +403,7 @@ class Reconciler(Job):
         states = bytearray()
         for key, slot, worth in zip(offer.keys, slots_of(offer.keys), offer.worths, strict=True):
             if self._view.node in table[slot]:
-                self._ledger.note_hits(key, slot, hits_in(worth))
+                self._ledger_index.note_hits(key, slot, hits_in(worth))
                 states.append(self._intake.consider(key, slot, worth, offer, put_off, now))
             else:
                 states.append(RowState.LACKING)
@@ -443,7 +443,7 @@ class _Offers:
     _background: BackgroundBudget
 
     def __post_init__(self) -> None:
-        self._ledger = self._store.ledger
+        self._ledger_index = self._store.ledger_index
         self._lane = self._background.lane()
         # By row id, when to offer a row that is to be evicted if refused (`evict_if_refused`).
         self._undecided: dict[int, float] = {}
@@ -472,12 +472,14 @@ class _Offers:
     def _can_offer(self) -> bool:
         store = self._store
         is_readable = store.is_disk_readable
-        return self._ledger.row_count > 0 and is_readable and not store.is_sealed
+        return self._ledger_index.row_count > 0 and is_readable and not store.is_sealed
 
     @property
     def lacking(self) -> int:
         """The number of persistent values that may lack a copy, plus one per unexamined slot."""
-        return self._ledger.worths.lacking.count + len(self._doubted) if self._can_offer else 0
+        return (
+            self._ledger_index.worths.lacking.count + len(self._doubted) if self._can_offer else 0
+        )
 
     @property
     def is_busy(self) -> bool:
@@ -541,13 +543,13 @@ class _Offers:
 
     def tick(self, now: float) -> None:
         self._now = now
-        if not self._ledger.row_count:
+        if not self._ledger_index.row_count:
             self._doubted.clear()
-        if not (self._doubted or self._ledger.worths.lacking.count):
+        if not (self._doubted or self._ledger_index.worths.lacking.count):
             self.copies = _Copies.COMPLETE
             self._undecided.clear()
             self._due = min(self._due, now + MIN_PAUSE_S)
-        if not self._can_offer or self._ledger.unloaded:
+        if not self._can_offer or self._ledger_index.unloaded:
             self._pass.cancel()
         elif not self._pass.is_idle:
             self._pass.tick(now)
@@ -560,7 +562,7 @@ class _Offers:
     def _offer_all(self) -> Steps[None]:
         began = self._now
         confirmed = self._confirmed
-        worths = self._ledger.worths
+        worths = self._ledger_index.worths
         self._undecided = {id: at for id, at in self._undecided.items() if worths.get(id)}
         by_band = defaultdict[int, "array[int]"](partial(array, "Q"))
         seen = 0
@@ -595,7 +597,7 @@ class _Offers:
 
         The value has all its copies, needs none, or cannot get any.
         """
-        self._ledger.worths.note_copies(id, is_lacking=False)
+        self._ledger_index.worths.note_copies(id, is_lacking=False)
         self._background.progress.advance("rows", self.lacking)
 
     def _batches(self, ids: Iterable[int]) -> Iterator[list[int]]:
@@ -603,7 +605,7 @@ class _Offers:
         size_bytes = 0
         for id in ids:
             batch.append(id)
-            size_bytes += bytes_in(self._ledger.worths.get(id))
+            size_bytes += bytes_in(self._ledger_index.worths.get(id))
             most = min(OFFERED_STEPS * self._lane.step(self._now).entries, MAX_OFFERED_ROWS)
             if len(batch) >= most or size_bytes >= OFFERED_BYTES:
                 yield batch
@@ -617,8 +619,8 @@ class _Offers:
 
         Entries that are unreadable, or need not be offered to other nodes now, are left out.
         """
-        ledger = self._ledger
-        worths = self._ledger.worths
+        ledger = self._ledger_index
+        worths = self._ledger_index.worths
         wanted = dict[int, NeedsFetch]()
         for id in ids:
             if not self._disks[id >> ROW_BITS]:
@@ -663,7 +665,7 @@ class _Offers:
             if self._returns:
                 self.keeps_last_copies = True
             else:
-                self._ledger.counts["lost_in_handover"] += 1
+                self._ledger_index.counts["lost_in_handover"] += 1
         return [*left.values()]
 
     def _decide(self, rows: dict[bytes, int], left: dict[bytes, int]) -> None:
@@ -672,7 +674,7 @@ class _Offers:
         ``rows`` maps the keys that `evict_if_refused` scheduled to their ids. ``left`` has the
         peers' reply for each key that still lacks a copy; the refused keys are removed from it.
         """
-        ledger = self._ledger
+        ledger = self._ledger_index
         for key, id in rows.items():
             if left.get(key) == RowState.FULL and ledger.is_open:
                 del left[key]
@@ -693,7 +695,7 @@ class _Offers:
         """
         until = self._now + PATIENCE_S
         left = dict[bytes, int]()
-        worths = self._ledger.worths
+        worths = self._ledger_index.worths
         while rows and self._now < until:
             states = yield from self._ask(rows, is_last)
             for key, id in rows.items():
@@ -718,7 +720,7 @@ class _Offers:
 
         The wait is about half of the time that the transfer is expected to take.
         """
-        size_bytes = sum([bytes_in(self._ledger.worths.get(id)) for id in rows.values()])
+        size_bytes = sum([bytes_in(self._ledger_index.worths.get(id)) for id in rows.values()])
         takes_s = self._lane.rest_s(work_of(size_bytes, len(rows)), self._now)
         return max(min(takes_s, PATIENCE_S) / 2, POLL_S)
 
@@ -729,7 +731,7 @@ class _Offers:
         node's last copies, each is offered to only one peer.
         """
         by_node = defaultdict[str, list[bytes]](list)
-        worths = self._ledger.worths
+        worths = self._ledger_index.worths
         for key, id in rows.items():
             disks = self._disks[id >> ROW_BITS] if worths.get(id) else ()
             if is_last:

@@ -78,7 +78,7 @@ class Returns(Job):
         self._completeness.end_passed_over(gone)
         self._state.count_lost(gone)
         kept = gone if self._view.me in self._view.map.serving else set()
-        for index, lost in (store.packed.index, gone), (store.ledger.index, gone - kept):
+        for index, lost in (store.packed.index, gone), (store.ledger_index.index, gone - kept):
             leaves = (leaf for slot in lost for leaf in index.leaves.get(slot, ()))
             store.left["unreadable"] += sum(len(leaf.words) for leaf in leaves)
         return kept

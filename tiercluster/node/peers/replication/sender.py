@@ -104,7 +104,7 @@ class ReplicationSender(Job):
     def __init__(
         self, node: str, outbox: Outbox, ledger: LedgerTable, change_log: ChangeLog
     ) -> None:
-        self._ledger = ledger
+        self._ledger_index = ledger
         self._change_log = change_log
         self._node = node
         self._outbox = outbox
@@ -366,7 +366,7 @@ class ReplicationSender(Job):
     @property
     def durable(self) -> int:
         """The number of the last completed commit of this node's ledger."""
-        return self._ledger.durable
+        return self._ledger_index.durable
 
     def unsettled(self) -> tuple[list[bytes], list[Clear]]:
         """Return the changed keys and prefix deletes that some holder, or its ledger, may lack."""
@@ -409,8 +409,10 @@ class ReplicationSender(Job):
 
     def _own_lag(self, stream: Stream, message: Message) -> LedgerLag | None:
         prefix = message.clear[0] if message.clear else b""
-        stream.own_lag.note(message.seq, self._ledger.due_for((*map(key_of, message.ops), prefix)))
-        return stream.own_lag.report(self._ledger)
+        stream.own_lag.note(
+            message.seq, self._ledger_index.due_for((*map(key_of, message.ops), prefix))
+        )
+        return stream.own_lag.report(self._ledger_index)
 
     # --- back-pressure --------------------------------------------------------------------------
 
@@ -673,9 +675,9 @@ class ReplicationSender(Job):
         """
         self.sent += 1
         sent_ms = self.contact.clock_ms(stream.node, now)
-        may_lag = self._ledger.dirty or self._ledger.cleared or stream.own_lag.due
+        may_lag = self._ledger_index.dirty or self._ledger_index.cleared or stream.own_lag.due
         lag = self._own_lag(stream, message) if may_lag else None
-        marks = sent_ms, self._position, self._replicated, lag, self._ledger.durable
+        marks = sent_ms, self._position, self._replicated, lag, self._ledger_index.durable
         fields, body = stream.pack(message, self._node, self._incarnation, now, *marks)
         self._outbox.append(ToPeer(stream.node, Kind.REPLICATE, fields, body, 0))
 
@@ -735,7 +737,7 @@ class ReplicationSender(Job):
         if self.pressure_of(stream.node) > Pressure.NO_ROOM:
             return POLL_S
         # Until the replica hears of our commit, it would log those keys as changed if we left.
-        if 0 < stream.own_lag.due <= self._ledger.durable:
+        if 0 < stream.own_lag.due <= self._ledger_index.durable:
             return POLL_S
         # The report of a replica's commit may be lost.
         return SETTLE_S if stream.is_unsettled or self._barriers.count(stream) else inf

@@ -91,7 +91,7 @@ class Visits(Job):
         self._questions = None
         for slot, _ in self._owners.items() - before.items():
             self.brought.add(slot)
-            if slot not in self._store.ledger.suspended:
+            if slot not in self._store.ledger_index.suspended:
                 completeness.pass_over((slot,))
 
     def tick(self, now: float) -> None:
@@ -102,11 +102,13 @@ class Visits(Job):
         if not self.brought:
             return
         store = self._store
-        self.brought &= store.ledger.suspended.keys() | self._owners.keys()
+        self.brought &= store.ledger_index.suspended.keys() | self._owners.keys()
         slots = self.brought.intersection(self._owners)
         if not slots:
             return
-        is_restored = slots.isdisjoint((*store.ledger.restoring, *store.completeness.passed_over))
+        is_restored = slots.isdisjoint(
+            (*store.ledger_index.restoring, *store.completeness.passed_over)
+        )
         if not (is_restored and self._returns.has_told(slots)):
             self._questions = None
         elif self._questions is None:
@@ -123,7 +125,7 @@ class Visits(Job):
         requests one, and stays until `losses` has counted them.
         """
         store = self._store
-        refused = {slot for slot, rows in store.ledger.suspended.items() if rows.is_refused}
+        refused = {slot for slot, rows in store.ledger_index.suspended.items() if rows.is_refused}
         uncounted = store.missing.slots.keys() - store.completeness.incomplete
         store.completeness.use_visits(store.completeness.visited - refused)
         self.brought -= slots - refused - uncounted

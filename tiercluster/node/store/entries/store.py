@@ -106,10 +106,10 @@ class EntryStore(Job):
     """The entries of all tiers of this node, and the rules for which of them may be read.
 
     An entry outside the hot tier has an *address*. It is positive in ``packed`` (compressed
-    blocks), and negative in ``ledger``.
+    blocks), and negative in ``ledger_index``.
 
     Attributes:
-        budget: The room on the disk, which ``log``, ``ledger`` and ``parts`` share.
+        budget: The room on the disk, which ``log``, ``ledger_index`` and ``parts`` share.
         epoch: A counter that rises whenever this node may have missed writes. New entries carry it.
         min_epochs: For each slot, the epoch below which entries are invisible (`replica_state`).
         kept: The slots whose entries this node keeps.
@@ -130,12 +130,12 @@ class EntryStore(Job):
         self.hashes = KeyHashes()
         self.budget = DiskBudget(settings.cold.capacity_bytes)
         self.log = LogTable(self.budget)
-        self.ledger = LedgerTable(self.budget, self.hashes)
-        self.missing = self.ledger.missing
+        self.ledger_index = LedgerTable(self.budget, self.hashes)
+        self.missing = self.ledger_index.missing
         self.parts = PartTable(self.budget)
         self.packed = PackedEntries(settings, self.log, self.hashes)
         self.warm = self.packed.warm
-        self.directory = Directory(self.hot, self.ledger)
+        self.directory = Directory(self.hot, self.ledger_index)
         self.min_epochs: list[int] = [0] * SLOTS
         self.kept: list[int] = []
         self.epoch = 0
@@ -264,14 +264,16 @@ class EntryStore(Job):
         """Whether a miss in the hot tier is final, so no other tier or replica need be asked."""
         is_hot_well = self.tier_health.live[HOT] != NOT_LIVE and not self.hot.faults.is_on
         may_lack = self.completeness.incomplete or self.completeness.thinned
-        in_ledger = self.ledger.is_used and (self.ledger.unloaded or self.ledger.count)
+        in_ledger = self.ledger_index.is_used and (
+            self.ledger_index.unloaded or self.ledger_index.count
+        )
         return is_hot_well and not (self.packed.index.count or may_lack or in_ledger)
 
     @property
     def is_loading(self) -> bool:
         """Whether the index of persistent entries is still being loaded or restored from disk."""
         return (
-            bool(self.ledger.unloaded or self.ledger.restoring)
+            bool(self.ledger_index.unloaded or self.ledger_index.restoring)
             and self.tier_health.live[COLD] != NOT_LIVE
         )
 
@@ -281,8 +283,8 @@ class EntryStore(Job):
         Changes to such slots are buffered. If the buffer overflowed, the node would have to discard
         the slots' persistent entries.
         """
-        is_waiting = self.ledger.defers_many and self.is_loading
-        return is_waiting and not self.ledger.unloaded.isdisjoint(slots)
+        is_waiting = self.ledger_index.defers_many and self.is_loading
+        return is_waiting and not self.ledger_index.unloaded.isdisjoint(slots)
 
     def hot_entry(self, key: bytes, slot: int, now: float) -> Entry | None:
         """Return the key's entry if `read_hot` would find it, without counting a read."""
@@ -306,14 +308,14 @@ class EntryStore(Job):
             tell. After `NeedsFetch`, read that entry into ``fetched`` (`block_reads.py`) and retry.
         """
         found = self._find_in_tiers(key, slot, now, fetched, may_unpack)
-        if not self.ledger.is_used or isinstance(found, tuple):
+        if not self.ledger_index.is_used or isinstance(found, tuple):
             return found
-        if slot in self.ledger.unloaded:
-            self.ledger.want((slot,))
+        if slot in self.ledger_index.unloaded:
+            self.ledger_index.want((slot,))
             return OUT if self.tier_health.live[COLD] == NOT_LIVE else LATER
-        id, expires = self.ledger.find(key, slot) or (0, now)
-        if expires == UNCHECKED and slot in self.ledger.restoring:
-            self.ledger.restore_next(slot)
+        id, expires = self.ledger_index.find(key, slot) or (0, now)
+        if expires == UNCHECKED and slot in self.ledger_index.restoring:
+            self.ledger_index.restore_next(slot)
             return OUT if self.tier_health.live[COLD] == NOT_LIVE else LATER
         if expires <= now:
             return found
@@ -377,12 +379,12 @@ class EntryStore(Job):
 
     def locate(self, address: int) -> tuple[int, int, int]:
         """Return the tier, on-disk block number (0 if in memory) and block size for an address."""
-        return (self.ledger if address < 0 else self.packed).locate(address)
+        return (self.ledger_index if address < 0 else self.packed).locate(address)
 
     def is_at(self, key: bytes, slot: int, address: int) -> bool:
         """Return whether the key's current entry is still stored at this address."""
         if address < 0:
-            return address_of((self.ledger.find(key, slot) or (0,))[0]) == address
+            return address_of((self.ledger_index.find(key, slot) or (0,))[0]) == address
         return (self.packed.index.find(key, slot) or (0,))[0] == address
 
     def mark(self, address: int) -> bool:
@@ -395,7 +397,7 @@ class EntryStore(Job):
     ) -> Record | Unknown | None:
         """Read a live entry from its block in memory. ``heads``: its value may be left out."""
         if address < 0:
-            return self.ledger.pending_record(address)
+            return self.ledger_index.pending_record(address)
         record = (self.warm if place == WARM else self.packed.leaving).read(address, heads)
         if not isinstance(record, Failure):
             if place == WARM:
@@ -414,16 +416,16 @@ class EntryStore(Job):
         else:
             row = self.packed.index.find(key, slot)
             place = self.packed.locate(row[0])[0] if row and row[1] > now else GONE
-        if place != GONE or not self.ledger.is_used:
+        if place != GONE or not self.ledger_index.is_used:
             return place
-        if slot in self.ledger.unloaded:  # if the disk works, a lookup says to ask again
+        if slot in self.ledger_index.unloaded:  # if the disk works, a lookup says to ask again
             return COLD if self.tier_health.live[COLD] == NOT_LIVE else GONE
-        id, expires = self.ledger.find(key, slot) or (0, now)
-        return COLD if expires > now and not self.ledger.is_copied(id) else GONE
+        id, expires = self.ledger_index.find(key, slot) or (0, now)
+        return COLD if expires > now and not self.ledger_index.is_copied(id) else GONE
 
     def has_expired_row(self, key: bytes, slot: int, now: float) -> bool:
         """Return whether the key has an expired entry that still takes space in a lower tier."""
-        row = self.packed.index.find(key, slot) or self.ledger.find(key, slot)
+        row = self.packed.index.find(key, slot) or self.ledger_index.find(key, slot)
         return row is not None and UNCHECKED < row[1] <= now
 
     def note_read_elsewhere(self, key: bytes, slot: int, hits: int) -> None:
@@ -432,15 +434,17 @@ class EntryStore(Job):
         The owner has counted ``hits`` reads in all. The entry is not promoted, because the hot tier
         is for entries that clients read at this node.
         """
-        if self.ledger.is_used and (self.ledger.find(key, slot) or key in self.ledger.displaced):
-            self.ledger.note_hits(key, slot, hits, is_read=True)
+        if self.ledger_index.is_used and (
+            self.ledger_index.find(key, slot) or key in self.ledger_index.displaced
+        ):
+            self.ledger_index.note_hits(key, slot, hits, is_read=True)
         elif found := self.packed.index.find(key, slot):
             self.packed.mark(found[0])
 
     def count(self, place: int) -> int:
         """How many entries a tier has."""
         if place == COLD:
-            return self.packed.count(COLD) + self.ledger.count
+            return self.packed.count(COLD) + self.ledger_index.count
         return self.directory.count if place == HOT else self.packed.count(WARM)
 
     @property
@@ -519,7 +523,7 @@ class EntryStore(Job):
         for slot in self.packed.index.leaves.keys() & slots:
             self.packed.index.doubt(slot)
             self.unchecked.add(slot)
-        self.unchecked |= self.ledger.doubt(set(slots) - self.ledger.suspended.keys())
+        self.unchecked |= self.ledger_index.doubt(set(slots) - self.ledger_index.suspended.keys())
         self.clears.forget_slots(slots)
         self.missing.forget_slots(slots)  # their keys may have changed unseen
 
@@ -535,8 +539,8 @@ class EntryStore(Job):
             for mark in self.clears:  # the purge does not see hidden rows
                 if mark.slots[slot]:
                     changed.add_prefix(mark.selector, mark.version)
-            self.ledger.suspend(slot, baseline, changed)
-        self.unchecked |= self.ledger.suspended.keys() & baselines
+            self.ledger_index.suspend(slot, baseline, changed)
+        self.unchecked |= self.ledger_index.suspended.keys() & baselines
 
     def note_cleared(self, selector: bytes, slots: Sequence[int], version: int) -> None:
         """Record a prefix delete, so that hidden persistent entries under it are never restored.
@@ -544,18 +548,18 @@ class EntryStore(Job):
         This covers the entries on this node, and those on members that are away.
         """
         self.change_log.note_prefix(selector, slots, version)
-        for slot in self.ledger.suspended.keys() & slots:
-            self.ledger.suspended[slot].note(Changes(prefixes={selector: version}))
+        for slot in self.ledger_index.suspended.keys() & slots:
+            self.ledger_index.suspended[slot].note(Changes(prefixes={selector: version}))
 
     def resume_checks(self, slots: Iterable[int]) -> None:
         """Wait again for the owners of these slots, which may have had unchecked entries before."""
-        below = self.packed.index.leaves.keys() | self.ledger.unloaded
+        below = self.packed.index.leaves.keys() | self.ledger_index.unloaded
         self.unchecked |= below.intersection(slots)
 
     def end_checks(self, slots: Collection[int]) -> None:
         """Discard the hidden entries of these slots that no owner has confirmed as current."""
         self.unchecked.difference_update(slots)
-        self.ledger.give_up(slots)
+        self.ledger_index.give_up(slots)
 
     def seal(self) -> None:
         """Freeze the entries, so that they can be saved for the next process.
@@ -596,7 +600,7 @@ class EntryStore(Job):
         hot = self.hot
         packed = self.packed
         directory = self.directory
-        ledger = self.ledger
+        ledger = self.ledger_index
         slots, keys, versions, flags, expiries, values = batch
         if failure := hot.check_write(values):
             return failure
@@ -634,7 +638,7 @@ class EntryStore(Job):
 
     def retime(self, key: bytes, slot: int, expires: float) -> None:
         """Change the expiry of the key's entry, wherever it is; also in a tier that is out."""
-        self.ledger.retime(key, slot, expires)
+        self.ledger_index.retime(key, slot, expires)
         if row := self.directory.rows[slot].get(key):
             self.hot.expires[row] = expires
         # 1. We have x = 1 from before a gap, in which x = 2 was written.
@@ -646,13 +650,13 @@ class EntryStore(Job):
         """Remove the key from all tiers, in service or not."""
         self.directory.remove(key, slot)
         self.packed.forget(key, slot)
-        self.ledger.forget(key, slot)
+        self.ledger_index.forget(key, slot)
         self.parts.note_deleted(key)
 
     def forget_packed(self, slots: Collection[int]) -> None:
         """Discard these slots' compressed entries, and stop waiting to validate hidden ones."""
         self.packed.forget_slots(slots)
-        self.ledger.doubt(self.ledger.suspended.keys() & slots)
+        self.ledger_index.doubt(self.ledger_index.suspended.keys() & slots)
         self.unchecked.difference_update(slots)
 
     def clean(self, key: bytes, slot: int, now: float) -> bool:
@@ -733,8 +737,8 @@ class EntryStore(Job):
         """Discard the unreadable entry at this address, and count it as lost or evicted."""
         if address > 0:
             self.lose((slot,), "unreadable", self.packed.release(address))
-        elif self.ledger.is_evicting and self.tier_health.live[COLD] != NOT_LIVE:
-            self.left["evicted"] += self.ledger.discard(slot, address)
+        elif self.ledger_index.is_evicting and self.tier_health.live[COLD] != NOT_LIVE:
+            self.left["evicted"] += self.ledger_index.discard(slot, address)
             # The read that has found the row gone is answered before the commit is reported.
             if slot in self.completeness.filled_first:
                 self.completeness.thin((slot,))
@@ -746,12 +750,12 @@ class EntryStore(Job):
 
         The entry is searched for in ``words``, a range of key hashes.
         """
-        self.lose((slot,), "unreadable", self.ledger.discard_damaged(slot, address, words))
+        self.lose((slot,), "unreadable", self.ledger_index.discard_damaged(slot, address, words))
 
     def give_up_unloaded(self, slots: Sequence[int]) -> None:
         """Discard the persistent entries of slots whose index cannot be loaded from disk."""
         self.completeness.note_unknown(slots)
-        self.ledger.doubt(slots)
+        self.ledger_index.doubt(slots)
         self.lose(set(slots).intersection(self.kept), "unreadable", len(slots))
 
     def tick(self, now: float) -> None:
@@ -760,7 +764,7 @@ class EntryStore(Job):
     def counters(self) -> Counters:
         return (
             ("entries", self.held),
-            ("rows_damaged", self.ledger.counts["rows_damaged"]),
+            ("rows_damaged", self.ledger_index.counts["rows_damaged"]),
             ("prefix_marks", self.clears.count),
             ("disk_limit_bytes", self.budget.limit),
             ("persistent_bytes", self.budget.ranked_bytes),
@@ -797,8 +801,8 @@ class EntryStore(Job):
     def abandon_ledger(self) -> None:
         """Discard the persistent entries, because their disk was emptied or is not trusted."""
         if self.budget.ranking.lowest_row != LAST:  # else the unloaded slots have no rows
-            self.completeness.note_unknown(self.ledger.unloaded)
-        self.ledger.abandon()
+            self.completeness.note_unknown(self.ledger_index.unloaded)
+        self.ledger_index.abandon()
 
     def abandon(self, place: int) -> None:
         """Discard everything in a tier, because the tier was drained or was found empty."""
@@ -822,7 +826,7 @@ class EntryStore(Job):
             self.completeness.lose(self.kept)
         self.completeness.end_outage(place, is_kept=False)
         if place == HOT:
-            self.ledger.forget_copies(range(SLOTS))
+            self.ledger_index.forget_copies(range(SLOTS))
         else:
             blocks = self.warm.blocks if place == WARM else self.packed.leaving
             self.packed.drop(blocks, blocks.by_number)
@@ -842,7 +846,7 @@ class Directory:
 
     def __init__(self, hot: HotTier, ledger: LedgerTable) -> None:
         self._hot = hot
-        self._ledger = ledger
+        self._ledger_index = ledger
         self.rows: list[dict[bytes, int]] = [{} for _ in range(SLOTS)]
 
     @property
@@ -871,5 +875,5 @@ class Directory:
     def remove(self, key: bytes, slot: int) -> None:
         if row := self.rows[slot].pop(key, 0):
             if self._hot.flags[row] >= PERSISTENT:
-                self._ledger.copy_left(key, slot)
+                self._ledger_index.copy_left(key, slot)
             self._hot.drop(row)

@@ -181,7 +181,7 @@ class Purge(Job):
         ``by`` is the application that has asked this node for the delete.
         """
         index = self._store.packed.index
-        ledger = self._store.ledger
+        ledger = self._store.ledger_index
         prefix = prefix_of(selector)
         words = self._store.hashes.words_of(prefix)
         is_whole = selector == namespace_of(prefix) and self._store.trusts_hashes
@@ -244,7 +244,7 @@ class Purge(Job):
         count = rows = 0
         while mark.ledger_cut and rows < STEP_ROWS:
             rows += len(mark.ledger_cut[-1].leaf.words)
-            count += self._store.ledger.release(mark.ledger_cut.pop(), now)
+            count += self._store.ledger_index.release(mark.ledger_cut.pop(), now)
         while mark.cut and rows < STEP_ROWS:
             leaf = mark.cut.pop()
             rows += len(leaf.words)
@@ -267,7 +267,7 @@ class Purge(Job):
                     mark.note_removed(record.key)
                     store.parts.note_deleted(record.key)
                     store.packed.forget(record.key, slot)
-                    store.ledger.forget(record.key, slot)
+                    store.ledger_index.forget(record.key, slot)
             elif record is OUT and self._discards:  # a dead disk must not stop prefix deletes
                 store.discard(slot, address)
             else:

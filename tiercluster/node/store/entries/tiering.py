@@ -111,7 +111,7 @@ class Tiering(Job):
     def _index_bytes(self) -> int:
         store = self._store
         log_bytes = self._packed.index.size_bytes + store.log.table_bytes
-        ranked_bytes = store.ledger.size_bytes + store.parts.size_bytes
+        ranked_bytes = store.ledger_index.size_bytes + store.parts.size_bytes
         return log_bytes + ranked_bytes + self.retention.size_bytes
 
     @property
@@ -346,7 +346,7 @@ class Tiering(Job):
         is_for_ledger = record.flags & PERSISTENT
         for place in to:
             if is_for_ledger and place != HOT:
-                if self._store.ledger.keep(record, slot, expires, is_in_hot=False):
+                if self._store.ledger_index.keep(record, slot, expires, is_in_hot=False):
                     return COLD
                 is_for_ledger = False
             if place in self._tier_health.writable and self._put(place, record, slot, expires, now):
@@ -410,7 +410,7 @@ class Tiering(Job):
         if self._store.clears.weight >= 2 * MAX_MARKS:
             flags |= Pressure.MARKS
         waiting = self._store.hot.size_bytes - self.room_bytes[HOT] if self.is_overfull else 0
-        ledger = self._store.ledger
+        ledger = self._store.ledger_index
         is_lagging = ledger.pending_bytes > MAX_LAG_BYTES and ledger.is_open
         if waiting > 0 or is_lagging:
             flags |= Pressure.BUSY

@@ -403,7 +403,7 @@ class Verbs:
         return self._change(keys, change, origin, now, heads=not moves_up)
 
     def _may_replace_row(self, keys: Sequence[bytes], slots: Sequence[int]) -> bool:
-        return any(map(self._store.ledger.may_have, keys, slots))
+        return any(map(self._store.ledger_index.may_have, keys, slots))
 
     def is_disk_behind(self, slots: Sequence[int]) -> bool:
         """Return whether writes to these slots must be refused until a disk catches up.
@@ -413,7 +413,7 @@ class Verbs:
         """
         tiering = self._tiering
         replication = self._replication
-        if self._store.ledger.deferred and self._store.refuses_changes(slots):
+        if self._store.ledger_index.deferred and self._store.refuses_changes(slots):
             return True
         if not (tiering.was_full or replication.is_pressed):
             return False
@@ -592,7 +592,9 @@ class Verbs:
                 return NOT_NOW
             return change(found, now)
 
-        if self._store.ledger.deferred and self._store.refuses_changes(slot for _, slot in keys):
+        if self._store.ledger_index.deferred and self._store.refuses_changes(
+            slot for _, slot in keys
+        ):
             return DISK_BEHIND
         return self._lookup.run(Query(keys, act, origin, until_of(origin, now), heads), now)
 

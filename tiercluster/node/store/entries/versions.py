@@ -90,7 +90,7 @@ class Versions(Job):
         """
         packed = self._packed
         log = self._store.log
-        ledger = self._store.ledger
+        ledger = self._store.ledger_index
         counts = dict[int, int]()
         rows = heads = size_bytes = 0
         for slot, words in spans(slots if self._is_readable else (), first, until):
@@ -144,7 +144,7 @@ class Versions(Job):
         for row in self._packed.index.rows(slot, words):
             if version := self._at(row[1]):
                 yield *row, version
-        ledger = self._store.ledger
+        ledger = self._store.ledger_index
         if not (self._is_readable and ledger.versions):
             return
         for row in ledger.rows(slot, words, with_copied=True):
@@ -162,5 +162,5 @@ class Versions(Job):
         }
         self._packed.index.confirm(slot, words, found)
         if in_ledger := {address: expires for address, expires in found.items() if address < 0}:
-            self._store.ledger.confirm(slot, words, in_ledger)
+            self._store.ledger_index.confirm(slot, words, in_ledger)
         return len(found)

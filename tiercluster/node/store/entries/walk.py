@@ -107,7 +107,7 @@ class Walk:
         listing.below = []
         listing.unloaded = []
         listing.end = END
-        ledger = store.ledger
+        ledger = store.ledger_index
         with_copied = listing.with_copied or store.is_out(HOT)
         # A backfill's page is limited by its values, which the owner is about to ask for.
         counts_keys_only = listing.heads and bool(prefix)
@@ -228,7 +228,7 @@ class Walk:
         if not listing.gives_up and (is_hot_out or OUT in listing.fetched.values()):
             return None
         if listing.unloaded and (not store.is_out(COLD) or not listing.gives_up):
-            store.ledger.want(store.ledger.unloaded.intersection(listing.unloaded))
+            store.ledger_index.want(store.ledger_index.unloaded.intersection(listing.unloaded))
             return None
         listing.hidden.update(listing.unloaded)
         slots = [slot for slot, _ in listing.hot]

@@ -85,13 +85,15 @@ class Orphans(Job):
 
     def tick(self, now: float) -> None:
         store = self._store
-        if not store.ledger.index.count or self._is_reading or not self._task.is_idle:
+        if not store.ledger_index.index.count or self._is_reading or not self._task.is_idle:
             return
-        if self._commit != store.ledger.commit:
-            self._commit = store.ledger.commit
+        if self._commit != store.ledger_index.commit:
+            self._commit = store.ledger_index.commit
             self._changed_at = now
-        may_retire = store.ledger.is_open and not store.is_sealed  # else it would void the ledger
-        has_all_rows = bool(store.kept) and not store.ledger.unloaded
+        may_retire = (
+            store.ledger_index.is_open and not store.is_sealed
+        )  # else it would void the ledger
+        has_all_rows = bool(store.kept) and not store.ledger_index.unloaded
         if may_retire and has_all_rows and now >= self._task.now + self._pause_s(now):
             self._read(self._next_page(now), now)
 
@@ -107,7 +109,7 @@ class Orphans(Job):
     # --- reading ----------------------------------------------------------------------------------
 
     def _next_page(self, now: float) -> list[NeedsFetch]:
-        ledger = self._store.ledger
+        ledger = self._store.ledger_index
         in_catalog = self._store.hashes.words_of(_CATALOG)
         page: list[NeedsFetch] = []
         size_bytes = 0
@@ -126,7 +128,7 @@ class Orphans(Job):
 
         Each item has the slot, the key hash, the address and the expiry.
         """
-        ledger = self._store.ledger
+        ledger = self._store.ledger_index
         owned = self._store.owned
         first_slot, first_word = self._position
         for slot in range(first_slot, SLOTS):

@@ -29,7 +29,7 @@ class Restorer(Job):
 
     def __init__(self, store: EntryStore, reads: BlockReads) -> None:
         self._store = store
-        self._ledger = store.ledger
+        self._ledger_index = store.ledger_index
         self._completeness = store.completeness
         self._reads = reads
         self._slot = -1
@@ -39,7 +39,7 @@ class Restorer(Job):
 
     @property
     def is_busy(self) -> bool:
-        if not self._ledger.restoring:
+        if not self._ledger_index.restoring:
             return False
         return self._store.is_disk_readable and not self._store.is_sealed
 
@@ -62,7 +62,7 @@ class Restorer(Job):
 
     def _next(self) -> Suspension | None:
         """Return the hidden entries of the next slot to restore; None if none is loaded."""
-        ledger = self._ledger
+        ledger = self._ledger_index
         if (
             self._slot not in ledger.restoring
             or ledger.suspended[self._slot] is not self._suspension
@@ -79,7 +79,7 @@ class Restorer(Job):
             for words in dict.fromkeys(
                 map(self._store.hashes.words_of, map(prefix_of, suspension.changed.prefixes))
             )
-            for _, address, expires in self._ledger.rows(self._slot, words, with_copied=True)
+            for _, address, expires in self._ledger_index.rows(self._slot, words, with_copied=True)
             if expires == UNCHECKED and address not in self._records
         )
         return list(islice(unread, PORTION))
@@ -97,7 +97,7 @@ class Restorer(Job):
                 ended.append(address)
             elif not isinstance(head, Record) or changed.clears(head.key, head.version):
                 doubtful.append(address)
-        self._ledger.show(self._slot, ended, doubtful)
+        self._ledger_index.show(self._slot, ended, doubtful)
         self._completeness.note_known((self._slot,))
         self._completeness.account_for((self._slot,))
         if suspension.hidden:

@@ -185,7 +185,7 @@ class LedgerWriter(Job):
     _before_commit: Callable[[], None]
 
     def __post_init__(self) -> None:
-        self._table = self._store.ledger
+        self._table = self._store.ledger_index
         self._budget = self._store.budget
         self._homing = self._background.lane()
         self._sweeping = self._background.lane()

@@ -103,7 +103,7 @@ class Room:
         if value.size_bytes > room_bytes - min(budget.ledger_bytes, budget.least_bytes):
             return PartState.NO_ROOM
         # A ledger that was given up stays on the disk until the map has voided it.
-        former = self._store.ledger.former
+        former = self._store.ledger_index.former
         if former and budget.used_bytes + former.left_bytes + needed > budget.limit:
             return PartState.BUSY
         account = self._store.accounts.get(value.namespace)
@@ -156,7 +156,7 @@ class Room:
 
         A disk that is out of service evicts such entries only if its file system is full.
         """
-        may_evict = self._store.ledger.is_open or self._budget.excess_bytes > 0
+        may_evict = self._store.ledger_index.is_open or self._budget.excess_bytes > 0
         return self._budget.lowest_row if may_evict else LAST
 
     @staticmethod

@@ -35,8 +35,8 @@ class Node:
         self.key = next(name for name in map(key, count()) if table[slot_of(name)] == held_by)
         self.slot = slot_of(self.key)
         self.hashed = self.store.hashes.fingerprint_of(self.key)
-        self.store.ledger.is_open = True
-        self.store.ledger.keep(Record(self.key, 1, PERSISTENT, b"v"), self.slot, NEVER, False)
+        self.store.ledger_index.is_open = True
+        self.store.ledger_index.keep(Record(self.key, 1, PERSISTENT, b"v"), self.slot, NEVER, False)
 
     def use(self, version: int, *members: Member, previous: int = 0) -> None:
         """``previous``: the last earlier map that has changed holders; by default, the last."""
@@ -60,7 +60,7 @@ class Node:
 
     @property
     def may_restore(self) -> bool:
-        suspension = self.store.ledger.suspended.get(self.slot)
+        suspension = self.store.ledger_index.suspended.get(self.slot)
         return suspension is not None and not suspension.changed.has(self.key, self.hashed)
 
     def logs_key_for(self, node: str) -> bool:
@@ -103,7 +103,7 @@ def test_such_a_change_stays_unsettled_until_the_new_replica_has_the_log(has_log
 def test_a_replica_that_may_never_have_left_suspends_nothing() -> None:
     node = Node("n2", "n1")
     node.use(5, N1, N2, N3)
-    assert (node.store.ledger.find(node.key, node.slot) or (0, UNCHECKED))[1] == UNCHECKED
+    assert (node.store.ledger_index.find(node.key, node.slot) or (0, UNCHECKED))[1] == UNCHECKED
     assert not node.may_restore
 
 

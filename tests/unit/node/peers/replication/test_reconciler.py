@@ -176,7 +176,7 @@ def test_a_value_that_is_read_gets_its_second_copy_though_its_owner_has_no_disk(
     for _ in range(5):
         read(cluster, [name], times=1)
     cluster.tick(0.25, 4)
-    assert cluster["n3"].shard.store.ledger.find(name, slot_of(name))
+    assert cluster["n3"].shard.store.ledger_index.find(name, slot_of(name))
 
 
 @pytest.mark.slow
@@ -229,7 +229,7 @@ def test_in_a_namespace_with_a_quota_a_declined_copy_is_counted_and_handed_over(
     cluster.change("n1", unplaced_in=1)
     cluster.set_tier("n1", Tier.COLD, admin=AdminState.DRAINING)
     cluster.run_until_stable()
-    assert all(cluster["n3"].shard.store.ledger.find(name, slot_of(name)) for name in single)
+    assert all(cluster["n3"].shard.store.ledger_index.find(name, slot_of(name)) for name in single)
 
 
 def test_in_a_namespace_with_a_quota_a_new_holder_learns_the_hits_of_a_row() -> None:
@@ -242,7 +242,7 @@ def test_in_a_namespace_with_a_quota_a_new_holder_learns_the_hits_of_a_row() -> 
     cluster.tick(0.05, 4)
     cluster.release()
     cluster.tick(0.05, 4)
-    assert hits_in(cluster["n3"].shard.store.ledger.worth(name, slot_of(name))) == 10
+    assert hits_in(cluster["n3"].shard.store.ledger_index.worth(name, slot_of(name))) == 10
 
 
 @pytest.mark.slow
@@ -252,8 +252,8 @@ def test_a_quota_that_is_full_of_costly_rows_neither_takes_one_back_nor_counts_i
     names = write(cluster, cluster.keys_of("n1", "n2", count=20), HOUR)
     cluster.run_until_stable()
     store = cluster["n2"].shard.store
-    assert not store.ledger.find(names[0], slot_of(names[0]))
-    worth = store.ledger.worth(names[-1], slot_of(names[-1]))
+    assert not store.ledger_index.find(names[0], slot_of(names[0]))
+    worth = store.ledger_index.worth(names[-1], slot_of(names[-1]))
     offer = OfferRows((names[0],), (worth,), False)
     _, answer, _ = cluster["n2"].shard.reconciler.handle(offer, cluster.now)
     assert answer == RowStates(bytes((RowState.HELD,)))
@@ -282,7 +282,7 @@ def test_a_returning_member_gives_a_backfilled_row_the_hits_that_were_offered_be
     cluster.tick(0.05, 2)
     cluster.release()
     cluster.tick(0.05, 2)
-    assert hits_in(cluster["n2"].shard.store.ledger.worth(name, slot_of(name))) == 10
+    assert hits_in(cluster["n2"].shard.store.ledger_index.worth(name, slot_of(name))) == 10
 
 
 def test_a_row_keeps_its_hits_when_a_new_owner_resends_the_copy_that_it_has_just_got() -> None:
@@ -294,7 +294,7 @@ def test_a_row_keeps_its_hits_when_a_new_owner_resends_the_copy_that_it_has_just
     cluster.holds = lambda message: message.node == "n1"
     cluster.run()
     cluster.change("n1", state=NodeState.DOWN)
-    assert hits_in(cluster["n3"].shard.store.ledger.worth(name, slot_of(name))) == 10
+    assert hits_in(cluster["n3"].shard.store.ledger_index.worth(name, slot_of(name))) == 10
 
 
 def test_a_row_keeps_its_hits_when_its_write_is_resent_but_not_when_it_is_overwritten() -> None:
@@ -302,7 +302,7 @@ def test_a_row_keeps_its_hits_when_its_write_is_resent_but_not_when_it_is_overwr
     (name,) = write(cluster, cluster.keys_of("n1", "n2", "n3", count=1))
     read(cluster, [name], times=10)
     cluster.tick(0.3, 5)  # until the replicas have heard of the reads
-    ledger = cluster["n3"].shard.store.ledger
+    ledger = cluster["n3"].shard.store.ledger_index
     cluster.change("n1", state=NodeState.DOWN)
     assert hits_in(ledger.worth(name, slot_of(name))) == 10
     write(cluster, [name])
@@ -317,7 +317,7 @@ def test_an_entry_that_waits_in_memory_for_its_disk_keeps_the_hits_that_it_is_to
     cluster.holds = lambda message: message.kind is Kind.OFFER_ROWS
     cluster.recover("n2", Tier.COLD, keep=True)
     cluster.tick(0.1, 5)
-    assert hits_in(cluster["n2"].shard.store.ledger.worth(name, slot_of(name))) == 10
+    assert hits_in(cluster["n2"].shard.store.ledger_index.worth(name, slot_of(name))) == 10
 
 
 @pytest.mark.slow

@@ -42,9 +42,9 @@ def test_a_read_that_meets_the_first_eviction_of_a_small_disk_asks_the_large_one
     store = cluster["n2"].shard.store
     slot = slot_of(name)
     store.directory.remove(name, slot)
-    found = store.ledger.find(name, slot)
+    found = store.ledger_index.find(name, slot)
     assert found
-    store.ledger.is_evicting = True
+    store.ledger_index.is_evicting = True
     store.discard(slot, address_of(found[0]))
     assert cluster.get(name)
 

@@ -130,7 +130,7 @@ def test_an_entry_that_a_delete_by_pattern_could_not_read_never_returns(unread: 
     node.start(hangs=(ColdLoad,) * (unread == "index"))
     node.fail(Tier.COLD)
     if unread == "abandoned":
-        node.core.engine.store.ledger.abandon()
+        node.core.engine.store.ledger_index.abandon()
     node.call(DeletePrefix(Selection(K[:-1], "?").encode(), 0))
     assert after_crash(node) is None
 
@@ -141,7 +141,7 @@ def test_a_touch_waits_for_the_removal_of_a_row_that_was_given_up() -> None:
     node.wait(0.5)
     node.fail(Tier.COLD)
     entries, slot = node.core.engine.store, slot_of(K)
-    entries.discard(slot, address_of(entries.ledger.find(K, slot)[0]))  # hot still has a copy
+    entries.discard(slot, address_of(entries.ledger_index.find(K, slot)[0]))  # hot still has a copy
     node.call(*CHANGES["touch"][0])
     assert after_crash(node) is None
 
@@ -173,7 +173,7 @@ def test_changes_share_a_commit() -> None:
 
 
 def test_an_outage_with_a_change_takes_the_ledger_through_its_states(node: Node) -> None:
-    writer = node.core.engine.ledger
+    writer = node.core.engine.ledger_writer
     states = [writer.state]
     node.fail(Tier.COLD)
     states.append(writer.state)

@@ -346,7 +346,7 @@ def test_only_so_many_reads_are_remembered(monkeypatch: pytest.MonkeyPatch) -> N
     node.start()
     assert all(map(node.get, range(4)))
     node.wait(0.2)
-    assert len(node.core.engine.store.ledger.read) == 2
+    assert len(node.core.engine.store.ledger_index.read) == 2
 
 
 def test_only_so_many_keys_that_are_too_large_wait_to_be_reported(
@@ -354,7 +354,7 @@ def test_only_so_many_keys_that_are_too_large_wait_to_be_reported(
 ) -> None:
     monkeypatch.setattr(ledger_table, "MAX_TOO_LARGE", 2)
     node = Node(cold=MiB)
-    rows = node.core.engine.store.ledger
+    rows = node.core.engine.store.ledger_index
     for number in range(3):
         assert not rows.keep(Record(key(number), 1, PERSISTENT, bytes(MiB)), 0, inf, False)
     assert ([*rows.too_large], node.count("not_persisted")) == ([key(0), key(1)], 3)

@@ -13,13 +13,13 @@ def test_a_small_change_needs_no_ticks_until_its_commit_is_due() -> None:
     node.set("first", b"1")
     node.wait(0.5)
     engine = node.core.engine
-    commits = engine.ledger.commits
+    commits = engine.ledger_writer.commits
     node.set("second", b"2")
-    while engine.ledger.commits == commits:
+    while engine.ledger_writer.commits == commits:
         node.wait(0.1)
     node.set("third", b"3")
     assert node.now + TICK_S < engine.works_from <= node.now + BATCH_S
     node.wait(BATCH_S + 0.1)
-    assert engine.ledger.is_flushed
+    assert engine.ledger_writer.is_flushed
     node.set("large", bytes(MAX_RESTING_BYTES))
     assert engine.works_from <= node.now

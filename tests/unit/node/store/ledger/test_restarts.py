@@ -217,7 +217,9 @@ def test_a_key_without_a_row_that_changed_during_the_start_stops_waiting_for_the
     node.wait(0.5)
     node.start(hangs=(ColdLoad,))
     volatile = key("{slot}volatile")
-    node.core.engine.store.ledger.forget(volatile, slot_of(volatile))  # a copy: no answer waits
+    node.core.engine.store.ledger_index.forget(
+        volatile, slot_of(volatile)
+    )  # a copy: no answer waits
     node.resume()
     node.wait(1.0)
     node.hangs = (ColdCommit,)

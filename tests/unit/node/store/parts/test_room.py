@@ -345,7 +345,7 @@ def test_an_eviction_waits_some_time_for_the_manifests_to_be_read_back(
     one.wait(SOON_S)
     delete(one, "dead")
     monkeypatch.setattr(LedgerWriter, "_load", lambda *_: None)
-    unloaded, until = one.cluster["n1"].core.engine.store.ledger.unloaded, one.now + loading_s
+    unloaded, until = one.cluster["n1"].core.engine.store.ledger_index.unloaded, one.now + loading_s
     unloaded.add(slot_of(b"\0dead"))
     one.before = lambda operation: one.now > until and unloaded.clear()
     fill(one, "new", 1)

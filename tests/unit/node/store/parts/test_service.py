@@ -226,9 +226,9 @@ def test_an_abandoned_part_gives_its_room_back() -> None:
 def test_a_part_waits_for_the_room_of_a_ledger_that_is_not_void_yet() -> None:
     shard = Shard()
     store = shard.shard.store
-    store.ledger.is_used = True
+    store.ledger_index.is_used = True
     store.budget.ledger_bytes = store.budget.limit - store.budget.file_bytes
-    store.ledger.abandon()
+    store.ledger_index.abandon()
     assert shard.ask(*write(ABSENT)).state == PartState.BUSY
     shard.tick(0.1)
     assert shard.ask(*write(ABSENT)).state == PartState.READY

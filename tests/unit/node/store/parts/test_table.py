@@ -43,7 +43,7 @@ class Disk:
             parts=self.table,
             budget=self.budget,
         )
-        store.ledger = SimpleNamespace(former=None, is_open=True, yielding={})
+        store.ledger_index = SimpleNamespace(former=None, is_open=True, yielding={})
         view = SimpleNamespace(others_up=["n2"], map=SimpleNamespace(copies=1))
         extras = ExtraCopies(store, SecondCopies(view), lambda ids: None)
         self.room = Room(view, store, self.collector, self.sent, lambda: False, extras)
