@@ -25,7 +25,7 @@ def _keeps_the_rest(original: Any) -> Any:
         index = self._store.packed.index
         original(self, message, *rest)
         for slot in message.backfilled:
-            rows = index.rows(slot, ALL_WORDS)
+            rows = index.entries(slot, ALL_WORDS)
             index.confirm(slot, ALL_WORDS, {at: NEVER for _, at, ends in rows if ends == UNCHECKED})
 
     return apply
@@ -37,7 +37,7 @@ def _keeps_old_expiries(stack: ExitStack) -> None:
     confirm = PackedIndex.confirm
 
     def noting(self: PackedIndex, slot: int) -> None:
-        rows = self.rows(slot, ALL_WORDS)
+        rows = self.entries(slot, ALL_WORDS)
         old.setdefault(self, {}).update({at: ends for _, at, ends in rows if ends != UNCHECKED})
         doubt(self, slot)
 

@@ -31,7 +31,7 @@ CAPS = {
     "store.entries.cold_queue.WINDOW": 4,
     "store.entries.cold_queue.WINDOW_BYTES": 32 * KIB,
     "store.entries.lookup.AT_ONCE_BYTES": 8 * KIB,
-    "store.tables.packed_index.MAX_ROWS": 4,
+    "store.tables.packed_index.MAX_LEAF_ENTRIES": 4,
     "store.entries.tiering.FULL_LEAVING_BYTES": 12 * KIB,
     "store.entries.tiering.MAX_DEMOTED": 8,
     "store.entries.walk.PAGE": 16,

@@ -262,7 +262,9 @@ class ShardAgainstHistories(KeyHistories):
             assert packed.index.find(entry.key, slot_of(entry.key)) is None, entry
         if packed.unreleased or any(mark.cut for mark in store.clears):
             return
-        rows = [row for slot in packed.index.leaves for row in packed.index.rows(slot, ALL_WORDS)]
+        rows = [
+            row for slot in packed.index.leaves for row in packed.index.entries(slot, ALL_WORDS)
+        ]
         assert len(rows) == packed.index.count
         places = [packed.locate(address)[0] for _, address, _ in rows]
         assert [places.count(WARM), places.count(COLD)] == [store.count(WARM), store.count(COLD)]

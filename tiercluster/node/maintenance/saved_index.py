@@ -33,11 +33,13 @@ from tiercluster.node.store.tables.suspended import Changes, PlainChanges
 from tiercluster.tiermap import TierMap, decode_map, encode_map
 
 _LENGTH = struct.Struct("<Q")  # of a section
-_ROWS = "live", "read", "stored", "raw_kib", "counts", "large", "large_shares", "versions"
-_COLUMNS = *_ROWS, "run_numbers", "run_serials", "run_sizes"  # attributes of the log
+_OF_BLOCKS = "live", "read", "stored", "raw_kib", "counts", "large", "large_shares", "versions"
+_COLUMNS = *_OF_BLOCKS, "run_numbers", "run_serials", "run_sizes"  # attributes of the log
 
 Unreplicated = list[Change]  # see `ReplicationSender.unreplicated`
-_LeafShape = tuple[int, float, int]  # `Leaf.first`, `Leaf.earliest`, and the number of rows
+_LeafShape = tuple[
+    int, float, int
+]  # `Leaf.first`, `Leaf.earliest`, and the number of index entries
 
 
 @dataclass(frozen=True, slots=True)
@@ -251,20 +253,20 @@ class _Reader:
     def log(self, store: EntryStore) -> _SavedLog:
         table = _LogTable(*cbor2.loads(self.section()))
         columns = [array(getattr(store.log, name).typecode) for name in _COLUMNS]
-        for column, rows in zip(columns, table.lengths, strict=True):
-            self._fill(column, rows)
+        for column, length in zip(columns, table.lengths, strict=True):
+            self._fill(column, length)
         leaves = {slot: list(map(self._leaf, shapes)) for slot, shapes in table.leaves.items()}
         return _SavedLog(table, columns, leaves, list(map(self._leaf, table.dead)))
 
     def _leaf(self, shape: _LeafShape) -> Leaf:
-        first, earliest, rows = shape
+        first, earliest, length = shape
         leaf = Leaf(first, earliest)
         for column in leaf.columns:
-            self._fill(column, rows)
+            self._fill(column, length)
         return leaf
 
-    def _fill(self, column: array[Any], rows: int) -> None:
-        column.frombytes(self._take(rows * column.itemsize))
+    def _fill(self, column: array[Any], length: int) -> None:
+        column.frombytes(self._take(length * column.itemsize))
 
     def _take(self, size_bytes: int) -> memoryview:
         taken = self.rest[:size_bytes]

@@ -14,7 +14,7 @@ from tiercluster.node.store.tables.packed_index import SIZES, Leaf
 from tiercluster.node.store.tiers.entry import OVERHEAD_BYTES
 
 SAMPLED_SLOTS = 128
-SAMPLED_ROWS = 32  # of each of those, in each index
+SAMPLED_ENTRIES = 32  # of each of those, in each index
 
 
 def bytes_in_slots(store: EntryStore, slots: Sequence[int]) -> int:
@@ -39,7 +39,7 @@ def _bytes_only_in_hot(store: EntryStore, slots: Sequence[int]) -> float:
     hot = store.hot.policy
     count = 0
     for slot in slots:
-        keys = store.directory.rows[slot]
+        keys = store.directory.positions[slot]
         if keys and not store.ledger_index.find(next(iter(keys)), slot):
             count += len(keys)
     return count * (hot.size_bytes / max(hot.count, 1) - OVERHEAD_BYTES)
@@ -47,5 +47,5 @@ def _bytes_only_in_hot(store: EntryStore, slots: Sequence[int]) -> float:
 
 def _bytes_in(leaves: Sequence[Leaf]) -> float:
     count = sum([len(leaf.sizes) for leaf in leaves])
-    sizes = [SIZES[size] for leaf in leaves for size in leaf.sizes[:: count // SAMPLED_ROWS + 1]]
+    sizes = [SIZES[size] for leaf in leaves for size in leaf.sizes[:: count // SAMPLED_ENTRIES + 1]]
     return count * fmean(sizes) if sizes else 0.0

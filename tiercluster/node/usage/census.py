@@ -1,10 +1,10 @@
 """Counts this node's entries by namespace, a little at a time, from what the store has.
 
     hot:    every key
-    packed: the rows of the index, in which those of a namespace are neighbours. In a large index
+    packed: the index entries, in which those of a namespace are neighbours. In a large index
             only a sample is checked for being alive
     parts:  their table, which knows the key of each large value
-    names:  a row has only a hash of its namespace, so one entry of each is read
+    names:  an index entry has only a hash of its namespace, so one entry of each is read
 
 Writes do no bookkeeping for it. Only owned slots are counted, so the nodes' figures add up to one
 copy of each entry. The reasons are in docs/design/storage.md#usage.
@@ -39,7 +39,7 @@ from tiercluster.node.store.tables.part_table import LargeValue
 from tiercluster.node.store.tiers.entry import COLD, GONE
 from tiercluster.values.keys import is_internal, namespace_of
 
-SAMPLE_ROWS = 50_000  # of the index; a smaller one is counted row by row
+SAMPLE_ENTRIES = 50_000  # of the index; a smaller one is counted in full
 MAX_TALLIED = 2048  # namespaces; then the smaller half loses its names
 MAX_NAMED = 2 * MAX_NAMESPACES  # some turn out to be the tags or locks of others
 NAMED_SHARE = 1000  # among still more, only those with 1 / NAMED_SHARE of the bytes are named
@@ -47,7 +47,7 @@ NAMED_SHARE = 1000  # among still more, only those with 1 / NAMED_SHARE of the b
 # Work is measured in microseconds, as estimated from the number of things looked at.
 STEP_US = 2000  # in one turn
 KEY_US = 1
-ROW_US = 5
+ENTRY_US = 5
 SUMMED_US = 0.06
 PIECE = 1000  # keys that are looked at together
 HURRIED_PAUSE_S = 0.008  # between two steps while a caller waits for the count
@@ -241,7 +241,7 @@ class _Count:
         is_complete = not any(map(store.completeness.may_lack, self._slots))
         self._is_lacking = not is_complete or store.is_loading or any(map(store.count, out))
         self._stride = (
-            ceil((store.packed.index.count + store.ledger_index.count) / SAMPLE_ROWS) or 1
+            ceil((store.packed.index.count + store.ledger_index.count) / SAMPLE_ENTRIES) or 1
         )
         self._is_sampled = self._stride > 1
         self._sums: dict[int, _Sum] = {}  # by the hash of the namespace
@@ -317,11 +317,15 @@ class _Count:
 
     def _count_hot(self, slot: int) -> Steps:
         store = self._store
-        for keys in _pieces(list(store.directory.rows[slot])):
+        for keys in _pieces(list(store.directory.positions[slot])):
             sizes = defaultdict[bytes, list[int]](list)
             values = store.hot.values
-            rows = store.visible_rows(keys, [slot] * len(keys), self._now)
-            found = [(len(values[row]), key) for key, row in zip(keys, rows, strict=True) if row]
+            positions = store.visible_positions(keys, [slot] * len(keys), self._now)
+            found = [
+                (len(values[position]), key)
+                for key, position in zip(keys, positions, strict=True)
+                if position
+            ]
             for size_bytes, key in found:
                 sizes[key[: 1 + key[0]]].append(size_bytes + len(key))
             for prefix, entry_sizes in sizes.items():
@@ -329,7 +333,7 @@ class _Count:
             for size_bytes, key in found:
                 if size_bytes > self._big_bytes and not is_internal(key):
                     self._note_big(_Candidate(size_bytes, key))
-            yield KEY_US * len(keys) + ROW_US * len(sizes)
+            yield KEY_US * len(keys) + ENTRY_US * len(sizes)
 
     def _count_parts(self, value: LargeValue) -> Steps:
         """Add the sizes of a large value's parts to its namespace's totals.
@@ -344,18 +348,18 @@ class _Count:
             size_bytes = max(part.offset + part.size_bytes for part in stored)
             self._sum_of(value.key).add(0, sum(mine), size_bytes)
             self._note_big(_Candidate(size_bytes, value.key))
-        yield 3 * ROW_US + KEY_US * len(stored)
+        yield 3 * ENTRY_US + KEY_US * len(stored)
 
     # --- packed entries ---------------------------------------------------------------------------
 
     def _count_packed(self, slot: int, index: PackedIndex) -> Steps:
-        cuts = SAMPLE_ROWS // len(self._slots)
+        cuts = SAMPLE_ENTRIES // len(self._slots)
         for leaf in index.leaves.get(slot, [])[:]:
             stretches, cuts = self._stretches(leaf, cuts)
             for start, end in stretches:
                 self._count_stretch(index, slot, leaf, start, end)
             larger = self._find_candidates(index, slot, leaf) if self.wish is Wish.KEYS else 0
-            yield ROW_US * (1 + len(stretches)) + KEY_US * larger + SUMMED_US * len(leaf.words)
+            yield ENTRY_US * (1 + len(stretches)) + KEY_US * larger + SUMMED_US * len(leaf.words)
 
     def _stretches(self, leaf: Leaf, cuts: int) -> tuple[list[tuple[int, int]], int]:
         """Divide one section (leaf) of the key index into ranges, to sample one record from each.
@@ -389,15 +393,15 @@ class _Count:
         entries that may take most of the room.
         """
         words = leaf.words
-        rows = end - start
-        at = start + words[start] % rows  # pseudo-random: an index word ends in a key's hash
+        count = end - start
+        at = start + words[start] % count  # pseudo-random: an index word ends in a key's hash
         if not (address := self._address_of(index, slot, leaf, at)):
             return
         is_mixed = words[start] >> TAG_BITS != words[end - 1] >> TAG_BITS
         sizes = leaf.sizes[at : at + 1] if is_mixed else leaf.sizes[start:end]
         found = self._sum(words[at] >> TAG_BITS)
-        size_bytes = sum(map(SIZES.__getitem__, sizes)) * rows / len(sizes)
-        found.add(rows, size_bytes, SIZES[max(sizes)])
+        size_bytes = sum(map(SIZES.__getitem__, sizes)) * count / len(sizes)
+        found.add(count, size_bytes, SIZES[max(sizes)])
         if found.name is None and (found.example is None or leaf.sizes[at] < found.example[0]):
             found.example = leaf.sizes[at], NeedsFetch(slot, address)
 

@@ -54,9 +54,9 @@ from tiercluster.values.serialization import PERSISTENT
 from .census import KEY_US, PIECE, STEP_US, Steps
 
 MAX_SAMPLE = 1024  # ranks of one kind of entries
-MAX_KEPT_ROWS = 50_000  # of one kind, from the count to the eviction; more are looked up again
+MAX_KEPT_ENTRIES = 50_000  # of one kind, from the count to the eviction; more are looked up again
 # Work is in estimated microseconds, as in the census.
-ROW_US = 0.5
+ENTRY_US = 0.5
 WORTH_US = 2
 LOOKUP_US = 5
 WRITER_US = 10_000  # that one write may have to do
@@ -233,8 +233,10 @@ class Quotas(Job):
         entries = _Entries(self._store, account, lambda: self._now)
         work_us = yield from entries.choose_spared()
         # Hot comes last, so that an entry that is demoted meanwhile is not counted twice.
-        kinds = [_Ranking(rows, MAX_KEPT_ROWS) for rows in (entries.packed, entries.persistent)]
-        kinds += _Ranking(entries.shared), _Ranking(entries.hot, MAX_KEPT_ROWS)
+        kinds = [
+            _Ranking(chunks, MAX_KEPT_ENTRIES) for chunks in (entries.packed, entries.persistent)
+        ]
+        kinds += _Ranking(entries.shared), _Ranking(entries.hot, MAX_KEPT_ENTRIES)
         for kind in kinds:
             work_us += yield from kind.count()
         account.note_count(sum([kind.size_bytes for kind in kinds]), written_bytes)
@@ -493,21 +495,21 @@ class _Entries:
         self._is_hot_counted = True
         for start in range(0, len(hot.policy.keys), PIECE):
             keys = [k for k in hot.policy.keys[start : start + PIECE] if k.startswith(prefixes)]
-            rows = store.visible_rows(keys, slots_of(keys), self._clock())
-            keys = [*compress(keys, rows)]
-            rows = [*filter(None, rows)]
+            positions = store.visible_positions(keys, slots_of(keys), self._clock())
+            keys = [*compress(keys, positions)]
+            positions = [*filter(None, positions)]
             freq = hot.policy.freq
             used_at = accounts.used_at
             accounts.cover(len(hot.values))
             if is_first:
-                for row in filter(freq.__getitem__, rows):
-                    used_at[row] = accounts.clock
+                for position in filter(freq.__getitem__, positions):
+                    used_at[position] = accounts.clock
                     if self._is_full:
-                        freq[row] -= 1
-            values = [hot.values[row] for row in rows]
-            ranks = [used_at[row] for row in rows]
-            pins = map(self._is_pinned, keys, map(hot.flags.__getitem__, rows), values)
-            for at in compress(range(len(rows)), pins):
+                        freq[position] -= 1
+            values = [hot.values[position] for position in positions]
+            ranks = [used_at[position] for position in positions]
+            pins = map(self._is_pinned, keys, map(hot.flags.__getitem__, positions), values)
+            for at in compress(range(len(positions)), pins):
                 ranks[at] += _PINNED
             sizes = [len(k) + len(v) + ENTRY_BYTES for k, v in zip(keys, values, strict=True)]
             each_us = KEY_US + LOOKUP_US if self._spares_any else KEY_US
@@ -519,10 +521,10 @@ class _Entries:
         ``rank`` holds the entry's time of last use when it was chosen. An entry that has since been
         rewritten or moved to a lower tier is kept.
         """
-        row = self._store.directory.rows[slot_of(key)].get(key, 0)
+        position = self._store.directory.positions[slot_of(key)].get(key, 0)
         return (
-            row > 0
-            and self._store.accounts.used_at[row] == rank % _PINNED
+            position > 0
+            and self._store.accounts.used_at[position] == rank % _PINNED
             and self._forget(rank, key)
         )
 
@@ -538,7 +540,7 @@ class _Entries:
             some = [key for key in keys[start : start + LISTED_KEYS] if key in sizes]
             lower = []
             for key, slot in zip(some, slots_of(some), strict=True):
-                if self._store.has_expired_row(key, slot, self._clock()):
+                if self._store.has_expired_entry(key, slot, self._clock()):
                     if not self._spares_expired(sizes[key]):
                         self._store.forget(key, slot)
                         del sizes[key]
@@ -567,7 +569,7 @@ class _Entries:
             packed.index.pop(slot, word, address)
             return packed.release(address)
 
-        return self._rows(lambda: packed.index, evict)
+        return self._indexed(lambda: packed.index, evict)
 
     def persistent(self) -> Iterator[_Chunk]:
         """Yield the namespace's persistent entries that are only on disk, as eviction candidates.
@@ -585,9 +587,9 @@ class _Entries:
                 slot, address_of(slot << ROW_BITS | rank % _PINNED), range(word, word + 1)
             )
 
-        return self._rows(lambda: ledger.index, evict) if counts else iter(())
+        return self._indexed(lambda: ledger.index, evict) if counts else iter(())
 
-    def _rows(
+    def _indexed(
         self, index: Callable[[], PackedIndex], evict: Callable[[int, int, int], bool]
     ) -> Iterator[_Chunk]:
         ledger = self._store.ledger_index
@@ -598,20 +600,24 @@ class _Entries:
                 for address, word, size in expired:
                     if not self._spares_expired(_CHARGED[size]):
                         evict(slot, address, word)
-                rows = index().unexpired(leaf, self._words, self._clock()) if is_current else []
-                each_us = ROW_US
+                entries = index().unexpired(leaf, self._words, self._clock()) if is_current else []
+                each_us = ENTRY_US
                 if index() is ledger.index:
-                    rows = [row for row in rows if not ledger.is_copied(slot << ROW_BITS | row[0])]
+                    entries = [
+                        entry
+                        for entry in entries
+                        if not ledger.is_copied(slot << ROW_BITS | entry[0])
+                    ]
                     if self._spares_any:
-                        rows = [self._pinned_if_spared(slot, *row) for row in rows]
+                        entries = [self._pinned_if_spared(slot, *entry) for entry in entries]
                         each_us += WORTH_US
-                addresses, words, sizes = zip(*rows, strict=True) if rows else ((), (), ())
+                addresses, words, sizes = zip(*entries, strict=True) if entries else ((), (), ())
                 yield _Chunk(
                     addresses,
                     [_CHARGED[at] for at in sizes],
                     words,
                     partial(evict, slot),
-                    LOOKUP_US * (1 + len(expired)) + each_us * len(rows),
+                    LOOKUP_US * (1 + len(expired)) + each_us * len(entries),
                 )
 
     def _pinned_if_spared(

@@ -25,7 +25,7 @@ def fill(nodes: Nodes, large: int = 0, small: int = 0, prefix: str = "small") ->
     nodes.wait(3)
     for node in nodes.running:
         directory = node.core.engine.store.directory
-        for slot, rows in enumerate(directory.rows):
+        for slot, rows in enumerate(directory.positions):
             for key in list(rows):
                 directory.remove(key, slot)
 

@@ -12,7 +12,7 @@ from tiercluster.node.store import slot_sizes
 
 def test_the_estimate_covers_hot_and_packed_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slot_sizes, "SAMPLED_SLOTS", 600)
-    monkeypatch.setattr(slot_sizes, "SAMPLED_ROWS", 1)
+    monkeypatch.setattr(slot_sizes, "SAMPLED_ENTRIES", 1)
     cluster = Cluster(count=1, replicas=1)
     cluster.fill(map(key, range(200)), 10_000)
     store = cluster["n1"].shard.store

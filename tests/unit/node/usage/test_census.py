@@ -134,7 +134,7 @@ def test_a_sample_misses_neither_a_small_namespace_nor_a_few_large_values(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Hash tags crowd the keys into a few slots, as if the index were a hundred times as large."""
-    monkeypatch.setattr(census, "SAMPLE_ROWS", 500)
+    monkeypatch.setattr(census, "SAMPLE_ENTRIES", 500)
     world, rng = Filled(), Random(2)
     sizes = [(b"web", rng.randrange(150, 250)) for _ in range(9000)] + [(b"tiny", 200)] * 3
     sizes = [(b"web", 400_000 + n) for n in range(5)] + sizes[::-1]
@@ -155,7 +155,7 @@ def test_the_error_of_a_sample_among_many_namespaces_and_expired_rows(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Each of the two has some 300 samples of living rows: 15 % is three standard errors."""
-    monkeypatch.setattr(census, "SAMPLE_ROWS", 1000)
+    monkeypatch.setattr(census, "SAMPLE_ENTRIES", 1000)
     world, brief = Filled(), some(b"a", 2000, 301)
     world.put(brief, ttl=5.0)
     world.put(some(b"a", 4000, 300) + some(b"b", 4000, 900))
@@ -232,7 +232,7 @@ def test_a_name_that_could_not_be_read_is_found_by_a_later_count() -> None:
 def test_a_count_takes_many_turns_and_goes_on_while_the_store_changes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(census, "SAMPLE_ROWS", 500)
+    monkeypatch.setattr(census, "SAMPLE_ENTRIES", 500)
     monkeypatch.setattr(census, "STEP_US", 50)
     world = in_all_tiers()
     world.ask(TopKeysQuery(recount=True))
@@ -258,6 +258,6 @@ def test_a_node_counts_by_itself_but_only_after_a_change(monkeypatch: pytest.Mon
     assert world.shard.usage(world.now).age_s
     world.tick(0.25, round(4 * PERIOD_S))
     assert entries() == 4
-    monkeypatch.setattr(world.shard.store, "visible_rows", None)  # a count would call it
+    monkeypatch.setattr(world.shard.store, "visible_positions", None)  # a count would call it
     world.tick(1.0, round(2 * PERIOD_S))
     assert world.shard.usage(world.now).age_s == 0

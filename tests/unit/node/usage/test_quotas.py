@@ -208,7 +208,7 @@ def test_only_so_many_records_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_a_sample_finds_the_oldest(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(quotas, "MAX_SAMPLE", 32)
-    monkeypatch.setattr(quotas, "MAX_KEPT_ROWS", 32)
+    monkeypatch.setattr(quotas, "MAX_KEPT_ENTRIES", 32)
     keys = fill(node := Node(), TEAM.prefix, 300)
     limit(node, 200)
     node.wait(4)

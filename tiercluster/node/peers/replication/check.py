@@ -136,7 +136,7 @@ class Checks:
                 # Only its key could tell whether a prefix delete has ended an entry.
                 marks = (mark for mark in self._store.clears if mark.slots[slot])
                 marked = {self._store.hashes.words_of(mark.prefix) for mark in marks}
-                for word, address, expires, version in self._versions.rows(slot, words):
+                for word, address, expires, version in self._versions.entries(slot, words):
                     is_visible = expires > now and not any(word in span for span in marked)
                     if is_visible and check.has(slot, version):
                         same.append((slot, version, expires))
@@ -188,7 +188,7 @@ class Checks:
             by_slot = {
                 slot: slot_versions
                 for slot, words in spans(slots, first, end)
-                if (slot_versions := [row[-1] for row in self._versions.rows(slot, words)])
+                if (slot_versions := [entry[-1] for entry in self._versions.entries(slot, words)])
             }
             counts = tuple(map(len, by_slot.values()))
             versions = tuple(chain(*by_slot.values()))

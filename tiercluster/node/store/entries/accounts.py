@@ -13,7 +13,7 @@ from tiercluster.node.store.tables.key_hashes import SHARED
 from tiercluster.store.ranking import NEWCOMERS_SHARE
 from tiercluster.values.keys import scope_of
 
-ENTRY_BYTES = 64  # charged beside key and value: an entry's rows in the index and on the disk
+ENTRY_BYTES = 64  # charged beside key and value: an entry's overhead in the index and on the disk
 MAX_SHARED_KEYS = 50_000  # of one account; then the oldest entry is evicted
 SLACK_SHARE = 16  # entries vary by 1 / SLACK_SHARE of a share, so that they go in batches
 MIN_SLACK_BYTES = 2**18
@@ -145,11 +145,11 @@ class Accounts(dict[bytes | None, Account]):
             self._forget(oldest, slot_of(oldest))
             account.evicted += 1
 
-    def note_used(self, rows: Sequence[int]) -> None:
-        self.cover(max(rows, default=0) + 1)
-        for row in rows:
-            self.used_at[row] = self.clock = self.clock + 1
+    def note_used(self, positions: Sequence[int]) -> None:
+        self.cover(max(positions, default=0) + 1)
+        for position in positions:
+            self.used_at[position] = self.clock = self.clock + 1
 
-    def cover(self, row_count: int) -> None:
-        """Grow the array of last-use times to ``row_count`` items. New items count as oldest."""
-        self.used_at.frombytes(bytes(8 * max(row_count - len(self.used_at), 0)))
+    def cover(self, count: int) -> None:
+        """Grow the array of last-use times to ``count`` items. New items count as oldest."""
+        self.used_at.frombytes(bytes(8 * max(count - len(self.used_at), 0)))

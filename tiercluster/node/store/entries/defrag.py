@@ -6,7 +6,7 @@ pool of 16 KiB after the other, and the C library's takes the smallest hole that
 of each object packs them, whatever share of them has stayed.
 
 Nothing changes but addresses, and the order of a slot's keys. Anything may happen at a `yield`: no
-row and no value is carried across one.
+position and no value is carried across one.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def defragment(store: EntryStore) -> Iterator[None]:
     The generator yields after each step, which takes well under a millisecond.
     """
     copier = _Copier()
-    by_slot = store.directory.rows
+    by_slot = store.directory.positions
     packed = store.packed
     for slot in range(SLOTS):
         keys = list(by_slot[slot])
@@ -54,13 +54,13 @@ def defragment(store: EntryStore) -> Iterator[None]:
 
 def _move(store: EntryStore, key: bytes, slot: int, copier: _Copier) -> None:
     hot = store.hot
-    rows = store.directory.rows[slot]
-    if row := rows.pop(key, 0):
+    positions = store.directory.positions[slot]
+    if position := positions.pop(key, 0):
         key = copier.copy(key)
-        row = row + 0  # a sum is a new object
-        rows[key] = row
-        hot.values[row] = copier.copy(hot.values[row])
-        hot.policy.replace(key, row)
+        position = position + 0  # a sum is a new object
+        positions[key] = position
+        hot.values[position] = copier.copy(hot.values[position])
+        hot.policy.replace(key, position)
 
 
 class _Copier:

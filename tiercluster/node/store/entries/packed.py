@@ -3,9 +3,9 @@
     hot --> warm: packed into blocks --> cold: the same blocks --> the oldest are evicted
         \\--> leaving: blocks that warm does not take, until the disk has them
 
-Writing or deleting a key removes its row, so an older value can never be found again, even though
-a block still holds it. Each block knows which of its entries are alive. An entry keeps its address
-when its block moves to disk. Persistent entries are in the ledger instead.
+Writing or deleting a key removes its index entry, so an older value can never be found again, even
+though a block still holds it. Each block knows which of its entries are alive. An entry keeps its
+address when its block moves to disk. Persistent entries are in the ledger instead.
 """
 
 from __future__ import annotations
@@ -66,10 +66,10 @@ class PackedEntries:
         if block := self.leaving.by_number.get(number):
             return COLD if block.live & bit else GONE, 0, block.raw_bytes
         log = self._log
-        row = log.row_of(number)
-        if row < 0 or not log.live[row] & bit:
+        position = log.position_of(number)
+        if position < 0 or not log.live[position] & bit:
             return GONE, 0, 0
-        return COLD, log.first + row, log.raw_kib[row] * 1024
+        return COLD, log.first + position, log.raw_kib[position] * 1024
 
     def is_dead(self, address: int) -> bool:
         return self.locate(address)[0] == GONE
@@ -85,10 +85,10 @@ class PackedEntries:
         return None
 
     def forget(self, key: bytes, slot: int) -> None:
-        # This keeps invariant I2. A block cannot be changed, so its row must go:
+        # This keeps invariant I2. A block cannot be changed, so its index entry must go:
         # 1. x = 1 is demoted into a block. Then x = 2 is written to hot.
         # 2. x = 2 expires, or is lost with hot.
-        # 3. A read finds no x in hot. A row that had stayed would lead it to x = 1.
+        # 3. A read finds no x in hot. An index entry that had stayed would lead it to x = 1.
         if address := self.index.remove(key, slot):
             self.release(address)
 
@@ -103,8 +103,8 @@ class PackedEntries:
         for blocks in (self.warm.blocks, self.leaving):
             if number in blocks.by_number:
                 return blocks.release(address)
-        row = self._log.row_of(number)
-        return row >= 0 and self._log.release(row, 1 << address % MAX_ENTRIES) > 0
+        position = self._log.position_of(number)
+        return position >= 0 and self._log.release(position, 1 << address % MAX_ENTRIES) > 0
 
     def mark(self, address: int) -> bool:
         """Note a read of the entry; True if it was read before."""
@@ -112,9 +112,9 @@ class PackedEntries:
         bit = 1 << address % MAX_ENTRIES
         if block := self.warm.blocks.by_number.get(number) or self.leaving.by_number.get(number):
             before = block.mark(bit)
-        elif (row := self._log.row_of(number)) >= 0:
-            before = self._log.read[row]
-            self._log.read[row] = before | bit
+        elif (position := self._log.position_of(number)) >= 0:
+            before = self._log.read[position]
+            self._log.read[position] = before | bit
         else:
             return False
         return before & bit != 0

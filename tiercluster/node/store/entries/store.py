@@ -160,7 +160,7 @@ class EntryStore(Job):
 
     # --- what may be read -------------------------------------------------------------------------
 
-    def current_rows(
+    def current_positions(
         self, keys: Sequence[bytes], slots: Sequence[int], at: float, generation: int
     ) -> list[int]:
         """Return each key's position in the hot tier's arrays, or 0 if it has no valid entry.
@@ -169,42 +169,46 @@ class EntryStore(Job):
         tier, and was stored after this node last missed writes to its slot. Every check of a hot
         entry begins here.
         """
-        by_slot = self.directory.rows
+        by_slot = self.directory.positions
         min_epochs = self.min_epochs
         stamps = self.hot.stamps
         expires = self.hot.expires
-        rows = []
+        positions = []
         for key, slot in zip(keys, slots):  # noqa: B905 - the keyword costs as much as a lookup
-            row = by_slot[slot].get(key, 0)
-            born, stored_in = stamps[row]
+            position = by_slot[slot].get(key, 0)
+            born, stored_in = stamps[position]
             # The minimum epoch keeps invariant I3. Without it:
             # 1. This node holds x = 1, is frozen, and is voted out.
             # 2. The next owner acknowledges x = 2.
             # 3. This node returns and owns the slot again. Its entry has not expired, and nobody
             #    has told it of the write, so it would serve x = 1.
-            if born >= min_epochs[slot] and stored_in == generation and expires[row] > at:
-                rows.append(row)
+            if born >= min_epochs[slot] and stored_in == generation and expires[position] > at:
+                positions.append(position)
             else:
-                rows.append(0)
-        return rows
+                positions.append(0)
+        return positions
 
-    def visible_rows(self, keys: Sequence[bytes], slots: Sequence[int], now: float) -> list[int]:
+    def visible_positions(
+        self, keys: Sequence[bytes], slots: Sequence[int], now: float
+    ) -> list[int]:
         """Return each key's position in the hot tier's arrays, or 0 if it is not readable there."""
-        rows = self.current_rows(keys, slots, now, self.tier_health.live[HOT])
+        positions = self.current_positions(keys, slots, now, self.tier_health.live[HOT])
         if self.clears.count and self.clears.may_hide(keys):
-            for at, row in enumerate(rows):
-                if self.is_cleared(keys[at], slots[at], self.hot.versions[row]):
-                    rows[at] = 0
-        return rows
+            for at, position in enumerate(positions):
+                if self.is_cleared(keys[at], slots[at], self.hot.versions[position]):
+                    positions[at] = 0
+        return positions
 
     def is_visible(self, key: bytes, slot: int, now: float) -> bool:
-        return self.visible_rows((key,), (slot,), now)[0] > 0
+        return self.visible_positions((key,), (slot,), now)[0] > 0
 
     def is_garbage(self, key: bytes, slot: int, now: float) -> bool:
         """Whether the key's entry in hot can never be read again."""
         generation = self.tier_health.generation(HOT)
-        (row,) = self.current_rows((key,), (slot,), self.expired_before(slot, now), generation)
-        return not row or self.is_cleared(key, slot, self.hot.versions[row])
+        (position,) = self.current_positions(
+            (key,), (slot,), self.expired_before(slot, now), generation
+        )
+        return not position or self.is_cleared(key, slot, self.hot.versions[position])
 
     def is_cleared(self, key: bytes, slot: int, version: int) -> bool:
         """Return whether a prefix delete hides this version of the key."""
@@ -232,18 +236,22 @@ class EntryStore(Job):
         freq = hot.policy.freq
         all_flags = hot.flags
         all_values = hot.values
-        rows = [0] * len(keys) if hot.faults.is_on else self.visible_rows(keys, slots, now)
+        positions = (
+            [0] * len(keys) if hot.faults.is_on else self.visible_positions(keys, slots, now)
+        )
         flags = []
         values = []
-        for row in rows:
-            if freq[row] < MAX_FREQ and row:
-                freq[row] += 1
-            values.append(all_values[row])
-            flags.append(all_flags[row])
+        for position in positions:
+            if freq[position] < MAX_FREQ and position:
+                freq[position] += 1
+            values.append(all_values[position])
+            flags.append(all_flags[position])
         sizes = [*map(len, values)]
-        if 0 in rows:
-            sizes = [size if row else MISS for row, size in zip(rows, sizes, strict=True)]
-        if any(rows):
+        if 0 in positions:
+            sizes = [
+                size if position else MISS for position, size in zip(positions, sizes, strict=True)
+            ]
+        if any(positions):
             self._hot_breaker.record_success(now)
         return sizes, flags, values
 
@@ -324,14 +332,14 @@ class EntryStore(Job):
     def _find_in_tiers(
         self, key: bytes, slot: int, now: float, fetched: Fetched, may_unpack: bool
     ) -> LookupResult:
-        row = self.directory.rows[slot].get(key)
-        if row is None:
+        position = self.directory.positions[slot].get(key)
+        if position is None:
             packed = self.packed.index.find(key, slot)
             if packed is not None and packed[1] > now:
                 return self._find_packed(key, slot, *packed, now, fetched, may_unpack)
         elif self.is_visible(key, slot, now):
-            return self._find_in_hot(self.hot.entry(row), slot, now)
-        elif self.hot.expires[row] > now and not self.is_garbage(key, slot, now):
+            return self._find_in_hot(self.hot.entry(position), slot, now)
+        elif self.hot.expires[position] > now and not self.is_garbage(key, slot, now):
             return OUT
         return self._absent(slot)
 
@@ -411,11 +419,11 @@ class EntryStore(Job):
 
     def place_of(self, key: bytes, slot: int, now: float) -> int:
         """Return the tier that has the key, even if out of service, or GONE. No block is read."""
-        if key in self.directory.rows[slot]:
+        if key in self.directory.positions[slot]:
             place = GONE if self.is_garbage(key, slot, now) else HOT
         else:
-            row = self.packed.index.find(key, slot)
-            place = self.packed.locate(row[0])[0] if row and row[1] > now else GONE
+            indexed = self.packed.index.find(key, slot)
+            place = self.packed.locate(indexed[0])[0] if indexed and indexed[1] > now else GONE
         if place != GONE or not self.ledger_index.is_used:
             return place
         if slot in self.ledger_index.unloaded:  # if the disk works, a lookup says to ask again
@@ -423,10 +431,10 @@ class EntryStore(Job):
         id, expires = self.ledger_index.find(key, slot) or (0, now)
         return COLD if expires > now and not self.ledger_index.is_copied(id) else GONE
 
-    def has_expired_row(self, key: bytes, slot: int, now: float) -> bool:
+    def has_expired_entry(self, key: bytes, slot: int, now: float) -> bool:
         """Return whether the key has an expired entry that still takes space in a lower tier."""
-        row = self.packed.index.find(key, slot) or self.ledger_index.find(key, slot)
-        return row is not None and UNCHECKED < row[1] <= now
+        indexed = self.packed.index.find(key, slot) or self.ledger_index.find(key, slot)
+        return indexed is not None and UNCHECKED < indexed[1] <= now
 
     def note_read_elsewhere(self, key: bytes, slot: int, hits: int) -> None:
         """Record that the key was read at its owner, so that this replica evicts it later.
@@ -607,13 +615,13 @@ class EntryStore(Job):
         stamp = hot.stamp(self.epoch, self.tier_health.generation(HOT))
         for at, key in enumerate(keys):
             slot = slots[at]
-            rows = directory.rows[slot]
-            old = rows.get(key, 0)
-            row = hot.put(
+            positions = directory.positions[slot]
+            old = positions.get(key, 0)
+            position = hot.put(
                 old, key, versions[at], flags[at], expiries[at], values[at], stamp, is_promotion
             )
             if not old:
-                rows[key] = row
+                positions[key] = position
                 if packed.index.count:
                     packed.forget(key, slot)
             elif old in hot.policy.pinned:
@@ -624,25 +632,25 @@ class EntryStore(Job):
                 record = Record(key, versions[at], flags[at], values[at])
                 ledger.keep(record, slot, expiries[at], is_in_hot=True)
             elif flags[at] & COST and not is_promotion:
-                hot.policy.hit(row)  # so a full disk admits it
+                hot.policy.hit(position)  # so a full disk admits it
         if self.accounts:
             self._charge_hot(batch, is_promotion)
         return None
 
     def _charge_hot(self, batch: Batch, is_promotion: bool) -> None:
-        rows = self.directory.rows
+        positions = self.directory.positions
         keys = zip(batch.keys, batch.slots, strict=True)
-        self.accounts.note_used([rows[slot][key] for key, slot in keys])
+        self.accounts.note_used([positions[slot][key] for key, slot in keys])
         if not is_promotion:
             self.accounts.charge(batch.keys, batch.values)
 
     def retime(self, key: bytes, slot: int, expires: float) -> None:
         """Change the expiry of the key's entry, wherever it is; also in a tier that is out."""
         self.ledger_index.retime(key, slot, expires)
-        if row := self.directory.rows[slot].get(key):
-            self.hot.expires[row] = expires
+        if position := self.directory.positions[slot].get(key):
+            self.hot.expires[position] = expires
         # 1. We have x = 1 from before a gap, in which x = 2 was written.
-        # 2. A client touches x. With that time in its row, x = 1 would be visible again.
+        # 2. A client touches x. With that time in its index entry, x = 1 would be visible again.
         elif (found := self.packed.index.find(key, slot)) and found[1] != UNCHECKED:
             self.packed.index.put(key, slot, found[0], expires)
 
@@ -663,8 +671,8 @@ class EntryStore(Job):
         """Remove the key's hot-tier entry if it is expired or invalid. Return whether it was."""
         if not self.is_garbage(key, slot, now):
             return False
-        (row,) = self.current_rows((key,), (slot,), now, self.tier_health.live[HOT])
-        if row and (mark := self.clears.hiding(key, slot, self.hot.versions[row])):
+        (position,) = self.current_positions((key,), (slot,), now, self.tier_health.live[HOT])
+        if position and (mark := self.clears.hiding(key, slot, self.hot.versions[position])):
             mark.note_removed(key)  # only the prefix delete has ended it
             self.forget(key, slot)
         self.directory.remove(key, slot)
@@ -839,41 +847,41 @@ class Directory:
     """The index of the hot tier's keys, by slot.
 
     Attributes:
-        rows: For each slot, a dict from its keys to their positions in the hot tier's arrays.
+        positions: For each slot, a dict from its keys to their positions in the hot tier's arrays.
     """
 
-    __slots__ = ("_hot", "_ledger", "rows")
+    __slots__ = ("_hot", "_ledger_index", "positions")
 
     def __init__(self, hot: HotTier, ledger: LedgerTable) -> None:
         self._hot = hot
         self._ledger_index = ledger
-        self.rows: list[dict[bytes, int]] = [{} for _ in range(SLOTS)]
+        self.positions: list[dict[bytes, int]] = [{} for _ in range(SLOTS)]
 
     @property
     def count(self) -> int:
         return self._hot.policy.count
 
     def get(self, key: bytes, slot: int) -> Entry | None:
-        row = self.rows[slot].get(key)
-        return self._hot.entry(row) if row else None
+        position = self.positions[slot].get(key)
+        return self._hot.entry(position) if position else None
 
     def entries(self, slot: int) -> Iterator[Entry]:
         """Iterate over a slot's hot entries, which must not change meanwhile."""
-        return map(self._hot.entry, self.rows[slot].values())
+        return map(self._hot.entry, self.positions[slot].values())
 
     def hit(self, key: bytes, slot: int) -> None:
         """Count a read of the key's entry, if it is here."""
-        if row := self.rows[slot].get(key):
-            self._hot.policy.hit(row)
+        if position := self.positions[slot].get(key):
+            self._hot.policy.hit(position)
 
     def was_read(self, key: bytes, slot: int) -> bool:
         """Whether the key's entry is here, and has been read."""
-        row = self.rows[slot].get(key, 0)
+        position = self.positions[slot].get(key, 0)
         policy = self._hot.policy
-        return row > 0 and (policy.freq[row] > 0 or not policy.is_new(row))
+        return position > 0 and (policy.freq[position] > 0 or not policy.is_new(position))
 
     def remove(self, key: bytes, slot: int) -> None:
-        if row := self.rows[slot].pop(key, 0):
-            if self._hot.flags[row] >= PERSISTENT:
+        if position := self.positions[slot].pop(key, 0):
+            if self._hot.flags[position] >= PERSISTENT:
                 self._ledger_index.copy_left(key, slot)
-            self._hot.drop(row)
+            self._hot.drop(position)

@@ -28,13 +28,13 @@ MIN_PAUSE_S = 0.005  # between two slots
 PAUSE_AN_ENTRY_S = 50e-6  # checking an entry takes about a hundredth of this
 SWEPT_KEYS = 2000  # of one slot at a time
 LATEST_S = 0.25  # a late tick catches up on no more than this
-ROWS_PER_S = 125_000  # of the index; about 2 % of the time
-LEAF_ROWS = 25  # looking at a leaf costs as much as scanning this many rows
-DEAD_ROWS = 10  # and so does removing a row
+ENTRIES_PER_S = 125_000  # of the index; about 2 % of the time
+LEAF_COST = 25  # looking at a leaf costs as much as scanning this many index entries
+REMOVAL_COST = 10  # and so does removing an index entry
 TIDY_S = 0.1  # between two looks at the sizes of all slots
 REST_STEPS = 10  # between two rounds of the index
 
-STEP_ROWS = 2000  # released in one turn
+STEP_ENTRIES = 2000  # released in one turn
 PURGED_KEYS = 256  # in a page, of which one turn may have several
 AGAIN_S = 30.0  # between two walks for a mark whose entries could not all be read
 
@@ -60,12 +60,12 @@ class ExpirySweep(Job):
         self._now = now
         if now >= self._tidy_at:
             self._tidy_at = now + TIDY_S
-            tidy_crowded(self._store.directory.rows, self._store.hashes.word_of, now)
+            tidy_crowded(self._store.directory.positions, self._store.hashes.word_of, now)
         while now >= self._due:
             self._due += max(MIN_PAUSE_S, self.sweep_slot(now) * PAUSE_AN_ENTRY_S)
         self._index_due = max(self._index_due, now - LATEST_S)
         while now >= self._index_due:
-            self._index_due += (self._release() or next(self._pruning)) / ROWS_PER_S
+            self._index_due += (self._release() or next(self._pruning)) / ENTRIES_PER_S
 
     def counters(self) -> Counters:
         return (("swept", self.swept),)
@@ -79,15 +79,15 @@ class ExpirySweep(Job):
         if not self._unswept:
             self._slot = (self._slot + 1) % SLOTS
         slot = self._slot
-        rows = store.directory.rows[slot]
-        self._unswept = self._unswept or list(rows)
+        positions = store.directory.positions[slot]
+        self._unswept = self._unswept or list(positions)
         if not self._unswept:
             return 0
         keys, self._unswept[-SWEPT_KEYS:] = self._unswept[-SWEPT_KEYS:], ()
         generation = store.tier_health.generation(HOT)
-        current = store.current_rows(keys, [slot] * len(keys), now, generation)
-        for key, row in zip(keys, current, strict=True):
-            if not row and key in rows and store.clean(key, slot, now):
+        current = store.current_positions(keys, [slot] * len(keys), now, generation)
+        for key, position in zip(keys, current, strict=True):
+            if not position and key in positions and store.clean(key, slot, now):
                 self.swept += 1
         return len(keys)
 
@@ -102,7 +102,7 @@ class ExpirySweep(Job):
         leaf = packed.unreleased.popleft()
         for location in leaf.locations:
             packed.release(packed.index.address(location))
-        return LEAF_ROWS + 2 * len(leaf.words)
+        return LEAF_COST + 2 * len(leaf.words)
 
     def _prune(self) -> Iterator[int]:
         """Remove expired and dead records from the index in an endless loop, a section at a time.
@@ -121,7 +121,7 @@ class ExpirySweep(Job):
             for slot in list(index.leaves):
                 for leaf in index.leaves.get(slot, [])[:]:
                     before = self._store.expired_before(slot, self._now)
-                    rows = 0
+                    cost = 0
                     is_due = has_lost or leaf.earliest + index.shift_s <= before
                     if is_due and leaf in index.leaves.get(slot, ()):
                         end = min(dropped_from, packed.numbers.last + 1)
@@ -129,10 +129,10 @@ class ExpirySweep(Job):
                         spares = slot in self._store.unchecked
                         gone = index.prune(slot, leaf, before, sure, packed.is_dead, spares)
                         self.swept += sum(map(packed.release, gone))
-                        rows = len(leaf.words) + DEAD_ROWS * len(gone)
-                    yield LEAF_ROWS + rows
+                        cost = len(leaf.words) + REMOVAL_COST * len(gone)
+                    yield LEAF_COST + cost
             # Rest for a second, in steps: the log cannot shrink until `_release` has had its turn.
-            yield from [ROWS_PER_S // REST_STEPS] * REST_STEPS
+            yield from [ENTRIES_PER_S // REST_STEPS] * REST_STEPS
 
 
 _Lane = tuple[bytes, int]  # a namespace, and the number of slots that a prefix in it spans
@@ -241,13 +241,13 @@ class Purge(Job):
         """Free a batch of a deleted namespace's entries, and return how many were still live."""
         packed = self._store.packed
         index = self._store.packed.index
-        count = rows = 0
-        while mark.ledger_cut and rows < STEP_ROWS:
-            rows += len(mark.ledger_cut[-1].leaf.words)
+        count = released = 0
+        while mark.ledger_cut and released < STEP_ENTRIES:
+            released += len(mark.ledger_cut[-1].leaf.words)
             count += self._store.ledger_index.release(mark.ledger_cut.pop(), now)
-        while mark.cut and rows < STEP_ROWS:
+        while mark.cut and released < STEP_ENTRIES:
             leaf = mark.cut.pop()
-            rows += len(leaf.words)
+            released += len(leaf.words)
             for location, expires in zip(leaf.locations, leaf.expiries, strict=True):
                 if packed.release(index.address(location)) and expires + index.shift_s > now:
                     count += 1

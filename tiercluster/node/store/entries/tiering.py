@@ -50,7 +50,7 @@ DEMOTION_US = 50  # the estimated work of one demotion
 DEMOTED_BYTES = 8192  # this many bytes of a value count as one more demotion
 FREE_INDEX_BYTES = 2**19  # roughly the size of an empty index
 INDEX_SHARE = 0.75  # the most that each memory tier gives up for the index
-HOT_SPARE_SHARE = 0.25  # the most that hot is charged for unused rows
+HOT_SPARE_SHARE = 0.25  # the most that hot is charged for unused positions
 CLAIMED_SHARE = 4 * PINNED_SHARE  # a claimed value above 1 / CLAIMED_SHARE of hot is not pinned
 
 MAX_LENT_BYTES = 256 * 2**20  # how far the blocks that wait for the disk may exceed warm
@@ -242,14 +242,14 @@ class Tiering(Job):
         admission = self.retention.admission
         policy = hot.policy
         room = hot.capacity - self._index_in_hot
-        while policy.size_bytes > room and self._may_demote and (row := policy.victim()):
-            victim = hot.entry(row)
+        while policy.size_bytes > room and self._may_demote and (position := policy.victim()):
+            victim = hot.entry(position)
             self._may_demote = max(self._may_demote - 1 - len(victim.value) // DEMOTED_BYTES, 0)
             slot = slot_of(victim.key)
             queue = pinned_for(victim.key, victim.flags, victim.value)
-            if queue and row not in policy.pinned and store.is_visible(victim.key, slot, now):
-                policy.pin(row, queue)
-            elif admission and policy.is_new(row) and not admission.admits(victim.key):
+            if queue and position not in policy.pinned and store.is_visible(victim.key, slot, now):
+                policy.pin(position, queue)
+            elif admission and policy.is_new(position) and not admission.admits(victim.key):
                 self._leave_out(victim, slot, now)
             else:
                 self.demote(victim, slot, now)
@@ -464,8 +464,8 @@ class Tiering(Job):
             return
         if found.place != HOT:
             self._move_up(key, slot, found, now)
-        if row := store.directory.rows[slot].get(key):
-            store.hot.policy.pin(row, FOR_WORK)
+        if position := store.directory.positions[slot].get(key):
+            store.hot.policy.pin(position, FOR_WORK)
 
     def _move_up(self, key: bytes, slot: int, found: Found, now: float) -> None:
         store = self._store
@@ -474,7 +474,7 @@ class Tiering(Job):
         has_room = COLD in writable or self._has_room(hot.largest)
         if HOT not in writable or len(found.value) > hot.largest or not has_room:
             return
-        if key in store.directory.rows[slot] and not store.clean(key, slot, now):
+        if key in store.directory.positions[slot] and not store.clean(key, slot, now):
             return
         batch = Batch.of(found.record(key), slot, found.expires)
         if failure := store.put_hot(batch, is_promotion=True):
@@ -591,12 +591,12 @@ class SecondChance(Job):
         is_crowded = log.is_crowded
         end = min(log.end - self._writer.blocks_under_way, serial + STEP_BLOCKS)
         while serial < end and left > 0 and len(wanted) < STEP_ENTRIES and size_bytes < BATCH_BYTES:
-            row = serial - log.first
-            if bits := log.live[row] & (log.read[row] if is_crowded else -1):
+            position = serial - log.first
+            if bits := log.live[position] & (log.read[position] if is_crowded else -1):
                 wanted += [(serial, at) for at in range(bits.bit_length()) if bits >> at & 1]
-                size_bytes += log.raw_kib[row] * 1024
+                size_bytes += log.raw_kib[position] * 1024
             serial += 1
-            left -= log.stored[row]
+            left -= log.stored[position]
         return wanted, serial, size_bytes
 
     def _arrived(self, wanted: _Wanted, end: int, read: Excerpts | Failure, now: float) -> None:

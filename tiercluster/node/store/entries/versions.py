@@ -92,15 +92,15 @@ class Versions(Job):
         log = self._store.log
         ledger = self._store.ledger_index
         counts = dict[int, int]()
-        rows = heads = size_bytes = 0
+        count = heads = size_bytes = 0
         for slot, words in spans(slots if self._is_readable else (), first, until):
-            if rows >= PAGE:
+            if count >= PAGE:
                 return slot << WORD_BITS, counts, size_bytes
             last = -1
-            for word, address, _ in packed.index.rows(slot, words):
-                if word != last and (max(rows, heads) >= PAGE or size_bytes >= BATCH_BYTES):
+            for word, address, _ in packed.index.entries(slot, words):
+                if word != last and (max(count, heads) >= PAGE or size_bytes >= BATCH_BYTES):
                     return slot << WORD_BITS | word, counts, size_bytes
-                rows = rows + 1
+                count = count + 1
                 last = word
                 _, serial, block_bytes = packed.locate(address)
                 if serial and serial not in counts and not log.knows_versions(serial):
@@ -108,7 +108,7 @@ class Versions(Job):
                     heads = heads + counts[serial]
                     size_bytes = size_bytes + block_bytes
             if ledger.versions:
-                rows += sum([len(leaf.words) for leaf in ledger.index.leaves.get(slot, ())])
+                count += sum([len(leaf.words) for leaf in ledger.index.leaves.get(slot, ())])
         return until, counts, size_bytes
 
     def _arrived(
@@ -134,31 +134,33 @@ class Versions(Job):
         serial = self._packed.locate(address)[1]
         return serial and self._store.log.version_of(serial, address % MAX_ENTRIES)
 
-    def rows(self, slot: int, words: range) -> Iterator[tuple[int, int, float, int]]:
+    def entries(self, slot: int, words: range) -> Iterator[tuple[int, int, float, int]]:
         """Yield key hash, address, expiry and version of the entries with known versions.
 
         They may be expired, hidden as possibly outdated, or hidden by a prefix delete.
         """
         if not self._is_readable:
             return
-        for row in self._packed.index.rows(slot, words):
-            if version := self._at(row[1]):
-                yield *row, version
+        for index_entry in self._packed.index.entries(slot, words):
+            if version := self._at(index_entry[1]):
+                yield *index_entry, version
         ledger = self._store.ledger_index
         if not (self._is_readable and ledger.versions):
             return
-        for row in ledger.rows(slot, words, with_copied=True):
-            if version := ledger.versions.get(id_at(row[1]), 0):
-                yield *row, version
+        for index_entry in ledger.rows(slot, words, with_copied=True):
+            if version := ledger.versions.get(id_at(index_entry[1]), 0):
+                yield *index_entry, version
 
     def confirm(self, slot: int, words: range, expiries: Mapping[int, float]) -> int:
         """Unhide the entries whose versions the owner says are current, and return their number.
 
         The mapping ``expiries`` gives the expiry for each current version.
         """
-        rows = self.rows(slot, words)
+        index_entries = self.entries(slot, words)
         found = {
-            address: expiries[version] for _, address, _, version in rows if version in expiries
+            address: expiries[version]
+            for _, address, _, version in index_entries
+            if version in expiries
         }
         self._packed.index.confirm(slot, words, found)
         if in_ledger := {address: expires for address, expires in found.items() if address < 0}:

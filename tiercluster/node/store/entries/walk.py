@@ -27,7 +27,7 @@ END = 1 << 80  # the position after all slots
 PAGE = 1000  # entries; a page also ends at PORTION_BYTES to read
 PAGE_CHECKS = 20_000  # keys of hot whose prefix is checked; a page completes its last bucket
 
-_Row = tuple[int, bytes | int, float]  # word; a key of hot, or an address and its expiry
+_Listed = tuple[int, bytes | int, float]  # word; a key of hot, or an address and its expiry
 
 
 @dataclass(slots=True)
@@ -114,12 +114,12 @@ class Walk:
         count = size_bytes = checked = 0
         for slot in listing.slots:
             base = slot << WORD_BITS
-            rows = store.directory.rows[slot]
+            positions = store.directory.positions[slot]
             is_unloaded = slot in ledger.unloaded or slot in ledger.restoring
             is_below = (
                 slot in store.packed.index.leaves or slot in ledger.index.leaves or is_unloaded
             )
-            if listing.first >= base + words.stop or not (rows or is_below):
+            if listing.first >= base + words.stop or not (positions or is_below):
                 continue
             is_enough = count >= min(listing.enough, listing.most) or checked >= PAGE_CHECKS
             if is_enough or (is_unloaded and store.is_loading and base > listing.first):
@@ -129,12 +129,16 @@ class Walk:
                 listing.unloaded.append(slot)
             start = max(words.start, listing.first - base)
             last = -1
-            keys, span = bucket_of(store.directory.rows, slot, range(start, words.stop), word_of)
+            keys, span = bucket_of(
+                store.directory.positions, slot, range(start, words.stop), word_of
+            )
             checked += len(keys)
-            hot: list[_Row] = [(word_of(key), key, 0.0) for key in keys if key.startswith(prefix)]
-            hot = nsmallest(2 * listing.most, [row for row in hot if row[0] >= start])
-            packed: Iterable[_Row] = store.packed.index.rows(slot, span)
-            persistent: Iterable[_Row] = ledger.rows(slot, span, with_copied)
+            hot: list[_Listed] = [
+                (word_of(key), key, 0.0) for key in keys if key.startswith(prefix)
+            ]
+            hot = nsmallest(2 * listing.most, [listed for listed in hot if listed[0] >= start])
+            packed: Iterable[_Listed] = store.packed.index.entries(slot, span)
+            persistent: Iterable[_Listed] = ledger.rows(slot, span, with_copied)
             for word, which, expires in merge(hot, packed, persistent, key=itemgetter(0)):
                 is_full = word != last and (
                     count >= listing.most or size_bytes >= listing.most_bytes
@@ -147,7 +151,7 @@ class Walk:
                 count = count + 1
                 last = word
                 if isinstance(which, bytes):
-                    listing.hot.append((slot, entry := store.hot.entry(rows[which])))
+                    listing.hot.append((slot, entry := store.hot.entry(positions[which])))
                     size_bytes += 0 if listing.heads else len(entry.value)
                 elif expires > store.expired_before(slot, now):
                     place, _, block_bytes = store.locate(which)
@@ -233,12 +237,12 @@ class Walk:
         listing.hidden.update(listing.unloaded)
         slots = [slot for slot, _ in listing.hot]
         hot_keys = [entry.key for _, entry in listing.hot]
-        rows = store.visible_rows(hot_keys, slots, now)
-        for (slot, entry), row in zip(listing.hot, rows, strict=True):
+        positions = store.visible_positions(hot_keys, slots, now)
+        for (slot, entry), position in zip(listing.hot, positions, strict=True):
             # Only its place now counts. While the page was read, the entry may have got a new
             # expiry and been demoted, also by a drain that has closed hot since.
-            place = HOT if row else store.place_of(entry.key, slot, now)
-            if row or (place != HOT and self._exists(entry.record, slot, now)):
+            place = HOT if position else store.place_of(entry.key, slot, now)
+            if position or (place != HOT and self._exists(entry.record, slot, now)):
                 keys.append(entry.key)
             elif place == HOT and is_hot_out:
                 listing.hidden.add(slot)

@@ -737,13 +737,13 @@ class LedgerWriter(Job):
         slot = id >> ROW_BITS
         worth = self._table.worths.get(id)
         expires, copied = self._table.removed(id, word)
-        row = store.directory.rows[slot].get(copied, 0)
-        if row and self._budget.is_short:
+        position = store.directory.positions[slot].get(copied, 0)
+        if position and self._budget.is_short:
             self._table.counts["not_persisted"] += 1
-        elif row and policy.freq[row] and id not in yielded:
-            policy.freq[row] = 0
+        elif position and policy.freq[position] and id not in yielded:
+            policy.freq[position] = 0
             self._table.displace(copied)
-        elif expires > now or row:
+        elif expires > now or position:
             store.directory.remove(copied, slot)
             store.note_evicted(1, now, (slot,))
             is_intact = bool(key) and store.hashes.word_of(key) == word and slot_of(key) == slot

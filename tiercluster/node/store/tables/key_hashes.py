@@ -5,7 +5,7 @@
     position: slot | word
 
 They are short, so they are keyed with a secret of the cluster. Otherwise a client could search for
-a name or a key that shares the rows of another's. See docs/design/storage.md#the-index.
+a name or a key that shares the index entries of another's. See docs/design/storage.md#the-index.
 """
 
 from __future__ import annotations
@@ -40,7 +40,8 @@ class KeyHashes:
     def use_secret(self, secret: bytes) -> None:
         """Key the hashes with the cluster's secret.
 
-        Call this before the first entry is stored: rows hashed with another secret cannot be found.
+        Call this before the first entry is stored: index entries hashed with another secret cannot
+        be found.
         """
         self.secret = secret
         self._of_namespace = lru_cache(MAX_NAMESPACES)(partial(_of_namespace, secret))

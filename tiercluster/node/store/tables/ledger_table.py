@@ -104,7 +104,7 @@ class Rows:
         return slot in self.unloaded or self.index.find(key, slot) is not None
 
     def may_have_any(self, words: range, slots: Iterable[int]) -> bool:
-        return any(slot in self.unloaded or any(self.index.rows(slot, words)) for slot in slots)
+        return any(slot in self.unloaded or any(self.index.entries(slot, words)) for slot in slots)
 
 
 class LedgerTable:
@@ -321,7 +321,7 @@ class LedgerTable:
 
         Rows that have a copy in hot are skipped unless ``with_copied`` is set.
         """
-        for word, number, expires in self.index.rows(slot, words):
+        for word, number, expires in self.index.entries(slot, words):
             id = slot << ROW_BITS | number
             if with_copied or not self.is_copied(id):
                 yield word, address_of(id), expires
@@ -611,7 +611,7 @@ class LedgerTable:
 
         The arguments and the result are as for `discard`.
         """
-        row = self.index.row_at(slot, id_at(address) & ROW_MASK, words)
+        row = self.index.entry_at(slot, id_at(address) & ROW_MASK, words)
         if row is None:
             return False
         self.counts["rows_damaged"] += 1

@@ -35,7 +35,7 @@ class LogTable:
     total sizes are in the `DiskBudget`.
 
     Attributes:
-        first: The serial of the first row. Rows of evicted blocks are removed in batches.
+        first: The serial of the first block here. Evicted blocks are removed in batches.
         oldest: The first serial that the store has not evicted; at least ``first``.
         hand: The next block to scan for entries to save from eviction (`SecondChance`); between
             ``oldest`` and `end`.
@@ -77,7 +77,7 @@ class LogTable:
         self._segments: list[tuple[int, int]] = []
 
     @property
-    def _rows(self) -> tuple[array[int], ...]:
+    def _columns(self) -> tuple[array[int], ...]:
         sizes = self.stored, self.raw_kib, self.counts, self.large, self.large_shares
         return self.live, self.read, self.versions, *sizes
 
@@ -92,7 +92,7 @@ class LogTable:
 
     @property
     def table_bytes(self) -> int:
-        columns = self._rows + self._runs
+        columns = self._columns + self._runs
         return sum([len(column) * column.itemsize for column in columns]) + self._learnt_bytes
 
     @property
@@ -102,8 +102,8 @@ class LogTable:
             return 0
         return self.run_numbers[0] + max(0, self.oldest - self.run_serials[0])
 
-    def row_of(self, number: int) -> int:
-        """Return the block's row in this table, or a negative number if it is not on the disk."""
+    def position_of(self, number: int) -> int:
+        """Return the block's position in this table; negative if it is not on the disk."""
         run = bisect_right(self.run_numbers, number) - 1
         if run < 0 or (offset := number - self.run_numbers[run]) >= self.run_sizes[run]:
             return -1
@@ -114,7 +114,7 @@ class LogTable:
 
         If the write fails, the numbers are not used again.
         """
-        for column in self._rows:
+        for column in self._columns:
             column.extend([0] * count)
         size_bytes = min(_segment_bytes(self._budget.log_room), self._margin)
         larger = [segment for segment in self._segments if segment[1] > size_bytes]
@@ -135,17 +135,17 @@ class LogTable:
 
     def add(self, number: int, serial: int, block: Block) -> None:
         """Record a block that has been written to the disk, with its live entries."""
-        row = serial - self.first
-        self.live[row] = block.live
-        self.read[row] = block.read
-        self.counts[row] = block.count
-        self.raw_kib[row] = block.raw_bytes // 1024 + 1
-        self.versions[row] = block.version
-        self.large[row] = block.large
-        self.large_shares[row] = block.large_share
-        self._count(row, block.live, 1)
+        position = serial - self.first
+        self.live[position] = block.live
+        self.read[position] = block.read
+        self.counts[position] = block.count
+        self.raw_kib[position] = block.raw_bytes // 1024 + 1
+        self.versions[position] = block.version
+        self.large[position] = block.large
+        self.large_shares[position] = block.large_share
+        self._count(position, block.live, 1)
         run = bisect_right(self.run_numbers, number)
-        if run and row and self.row_of(number - 1) == row - 1:
+        if run and position and self.position_of(number - 1) == position - 1:
             self.run_sizes[run - 1] += 1
         else:
             for column, value in zip(self._runs, (number, serial, 1), strict=True):
@@ -184,21 +184,21 @@ class LogTable:
             group = self._learnt.pop(number)
             self._learnt_bytes -= len(group) * group.itemsize
 
-    def release(self, row: int, bits: int) -> int:
+    def release(self, position: int, bits: int) -> int:
         """Mark the block's entries in this bit mask as dead, and return how many were alive."""
-        if bits := self.live[row] & bits:
-            self.live[row] ^= bits
-            self._count(row, bits, -1)
+        if bits := self.live[position] & bits:
+            self.live[position] ^= bits
+            self._count(position, bits, -1)
         return bits.bit_count()
 
-    def _count(self, row: int, bits: int, sign: int) -> None:
+    def _count(self, position: int, bits: int, sign: int) -> None:
         """Add the entries in a bit mask to the live totals, or subtract them if ``sign`` is -1.
 
         Sizes are estimates: a block's large entries count as equal in size, and so do the rest.
         """
-        large = self.large[row]
-        in_large = self.stored[row] * self.large_shares[row] // 256
-        each = (self.stored[row] - in_large) // (self.counts[row] - large.bit_count())
+        large = self.large[position]
+        in_large = self.stored[position] * self.large_shares[position] // 256
+        each = (self.stored[position] - in_large) // (self.counts[position] - large.bit_count())
         self.count += sign * bits.bit_count()
         size_bytes = (bits & ~large).bit_count() * each
         if large:
@@ -219,21 +219,21 @@ class LogTable:
     def evict(self, oldest: int) -> int:
         """Forget the evicted blocks before this serial. Return their number of live entries."""
         self.pass_to(oldest)
-        rows = range(self.oldest - self.first, oldest - self.first)
-        count = sum([self.release(row, -1) for row in rows if self.live[row]])
+        positions = range(self.oldest - self.first, oldest - self.first)
+        count = sum([self.release(position, -1) for position in positions if self.live[position]])
         self.oldest = max(self.oldest, oldest)
-        self._trim(rows.stop > len(self.live) // DUE_SHARE)
+        self._trim(positions.stop > len(self.live) // DUE_SHARE)
         return count
 
-    def _trim(self, with_rows: bool) -> None:
+    def _trim(self, with_columns: bool) -> None:
         runs = zip(self.run_serials, self.run_sizes, strict=True)
         count = len(self.run_sizes)
         over = next((at for at, run in enumerate(runs) if sum(run) > self.oldest), count)
         for column in self._runs:
             del column[:over]
         self._set_segments([segment for segment in self._segments if segment[0] >= self.oldest])
-        if with_rows:  # this moves the whole table
-            for column in self._rows:
+        if with_columns:  # this moves the whole table
+            for column in self._columns:
                 del column[: self.oldest - self.first]
             self.first = self.oldest
             self.forget_versions(self.oldest)
@@ -242,7 +242,7 @@ class LogTable:
         """Forget all blocks, because the store was emptied or is no longer trusted."""
         self.has_leftovers |= self.oldest < self.end
         self.oldest = self.hand = self.end
-        self._trim(with_rows=True)
+        self._trim(with_columns=True)
         self.ahead_bytes = 0
         self.count = 0
         self._budget.reset_log(0, 0, self._budget.longest_write_bytes)

@@ -123,7 +123,7 @@ class Missing:
         found = [(cause, word, expires) for word, (cause, expires) in rows.single.items()]
         searched = len(found)
         for index, worths in rows.ledgers:
-            for word, number, expires in index.rows(slot, ALL_WORDS):
+            for word, number, expires in index.entries(slot, ALL_WORDS):
                 searched += 1
                 worth = worths.get(slot << ROW_BITS | number)
                 if worth and is_valuable(band_in(worth)):

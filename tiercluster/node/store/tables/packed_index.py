@@ -1,14 +1,15 @@
-"""The index of the packed entries: a row of 25 bytes for each, without its key.
+"""The index of the packed entries: an index entry of 25 bytes for each, without its key.
 
     word:     hashes of the namespace and of the key; see `key_hashes.py`
     location: the key's check (24 bits) | address (40)
     expiry:   monotonic seconds. It is stored nowhere else, so a touch needs no disk.
-              UNCHECKED hides a row, as if it had expired, until its owner gives it a time again.
+              UNCHECKED hides an index entry, as if it had expired, until its owner gives it a time
+              again.
     size:     of key and value, to within 3.2 %, as a position in SIZES. For usage and quotas.
 
-A slot's rows are sorted by word, so those of a namespace are neighbours. As in a B-tree,
+A slot's index entries are sorted by word, so those of a namespace are neighbours. As in a B-tree,
 they are divided into *leaves*, which split when they are full. The key in the block is compared on
-every read: a row can be wrong about what is there, never about a value.
+every read: an index entry can be wrong about what is there, never about a value.
 """
 
 from __future__ import annotations
@@ -28,9 +29,9 @@ from tiercluster.node.store.tiers.warm import Numbers
 from .key_hashes import ALL_WORDS, KeyHashes
 
 ADDRESS_BITS = 40
-ROW_BYTES = 27  # includes the arrays' spare capacity
+INDEX_ENTRY_BYTES = 27  # includes the arrays' spare capacity
 LEAF_BYTES = 400
-MAX_ROWS = 2048  # in a leaf: an insertion moves half of them
+MAX_LEAF_ENTRIES = 2048  # in a leaf: an insertion moves half of them
 SIZES_AN_OCTAVE = 11  # so that the largest entry has the last
 SIZES = tuple(2 ** (at / SIZES_AN_OCTAVE) for at in range(256))
 
@@ -45,11 +46,11 @@ def size_of(size_bytes: int) -> int:
 
 @dataclass(slots=True, eq=False)
 class Leaf:
-    """A run of index rows, sorted by key hash and stored as columns.
+    """A run of index entries, sorted by key hash and stored as columns.
 
     Attributes:
         first: The lowest key hash (word) that belongs in this leaf.
-        earliest: A lower bound on the rows' expiries.
+        earliest: A lower bound on the index entries' expiries.
     """
 
     first: int = 0
@@ -64,14 +65,14 @@ class Leaf:
         return self.words, self.locations, self.expiries, self.sizes
 
     def cut(self, start: int, stop: int) -> Leaf:
-        """Remove these rows, and return them."""
-        rows = slice(start, stop)
-        columns = self.words[rows], self.locations[rows], self.expiries[rows], self.sizes[rows]
-        del self.words[rows], self.locations[rows], self.expiries[rows], self.sizes[rows]
+        """Remove these index entries, and return them."""
+        span = slice(start, stop)
+        columns = self.words[span], self.locations[span], self.expiries[span], self.sizes[span]
+        del self.words[span], self.locations[span], self.expiries[span], self.sizes[span]
         return Leaf(columns[0][0], self.earliest, *columns)
 
     def shrink(self) -> None:
-        """Reallocate the columns, to free the memory of removed rows."""
+        """Reallocate the columns, to free the memory of removed index entries."""
         for column in fields(self):
             if isinstance(items := getattr(self, column.name), array):
                 setattr(self, column.name, items[:])
@@ -82,7 +83,7 @@ class PackedIndex:
 
     Attributes:
         leaves: By slot, in order. Each slot's first leaf begins at word 0.
-        count: The number of rows, including expired and hidden ones.
+        count: The number of index entries, including expired and hidden ones.
         shift_s: Converts the stored expiries, which may be from an earlier process, to this
             process's clock.
     """
@@ -96,7 +97,7 @@ class PackedIndex:
 
     @property
     def size_bytes(self) -> int:
-        return self.count * ROW_BYTES + len(self.leaves) * LEAF_BYTES
+        return self.count * INDEX_ENTRY_BYTES + len(self.leaves) * LEAF_BYTES
 
     def address(self, location: int) -> int:
         """Expand the truncated address in an index record to the entry's full address.
@@ -107,10 +108,10 @@ class PackedIndex:
         return highest - (highest - location & _ADDRESS_MASK)
 
     def _search(self, leaves: list[Leaf], key: bytes) -> tuple[Leaf, int, int, int, bool]:
-        """Find where the key's row is, or would be inserted.
+        """Find where the key's index entry is, or would be inserted.
 
         Returns:
-            The leaf, the position in it, the key's two hashes, and whether the row exists.
+            The leaf, the position in it, the key's two hashes, and whether the index entry exists.
         """
         word, check = self._hashes.word_and_check(key)
         leaf = leaves[bisect_right(leaves, word, key=_first) - 1] if len(leaves) > 1 else leaves[0]
@@ -123,7 +124,7 @@ class PackedIndex:
         return leaf, at, word, check, False
 
     def find(self, key: bytes, slot: int) -> tuple[int, float] | None:
-        """Return the address and the expiry of the key's entry, or None if it has no row."""
+        """Return the address and the expiry of the key's entry, or None if it is not indexed."""
         if leaves := self.leaves.get(slot):
             leaf, at, _, _, is_there = self._search(leaves, key)
             if is_there:
@@ -131,7 +132,7 @@ class PackedIndex:
         return None
 
     def put(self, key: bytes, slot: int, address: int, expires: float, size_bytes: int = 1) -> None:
-        """Add the key's row, or change its address and its expiry."""
+        """Add the key's index entry, or change its address and its expiry."""
         leaves = self.leaves.get(slot) or self.leaves.setdefault(slot, [Leaf()])
         leaf, at, word, check, is_there = self._search(leaves, key)
         location = check << ADDRESS_BITS | address & _ADDRESS_MASK
@@ -147,11 +148,11 @@ class PackedIndex:
         leaf.sizes.insert(at, size_of(size_bytes))
         self.count += 1
         size = len(leaf.words)
-        if size > MAX_ROWS and (middle := bisect_left(leaf.words, leaf.words[size // 2])):
+        if size > MAX_LEAF_ENTRIES and (middle := bisect_left(leaf.words, leaf.words[size // 2])):
             leaves.insert(bisect_right(leaves, word, key=_first), leaf.cut(middle, size))
 
     def remove(self, key: bytes, slot: int) -> int:
-        """Remove the key's row and return its address; 0 if there is none."""
+        """Remove the key's index entry and return its address; 0 if there is none."""
         if leaves := self.leaves.get(slot):
             leaf, at, _, _, is_there = self._search(leaves, key)
             if is_there:
@@ -161,7 +162,7 @@ class PackedIndex:
         return 0
 
     def pop(self, slot: int, word: int, address: int) -> float:
-        """Remove the row with this address and return its expiry; UNCHECKED if there is none."""
+        """Remove the entry at this address and return its expiry; UNCHECKED if there is none."""
         for leaf, start, stop in self._spans(slot, range(word, word + 1)):
             for at in range(start, stop):
                 if self.address(leaf.locations[at]) == address:
@@ -169,8 +170,8 @@ class PackedIndex:
                     return leaf.cut(at, at + 1).expiries[0] + self.shift_s
         return UNCHECKED
 
-    def row_at(self, slot: int, address: int, words: range) -> tuple[Leaf, int] | None:
-        """Return the leaf and position of the row with this address; None if hidden or absent."""
+    def entry_at(self, slot: int, address: int, words: range) -> tuple[Leaf, int] | None:
+        """Return the leaf and position of the entry at this address; None if hidden or absent."""
         for leaf, start, stop in self._spans(slot, words):
             for at, location in enumerate(leaf.locations[start:stop], start):
                 if not (location - address) & _ADDRESS_MASK and leaf.expiries[at] != UNCHECKED:
@@ -178,11 +179,11 @@ class PackedIndex:
         return None
 
     def hide(self, slot: int, address: int, words: range = ALL_WORDS) -> bool:
-        """Hide the row with this address. Return False if it was already hidden, or is absent."""
-        if row := self.row_at(slot, address, words):
-            leaf, at = row
+        """Hide the entry with this address. Return False if it was hidden already, or absent."""
+        if found := self.entry_at(slot, address, words):
+            leaf, at = found
             leaf.earliest = leaf.expiries[at] = UNCHECKED
-        return row is not None
+        return found is not None
 
     def adopt(self, leaves: Mapping[int, list[Leaf]], shift_s: float) -> None:
         """Take over the index of an earlier process. Other slots may follow by `load`."""
@@ -200,7 +201,9 @@ class PackedIndex:
             column.frombytes(data)
         words = first.words
         self.count += len(words)
-        while len(words) > MAX_ROWS and (start := bisect_left(words, words[-MAX_ROWS // 2])):
+        while len(words) > MAX_LEAF_ENTRIES and (
+            start := bisect_left(words, words[-MAX_LEAF_ENTRIES // 2])
+        ):
             later.append(first.cut(start, len(words)))
         self.leaves[slot] = [first, *reversed(later)]
 
@@ -213,8 +216,8 @@ class PackedIndex:
             if start < stop:
                 yield leaf, start, stop
 
-    def rows(self, slot: int, words: range) -> Iterator[tuple[int, int, float]]:
-        """Yield key hash, address and expiry of the rows in a range. The index must not change."""
+    def entries(self, slot: int, words: range) -> Iterator[tuple[int, int, float]]:
+        """Yield key hash, address and expiry for a range of hashes. The index must not change."""
         for leaf, start, stop in self._spans(slot, words):
             for at in range(start, stop):
                 address = self.address(leaf.locations[at])
@@ -223,13 +226,13 @@ class PackedIndex:
     def unexpired(
         self, leaf: Leaf, ranges: Sequence[range], now: float
     ) -> list[tuple[int, int, int]]:
-        """Return address, key hash and size class of the leaf's unexpired rows in these ranges."""
+        """Return address, key hash and size class of the leaf's live entries in these ranges."""
         return self._expiring(leaf, ranges, now - self.shift_s, math.inf)
 
     def expired(
         self, leaf: Leaf, ranges: Sequence[range], now: float
     ) -> list[tuple[int, int, int]]:
-        """Like `unexpired`, but return the expired rows. Hidden rows are left out."""
+        """Like `unexpired`, but return the expired entries. Hidden ones are left out."""
         now -= self.shift_s
         return self._expiring(leaf, ranges, UNCHECKED, now) if leaf.earliest <= now else []
 
@@ -246,13 +249,13 @@ class PackedIndex:
         ]
 
     def doubt(self, slot: int) -> None:
-        """Hide all rows of the slot as possibly outdated, by setting their expiry to UNCHECKED."""
+        """Hide the slot's entries as possibly outdated, by setting their expiry to UNCHECKED."""
         for leaf in self.leaves.get(slot, ()):
             leaf.earliest = UNCHECKED
             leaf.expiries = array("d", (UNCHECKED,)) * len(leaf.words)
 
     def unchecked(self, slot: int) -> list[tuple[int, int]]:
-        """Return the key hash and the address of each hidden row of the slot."""
+        """Return the key hash and the address of each hidden index entry of the slot."""
         return [
             (word, self.address(location))
             for leaf in self.leaves.get(slot, ())
@@ -262,7 +265,7 @@ class PackedIndex:
         ]
 
     def confirm(self, slot: int, words: range, expiries: Mapping[int, float]) -> None:
-        """Unhide rows in this range of key hashes, by setting the expiries given by address."""
+        """Unhide entries in this range of key hashes, by setting the expiries given by address."""
         for leaf, start, stop in self._spans(slot, words):
             for at in range(start, stop):
                 if (expires := expiries.get(self.address(leaf.locations[at]))) is not None:
@@ -270,7 +273,7 @@ class PackedIndex:
                     leaf.earliest = min(leaf.earliest, leaf.expiries[at])
 
     def cut(self, slot: int, words: range) -> list[Leaf]:
-        """Remove the rows in this range at once, and return them."""
+        """Remove the index entries in this range at once, and return them."""
         if words == ALL_WORDS:
             gone = self.leaves.pop(slot, [])
         else:
@@ -287,23 +290,23 @@ class PackedIndex:
         is_dead: Callable[[int], bool],
         spares_unchecked: bool = False,
     ) -> list[int]:
-        """Remove a leaf's expired and dead rows, and return their addresses.
+        """Remove a leaf's expired and dead index entries, and return their addresses.
 
         Args:
             slot: The leaf's slot.
             leaf: The leaf to prune.
-            before: Rows that have expired by this time are removed.
-            sure: The numbers of blocks whose rows are known not to be dead.
+            before: Index entries that have expired by this time are removed.
+            sure: The numbers of blocks whose index entries are known not to be dead.
             is_dead: Tells whether the entry at any other address is dead.
-            spares_unchecked: Do not treat hidden rows as expired.
+            spares_unchecked: Do not treat hidden index entries as expired.
         """
         before -= self.shift_s
         first = sure.start * MAX_ENTRIES
         size = len(sure) * MAX_ENTRIES
-        rows = enumerate(zip(leaf.locations, leaf.expiries, strict=True))
+        index_entries = enumerate(zip(leaf.locations, leaf.expiries, strict=True))
         gone = [
             at
-            for at, (location, expires) in rows
+            for at, (location, expires) in index_entries
             if (expires <= before and not (spares_unchecked and expires == UNCHECKED))
             or (location - first & _ADDRESS_MASK >= size and is_dead(self.address(location)))
         ]

@@ -1,4 +1,4 @@
-"""Which entry a full tier evicts next: S3-FIFO over numbered rows."""
+"""Which entry a full tier evicts next: S3-FIFO over numbered positions."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ SMALL_SHARE = 0.1  # the small queue's initial share of a size class's bytes
 MIN_SHARE = 0.05
 MAX_SHARE = 0.9  # the learned share stays between these two
 BULKY_BYTES = 128 * 2**10  # an entry above this is bulky
-MORE_ROWS = 64  # allocated at a time
+MORE_POSITIONS = 64  # allocated at a time
 GHOST_SHARE = 0.9  # remembered keys, as a share of the number of entries
 MIN_GHOSTS = 1 << 10
 MAX_GHOSTS = 1 << 20
@@ -20,7 +20,7 @@ WAYS = 4  # associativity of the ghost table
 _TIME_MASK = 2**32 - 1
 
 _SMALL = 0
-_MAIN = 1  # each queue is a circular list, whose sentinel is the row of this number
+_MAIN = 1  # each queue is a circular list, whose sentinel has this position
 _BULKY = 2  # added to _SMALL or _MAIN, for the two queues of bulky entries
 FOR_WORK = 4  # the queue of pinned entries on which running work depends: claims and leases
 FOR_VALUES = 5  # the queue of pinned entries on which values depend: manifests and tags' tokens
@@ -104,8 +104,8 @@ class S3Fifo:
 
     A *pinned* entry waits in a queue apart, which evicts only while it is above its share.
 
-    An entry is identified by its *row*, a positive number that is reused after its removal. A hit
-    only raises ``freq[row]``, which readers may do themselves.
+    An entry is identified by its *position*, a positive number that is reused after its removal. A
+    hit only raises ``freq[position]``, which readers may do themselves.
     """
 
     def __init__(self) -> None:
@@ -119,14 +119,14 @@ class S3Fifo:
         self._aged_from = array("Q", (0,)) * _QUEUES
         self._older = list(range(_QUEUES))
         self._newer = list(range(_QUEUES))
-        self.pinned: set[int] = set()  # rows
+        self.pinned: set[int] = set()  # positions
         self._queue_bytes = [0] * _QUEUES
         self._lengths = [0] * _QUEUES
-        self._free = array("I")  # the unused row numbers
+        self._free = array("I")  # the unused positions
         self.count = self.size_bytes = 0
 
     def add(self, key: bytes, cost: int, proven: bool = False) -> int:
-        """Add an entry, and return its row.
+        """Add an entry, and return its position.
 
         Args:
             key: The encoded key.
@@ -135,25 +135,25 @@ class S3Fifo:
         """
         if not self._free:
             self._grow()
-        row = self._free.pop()
-        self.keys[row] = key
-        self._costs[row] = cost
-        self.freq[row] = 0
-        self._aged_from[row] = self._added_bytes
-        self._push(row, _MAIN if self._was_here(key) or proven else _SMALL)
+        position = self._free.pop()
+        self.keys[position] = key
+        self._costs[position] = cost
+        self.freq[position] = 0
+        self._aged_from[position] = self._added_bytes
+        self._push(position, _MAIN if self._was_here(key) or proven else _SMALL)
         self.count += 1
         self.size_bytes += cost
         self._added_bytes += cost
-        return row
+        return position
 
     def _grow(self) -> None:
         first = len(self.keys)
-        zeros = [0] * MORE_ROWS
-        self.keys += [b""] * MORE_ROWS
+        zeros = [0] * MORE_POSITIONS
+        self.keys += [b""] * MORE_POSITIONS
         columns = self.freq, self._queues, self._costs, self._aged_from, self._older, self._newer
         for column in columns:
             column.extend(zeros)
-        self._free.extend(reversed(range(first, first + MORE_ROWS)))
+        self._free.extend(reversed(range(first, first + MORE_POSITIONS)))
 
     def _was_here(self, key: bytes) -> bool:
         small, main = self._ghosts
@@ -169,82 +169,82 @@ class S3Fifo:
         share = self._share + entries / max(self.count, 1)
         self._share = min(max(share, MIN_SHARE), MAX_SHARE)
 
-    def hit(self, row: int) -> None:
+    def hit(self, position: int) -> None:
         """Count a read of the entry."""
-        if self.freq[row] < MAX_FREQ:
-            self.freq[row] += 1
+        if self.freq[position] < MAX_FREQ:
+            self.freq[position] += 1
 
-    def is_new(self, row: int) -> bool:
+    def is_new(self, position: int) -> bool:
         """Return whether the entry is still in a small queue, where new entries start.
 
         For an entry that was just chosen for eviction, this means that it was never read.
         """
-        return self._queues[row] in (_SMALL, _BULKY + _SMALL)
+        return self._queues[position] in (_SMALL, _BULKY + _SMALL)
 
-    def pin(self, row: int, queue: int) -> None:
+    def pin(self, position: int, queue: int) -> None:
         """Protect the entry from normal eviction, by moving it to a separate queue.
 
         The ``queue`` is FOR_WORK if a running computation or upload depends on the entry, or
         FOR_VALUES if other stored values do.
         """
-        self._unlink(row)
-        self._push(row, queue)
-        self.pinned.add(row)
+        self._unlink(position)
+        self._push(position, queue)
+        self.pinned.add(position)
 
-    def unpin(self, row: int) -> None:
-        self._unlink(row)
-        self._push(row, _MAIN)
-        self._aged_from[row] = self._added_bytes
+    def unpin(self, position: int) -> None:
+        self._unlink(position)
+        self._push(position, _MAIN)
+        self._aged_from[position] = self._added_bytes
 
     def pinned_bytes(self, queue: int) -> int:
         return self._queue_bytes[queue]
 
-    def resize(self, row: int, more_bytes: int) -> None:
+    def resize(self, position: int, more_bytes: int) -> None:
         """Adjust the cost of an entry with a new value. Within a size class, it keeps its rank."""
-        queue = self._queues[row]
-        was_bulky = self._costs[row] > BULKY_BYTES
-        self._costs[row] += more_bytes
+        queue = self._queues[position]
+        was_bulky = self._costs[position] > BULKY_BYTES
+        self._costs[position] += more_bytes
         self._queue_bytes[queue] += more_bytes
         self.size_bytes += more_bytes
-        if was_bulky != (self._costs[row] > BULKY_BYTES):
-            self._unlink(row)
-            self._push(row, _SMALL)
-            self._aged_from[row] = self._added_bytes
+        if was_bulky != (self._costs[position] > BULKY_BYTES):
+            self._unlink(position)
+            self._push(position, _SMALL)
+            self._aged_from[position] = self._added_bytes
         self._added_bytes += max(more_bytes, 0)
 
-    def replace(self, key: bytes, row: int) -> None:
-        """Swap the entry's key and row number for equal objects, to defragment memory."""
-        self.keys[row] = key
-        self._newer[self._older[row]] = self._older[self._newer[row]] = row
+    def replace(self, key: bytes, position: int) -> None:
+        """Swap the entry's key and position for equal objects, to defragment memory."""
+        self.keys[position] = key
+        self._newer[self._older[position]] = self._older[self._newer[position]] = position
 
-    def remove(self, row: int) -> None:
-        self._unlink(row)
-        self.keys[row] = b""
-        self._older[row] = self._newer[row] = 0
-        self._free.append(row)
+    def remove(self, position: int) -> None:
+        self._unlink(position)
+        self.keys[position] = b""
+        self._older[position] = self._newer[position] = 0
+        self._free.append(position)
         self.count -= 1
-        self.size_bytes -= self._costs[row]
+        self.size_bytes -= self._costs[position]
 
     def victim(self) -> int:
-        """Return the next row to evict, or 0 if none. The caller must `remove` or `pin` it next."""
+        """Return the next position to evict, or 0. The caller must `remove` or `pin` it next."""
         freq = self.freq
         # Each turn moves an entry from small to main, or uses up one of its second chances.
         while self.count:
             queue = self._next_queue()
-            row = self._newer[queue]
-            is_new = self.is_new(row)
-            if not freq[row]:
+            position = self._newer[queue]
+            is_new = self.is_new(position)
+            if not freq[position]:
                 if queue not in _PINNED:
                     ghosts = self._ghosts[_SMALL if is_new else _MAIN]
-                    ghosts.remember(self.keys[row], (self.count - 1) * GHOST_SHARE)
-                return row
-            freq[row] = 0 if is_new else freq[row] - 1
-            self._unlink(row)
-            self._push(row, _MAIN)
+                    ghosts.remember(self.keys[position], (self.count - 1) * GHOST_SHARE)
+                return position
+            freq[position] = 0 if is_new else freq[position] - 1
+            self._unlink(position)
+            self._push(position, _MAIN)
             # A stream that was read once moves to the main queue all at once. If that made it
             # young again, the other size class would have to evict.
             if queue != _BULKY + _SMALL:
-                self._aged_from[row] = self._added_bytes
+                self._aged_from[position] = self._added_bytes
         return 0
 
     def _next_queue(self) -> int:
@@ -270,34 +270,34 @@ class S3Fifo:
             count += self._lengths[queue]
         return total / max(count, 1)
 
-    def _push(self, row: int, queue: int) -> None:
-        """Append a row to a queue. _SMALL and _MAIN stand for those of the row's size class."""
-        cost = self._costs[row]
+    def _push(self, position: int, queue: int) -> None:
+        """Append an entry to a queue. _SMALL and _MAIN stand for those of its size class."""
+        cost = self._costs[position]
         if cost > BULKY_BYTES and queue not in _PINNED:
             queue += _BULKY
         older = self._older
         newer = self._newer
         last = older[queue]
-        older[row] = last
-        newer[row] = queue
-        older[queue] = newer[last] = row
-        self._queues[row] = queue
+        older[position] = last
+        newer[position] = queue
+        older[queue] = newer[last] = position
+        self._queues[position] = queue
         self._queue_bytes[queue] += cost
         self._lengths[queue] += 1
 
-    def _unlink(self, row: int) -> None:
-        before = self._older[row]
-        after = self._newer[row]
+    def _unlink(self, position: int) -> None:
+        before = self._older[position]
+        after = self._newer[position]
         self._newer[before] = after
         self._older[after] = before
-        queue = self._queues[row]
-        self._queue_bytes[queue] -= self._costs[row]
+        queue = self._queues[position]
+        self._queue_bytes[queue] -= self._costs[position]
         self._lengths[queue] -= 1
-        self.pinned.discard(row)
+        self.pinned.discard(position)
 
     def hottest_first(self) -> Iterator[bytes]:
         """Yield all keys, the last to be evicted first. The policy must not change meanwhile."""
         for queue in (*_PINNED, _MAIN, _SMALL, _BULKY + _MAIN, _BULKY + _SMALL):
-            row = queue
-            while (row := self._older[row]) != queue:
-                yield self.keys[row]
+            position = queue
+            while (position := self._older[position]) != queue:
+                yield self.keys[position]

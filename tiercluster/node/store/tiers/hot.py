@@ -1,7 +1,7 @@
 """The hot tier: entries in memory, as they were received.
 
-An entry is a row in a few columns, not an object: that saves 60 to 90 bytes each, and leaves the
-garbage collector nothing to track. `Directory` finds the row of a key.
+An entry is one position in a few arrays, not an object. That saves 60 to 90 bytes each, and leaves
+the garbage collector nothing to track. `Directory` finds the position of a key.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from .eviction import S3Fifo
 from .injected_faults import MemoryFaults
 from .warm import LARGEST_SHARE
 
-ROW_BYTES = 78  # stay allocated after an entry is removed
-FREE_ROWS = 1024  # this many unused rows are not charged
+POSITION_BYTES = 78  # stay allocated after an entry is removed
+FREE_POSITIONS = 1024  # this many unused positions are not charged
 
 Stamp = tuple[int, int]
 _TOO_LARGE = Failure(FailureKind.TOO_LARGE)
@@ -35,14 +35,14 @@ KEPT_S = 30.0  # the buckets, after their last use
 class HotTier:
     """The entries of the hot tier, as one column for each field of `Entry`.
 
-    The columns are indexed by row. Row 0 stands for no entry.
+    The arrays are indexed by position. Position 0 stands for no entry.
 
     Attributes:
         capacity: The tier's limit, in bytes.
         largest: The size of the largest value that the tier accepts.
-        policy: The eviction policy, which also holds the keys and allocates the rows.
-        stamps: For each row, the epoch (`replica_state`) and the tier's generation in which the
-            entry was stored. Many rows share one such tuple.
+        policy: The eviction policy, which also holds the keys and allocates the positions.
+        stamps: For each position, the epoch (`replica_state`) and the tier's generation in which
+            the entry was stored. Many positions share one such tuple.
     """
 
     def __init__(self, settings: TierSettings) -> None:
@@ -64,13 +64,13 @@ class HotTier:
 
     @property
     def spare_bytes(self) -> int:
-        """The memory held by unused rows, left over from a time with more entries."""
-        return max(0, len(self.values) - self.policy.count - FREE_ROWS) * ROW_BYTES
+        """The memory held by unused positions, left over from a time with more entries."""
+        return max(0, len(self.values) - self.policy.count - FREE_POSITIONS) * POSITION_BYTES
 
-    def entry(self, row: int) -> Entry:
-        key = self.policy.keys[row]
-        version = self.versions[row]
-        fields = key, version, self.flags[row], self.expires[row], self.values[row]
+    def entry(self, position: int) -> Entry:
+        key = self.policy.keys[position]
+        version = self.versions[position]
+        fields = key, version, self.flags[position], self.expires[position], self.values[position]
         return tuple.__new__(Entry, fields)  # half the time of a named tuple's own constructor
 
     def check_write(self, values: Iterable[bytes]) -> Failure | None:
@@ -92,7 +92,7 @@ class HotTier:
 
     def put(
         self,
-        row: int,
+        position: int,
         key: bytes,
         version: int,
         flags: int,
@@ -101,42 +101,42 @@ class HotTier:
         stamp: Stamp,
         proven: bool = False,
     ) -> int:
-        """Store an entry at the array position ``row``, or a new one if 0; return the position.
+        """Store an entry at this position, or at a new one if it is 0. Return the position.
 
         ``stamp`` has the current epoch and generation, by which outdated entries are recognized.
         ``proven`` says that a new entry was read often enough in a lower tier to go straight to the
         eviction policy's main queue.
         """
         values = self.values
-        if not row:
-            row = self.policy.add(key, len(key) + len(value) + OVERHEAD_BYTES, proven)
-            if row >= len(values):
+        if not position:
+            position = self.policy.add(key, len(key) + len(value) + OVERHEAD_BYTES, proven)
+            if position >= len(values):
                 self._grow(len(self.policy.keys) - len(values))
-        elif more_bytes := len(value) - len(values[row]):
-            self.policy.resize(row, more_bytes)
-        values[row] = value
-        self.versions[row] = version
-        self.flags[row] = flags
-        self.expires[row] = expires
-        self.stamps[row] = stamp
-        return row
+        elif more_bytes := len(value) - len(values[position]):
+            self.policy.resize(position, more_bytes)
+        values[position] = value
+        self.versions[position] = version
+        self.flags[position] = flags
+        self.expires[position] = expires
+        self.stamps[position] = stamp
+        return position
 
-    def _grow(self, rows: int) -> None:
-        self.values += [b""] * rows
-        self.stamps += [self._stamp] * rows
+    def _grow(self, count: int) -> None:
+        self.values += [b""] * count
+        self.stamps += [self._stamp] * count
         for column in (self.versions, self.flags, self.expires):
-            column.extend([0] * rows)
+            column.extend([0] * count)
 
-    def drop(self, row: int) -> None:
-        self.values[row] = b""
-        self.policy.remove(row)
+    def drop(self, position: int) -> None:
+        self.values[position] = b""
+        self.policy.remove(position)
 
     def read(self, entry: Entry) -> bytes | Failure:
         return self.faults.on_read() or entry.value
 
 
-class CrowdedRows(dict[bytes, int]):
-    """Maps keys to rows for a slot with very many keys, and groups them in buckets for scans.
+class CrowdedSlot(dict[bytes, int]):
+    """Maps keys to positions for a slot with very many keys, and groups them in buckets for scans.
 
     A slot can get so crowded if many keys share one hash tag. A scan goes in the order of the keys'
     hashes (their *words*, see `key_hashes.py`), and a dict has no such order. Hashing all keys of
@@ -146,8 +146,8 @@ class CrowdedRows(dict[bytes, int]):
     Change this dict only by assignment and `pop`.
     """
 
-    def __init__(self, rows: dict[bytes, int], word_of: Callable[[bytes], int]) -> None:
-        super().__init__(rows)
+    def __init__(self, positions: dict[bytes, int], word_of: Callable[[bytes], int]) -> None:
+        super().__init__(positions)
         self._word_of = word_of
         # None while no walk is here. Unlike sets, the garbage collector skips dicts of bytes.
         self._buckets: list[dict[bytes, None]] = []
@@ -159,8 +159,8 @@ class CrowdedRows(dict[bytes, int]):
         # old while it is small, once for each slot.
         gc.collect(1)
 
-    def __setitem__(self, key: bytes, row: int) -> None:
-        super().__setitem__(key, row)
+    def __setitem__(self, key: bytes, position: int) -> None:
+        super().__setitem__(key, position)
         if self._buckets:
             self._deal(key)
 
@@ -222,16 +222,16 @@ def tidy_crowded(
 ) -> None:
     """Prepare slots with very many keys for scans, and free scan buckets no longer in use.
 
-    A slot's dict is converted to `CrowdedRows` as soon as it exceeds CROWDED_KEYS, while copying it
+    A slot's dict is converted to `CrowdedSlot` as soon as it exceeds CROWDED_KEYS, while copying it
     is still cheap.
     """
-    if max(map(len, by_slot)) <= CROWDED_KEYS and CrowdedRows not in map(type, by_slot):
+    if max(map(len, by_slot)) <= CROWDED_KEYS and CrowdedSlot not in map(type, by_slot):
         return  # as on most nodes; the loop takes much longer to find that out
-    for slot, rows in enumerate(by_slot):
-        if type(rows) is CrowdedRows:
-            rows.tidy(now)
-        elif len(rows) > CROWDED_KEYS:
-            by_slot[slot] = CrowdedRows(rows, word_of)
+    for slot, positions in enumerate(by_slot):
+        if type(positions) is CrowdedSlot:
+            positions.tidy(now)
+        elif len(positions) > CROWDED_KEYS:
+            by_slot[slot] = CrowdedSlot(positions, word_of)
 
 
 def bucket_of(
@@ -239,10 +239,10 @@ def bucket_of(
 ) -> tuple[Collection[bytes], range]:
     """Return the next hot keys to scan in a slot, and the range of key hashes that they cover.
 
-    These are all keys and all of ``words``, unless the slot is crowded: see `CrowdedRows.bucket`.
+    These are all keys and all of ``words``, unless the slot is crowded: see `CrowdedSlot.bucket`.
     """
-    if len(rows := by_slot[slot]) <= CROWDED_KEYS:
-        return rows, words
-    if not isinstance(rows, CrowdedRows):
-        rows = by_slot[slot] = CrowdedRows(rows, word_of)
-    return rows.bucket(words)
+    if len(positions := by_slot[slot]) <= CROWDED_KEYS:
+        return positions, words
+    if not isinstance(positions, CrowdedSlot):
+        positions = by_slot[slot] = CrowdedSlot(positions, word_of)
+    return positions.bucket(words)

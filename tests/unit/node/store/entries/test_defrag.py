@@ -58,7 +58,7 @@ def test_no_old_object_of_an_entry_stays_behind_unless_its_value_is_large() -> N
     for name, size in sizes.items():
         world.store(name, bytes(size))
     hot, directory = world.shard.store.hot, world.shard.store.directory
-    rows = [directory.rows[slot_of(key(name))][key(name)] for name in sizes]
+    rows = [directory.positions[slot_of(key(name))][key(name)] for name in sizes]
     old = [*rows, *(hot.policy.keys[row] for row in rows), *(hot.values[row] for row in rows)]
     del rows
     list(defragment(world.shard.store))
@@ -82,12 +82,12 @@ def test_the_blocks_of_warm_are_moved() -> None:
 def test_the_tables_of_keys_that_have_left_become_small() -> None:
     store = small_world().shard.store
     keys = [key(number) for number in range(2000)]
-    store.directory.rows[5].update(dict.fromkeys(keys, 0))
+    store.directory.positions[5].update(dict.fromkeys(keys, 0))
     for one in keys:
         store.packed.index.put(one, 5, 1, 0.0)
     for one in keys:
         store.packed.index.remove(one, 5)
-        del store.directory.rows[5][one]
+        del store.directory.positions[5][one]
     list(defragment(store))
     (leaf,) = store.packed.index.leaves[5]
-    assert max(map(sys.getsizeof, (store.directory.rows[5], leaf.words, leaf.expiries))) < 300
+    assert max(map(sys.getsizeof, (store.directory.positions[5], leaf.words, leaf.expiries))) < 300

@@ -101,8 +101,8 @@ def test_a_prefix_of_a_crowded_slot_is_deleted_and_the_parts_are_freed(crowd: li
     for name in crowd:
         world.store(name, b"v")
     world.tick()
-    rows = world.shard.store.directory.rows[slot_of(key("{tag}"))]
-    assert isinstance(rows, hot.CrowdedRows)
+    rows = world.shard.store.directory.positions[slot_of(key("{tag}"))]
+    assert isinstance(rows, hot.CrowdedSlot)
     world.ask(DeletePrefix(key("{tag}1"), 0))
     world.tick(hot.KEPT_S, times=3)
     assert not world.shard.store.clears.count

@@ -18,7 +18,7 @@ from tiercluster.node.store.entries.tiering import FREE_INDEX_BYTES
 from tiercluster.node.store.tables import packed_index
 from tiercluster.node.store.tables.key_hashes import ALL_WORDS, KeyHashes
 from tiercluster.node.store.tables.log_table import LogTable
-from tiercluster.node.store.tables.packed_index import ADDRESS_BITS, ROW_BYTES, PackedIndex
+from tiercluster.node.store.tables.packed_index import ADDRESS_BITS, INDEX_ENTRY_BYTES, PackedIndex
 from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.node.store.tiers.warm import Block, Numbers
@@ -48,7 +48,7 @@ def test_pruning_keeps_the_rows_of_the_blocks_that_are_left(base: int) -> None:
 def test_the_index_is_a_dict_whose_namespaces_can_be_cut(steps: list[tuple[str, int, int]]) -> None:
     index, model = PackedIndex(numbers := Numbers(), HASHES), dict[bytes, tuple[int, float]]()
     numbers.last = len(steps) + 1
-    with patch.object(packed_index, "MAX_ROWS", 3):
+    with patch.object(packed_index, "MAX_LEAF_ENTRIES", 3):
         for address, (verb, namespace, number) in enumerate(steps, 1):
             name = namespaced_key(b"%d" % namespace, b"%d" % number)
             if verb == "p":
@@ -60,7 +60,7 @@ def test_the_index_is_a_dict_whose_namespaces_can_be_cut(steps: list[tuple[str, 
                 index.cut(0, HASHES.words_of(name[:2]))
                 model = {other: row for other, row in model.items() if other[:2] != name[:2]}
     assert {name: index.find(name, 0) for name in model} == model
-    assert list(index.rows(0, ALL_WORDS)) == sorted(
+    assert list(index.entries(0, ALL_WORDS)) == sorted(
         (HASHES.word_of(n), *row) for n, row in model.items()
     )
     assert index.count == len(model)
@@ -88,7 +88,7 @@ def test_an_entry_of_a_kibibyte_on_disk_takes_at_most_32_bytes_of_memory() -> No
 def test_the_index_takes_its_room_from_the_tiers(index_mib: float, excess_mib: float) -> None:
     world = World()  # a MiB of hot, and one of warm
     store = world.shard.store
-    store.packed.index.count = int(FREE_INDEX_BYTES + index_mib * MiB) // ROW_BYTES
+    store.packed.index.count = int(FREE_INDEX_BYTES + index_mib * MiB) // INDEX_ENTRY_BYTES
     world.tick()
     fill(world, 100)
     held_mib = (store.hot.size_bytes + store.warm.size_bytes) / MiB

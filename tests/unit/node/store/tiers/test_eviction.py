@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from tiercluster.node.store.tiers.eviction import (
     BULKY_BYTES,
     GHOST_SHARE,
-    MORE_ROWS,
+    MORE_POSITIONS,
     Ghosts,
     S3Fifo,
 )
@@ -168,7 +168,7 @@ def test_ghosts_and_rows_are_no_more_than_the_entries() -> None:
         if policy.count > 100:
             evict(policy)
     assert policy._ghosts[0].count <= 100 * GHOST_SHARE  # noqa: SLF001 - only memory shows it
-    assert len(policy.keys) <= 100 + MORE_ROWS
+    assert len(policy.keys) <= 100 + MORE_POSITIONS
 
 
 def test_ghosts_survive_the_growth_of_their_table_which_rehashes_none(
