@@ -24,7 +24,7 @@ from tiercluster.client.setup import runner_of
 from tiercluster.cluster.protocol.messages import MAX_REQUEST_KEYS, Mode
 from tiercluster.node.cold.directory import LEDGER
 from tiercluster.node.settings import MiB
-from tiercluster.node.store.tables.part_table import PartTable
+from tiercluster.node.store.parts.part_table import PartTable
 from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.store.operations import StoreOp
 from tiercluster.store.part_files import PartFile

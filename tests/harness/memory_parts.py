@@ -26,7 +26,7 @@ from tiercluster.cluster.session.operations import MapOp, build_request, read_re
 from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.node.settings import MiB, TierSettings
 from tiercluster.node.store.parts import collector
-from tiercluster.node.store.tables.part_table import PartTable
+from tiercluster.node.store.parts.part_table import PartTable
 from tiercluster.store.operations import Operation
 from tiercluster.store.parts import Part, read_part
 from tiercluster.store.steps import Pause, Procedure, Step, run

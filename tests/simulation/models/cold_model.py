@@ -45,7 +45,7 @@ from tiercluster.node.common.cold_messages import (
     ColdWritten,
 )
 from tiercluster.node.common.failures import Failure, FailureKind
-from tiercluster.node.store.tables.batches import Commit, Committed
+from tiercluster.node.store.ledger.batches import Commit, Committed
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.store.part_files import file_bytes
 from tiercluster.store.parts import read_part

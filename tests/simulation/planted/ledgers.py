@@ -19,9 +19,9 @@ from tiercluster.node.peers.replication.replica_state import ReplicaState
 from tiercluster.node.store.entries.store import OUT, EntryStore
 from tiercluster.node.store.entries.walk import Walk
 from tiercluster.node.store.ledger import writer
+from tiercluster.node.store.ledger.ledger_table import LedgerTable
 from tiercluster.node.store.ledger.writer import LedgerWriter
-from tiercluster.node.store.tables.ledger_table import LedgerTable
-from tiercluster.node.store.tables.part_table import PartTable
+from tiercluster.node.store.parts.part_table import PartTable
 from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.tiermap import machine
 

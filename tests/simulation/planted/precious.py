@@ -12,7 +12,7 @@ from tests.simulation.worlds.precious import STAYS
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.peers.replication.intake import Intake
 from tiercluster.node.peers.replication.reconciler import Reconciler
-from tiercluster.node.store.tables.ledger_table import LedgerTable
+from tiercluster.node.store.ledger.ledger_table import LedgerTable
 from tiercluster.values.serialization import COST
 
 from .planting import Bug, Plant, only, set_to, wrapped

@@ -21,7 +21,7 @@ from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.errors import TierclusterError
 from tiercluster.node.cold import ledger
 from tiercluster.node.peers.replication import backfill
-from tiercluster.node.store.tables import ledger_table
+from tiercluster.node.store.ledger import ledger_table
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.store.steps import Procedure
 from tiercluster.tiermap import Tier

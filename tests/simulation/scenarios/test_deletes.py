@@ -8,7 +8,7 @@ from tiercluster.calls import scans
 from tiercluster.errors import TierclusterError, Unavailable
 from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.catalog.pruning import Pruning
-from tiercluster.node.store.tables.suspended import MAX_PREFIXES
+from tiercluster.node.store.ledger.suspended import MAX_PREFIXES
 from tiercluster.store.selectors import EVERYTHING
 
 from .staged_absences import MEMORY_BYTES, come_back, judge, leave

@@ -30,9 +30,8 @@ from tiercluster.cluster.large import download, transfer, upload
 from tiercluster.cluster.protocol.messages import MovePart
 from tiercluster.errors import TierclusterError
 from tiercluster.node.peers.replication import peering
-from tiercluster.node.store.parts import collector
+from tiercluster.node.store.parts import collector, part_table
 from tiercluster.node.store.parts import files as part_files
-from tiercluster.node.store.tables import part_table
 from tiercluster.store.operations import StoreOp
 from tiercluster.store.parts import Part, read_part
 from tiercluster.store.steps import Pause, Procedure

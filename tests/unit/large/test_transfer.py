@@ -43,7 +43,7 @@ from tiercluster.node.store.entries import store
 from tiercluster.node.store.entries.store import GRACE_S
 from tiercluster.node.store.ledger.writer import SWEEP_S
 from tiercluster.node.store.parts import collector, service
-from tiercluster.node.store.tables.part_table import SavedParts
+from tiercluster.node.store.parts.part_table import SavedParts
 from tiercluster.store import buffers
 from tiercluster.store.interface import NotKept
 from tiercluster.store.operations import GetOp, Operation

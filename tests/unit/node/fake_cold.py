@@ -43,7 +43,7 @@ from tiercluster.node.common.cold_messages import (
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.shard.engine import ShardEngine
 from tiercluster.node.store.entries.store import Found, NeedsFetch
-from tiercluster.node.store.tables.batches import Commit
+from tiercluster.node.store.ledger.batches import Commit
 from tiercluster.store.parts import read_part
 
 ROT = b"this piece does not match its checksum"

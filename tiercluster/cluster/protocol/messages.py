@@ -1201,7 +1201,7 @@ class NoteReads(Fields):
     """Tells a replica that clients have read these keys at their owner ``node``.
 
     Attributes:
-        worths: Each key's eviction priority at the owner (`node/store/tables/worths.py`). For a key
+        worths: Each key's eviction priority at the owner (`node/store/ledger/worths.py`). For a key
             that is not persistent, it holds only the number of hits.
     """
 

@@ -24,7 +24,7 @@ from struct import Struct
 from tiercluster.common.files import sync_directory, write_all
 from tiercluster.errors import SerializationError
 from tiercluster.node.common.blocks import KEY_AT, Packer, Record, front_for
-from tiercluster.node.store.tables.batches import (
+from tiercluster.node.store.ledger.batches import (
     CHECKED_BYTES,
     ROW_BITS,
     ROW_MASK,

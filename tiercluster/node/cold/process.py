@@ -53,7 +53,7 @@ from tiercluster.node.common.cold_messages import (
     ColdWritten,
 )
 from tiercluster.node.common.failures import Failure, FailureKind
-from tiercluster.node.store.tables.batches import Commit
+from tiercluster.node.store.ledger.batches import Commit
 from tiercluster.node.store.tiers.injected_faults import FaultPlan, Faults
 
 from .activity import ActivityReporter, Work

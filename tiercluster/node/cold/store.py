@@ -19,7 +19,7 @@ from tiercluster.common.clock import monotonic
 from tiercluster.common.files import write_all
 from tiercluster.node.common.blocks import Buffer, is_intact
 from tiercluster.node.common.failures import Failure, FailureKind, from_oserror
-from tiercluster.node.store.tables.batches import Commit, Committed, FoundLedger, SlotRows
+from tiercluster.node.store.ledger.batches import Commit, Committed, FoundLedger, SlotRows
 from tiercluster.node.store.tiers.injected_faults import Faults
 from tiercluster.platforms.files import drop_cached, sync_file
 

@@ -75,10 +75,10 @@ from tiercluster.node.store.entries.cold_queue import (
 from tiercluster.node.store.entries.store import NOBODYS, EntryStore
 from tiercluster.node.store.entries.sweep import ExpirySweep
 from tiercluster.node.store.entries.tiering import Tiering
+from tiercluster.node.store.ledger.batches import FoundLedger
+from tiercluster.node.store.ledger.suspended import Baseline, Changes
 from tiercluster.node.store.ledger.writer import LedgerWriter, NewHeader
-from tiercluster.node.store.tables.batches import FoundLedger
-from tiercluster.node.store.tables.part_table import SavedParts
-from tiercluster.node.store.tables.suspended import Baseline, Changes
+from tiercluster.node.store.parts.part_table import SavedParts
 from tiercluster.node.store.tiers.entry import COLD, HOT
 from tiercluster.tiermap import Loss, Member, Tier, TierMap, process_of
 

@@ -26,10 +26,10 @@ from tiercluster.node.peers.replication.stream import Op
 from tiercluster.node.peers.replication.uncommitted_suffix import Change
 from tiercluster.node.store.entries.clears import Mark
 from tiercluster.node.store.entries.store import EntryStore
-from tiercluster.node.store.tables.batches import FoundLedger, PartPages
+from tiercluster.node.store.ledger.batches import FoundLedger, PartPages
+from tiercluster.node.store.ledger.suspended import Changes, PlainChanges
+from tiercluster.node.store.parts.part_table import SavedParts
 from tiercluster.node.store.tables.packed_index import Leaf
-from tiercluster.node.store.tables.part_table import SavedParts
-from tiercluster.node.store.tables.suspended import Changes, PlainChanges
 from tiercluster.tiermap import TierMap, decode_map, encode_map
 
 _LENGTH = struct.Struct("<Q")  # of a section

@@ -18,10 +18,10 @@ from functools import cache
 
 from tiercluster.cluster.large.placement import slot_of_part
 from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.ledger.batches import MANIFEST_BIT
+from tiercluster.node.store.ledger.worths import band_in, bytes_in
+from tiercluster.node.store.parts.part_table import room_for
 from tiercluster.node.store.second_copies import SecondCopies
-from tiercluster.node.store.tables.batches import MANIFEST_BIT
-from tiercluster.node.store.tables.part_table import room_for
-from tiercluster.node.store.tables.worths import band_in, bytes_in
 from tiercluster.store.parts import Part
 
 TURN_COPIES = 2048  # rows, and parts, that one turn passes over; and the rest of the last slot

@@ -39,8 +39,8 @@ from tiercluster.node.store.background import Lane, step_of, work_of
 from tiercluster.node.store.entries.cold_queue import ColdQueue, ColdResult
 from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.parts.files import DIRECTORY_S, PartFiles
+from tiercluster.node.store.parts.part_table import HeldPart
 from tiercluster.node.store.tables.key_hashes import ALL_WORDS
-from tiercluster.node.store.tables.part_table import HeldPart
 from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.store.parts import RELAYED_PIECES, bytes_of
 

@@ -31,11 +31,11 @@ from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.entries.block_reads import BlockReads, Reading
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.store import EntryStore, Fetched, NeedsFetch
-from tiercluster.node.store.tables.batches import ROW_BITS
+from tiercluster.node.store.ledger.batches import ROW_BITS
+from tiercluster.node.store.ledger.ledger_table import address_of
+from tiercluster.node.store.parts.part_table import LargeValue
 from tiercluster.node.store.tables.key_hashes import SHARED, TAG_BITS
-from tiercluster.node.store.tables.ledger_table import address_of
 from tiercluster.node.store.tables.packed_index import SIZES, Leaf, PackedIndex
-from tiercluster.node.store.tables.part_table import LargeValue
 from tiercluster.node.store.tiers.entry import COLD, GONE
 from tiercluster.values.keys import is_internal, namespace_of
 

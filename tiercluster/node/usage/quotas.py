@@ -40,12 +40,12 @@ from tiercluster.node.store.entries.accounts import (
 from tiercluster.node.store.entries.retention import pinned_for
 from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.entries.walk import END, Listing, Walk
+from tiercluster.node.store.ledger.batches import ROW_BITS, ROW_MASK
+from tiercluster.node.store.ledger.ledger_table import address_of
+from tiercluster.node.store.ledger.worths import band_in
 from tiercluster.node.store.parts.service import PartService
-from tiercluster.node.store.tables.batches import ROW_BITS, ROW_MASK
 from tiercluster.node.store.tables.key_hashes import SHARED
-from tiercluster.node.store.tables.ledger_table import address_of
 from tiercluster.node.store.tables.packed_index import SIZES, PackedIndex
-from tiercluster.node.store.tables.worths import band_in
 from tiercluster.node.store.tiers.entry import COLD, HOT, WARM
 from tiercluster.store.ranking import BANDS_AN_OCTAVE, is_valuable
 from tiercluster.values.keys import Space, scope_prefix

@@ -45,8 +45,8 @@ from tiercluster.node.shard.events import Requested
 from tiercluster.node.shard.retries import RequestDedup
 from tiercluster.node.shard.subscribers import Subscribers
 from tiercluster.node.store.entries import clears
+from tiercluster.node.store.parts.part_table import room_for
 from tiercluster.node.store.parts.service import ChannelOffer
-from tiercluster.node.store.tables.part_table import room_for
 from tiercluster.store.parts import Part
 
 GUEST = Credential("guest", Role.CLIENT, public_key=b"guest's")

@@ -21,7 +21,7 @@ from tiercluster.node.cold.directory import LEDGER
 from tiercluster.node.cold.store import ColdStore, Opened
 from tiercluster.node.common.blocks import Packer, Record, record_of
 from tiercluster.node.common.failures import Failure, FailureKind
-from tiercluster.node.store.tables.batches import Commit, Committed, Put, rows_in
+from tiercluster.node.store.ledger.batches import Commit, Committed, Put, rows_in
 from tiercluster.node.store.tiers.injected_faults import Faults
 from tiercluster.store.part_files import PartFile
 from tiercluster.store.parts import Part

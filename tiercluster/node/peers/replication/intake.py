@@ -22,8 +22,8 @@ from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.entries.tiering import Tiering
+from tiercluster.node.store.ledger.worths import band_in, bytes_in, hits_in, worth_of
 from tiercluster.node.store.second_copies import SHORT_OUTAGE_S, SecondCopies
-from tiercluster.node.store.tables.worths import band_in, bytes_in, hits_in, worth_of
 from tiercluster.node.store.tiers.entry import GONE
 from tiercluster.store.ranking import is_valuable
 from tiercluster.values.serialization import COST, PERSISTENT

@@ -8,7 +8,7 @@ wait for the replica's commit (`barriers`), and a replica remembers the changes 
 from __future__ import annotations
 
 from tiercluster.cluster.protocol.messages import EVICTION, LedgerLag, OpKind
-from tiercluster.node.store.tables.ledger_table import LedgerTable
+from tiercluster.node.store.ledger.ledger_table import LedgerTable
 
 
 def is_change(kind: int, flags: int) -> bool:

@@ -52,10 +52,10 @@ from tiercluster.node.store.entries.block_reads import BlockReads, Reading
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.reads import RecentReads
 from tiercluster.node.store.entries.store import EntryStore, Fetched, Keys, NeedsFetch
+from tiercluster.node.store.ledger.batches import ROW_BITS, ROW_MASK
+from tiercluster.node.store.ledger.ledger_table import address_of
+from tiercluster.node.store.ledger.worths import band_in, bytes_in, hits_in, with_hits
 from tiercluster.node.store.second_copies import SecondCopies, is_new, stops_with_disk
-from tiercluster.node.store.tables.batches import ROW_BITS, ROW_MASK
-from tiercluster.node.store.tables.ledger_table import address_of
-from tiercluster.node.store.tables.worths import band_in, bytes_in, hits_in, with_hits
 from tiercluster.node.store.tiers.cold import NOT_TO_FOLLOW
 from tiercluster.store.ranking import Amount, is_valuable
 from tiercluster.tiermap import Tier

@@ -14,8 +14,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from tiercluster.cluster.protocol.messages import Departure, SlotHistory
+from tiercluster.node.store.ledger.suspended import MAX_PREFIXES, Baseline, Changes
 from tiercluster.node.store.tables.key_hashes import KeyHashes
-from tiercluster.node.store.tables.suspended import MAX_PREFIXES, Baseline, Changes
 
 MAX_CHANGES = 2048  # keys in one slot's log, of 8 bytes each; then its oldest interval is forgotten
 MAX_EVENTS = 64  # the same, for its intervals and departures together

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 
 from tiercluster.cluster.protocol.messages import TRUSTED
 from tiercluster.node.access.shares import may_take
+from tiercluster.node.store.ledger.ledger_table import Cut
 from tiercluster.node.store.tables.key_hashes import namespace_of
-from tiercluster.node.store.tables.ledger_table import Cut
 from tiercluster.node.store.tables.packed_index import Leaf
 from tiercluster.store.selectors import prefix_of, selection_of, selects
 

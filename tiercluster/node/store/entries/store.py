@@ -21,11 +21,11 @@ from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.failover.tier_health import NOT_LIVE, TierHealth
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.changes import Batch
+from tiercluster.node.store.ledger.ledger_table import LedgerTable, address_of
+from tiercluster.node.store.ledger.suspended import Baseline, Changes
+from tiercluster.node.store.parts.part_table import LargeValue, PartTable
 from tiercluster.node.store.tables.key_hashes import ALL_WORDS, KeyHashes
-from tiercluster.node.store.tables.ledger_table import LedgerTable, address_of
 from tiercluster.node.store.tables.log_table import LogTable
-from tiercluster.node.store.tables.part_table import LargeValue, PartTable
-from tiercluster.node.store.tables.suspended import Baseline, Changes
 from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, UNCHECKED, WARM, Entry
 from tiercluster.node.store.tiers.eviction import MAX_FREQ

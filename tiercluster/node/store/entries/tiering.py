@@ -31,7 +31,7 @@ from tiercluster.node.failover.recovery import MEMORY_WRITE, Recovery
 from tiercluster.node.failover.recovery_table import Strategy
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.changes import Batch, Replication
-from tiercluster.node.store.tables.ledger_table import MAX_LAG_BYTES
+from tiercluster.node.store.ledger.ledger_table import MAX_LAG_BYTES
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, REMOTE, WARM, Entry
 from tiercluster.node.store.tiers.eviction import FOR_WORK, PINNED_SHARE
 from tiercluster.values.serialization import PERSISTENT

@@ -14,9 +14,10 @@ from tiercluster.node.common.jobs import Job
 from tiercluster.node.store.entries.block_reads import PORTION, BlockReads, Reading
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.store import EntryStore, Fetched, NeedsFetch, Unknown
-from tiercluster.node.store.tables.suspended import Suspension
 from tiercluster.node.store.tiers.entry import UNCHECKED
 from tiercluster.store.selectors import prefix_of
+
+from .suspended import Suspension
 
 TURN_ROWS = 8192  # restored in one turn, and the rest of their slot
 

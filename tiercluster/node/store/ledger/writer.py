@@ -44,7 +44,12 @@ from tiercluster.node.store.entries.block_reads import PORTION
 from tiercluster.node.store.entries.cold_queue import SYNC_S, TIMEOUT_S, ColdQueue, ColdResult
 from tiercluster.node.store.entries.lookup import Lookup, Outcome, Query
 from tiercluster.node.store.entries.store import GRACE_S, EntryStore, Found, Keys, Unknown
-from tiercluster.node.store.tables.batches import (
+from tiercluster.node.store.tiers.entry import COLD, GONE, HOT
+from tiercluster.store.ranking import LAST, Rank, kept_tokens
+from tiercluster.tiermap import TierMap
+from tiercluster.values.serialization import PERSISTENT
+
+from .batches import (
     MANIFEST_BIT,
     ROW_BITS,
     ROW_MASK,
@@ -53,11 +58,7 @@ from tiercluster.node.store.tables.batches import (
     FoundLedger,
     SlotRows,
 )
-from tiercluster.node.store.tables.ledger_table import MAX_LAG_BYTES, MAX_PENDING_BYTES
-from tiercluster.node.store.tiers.entry import COLD, GONE, HOT
-from tiercluster.store.ranking import LAST, Rank, kept_tokens
-from tiercluster.tiermap import TierMap
-from tiercluster.values.serialization import PERSISTENT
+from .ledger_table import MAX_LAG_BYTES, MAX_PENDING_BYTES
 
 BATCH_S = 0.2  # between two commits for which nobody waits
 MAX_RESTING_BYTES = 2**16  # with more changes pending, a commit may soon be due for their size

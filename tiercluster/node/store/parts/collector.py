@@ -38,13 +38,13 @@ from tiercluster.errors import SerializationError
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.common.tasks import Steps, Task, ask
 from tiercluster.node.store.tables.missing import Missing
-from tiercluster.node.store.tables.part_table import LargeValue, PartTable
 from tiercluster.store.parts import Manifest, Part, lease_key, read_manifest
 from tiercluster.tiermap import Loss, NodeState
 from tiercluster.values.keys import Space
 from tiercluster.values.serialization import ENVELOPE, MANIFEST, unseal
 
 from .files import PartFiles
+from .part_table import LargeValue, PartTable
 from .replicator import Replicator
 
 ROUND_VALUES = 128  # in a sample, and checked at once

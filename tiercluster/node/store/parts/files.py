@@ -32,10 +32,11 @@ from tiercluster.node.failover.disk_activity import HUNG_S
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.store.entries.cold_queue import GIVEN_UP, TRANSFER_S, ColdQueue, ColdResult
 from tiercluster.node.store.entries.store import EntryStore
-from tiercluster.node.store.tables.part_table import HeldPart
 from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.store.parts import Part
 from tiercluster.tiermap import Loss
+
+from .part_table import HeldPart
 
 LONG_QUEUE_S = 1.0  # a result that is cheap to compute again does not join a longer queue
 DIRECTORY_S = 30.0  # how long a command waits for a silent disk, unless a request waits for it

@@ -20,12 +20,12 @@ from tiercluster.node.common.cold_messages import ColdMovePart, ColdPartDone
 from tiercluster.node.common.effects import Origin, Outbox, Release
 from tiercluster.node.common.jobs import Job
 from tiercluster.node.store.entries.lookup import until_of
-from tiercluster.node.store.tables.part_table import HeldPart, PartTable, room_for
 from tiercluster.store.parts import Manifest
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.serialization import envelope_head, unseal
 
 from .files import PartFiles
+from .part_table import HeldPart, PartTable, room_for
 
 FILE_S = 0.1  # the longest wait for one file; a little later, the client would repeat its request
 MAX_WAITING_BYTES = 2 * MAX_READ_BYTES  # of all answers that wait for files, and the kept values

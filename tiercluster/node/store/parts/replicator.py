@@ -51,12 +51,12 @@ from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.common.tasks import Steps, Task, ask
 from tiercluster.node.store.background import BackgroundBudget, end_of_rest, work_of
 from tiercluster.node.store.second_copies import SecondCopies, stops_with_disk
-from tiercluster.node.store.tables.part_table import HeldPart, LargeValue, PartTable, room_for
 from tiercluster.store.parts import Part, bytes_of
 from tiercluster.store.ranking import Amount
 from tiercluster.tiermap import Member, Tier
 
 from .files import PartFiles
+from .part_table import HeldPart, LargeValue, PartTable, room_for
 
 ROUND_PARTS = 64
 MARKED_PARTS = 512  # the parts queued as unverified in one turn, after a new map

@@ -36,13 +36,13 @@ from tiercluster.node.store.entries.accounts import Account
 from tiercluster.node.store.entries.store import NOBODYS, EntryStore
 from tiercluster.node.store.extra_copies import ExtraCopies
 from tiercluster.node.store.second_copies import is_new
-from tiercluster.node.store.tables.part_table import LargeValue, room_for
 from tiercluster.node.store.tiers.cold import NOT_TO_FOLLOW, highest_evicted
 from tiercluster.store.parts import Part
 from tiercluster.store.ranking import HUGE_SHARE, LAST, WORTH_FACTOR, Rank
 from tiercluster.tiermap import Loss
 
 from .collector import Collector
+from .part_table import LargeValue, room_for
 from .replicator import Replicator
 
 COLLECTOR_S = 0.5  # the longest that a writer waits for the collector

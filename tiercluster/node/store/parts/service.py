@@ -47,13 +47,13 @@ from tiercluster.node.store.entries.lookup import until_of
 from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.extra_copies import ExtraCopies
 from tiercluster.node.store.second_copies import SecondCopies
-from tiercluster.node.store.tables.part_table import HeldPart, LargeValue, room_for
 from tiercluster.node.store.tiers.cold import NOT_TO_FOLLOW
 from tiercluster.store.parts import PART_PIECES, RELAYED_PIECES, Part, bytes_of, read_part
 
 from .collector import Collector
 from .files import PartFiles
 from .inliner import Inliner
+from .part_table import HeldPart, LargeValue, room_for
 from .replicator import WRITER_S, Replicator, UsualHolders, work_of_part
 from .room import Room
 

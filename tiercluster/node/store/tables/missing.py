@@ -15,15 +15,15 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from math import inf
 
+from tiercluster.node.store.ledger.batches import ROW_BITS
+from tiercluster.node.store.ledger.worths import RowWorths, band_in, bytes_in
 from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.store.parts import Part
 from tiercluster.store.ranking import is_valuable
 from tiercluster.tiermap import Loss
 
-from .batches import ROW_BITS
 from .key_hashes import ALL_WORDS, TAG_BITS, KeyHashes
 from .packed_index import PackedIndex
-from .worths import RowWorths, band_in, bytes_in
 
 MAX_MISSING = 2**18  # parts, and evicted keys; further ones are not counted if they are lost
 BLAME_S = 5.0  # for which a copy is taken for the cause of evictions

@@ -11,8 +11,8 @@ from tiercluster.cluster.protocol.routing import SLOTS, holders, slot_of
 from tiercluster.node.common.effects import Answer, Origin, Outbox, Release, ToPeer
 from tiercluster.node.peers.replication.sender import ReplicationSender
 from tiercluster.node.store.entries.change_log import ChangeLog
+from tiercluster.node.store.ledger.ledger_table import LedgerTable
 from tiercluster.node.store.tables.key_hashes import KeyHashes
-from tiercluster.node.store.tables.ledger_table import LedgerTable
 from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.tiermap import Member, TierMap

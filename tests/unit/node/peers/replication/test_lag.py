@@ -27,7 +27,7 @@ from tiercluster.node.peers.replication.sender import SETTLE_S
 from tiercluster.node.peers.replication.stream import MESSAGE_LOGS, MESSAGE_OPS, Op
 from tiercluster.node.peers.replication.uncommitted_suffix import UncommittedSuffix
 from tiercluster.node.store.entries.change_log import MAX_CHANGES, MAX_EVENTS
-from tiercluster.node.store.tables.suspended import ANY_VERSION, MAX_PREFIXES
+from tiercluster.node.store.ledger.suspended import ANY_VERSION, MAX_PREFIXES
 from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.store.selectors import MAX_FILTER_BYTES, Selection
 from tiercluster.tiermap import NodeState

@@ -15,7 +15,7 @@ from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.effects import ToPeer
 from tiercluster.node.peers.replication.peering import LINGER_S
 from tiercluster.node.shard.engine import ShardEngine
-from tiercluster.node.store.tables.suspended import Baseline
+from tiercluster.node.store.ledger.suspended import Baseline
 from tiercluster.node.store.tiers.entry import NEVER, UNCHECKED
 from tiercluster.tiermap import MapState, Member
 from tiercluster.values.serialization import PERSISTENT

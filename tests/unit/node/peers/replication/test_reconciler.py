@@ -25,8 +25,8 @@ from tiercluster.node.common.effects import ToPeer
 from tiercluster.node.peers.replication import backfill, intake, reconciler
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries.reads import MAX_SLOW_READS, SAMPLED_READS, RecentReads
+from tiercluster.node.store.ledger.worths import hits_in
 from tiercluster.node.store.second_copies import SHORT_OUTAGE_S
-from tiercluster.node.store.tables.worths import hits_in
 from tiercluster.node.store.tiers.entry import GONE
 from tiercluster.tiermap import AdminState, Health, NodeState, Tier
 from tiercluster.values.serialization import PERSISTENT

@@ -9,7 +9,7 @@ import pytest
 from tests.unit.node.engines_world import Cluster
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.settings import MiB
-from tiercluster.node.store.tables.ledger_table import address_of
+from tiercluster.node.store.ledger.ledger_table import address_of
 from tiercluster.tiermap import NodeState
 
 from .persistent_values import HOUR, SIZE, named, total, write

@@ -10,8 +10,8 @@ from tests.unit.node.shard_world import key
 from tiercluster.cluster.protocol.messages import Departure
 from tiercluster.node.store.entries import change_log
 from tiercluster.node.store.entries.change_log import MAX_CHANGES, MAX_EVENTS, ChangeLog, SlotLog
+from tiercluster.node.store.ledger.suspended import MAX_PREFIXES, Baseline, Changes, Suspension
 from tiercluster.node.store.tables.key_hashes import KeyHashes
-from tiercluster.node.store.tables.suspended import MAX_PREFIXES, Baseline, Changes, Suspension
 from tiercluster.values.keys import namespaced_key
 
 HASHES = KeyHashes()

@@ -29,8 +29,7 @@ from tiercluster.node.common.messages import StopServing, StoreClosed, TierTripp
 from tiercluster.node.failover.disk_activity import LAST_COPY_FACTOR, LONGEST_S
 from tiercluster.node.settings import MiB
 from tiercluster.node.shard.events import Requested
-from tiercluster.node.store.ledger import writer
-from tiercluster.node.store.tables import ledger_table
+from tiercluster.node.store.ledger import ledger_table, writer
 from tiercluster.tiermap import NodeStopping, Tier
 from tiercluster.values.keys import Space
 from tiercluster.values.serialization import PERSISTENT, cost_flags

@@ -9,7 +9,7 @@ import pytest
 from tiercluster.node.common.cold_messages import ColdCommit
 from tiercluster.node.store import background
 from tiercluster.node.store.ledger import writer
-from tiercluster.node.store.tables.batches import Commit
+from tiercluster.node.store.ledger.batches import Commit
 from tiercluster.tiermap import Tier
 
 from .world import Node

@@ -9,7 +9,7 @@ from tiercluster.cluster.protocol.messages import Delete, DeletePrefix
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.peers.replication.receiver import ReplicationReceiver
 from tiercluster.node.store.ledger import restorer
-from tiercluster.node.store.tables.suspended import Baseline
+from tiercluster.node.store.ledger.suspended import Baseline
 from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.store.selectors import Selection
 

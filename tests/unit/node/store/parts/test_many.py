@@ -12,7 +12,7 @@ from tiercluster.cluster.protocol.messages import MovePart
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.parts import collector, replicator
 from tiercluster.node.store.parts.collector import Collector
-from tiercluster.node.store.tables.part_table import PartTable, SavedParts
+from tiercluster.node.store.parts.part_table import PartTable, SavedParts
 from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.store.parts import Part
 

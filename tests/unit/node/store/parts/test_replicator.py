@@ -18,10 +18,9 @@ from tiercluster.cluster.protocol.messages import Kind
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.background import MAX_REST_S, MIN_SHARE, QUIET_S
-from tiercluster.node.store.parts import replicator
+from tiercluster.node.store.parts import part_table, replicator
 from tiercluster.node.store.parts.files import ABANDONED_S
 from tiercluster.node.store.parts.service import ChannelOffer
-from tiercluster.node.store.tables import part_table
 from tiercluster.tiermap import (
     Drain,
     DrainStalled,

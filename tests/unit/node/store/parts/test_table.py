@@ -11,17 +11,17 @@ from tiercluster.cluster.protocol.messages import MAX_FOUND_PARTS, Evicts, PartS
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.extra_copies import ExtraCopies
 from tiercluster.node.store.parts import room
-from tiercluster.node.store.parts.room import COLLECTOR_S, Room
-from tiercluster.node.store.second_copies import SecondCopies
-from tiercluster.node.store.tables.key_hashes import KeyHashes
-from tiercluster.node.store.tables.missing import Missing
-from tiercluster.node.store.tables.part_table import (
+from tiercluster.node.store.parts.part_table import (
     MAX_TOMBSTONES,
     WRITER_S,
     PartTable,
     SavedParts,
     room_for,
 )
+from tiercluster.node.store.parts.room import COLLECTOR_S, Room
+from tiercluster.node.store.second_copies import SecondCopies
+from tiercluster.node.store.tables.key_hashes import KeyHashes
+from tiercluster.node.store.tables.missing import Missing
 from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.store.parts import Part
 from tiercluster.store.ranking import MAX_HITS

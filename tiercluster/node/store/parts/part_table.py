@@ -24,6 +24,7 @@ from operator import attrgetter
 from xxhash import xxh32_intdigest
 
 from tiercluster.cluster.protocol.messages import TRUSTED
+from tiercluster.node.store.ledger.batches import PartPages, PartRow, in_pages, rows_in
 from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.store.part_files import file_bytes
 from tiercluster.store.parts import Part, bytes_of, manifest_in, read_part
@@ -38,8 +39,6 @@ from tiercluster.store.ranking import (
     is_valuable,
 )
 from tiercluster.values.keys import scope_of
-
-from .batches import PartPages, PartRow, in_pages, rows_in
 
 ROW_BYTES = 1200  # of memory for a part and its value
 # A part counts as at least this share of a piece, so that the disk's size limits the table's.

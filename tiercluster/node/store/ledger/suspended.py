@@ -19,12 +19,12 @@ from operator import eq
 from statistics import median_high
 from typing import NamedTuple
 
+from tiercluster.node.store.tables.key_hashes import fingerprint, namespace_of
+from tiercluster.node.store.tables.packed_index import ADDRESS_BITS, Leaf
 from tiercluster.node.store.tiers.entry import UNCHECKED
 from tiercluster.store.selectors import any_selects, prefix_of, selects
 
 from .batches import ROW_MASK
-from .key_hashes import fingerprint, namespace_of
-from .packed_index import ADDRESS_BITS, Leaf
 
 ANY_VERSION = 2**63 - 1  # in `Changes.prefixes`: any key with that prefix may have changed
 MAX_PREFIXES = 64  # that are remembered for one slot

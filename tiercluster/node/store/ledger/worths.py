@@ -16,6 +16,7 @@ from collections.abc import Iterable, Iterator
 from functools import cache
 
 from tiercluster.node.common.blocks import Record
+from tiercluster.node.store.tables.packed_index import SIZES, size_of
 from tiercluster.store.ranking import (
     MAX_HITS,
     PRECIOUS_S,
@@ -30,7 +31,6 @@ from tiercluster.values.keys import is_token
 from tiercluster.values.serialization import COST, COST_SHIFT, COSTS_S, is_manifest
 
 from .batches import MANIFEST_BIT, ROW_BITS, ROW_MASK, WORTH_BITS
-from .packed_index import SIZES, size_of
 
 ROW_BYTES = 9  # includes the arrays' spare capacity
 MAX_WORTH = 0xFFFF

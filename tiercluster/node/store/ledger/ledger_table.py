@@ -26,6 +26,9 @@ from math import ceil
 
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.common.blocks import MAX_ENTRIES, Record
+from tiercluster.node.store.tables.key_hashes import ALL_WORDS, KeyHashes
+from tiercluster.node.store.tables.missing import Missing
+from tiercluster.node.store.tables.packed_index import Leaf, PackedIndex, size_of
 from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.node.store.tiers.entry import COLD, UNCHECKED
 from tiercluster.node.store.tiers.warm import Numbers
@@ -36,9 +39,6 @@ from tiercluster.values.keys import is_bookkeeping, is_token
 from tiercluster.values.serialization import is_manifest
 
 from .batches import CHECKED_BYTES, MANIFEST_BIT, ROW_BITS, ROW_MASK, FoundLedger, Put, SlotRows
-from .key_hashes import ALL_WORDS, KeyHashes
-from .missing import Missing
-from .packed_index import Leaf, PackedIndex, size_of
 from .suspended import Baseline, Changes, Suspension
 from .worths import ROW_BYTES, RowWorths, gain_in, hits_in, with_hits, worth_of
 
