@@ -16,7 +16,7 @@ import sys
 from pathlib import Path
 from tiercluster.cli.lab.demo import disk as demo_disk
 from tiercluster.node.common.failures import Failure
-from tiercluster.node.cold.store import ColdStore
+from tiercluster.node.cold.cold_store import ColdStore
 from tiercluster.node.store.tiers.injected_faults import Faults
 
 where, make = Path(sys.argv[1]), sys.argv[2]

@@ -31,7 +31,7 @@ from tests.harness.persistence import persistence
 from tests.harness.process import WAIT_TIMEOUT_S, environment, python_output
 from tiercluster import AsyncClient, Client
 from tiercluster.cli.main import COMMANDS, cli
-from tiercluster.embedded.store import EmbeddedStore
+from tiercluster.embedded.embedded_store import EmbeddedStore
 from tiercluster.errors import Unavailable
 from tiercluster.store import local_directory
 from tiercluster.store.local_directory import LocalDirectory

@@ -190,7 +190,7 @@ def _find_local(given: Path | None, *, creates: bool) -> Path:
     Raises:
         Stop: The directory has no cache, and ``creates`` is false. The path is probably mistyped.
     """
-    from tiercluster.embedded.store import EmbeddedStore  # noqa: PLC0415 - too slow for --help
+    from tiercluster.embedded.embedded_store import EmbeddedStore  # noqa: PLC0415 - too slow for --help
 
     directory = EmbeddedStore.of(given).directory
     if not creates and not os.path.lexists(directory.name):

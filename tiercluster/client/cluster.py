@@ -12,6 +12,7 @@ from typing import Any
 
 from tiercluster.calls.api import Api
 from tiercluster.calls.results import Placement, TierStatus
+from tiercluster.cluster.cluster_store import ClusterStore
 from tiercluster.cluster.net.curve_keys import load_client_keys
 from tiercluster.cluster.protocol.codec import decode_plain
 from tiercluster.cluster.protocol.messages import (
@@ -27,7 +28,6 @@ from tiercluster.cluster.protocol.routing import SlotRoute, holders
 from tiercluster.cluster.seeds import seeds_of
 from tiercluster.cluster.session.operations import MapOp, NodeOp, fetch_map
 from tiercluster.cluster.session.session import Pool, Session
-from tiercluster.cluster.store import ClusterStore
 from tiercluster.common.clock import monotonic
 from tiercluster.common.units import Duration
 from tiercluster.errors import ProtocolError, TierclusterError, Unavailable

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, Any, Unpack
 
-from tiercluster.embedded.store import EmbeddedStore
+from tiercluster.embedded.embedded_store import EmbeddedStore
 
 from .client import Client
 from .setup import LocalOptions, api_of, runner_of

@@ -11,7 +11,7 @@ from tiercluster import Client, local
 from tiercluster.calls.local_secret import LocalSecret
 from tiercluster.client.setup import api_of, with_codec
 from tiercluster.common.credentials import hmac_key_in
-from tiercluster.embedded.store import EmbeddedStore
+from tiercluster.embedded.embedded_store import EmbeddedStore
 from tiercluster.errors import SerializationError
 from tiercluster.store.local_directory import LocalDirectory
 from tiercluster.store.options import arguments_of_url

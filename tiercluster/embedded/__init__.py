@@ -1,6 +1,6 @@
 """The store of `tiercluster.local`: SQLite and files, used directly by the caller's process.
 
-    store.py       `EmbeddedStore`: the entry point of this package
+    embedded_store.py   `EmbeddedStore`: the entry point of this package
     connection.py, event_loop.py   its connections, for threads and for asyncio
     verbs.py       what each operation does to the entries
     transfers.py   large values on their way to and from their files

@@ -40,8 +40,8 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.common import codec
 from tiercluster.common.codec import Unsigned
+from tiercluster.node.cold.cold_store import ColdStore
 from tiercluster.node.cold.marker import MARKER_NAME
-from tiercluster.node.cold.store import ColdStore
 from tiercluster.node.common.blocks import Packer, Record
 from tiercluster.node.common.messages import ConsensusReport, ShardStats, TierStats
 from tiercluster.node.monitoring.node_view import NodeView

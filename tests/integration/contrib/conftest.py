@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tiercluster.client import setup
-from tiercluster.cluster import store
+from tiercluster.cluster import cluster_store
 from tiercluster.cluster.session import event_loop
 from tiercluster.testing import Cluster
 
@@ -35,7 +35,7 @@ def _closes_connections(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         return made
 
     monkeypatch.setattr("tiercluster.client.sharing._groups", {})  # earlier ones were closed here
-    pools, loops = all_made(store, "Pool"), all_made(event_loop, "Loops")
+    pools, loops = all_made(cluster_store, "Pool"), all_made(event_loop, "Loops")
     retriers = all_made(setup, "DeleteRetrier")
     yield
     for one in (*pools, *loops):

@@ -15,7 +15,7 @@ from tiercluster.node.common.failures import Failure
 from tiercluster.node.control.replica_health import REST_S
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.entries import change_log
-from tiercluster.node.store.entries.store import EntryStore, Found
+from tiercluster.node.store.entries.entry_store import EntryStore, Found
 from tiercluster.node.store.ledger.ledger_table import address_of, id_at
 from tiercluster.node.store.tables.key_hashes import ALL_WORDS
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, UNCHECKED, WARM

@@ -30,7 +30,7 @@ from tiercluster.node.common.cold_messages import ColdCommand, ColdRead, ColdWri
 from tiercluster.node.common.messages import TierTripped
 from tiercluster.node.peers.membership.slots import SlotState
 from tiercluster.node.shard.requests import DATA
-from tiercluster.node.store.entries.store import NOBODYS
+from tiercluster.node.store.entries.entry_store import NOBODYS
 from tiercluster.node.store.tiers.entry import REMOTE
 from tiercluster.store.operations import DeleteOp, GetOp, IncrOp, PeekOp, StoreOp, TouchOp
 from tiercluster.tiermap import (

@@ -11,7 +11,7 @@ from collections.abc import Collection
 from enum import Enum
 from itertools import compress
 
-from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.entries.entry_store import EntryStore
 
 from .promises import Violation
 

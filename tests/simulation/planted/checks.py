@@ -15,7 +15,7 @@ from tiercluster.node.peers.replication.sender import ReplicationSender
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.shard.requests import PASS, RequestGate
 from tiercluster.node.store.entries import verbs
-from tiercluster.node.store.entries.store import NOBODYS, EntryStore
+from tiercluster.node.store.entries.entry_store import NOBODYS, EntryStore
 from tiercluster.node.store.entries.verbs import Gathering, Verbs
 from tiercluster.tiermap import apply, decode_command
 

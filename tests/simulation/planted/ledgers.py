@@ -16,7 +16,7 @@ from tiercluster.node.control.resumption import Resumption
 from tiercluster.node.maintenance.restart import Startup
 from tiercluster.node.peers.replication.barriers import Barriers
 from tiercluster.node.peers.replication.replica_state import ReplicaState
-from tiercluster.node.store.entries.store import OUT, EntryStore
+from tiercluster.node.store.entries.entry_store import OUT, EntryStore
 from tiercluster.node.store.entries.walk import Walk
 from tiercluster.node.store.ledger import writer
 from tiercluster.node.store.ledger.ledger_table import LedgerTable

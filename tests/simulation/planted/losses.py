@@ -10,7 +10,7 @@ from tiercluster.cluster.protocol import routing
 from tiercluster.cluster.protocol.messages import OK, Flags
 from tiercluster.node.peers.replication import replica_reads
 from tiercluster.node.store.entries.completeness import Completeness
-from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.sweep import Purge
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.entries.verbs import Verbs

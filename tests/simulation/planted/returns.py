@@ -10,7 +10,7 @@ from tests.simulation.checkers.copies import LEFT_OVER, OLDER
 from tests.simulation.checkers.misses import COMPLETE
 from tests.simulation.worlds.plan import MANY, numbered_keys
 from tiercluster.node.peers.replication.receiver import ReplicationReceiver
-from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.tables.key_hashes import ALL_WORDS
 from tiercluster.node.store.tables.packed_index import PackedIndex
 from tiercluster.node.store.tiers.entry import NEVER, UNCHECKED

@@ -24,7 +24,7 @@ from tests.simulation.models.node_model import WALL
 from tests.simulation.models.scripts import CALL_S, Scripts, Traced
 from tiercluster.calls import gate, holds, scans, unconfirmed
 from tiercluster.calls.api import Api
-from tiercluster.cluster.store import PERSIST_FROM_S
+from tiercluster.cluster.cluster_store import PERSIST_FROM_S
 from tiercluster.common.stopwatch import Stopwatch
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.calls import cached_calls, explanations, results, single_flight

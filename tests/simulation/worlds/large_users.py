@@ -25,7 +25,7 @@ from tests.simulation.models.network import Network
 from tests.simulation.models.node_model import SimNode
 from tests.simulation.models.scripts import CALL_S, Scripts, Traced
 from tiercluster.calls import api, files, scans
-from tiercluster.cluster import store as cluster_store
+from tiercluster.cluster import cluster_store
 from tiercluster.cluster.large import download, transfer, upload
 from tiercluster.cluster.protocol.messages import MovePart
 from tiercluster.errors import TierclusterError

@@ -35,7 +35,7 @@ from tiercluster.node.maintenance import restart
 from tiercluster.node.peers.membership.timeout_multiplier import MANY
 from tiercluster.node.peers.replication import backfill, intake
 from tiercluster.node.store import second_copies
-from tiercluster.node.store.entries import accounts, change_log, store
+from tiercluster.node.store.entries import accounts, change_log, entry_store
 from tiercluster.node.store.ledger import writer
 from tiercluster.node.store.ledger.writer import MAX_HELD
 from tiercluster.store import key_slots
@@ -261,7 +261,7 @@ class World:
             stack.enter_context(patch.object(disk_placement, "UNPLACE_AFTER_S", UNPLACE_AFTER_S))
             stack.enter_context(patch.object(replica_health, "MAX_IN_SYNC_AFTER_S", IN_SYNC_S))
             stack.enter_context(patch.object(recovery, "SHRINK_QUIET_S", OVERRUN_S))
-            stack.enter_context(patch.object(store, "SHRUNK_S", OVERRUN_S))
+            stack.enter_context(patch.object(entry_store, "SHRUNK_S", OVERRUN_S))
             if self.plan.has_users:
                 stack.enter_context(small_caps(self.checkers.reached))
             stack.enter_context(patch.object(accounts, "MIN_SLACK_BYTES", SLACK_BYTES))
@@ -278,9 +278,9 @@ class World:
             stack.enter_context(patch.object(claims, "chance", self.loop.random))
             if self.plan.has_parts:
                 stack.enter_context(scaled_down(self.loop))
-                stack.enter_context(patch.object(store, "NO_ROOM_S", OVERRUN_S))
+                stack.enter_context(patch.object(entry_store, "NO_ROOM_S", OVERRUN_S))
             if self.plan.has_surges and not self.plan.is_spacious:
-                stack.enter_context(patch.object(store, "NO_ROOM_S", OVERRUN_S))
+                stack.enter_context(patch.object(entry_store, "NO_ROOM_S", OVERRUN_S))
             yield
 
     def _users(self) -> Users | None:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from tiercluster.cluster.cluster_store import ClusterStore
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.cluster.store import ClusterStore
 from tiercluster.tiermap import TierMap
 
 

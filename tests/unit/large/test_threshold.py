@@ -12,7 +12,7 @@ from tests.harness.memory_cluster import failed
 from tests.harness.memory_node import Memory, calls
 from tests.harness.memory_parts import PIECE, Make, Nodes, is_write, keep_disks_busy, value
 from tiercluster.calls.files import open_file
-from tiercluster.cluster import store
+from tiercluster.cluster import cluster_store
 from tiercluster.cluster.large.transfer import MAX_UPLOADS, STALLED_S
 from tiercluster.cluster.large.upload import COPIED_POLL_S, DISK_WAIT_S
 from tiercluster.cluster.protocol.round_trip import RoundTrip
@@ -27,8 +27,8 @@ MEDIUM = value(1, PIECE + 1)
 
 @pytest.fixture
 def node(make: Make, monkeypatch: pytest.MonkeyPatch) -> Nodes:
-    monkeypatch.setattr(store.ClusterStore, "file_bytes", PIECE)
-    monkeypatch.setattr(store, "MAX_VOLATILE_BYTES", 4 * PIECE)
+    monkeypatch.setattr(cluster_store.ClusterStore, "file_bytes", PIECE)
+    monkeypatch.setattr(cluster_store, "MAX_VOLATILE_BYTES", 4 * PIECE)
     return make(replicas=1, nodes=1)
 
 

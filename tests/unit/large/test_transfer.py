@@ -20,7 +20,7 @@ from tests.harness.memory_cluster import failed
 from tests.harness.memory_node import calls
 from tests.harness.memory_parts import PARTS, PIECE, SOON_S, Make, Nodes, is_read, is_write, value
 from tiercluster.calls import files, scans
-from tiercluster.cluster import store as cluster_store
+from tiercluster.cluster import cluster_store
 from tiercluster.cluster.large import upload
 from tiercluster.cluster.large.tickets import MAX_DETOURS, Detours
 from tiercluster.cluster.large.transfer import MAX_QUEUED_S, MAX_UPLOADS, SLICE_S
@@ -39,8 +39,8 @@ from tiercluster.node.common.cold_messages import MAX_TRANSFERS
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.failover.disk_activity import DiskActivity
 from tiercluster.node.settings import MiB
-from tiercluster.node.store.entries import store
-from tiercluster.node.store.entries.store import GRACE_S
+from tiercluster.node.store.entries import entry_store
+from tiercluster.node.store.entries.entry_store import GRACE_S
 from tiercluster.node.store.ledger.writer import SWEEP_S
 from tiercluster.node.store.parts import collector, service
 from tiercluster.node.store.parts.part_table import SavedParts
@@ -320,7 +320,7 @@ def test_a_value_is_written_and_read_beside_a_disk_that_is_out(three: Nodes) -> 
 def test_a_node_without_a_disk_is_backfilled_with_the_small_values_once(
     three: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(store, "NO_ROOM_S", 0.1)
+    monkeypatch.setattr(entry_store, "NO_ROOM_S", 0.1)
     monkeypatch.setattr("tiercluster.node.store.background.PORTION", 8)
     small = {f"small{number}": number for number in range(150)}
     three.run(three.api.set_many(small, None))

@@ -20,8 +20,8 @@ from tests.harness.projects import Project
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client, local
 from tiercluster.calls import unconfirmed
+from tiercluster.cluster.cluster_store import ClusterStore
 from tiercluster.cluster.protocol.messages import Kind
-from tiercluster.cluster.store import ClusterStore
 from tiercluster.common.recent import Recent
 from tiercluster.errors import NotRemembered, Unavailable
 from tiercluster.memoize.code import origins

@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 from tests.harness.seeds import seeds
-from tiercluster.node.cold.store import ColdStore, Opened
+from tiercluster.node.cold.cold_store import ColdStore, Opened
 from tiercluster.node.common.failures import Failure
 from tiercluster.node.store.tiers.injected_faults import Faults
 

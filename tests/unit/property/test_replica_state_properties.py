@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from tiercluster.cluster.protocol.routing import Choices, holders
 from tiercluster.node.peers.replication.replica_state import ReplicaState
-from tiercluster.node.store.entries.store import NOBODYS
+from tiercluster.node.store.entries.entry_store import NOBODYS
 from tiercluster.tiermap import TierMap
 
 from .copy_maps import STEPS, Step, begun

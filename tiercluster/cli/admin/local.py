@@ -16,7 +16,7 @@ from tiercluster.cli.options import deadline_flag, json_flag, reach_cache
 from tiercluster.cli.rendering import print_json
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.common.units import short_size
-from tiercluster.embedded.store import EmbeddedStore, Usage
+from tiercluster.embedded.embedded_store import EmbeddedStore, Usage
 from tiercluster.errors import TierclusterError
 from tiercluster.store.steps import Procedure
 

@@ -57,10 +57,10 @@ from tiercluster.node.store.ledger.batches import Commit
 from tiercluster.node.store.tiers.injected_faults import FaultPlan, Faults
 
 from .activity import ActivityReporter, Work
+from .cold_store import ColdStore
 from .frames import ColdFrameReader, Message, decode, encode, send
 from .parts import PartWorkers
 from .space import SpaceGauge
-from .store import ColdStore
 
 CHECK_S = 0.5  # between two checks of the directory
 NAP_S = 0.05  # how often an injected delay checks whether its fault has ended

@@ -17,7 +17,7 @@ from typing import NamedTuple
 import cbor2
 
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.ledger.batches import FoundLedger, SlotRows
 from tiercluster.node.store.tiers.entry import GONE
 from tiercluster.store.parts import read_part

@@ -38,7 +38,7 @@ from tiercluster.node.peers.replication.sender import ReplicationSender
 from tiercluster.node.store.background import BackgroundBudget, work_of
 from tiercluster.node.store.entries.block_writer import BlockWriter
 from tiercluster.node.store.entries.cold_queue import ColdQueue, ColdResult
-from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.parts.replicator import Replicator
 from tiercluster.node.store.tiers.entry import COLD, HOT, WARM

@@ -72,7 +72,7 @@ from tiercluster.node.store.entries.cold_queue import (
     ColdQueue,
     ColdResult,
 )
-from tiercluster.node.store.entries.store import NOBODYS, EntryStore
+from tiercluster.node.store.entries.entry_store import NOBODYS, EntryStore
 from tiercluster.node.store.entries.sweep import ExpirySweep
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.ledger.batches import FoundLedger

@@ -25,7 +25,7 @@ from tiercluster.node.common.wall_clock import Stamp, WallClock
 from tiercluster.node.peers.replication.stream import Op
 from tiercluster.node.peers.replication.uncommitted_suffix import Change
 from tiercluster.node.store.entries.clears import Mark
-from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.ledger.batches import FoundLedger, PartPages
 from tiercluster.node.store.ledger.suspended import Changes, PlainChanges
 from tiercluster.node.store.parts.part_table import SavedParts

@@ -71,9 +71,9 @@ from tiercluster.node.store.background import BackgroundBudget
 from tiercluster.node.store.entries.block_reads import BlockReads
 from tiercluster.node.store.entries.block_writer import BlockWriter
 from tiercluster.node.store.entries.cold_queue import ColdQueue
+from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.lookup import Lookup
 from tiercluster.node.store.entries.reads import ReadCounts
-from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.entries.sweep import ExpirySweep, Purge
 from tiercluster.node.store.entries.tiering import SecondChance, Tiering
 from tiercluster.node.store.entries.verbs import Verbs

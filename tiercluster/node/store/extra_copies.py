@@ -17,7 +17,7 @@ from collections.abc import Callable
 from functools import cache
 
 from tiercluster.cluster.large.placement import slot_of_part
-from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.ledger.batches import MANIFEST_BIT
 from tiercluster.node.store.ledger.worths import band_in, bytes_in
 from tiercluster.node.store.parts.part_table import room_for

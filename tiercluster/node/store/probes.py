@@ -22,7 +22,7 @@ from tiercluster.node.failover.recovery_table import TRIPS_AT_ONCE, Strategy
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.store.entries.block_writer import trim
 from tiercluster.node.store.entries.cold_queue import SYNC_S, ColdQueue, ColdResult, Finish
-from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.ledger.writer import LedgerWriter
 from tiercluster.node.store.tiers.entry import COLD, HOT, NEVER
 from tiercluster.node.store.tiers.hot import HotTier

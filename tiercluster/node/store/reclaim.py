@@ -19,7 +19,7 @@ from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.tasks import Steps, Task
 
 from .entries.block_writer import BlockWriter
-from .entries.store import EntryStore
+from .entries.entry_store import EntryStore
 from .entries.tiering import SecondChance
 from .ledger.writer import LedgerWriter
 from .parts.service import PartService

@@ -37,7 +37,7 @@ from tiercluster.node.common.tasks import Done, Steps, Task
 from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.node.store.background import Lane, step_of, work_of
 from tiercluster.node.store.entries.cold_queue import ColdQueue, ColdResult
-from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.parts.files import DIRECTORY_S, PartFiles
 from tiercluster.node.store.parts.part_table import HeldPart
 from tiercluster.node.store.tables.key_hashes import ALL_WORDS

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from statistics import fmean
 
-from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.tables.packed_index import SIZES, Leaf
 from tiercluster.node.store.tiers.entry import OVERHEAD_BYTES
 

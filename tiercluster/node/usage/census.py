@@ -30,7 +30,7 @@ from tiercluster.node.common.jobs import Job
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.entries.block_reads import BlockReads, Reading
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
-from tiercluster.node.store.entries.store import EntryStore, Fetched, NeedsFetch
+from tiercluster.node.store.entries.entry_store import EntryStore, Fetched, NeedsFetch
 from tiercluster.node.store.ledger.batches import ROW_BITS
 from tiercluster.node.store.ledger.ledger_table import address_of
 from tiercluster.node.store.parts.part_table import LargeValue

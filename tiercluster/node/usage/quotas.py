@@ -37,8 +37,8 @@ from tiercluster.node.store.entries.accounts import (
     SPARED_SHARE,
     Account,
 )
+from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.retention import pinned_for
-from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.entries.walk import END, Listing, Walk
 from tiercluster.node.store.ledger.batches import ROW_BITS, ROW_MASK
 from tiercluster.node.store.ledger.ledger_table import address_of

@@ -10,8 +10,8 @@ from dataclasses import asdict
 import zmq
 
 from tiercluster.calls.api import Api, Swallowed
+from tiercluster.cluster.cluster_store import ClusterStore
 from tiercluster.cluster.net.curve_keys import CurveKeys
-from tiercluster.cluster.store import ClusterStore
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.catalog.listings import Listing

@@ -14,7 +14,7 @@ import math
 from collections.abc import Callable, Iterator
 
 from tiercluster.node.store.entries.defrag import defragment
-from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.entries.entry_store import EntryStore
 
 FACTOR = 1.15  # times hot and warm: their memory without fragmentation; the fixed part is measured
 SLACK_BYTES = 4 * 2**20  # for what a node allocates after its start, whatever it holds

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tiercluster.node.cold.store import ColdStore, Opened
+from tiercluster.node.cold.cold_store import ColdStore, Opened
 from tiercluster.node.store.tiers.injected_faults import Faults
 
 

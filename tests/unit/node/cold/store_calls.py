@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tiercluster.node.cold.store import ColdStore
+from tiercluster.node.cold.cold_store import ColdStore
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.store.tiers.injected_faults import Faults
 

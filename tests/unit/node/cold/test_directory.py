@@ -11,6 +11,7 @@ from unittest.mock import DEFAULT, patch
 import pytest
 
 from tiercluster.common.files import replace_file
+from tiercluster.node.cold.cold_store import ColdStore, Opened
 from tiercluster.node.cold.directory import (
     LABEL,
     MAX_MEMBER_BYTES,
@@ -19,7 +20,6 @@ from tiercluster.node.cold.directory import (
     ColdDirectory,
     check_member,
 )
-from tiercluster.node.cold.store import ColdStore, Opened
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.store.tiers.injected_faults import Faults
 

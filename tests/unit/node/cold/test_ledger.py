@@ -17,8 +17,8 @@ import psutil
 import pytest
 
 from tiercluster.node.cold import ledger, marker
+from tiercluster.node.cold.cold_store import ColdStore, Opened
 from tiercluster.node.cold.directory import LEDGER
-from tiercluster.node.cold.store import ColdStore, Opened
 from tiercluster.node.common.blocks import Packer, Record, record_of
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.store.ledger.batches import Commit, Committed, Put, rows_in

@@ -14,7 +14,7 @@ from unittest.mock import Mock
 import pytest
 
 from tests.harness.mounts import Ext4Disk, fill, mount_tmpfs
-from tiercluster.node.cold.store import ColdStore, Opened
+from tiercluster.node.cold.cold_store import ColdStore, Opened
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.store.tiers.injected_faults import FaultPlan, Faults
 
@@ -300,7 +300,7 @@ def test_a_probe_is_timed_like_a_write_and_a_read_which_wait_for_no_sync(
         clock.now += seconds
         return call(*arguments)
 
-    monkeypatch.setattr("tiercluster.node.cold.store.monotonic", lambda: clock.now)
+    monkeypatch.setattr("tiercluster.node.cold.cold_store.monotonic", lambda: clock.now)
     for name, seconds in (("pwrite", 1.0), ("pread", 2.0), ("fsync", 80.0)):
         monkeypatch.setattr(os, name, partial(slow, getattr(os, name), seconds))
     store.close()

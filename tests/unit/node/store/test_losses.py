@@ -15,7 +15,7 @@ from tiercluster.node.control.loss_reports import PAUSE_S, LossReports
 from tiercluster.node.monitoring.health.view import View
 from tiercluster.node.settings import MiB
 from tiercluster.node.store import losses
-from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.ledger.suspended import Baseline
 from tiercluster.node.store.tables import missing
 from tiercluster.node.store.tiers.entry import COLD

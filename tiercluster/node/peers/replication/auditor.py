@@ -18,7 +18,7 @@ from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
-from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.tiers.entry import Entry
 
 from .replica_state import ReplicaState

@@ -29,8 +29,7 @@ from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.store.background import QUIET_S, BackgroundBudget, Step, step_of, work_of
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
-from tiercluster.node.store.entries.lookup import Lookup, Outcome, Query
-from tiercluster.node.store.entries.store import (
+from tiercluster.node.store.entries.entry_store import (
     LATER,
     OUT,
     EntryStore,
@@ -39,6 +38,7 @@ from tiercluster.node.store.entries.store import (
     Keys,
     Unknown,
 )
+from tiercluster.node.store.entries.lookup import Lookup, Outcome, Query
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.entries.walk import END, Listing, Walk
 from tiercluster.node.store.tables.key_hashes import WORD_BITS

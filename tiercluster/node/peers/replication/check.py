@@ -30,8 +30,8 @@ from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.common.effects import Answer, Origin, Outbox
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
+from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.lookup import NOT_NOW
-from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.entries.versions import Versions, spans
 from tiercluster.node.store.entries.walk import END
 from tiercluster.node.store.tables.key_hashes import WORD_BITS

@@ -20,7 +20,7 @@ from typing import NamedTuple
 from tiercluster.cluster.protocol.messages import Evicts, OfferRows, RowState
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.map_view import MapView
-from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.ledger.worths import band_in, bytes_in, hits_in, worth_of
 from tiercluster.node.store.second_copies import SHORT_OUTAGE_S, SecondCopies

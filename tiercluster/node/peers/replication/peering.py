@@ -30,7 +30,7 @@ from tiercluster.cluster.protocol.routing import (
 from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.store.entries.change_log import SlotLog
-from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.ledger.suspended import Baseline, Changes
 from tiercluster.tiermap import TierMap, has_working_disk
 

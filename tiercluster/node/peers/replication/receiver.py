@@ -54,7 +54,7 @@ from tiercluster.node.store.changes import (
     read_idempotency_key,
     sets_in,
 )
-from tiercluster.node.store.entries.store import NOBODYS, EntryStore
+from tiercluster.node.store.entries.entry_store import NOBODYS, EntryStore
 from tiercluster.node.store.entries.sweep import Purge
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.entries.verbs import integer_of

@@ -50,8 +50,8 @@ from tiercluster.node.common.tasks import Steps, Task, ask
 from tiercluster.node.store.background import BackgroundBudget, work_of
 from tiercluster.node.store.entries.block_reads import BlockReads, Reading
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
+from tiercluster.node.store.entries.entry_store import EntryStore, Fetched, Keys, NeedsFetch
 from tiercluster.node.store.entries.reads import RecentReads
-from tiercluster.node.store.entries.store import EntryStore, Fetched, Keys, NeedsFetch
 from tiercluster.node.store.ledger.batches import ROW_BITS, ROW_MASK
 from tiercluster.node.store.ledger.ledger_table import address_of
 from tiercluster.node.store.ledger.worths import band_in, bytes_in, hits_in, with_hits

@@ -39,8 +39,8 @@ from tiercluster.node.store.background import BackgroundBudget, work_of
 from tiercluster.node.store.entries.block_reads import PORTION_BYTES
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.completeness import Completeness
+from tiercluster.node.store.entries.entry_store import FAILED, LATER, Found, Keys
 from tiercluster.node.store.entries.lookup import NOT_NOW, Listed, Lookup, Outcome, Query
-from tiercluster.node.store.entries.store import FAILED, LATER, Found, Keys
 from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.entries.verbs import Gathering
 from tiercluster.node.store.entries.walk import END, PAGE, Listing, Walk

@@ -38,7 +38,7 @@ from tiercluster.cluster.protocol.routing import (
 )
 from tiercluster.node.common.invariants import InvariantError, require
 from tiercluster.node.store.entries.completeness import Completeness
-from tiercluster.node.store.entries.store import NOBODYS
+from tiercluster.node.store.entries.entry_store import NOBODYS
 from tiercluster.node.store.tiers.entry import DIVERGENT
 from tiercluster.tiermap import TierMap
 

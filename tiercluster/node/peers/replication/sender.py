@@ -38,7 +38,7 @@ from tiercluster.node.common.invariants import require
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.store.changes import NO_IDEMPOTENCY_KEY, Batch
 from tiercluster.node.store.entries.change_log import ChangeLog
-from tiercluster.node.store.entries.store import Found, ReplicaEntries
+from tiercluster.node.store.entries.entry_store import Found, ReplicaEntries
 from tiercluster.node.store.ledger.ledger_table import LedgerTable
 from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.store.selectors import any_selects, selects

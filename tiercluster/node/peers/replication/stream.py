@@ -37,7 +37,7 @@ from tiercluster.node.common.effects import Answer, Origin, Outbox, Release
 from tiercluster.node.common.invariants import InvariantError
 from tiercluster.node.store.background import end_of_rest
 from tiercluster.node.store.changes import NO_IDEMPOTENCY_KEY
-from tiercluster.node.store.entries.store import ReplicaEntries
+from tiercluster.node.store.entries.entry_store import ReplicaEntries
 from tiercluster.node.store.tiers.entry import NEVER
 
 from .lag import OwnLag

@@ -23,8 +23,8 @@ from tiercluster.node.common.effects import Answer
 from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
+from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.lookup import NOT_NOW
-from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.tiermap import relied_on
 
 from .replica_state import ReplicaState

@@ -18,7 +18,7 @@ from tiercluster.node.store.tiers.entry import GONE
 from tiercluster.values.serialization import head_of
 
 from .cold_queue import BATCH, BATCH_BYTES, SHED, ColdQueue, Excerpts
-from .store import FAILED, LATER, OUT, EntryStore, Fetched, NeedsFetch, Unknown
+from .entry_store import FAILED, LATER, OUT, EntryStore, Fetched, NeedsFetch, Unknown
 
 MAX_WAITING = 100_000  # entries with a pending read
 MAX_HELD_BYTES = 64 * 2**20  # buffered for unfinished requests; no further portions above it

@@ -18,7 +18,7 @@ from tiercluster.node.store.tiers.cold import DUE_SHARE
 from tiercluster.node.store.tiers.warm import Blocks
 
 from .cold_queue import ColdQueue, ColdResult, Finish
-from .store import EntryStore
+from .entry_store import EntryStore
 
 MESSAGE_BYTES = 2**20  # one block may be larger
 PAUSE_S = 0.02  # after a failure

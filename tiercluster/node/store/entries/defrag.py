@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.store.tiers.hot import CROWDED_KEYS
 
-from .store import EntryStore
+from .entry_store import EntryStore
 
 SMALL = 512 - sys.getsizeof(b"")  # the longest bytes in a pool
 LARGE = 2**16  # from here on, the holes beside a value are nearly all whole pages

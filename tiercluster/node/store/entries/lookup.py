@@ -22,7 +22,7 @@ from tiercluster.node.common.jobs import Job
 
 from .block_reads import MAX_HELD_BYTES, BlockReads, Reading
 from .cold_queue import TIMEOUT_S, ColdQueue
-from .store import (
+from .entry_store import (
     FAILED,
     LACKING,
     LATER,

@@ -26,7 +26,7 @@ from tiercluster.store.parts import PREFIX as LEASES
 from tiercluster.values.keys import TAGS_MARK
 from tiercluster.values.serialization import ENCODING, ENVELOPE, is_claim, is_manifest
 
-from .store import EntryStore, Found
+from .entry_store import EntryStore, Found
 
 ROOMY_SHARE = 2 / 3  # below this usage, a disk no longer counts as full
 RESIZE_FACTOR = 2  # admission restarts when the entry count is off by this factor

@@ -20,8 +20,8 @@ from tiercluster.store.key_slots import slots_with
 from tiercluster.store.selectors import prefix_of
 
 from .clears import MAX_MARKS, Mark
+from .entry_store import OUT, EntryStore
 from .packed import NO_BLOCK
-from .store import OUT, EntryStore
 from .walk import END, Listing, Walk
 
 MIN_PAUSE_S = 0.005  # between two slots

@@ -39,8 +39,8 @@ from tiercluster.values.serialization import PERSISTENT
 from .block_writer import BlockWriter
 from .clears import MAX_MARKS
 from .cold_queue import BATCH_BYTES, TIMEOUT_S, ColdQueue, Excerpts
+from .entry_store import EntryStore, Found
 from .retention import Retention, pinned_for
-from .store import EntryStore, Found
 
 LEAVING_SHARE = 8  # above capacity - capacity / LEAVING_SHARE warm begins to move blocks to disk
 FULL_SHARE = 16  # above capacity - capacity / FULL_SHARE writers wait for the disk

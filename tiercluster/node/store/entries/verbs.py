@@ -73,9 +73,9 @@ from tiercluster.values.serialization import (
 
 from .block_reads import PORTION_BYTES
 from .clears import MAX_MARKS, Mark
+from .entry_store import LATER, EntryStore, Found, Keys, Unknown
 from .lookup import MAX_ROUNDS, NOT_NOW, Lookup, Outcome, Query, until_of
 from .reads import ReadCounts
-from .store import LATER, EntryStore, Found, Keys, Unknown
 from .sweep import Purge
 from .tiering import Tiering
 from .walk import END, PAGE, Listing, Walk

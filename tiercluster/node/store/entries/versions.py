@@ -19,7 +19,7 @@ from tiercluster.node.store.tables.key_hashes import ALL_WORDS, WORD_BITS
 from tiercluster.node.store.tiers.entry import COLD
 
 from .cold_queue import BATCH_BYTES, SHED, TIMEOUT_S, ColdQueue, Excerpts
-from .store import EntryStore
+from .entry_store import EntryStore
 from .walk import PAGE
 
 REMEMBERED_S = 60.0  # after the last page

@@ -20,8 +20,8 @@ from tiercluster.node.store.tiers.hot import bucket_of
 
 from .block_reads import PORTION_BYTES, BlockReads, Reading
 from .cold_queue import TIMEOUT_S
+from .entry_store import OUT, EntryStore, Fetched, NeedsFetch, Unknown
 from .lookup import MAX_ROUNDS, Listed, Replicas
-from .store import OUT, EntryStore, Fetched, NeedsFetch, Unknown
 
 END = 1 << 80  # the position after all slots
 PAGE = 1000  # entries; a page also ends at PORTION_BYTES to read

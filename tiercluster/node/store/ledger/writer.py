@@ -42,8 +42,8 @@ from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.store.background import MIN_SHARE, BackgroundBudget, step_of, work_of
 from tiercluster.node.store.entries.block_reads import PORTION
 from tiercluster.node.store.entries.cold_queue import SYNC_S, TIMEOUT_S, ColdQueue, ColdResult
+from tiercluster.node.store.entries.entry_store import GRACE_S, EntryStore, Found, Keys, Unknown
 from tiercluster.node.store.entries.lookup import Lookup, Outcome, Query
-from tiercluster.node.store.entries.store import GRACE_S, EntryStore, Found, Keys, Unknown
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT
 from tiercluster.store.ranking import LAST, Rank, kept_tokens
 from tiercluster.tiermap import TierMap

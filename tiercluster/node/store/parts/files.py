@@ -31,7 +31,7 @@ from tiercluster.node.common.tasks import Done
 from tiercluster.node.failover.disk_activity import HUNG_S
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.store.entries.cold_queue import GIVEN_UP, TRANSFER_S, ColdQueue, ColdResult
-from tiercluster.node.store.entries.store import EntryStore
+from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.tiers.entry import COLD
 from tiercluster.store.parts import Part
 from tiercluster.tiermap import Loss

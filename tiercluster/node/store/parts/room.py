@@ -33,7 +33,7 @@ from tiercluster.node.access.shares import holding_more, may_take
 from tiercluster.node.common.effects import Outbox, ToPeer
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.store.entries.accounts import Account
-from tiercluster.node.store.entries.store import NOBODYS, EntryStore
+from tiercluster.node.store.entries.entry_store import NOBODYS, EntryStore
 from tiercluster.node.store.extra_copies import ExtraCopies
 from tiercluster.node.store.second_copies import is_new
 from tiercluster.node.store.tiers.cold import NOT_TO_FOLLOW, highest_evicted

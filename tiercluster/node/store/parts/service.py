@@ -43,8 +43,8 @@ from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.store.background import BackgroundBudget, work_of
+from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.lookup import until_of
-from tiercluster.node.store.entries.store import EntryStore
 from tiercluster.node.store.extra_copies import ExtraCopies
 from tiercluster.node.store.second_copies import SecondCopies
 from tiercluster.node.store.tiers.cold import NOT_TO_FOLLOW

@@ -30,7 +30,7 @@ from tiercluster.node.common.effects import Origin, ToPeer
 from tiercluster.node.peers.replication.receiver import REQUEST_AGAIN_S, REQUEST_SOON_S
 from tiercluster.node.shard.engine import ShardEngine
 from tiercluster.node.store.changes import COUNTED
-from tiercluster.node.store.entries.store import GRACE_S
+from tiercluster.node.store.entries.entry_store import GRACE_S
 from tiercluster.tiermap import Health, MapState, Member, NodeState, Tier, TierMap
 
 N1, N2, N4 = (Member(f"n{i}", "a:1", incarnation=f"i{i}", since_version=1) for i in (1, 2, 4))

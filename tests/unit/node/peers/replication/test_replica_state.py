@@ -19,7 +19,7 @@ from tiercluster.node.peers.replication.replica_state import (
     next_state,
 )
 from tiercluster.node.store.entries.completeness import Completeness
-from tiercluster.node.store.entries.store import NOBODYS
+from tiercluster.node.store.entries.entry_store import NOBODYS
 from tiercluster.tiermap import Member, TierMap
 
 

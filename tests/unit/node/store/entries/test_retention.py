@@ -13,7 +13,7 @@ from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.common.cold_messages import ColdRead
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.settings import MiB
-from tiercluster.node.store.entries.store import NO_ROOM_S
+from tiercluster.node.store.entries.entry_store import NO_ROOM_S
 from tiercluster.tiermap import Tier
 from tiercluster.values.serialization import COSTLY_S, ENVELOPE, cost_flags
 

@@ -25,7 +25,7 @@ from tiercluster.node.common.effects import Origin
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries import tiering, verbs
-from tiercluster.node.store.entries.store import VERSION_SHIFT
+from tiercluster.node.store.entries.entry_store import VERSION_SHIFT
 from tiercluster.node.store.tiers.entry import NEVER
 from tiercluster.tiermap import Tier
 

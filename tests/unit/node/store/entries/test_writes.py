@@ -25,7 +25,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.node.common.cold_messages import SILENT_S
 from tiercluster.node.store.entries import verbs
-from tiercluster.node.store.entries.store import VERSION_SHIFT
+from tiercluster.node.store.entries.entry_store import VERSION_SHIFT
 from tiercluster.node.store.entries.verbs import Gathering
 from tiercluster.tiermap import TIERS, Tier
 
