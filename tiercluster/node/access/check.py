@@ -87,14 +87,7 @@ NEEDS: dict[Kind, Callable[[Any], Need]] = {
     Kind.FIND_PARTS: _need_to_find,
     Kind.MOVE_PART: _need_to_move,
     **dict.fromkeys(
-        (
-            Kind.HELLO,
-            Kind.SUBSCRIBE,
-            Kind.STATUS,
-            Kind.EVENTS,
-            Kind.USAGE,
-            Kind.RECLAIM,
-        ),
+        (Kind.HELLO, Kind.SUBSCRIBE, Kind.STATUS, Kind.EVENTS, Kind.USAGE, Kind.RECLAIM),
         lambda _: (Right.NONE, ()),
     ),
 }

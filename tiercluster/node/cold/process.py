@@ -341,9 +341,8 @@ class ColdWorker:
 
     def _finish(self, request_id: int, failure: Failure | None, started: float) -> None:
         took_s = monotonic() - started
-        self._send(
-            ColdFailed(request_id, failure, took_s) if failure else ColdDone(request_id, took_s)
-        )
+        done = ColdDone(request_id, took_s)
+        self._send(ColdFailed(request_id, failure, took_s) if failure else done)
 
     def _send(self, message: Message) -> None:
         self._unanswered.discard(getattr(message, "request_id", UNASKED))

@@ -100,9 +100,8 @@ class PeerRequests(Job):
 
     def give_up(self, is_gone: Callable[[str], bool], now: float) -> None:
         """Fail the outstanding requests to each node for which ``is_gone`` returns True."""
-        for request_id in [
-            request_id for request_id, asked in self._asked.items() if is_gone(asked.node)
-        ]:
+        gone = [request_id for request_id, asked in self._asked.items() if is_gone(asked.node)]
+        for request_id in gone:
             self.finish(request_id, None, now)
 
     def counters(self) -> Counters:

@@ -116,9 +116,8 @@ class AdminRequests:
         if answer is None and isinstance(command, RecoverVoters):
             return command
         if answer is None:
-            self._commands[request_id] = _Waiting(
-                request_id, command.id, frame, now + DECIDE_S, now
-            )
+            waiting = _Waiting(request_id, command.id, frame, now + DECIDE_S, now)
+            self._commands[request_id] = waiting
         return answer
 
     def applied(self, state: MapState) -> list[AdminAnswer]:
@@ -210,11 +209,8 @@ class AdminRequests:
         """Remove a tier's probe requests that expire by ``by``, and respond with ``report``."""
         waiting = self._probes[tier]
         self._probes[tier] = [(request_id, until) for request_id, until in waiting if by < until]
-        return [
-            AdminAnswer(request_id, Status.OK, report)
-            for request_id, until in waiting
-            if by >= until
-        ]
+        expired = [request_id for request_id, until in waiting if by >= until]
+        return [AdminAnswer(request_id, Status.OK, report) for request_id in expired]
 
 
 def recover(

@@ -399,9 +399,8 @@ class Lifecycle:
     def _runs_through_stop(self) -> bool:
         """Whether this process kept running, with its entries, while the cluster is stopped."""
         me = self._map.member(self._settings.id)
-        return (
-            me is not None and self._map.is_stopped and process_of(me.disk_of) == self._process_id
-        )
+        is_mine = me is not None and process_of(me.disk_of) == self._process_id
+        return is_mine and self._map.is_stopped
 
     def _join_proposal(self, tier_map: TierMap) -> Proposal:
         """Build the `NodeJoined` proposal.
@@ -551,11 +550,7 @@ class Lifecycle:
         return [TellShard(HandOver()), log("info", "asked_to_stop")]
 
     def hand_over(
-        self,
-        tier_map: TierMap,
-        others_lack: bool,
-        quorum_lost_s: float,
-        now: float,
+        self, tier_map: TierMap, others_lack: bool, quorum_lost_s: float, now: float
     ) -> list[Action]:
         """Tell the shard to stop serving once the handover is complete, unnecessary or hopeless.
 

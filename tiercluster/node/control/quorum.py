@@ -250,10 +250,7 @@ class QuorumStatus:
         if not self._update_left_behind(version, now) or self.sick:
             return []
         if not self.is_left_behind:
-            return [
-                log("warning", "hears_the_leader_again", map_version=version),
-                LeaveFeed(),
-            ]
+            return [log("warning", "hears_the_leader_again", map_version=version), LeaveFeed()]
         through = state.map.member(self._newest_from)
         first = through.address if through is not None else self._seed
         return [log("warning", "left_behind", map_version=version), SubscribeToFeed(state, first)]

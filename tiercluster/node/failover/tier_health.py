@@ -13,14 +13,7 @@ from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.messages import TierTripped
 from tiercluster.node.settings import NodeSettings
-from tiercluster.tiermap import (
-    TIERS,
-    AdminState,
-    Health,
-    Tier,
-    TierRecord,
-    has_working_disk,
-)
+from tiercluster.tiermap import TIERS, AdminState, Health, Tier, TierRecord, has_working_disk
 
 from .breaker import Breaker
 from .recovery_table import has_cold_elsewhere

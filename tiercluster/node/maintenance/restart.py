@@ -227,10 +227,8 @@ class Shutdown(Job):
 
     def _is_late(self, now: float) -> bool:
         """Whether saving has made no progress for the grace period. Progress restarts it."""
-        moved = (
-            sum(work.moved for work in self._work),
-            self._writer.written + self._ledger_writer.commits,
-        )
+        written = self._writer.written + self._ledger_writer.commits
+        moved = (sum(work.moved for work in self._work), written)
         if moved != (self._moved, self._written):
             self._moved, self._written = moved
             self._deadline = now + self._grace_s
@@ -380,11 +378,8 @@ class Shutdown(Job):
         cold = store.tier_health.tiers[COLD]
         found = self._startup.undecided
         # A store that is still opening would get an empty index, which disowns its ledger.
-        if (
-            self._startup.is_opening
-            or self._startup.has_crashed
-            or self._ledger_writer.has_stale_rows
-        ):
+        is_unopened = self._startup.is_opening or self._startup.has_crashed
+        if is_unopened or self._ledger_writer.has_stale_rows:
             return None, b""
         if found is not None and found.marker is not None and not cold.is_barred:
             # Stopped before the disk was adopted, so keep the previous process's index.

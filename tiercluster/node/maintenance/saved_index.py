@@ -37,9 +37,7 @@ _OF_BLOCKS = "live", "read", "stored", "raw_kib", "counts", "large", "large_shar
 _COLUMNS = *_OF_BLOCKS, "run_numbers", "run_serials", "run_sizes"  # attributes of the log
 
 Unreplicated = list[Change]  # see `ReplicationSender.unreplicated`
-_LeafShape = tuple[
-    int, float, int
-]  # `Leaf.first`, `Leaf.earliest`, and the number of index entries
+_LeafShape = tuple[int, float, int]  # `Leaf.first`, `Leaf.earliest`, and the number of entries
 
 
 @dataclass(frozen=True, slots=True)

@@ -341,9 +341,7 @@ class ShardCore:
                 self.engine.store.note_space(size_bytes)
             case ColdOpening(size_bytes):
                 self.engine.startup.marker_found(size_bytes, now)
-            case ColdOpened(request_id=request_id) | ColdFailed(request_id=request_id) if (
-                request_id == OPEN_REQUEST_ID
-            ):
+            case ColdOpened() | ColdFailed() if event.request_id == OPEN_REQUEST_ID:
                 self.engine.startup.store_opened(event, now)
                 self.engine.startup.adopt_or_wipe(self._ownership, now)
             case ColdDied() if self.engine.startup.is_opening:

@@ -87,11 +87,7 @@ class Requests:
     """Serves the data requests of clients, and remembers writes so as to recognize retries."""
 
     def __init__(
-        self,
-        engine: ShardEngine,
-        gate: RequestGate,
-        replies: Replies,
-        reports: StatusReports,
+        self, engine: ShardEngine, gate: RequestGate, replies: Replies, reports: StatusReports
     ) -> None:
         self._engine = engine
         self._verbs = engine.verbs

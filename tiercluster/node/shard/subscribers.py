@@ -6,13 +6,7 @@ from collections import Counter, deque
 from dataclasses import replace
 from itertools import dropwhile
 
-from tiercluster.cluster.protocol.messages import (
-    Kind,
-    MapUpdate,
-    Request,
-    Status,
-    Subscribe,
-)
+from tiercluster.cluster.protocol.messages import Kind, MapUpdate, Request, Status, Subscribe
 from tiercluster.node.access.admitted import Admitted
 from tiercluster.node.access.shares import may_take
 from tiercluster.node.common.effects import Origin

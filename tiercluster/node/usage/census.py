@@ -240,9 +240,8 @@ class _Count:
         out = [place for place, live in enumerate(store.tier_health.live) if live == NOT_LIVE]
         is_complete = not any(map(store.completeness.may_lack, self._slots))
         self._is_lacking = not is_complete or store.is_loading or any(map(store.count, out))
-        self._stride = (
-            ceil((store.packed.index.count + store.ledger_index.count) / SAMPLE_ENTRIES) or 1
-        )
+        indexed = store.packed.index.count + store.ledger_index.count
+        self._stride = ceil(indexed / SAMPLE_ENTRIES) or 1
         self._is_sampled = self._stride > 1
         self._sums: dict[int, _Sum] = {}  # by the hash of the namespace
         self._other = _Sum()
@@ -321,11 +320,8 @@ class _Count:
             sizes = defaultdict[bytes, list[int]](list)
             values = store.hot.values
             positions = store.visible_positions(keys, [slot] * len(keys), self._now)
-            found = [
-                (len(values[position]), key)
-                for key, position in zip(keys, positions, strict=True)
-                if position
-            ]
+            held = zip(keys, positions, strict=True)
+            found = [(len(values[position]), key) for key, position in held if position]
             for size_bytes, key in found:
                 sizes[key[: 1 + key[0]]].append(size_bytes + len(key))
             for prefix, entry_sizes in sizes.items():

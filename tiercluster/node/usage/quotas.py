@@ -31,12 +31,7 @@ from tiercluster.cluster.protocol.usage import Usage
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.map_view import MapView
-from tiercluster.node.store.entries.accounts import (
-    ENTRY_BYTES,
-    SLACK_SHARE,
-    SPARED_SHARE,
-    Account,
-)
+from tiercluster.node.store.entries.accounts import ENTRY_BYTES, SLACK_SHARE, SPARED_SHARE, Account
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.retention import pinned_for
 from tiercluster.node.store.entries.walk import END, Listing, Walk
@@ -233,9 +228,8 @@ class Quotas(Job):
         entries = _Entries(self._store, account, lambda: self._now)
         work_us = yield from entries.choose_spared()
         # Hot comes last, so that an entry that is demoted meanwhile is not counted twice.
-        kinds = [
-            _Ranking(chunks, MAX_KEPT_ENTRIES) for chunks in (entries.packed, entries.persistent)
-        ]
+        indexed = (entries.packed, entries.persistent)
+        kinds = [_Ranking(chunks, MAX_KEPT_ENTRIES) for chunks in indexed]
         kinds += _Ranking(entries.shared), _Ranking(entries.hot, MAX_KEPT_ENTRIES)
         for kind in kinds:
             work_us += yield from kind.count()
@@ -603,11 +597,8 @@ class _Entries:
                 entries = index().unexpired(leaf, self._words, self._clock()) if is_current else []
                 each_us = ENTRY_US
                 if index() is ledger.index:
-                    entries = [
-                        entry
-                        for entry in entries
-                        if not ledger.is_copied(slot << ROW_BITS | entry[0])
-                    ]
+                    first = slot << ROW_BITS
+                    entries = [row for row in entries if not ledger.is_copied(first | row[0])]
                     if self._spares_any:
                         entries = [self._pinned_if_spared(slot, *entry) for entry in entries]
                         each_us += WORTH_US

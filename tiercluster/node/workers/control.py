@@ -16,11 +16,7 @@ import structlog
 
 from tiercluster.common.clock import monotonic
 from tiercluster.node.common.messages import ShardOrder, ShardReport, may_wait
-from tiercluster.node.control.actions import (
-    Finish,
-    Log,
-    StopRequested,
-)
+from tiercluster.node.control.actions import Finish, Log, StopRequested
 from tiercluster.node.control.coordinator import Coordinator
 from tiercluster.node.control.loop import ControlLoop, ControlMessage
 from tiercluster.node.control.map_source import Consensus

@@ -35,10 +35,7 @@ from tiercluster.cluster.protocol.node_status import decode_status
 from tiercluster.common.clock import monotonic
 from tiercluster.common.formats import check_formats, record_formats
 from tiercluster.errors import TierclusterError
-from tiercluster.node.access.security import (
-    NodeKeys,
-    load_node_keys,
-)
+from tiercluster.node.access.security import NodeKeys, load_node_keys
 from tiercluster.node.common.messages import KeysNotRenewed, LendDisk, UseKeys
 from tiercluster.node.control.actions import StatusesHeard
 from tiercluster.node.control.identity import DataFound, Start, plan_start

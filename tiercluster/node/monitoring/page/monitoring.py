@@ -134,10 +134,7 @@ _TIER_GAUGES = (
     ("bytes", "Bytes used by the tier, including overhead"),
     ("capacity_bytes", "Capacity of the tier in bytes"),
 )
-_TIER_COUNTERS = (
-    ("hits", "Reads served by this tier"),
-    ("misses", "Reads that missed this tier"),
-)
+_TIER_COUNTERS = (("hits", "Reads served by this tier"), ("misses", "Reads that missed this tier"))
 
 
 def _tier_metrics(view: NodeView) -> Iterator[Metric]:

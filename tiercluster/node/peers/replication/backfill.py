@@ -275,10 +275,8 @@ class Backfill(Job):
         This examines every incomplete slot. While there are clients it therefore runs only every
         OWN_LOOK_S, or after a new loss.
         """
-        is_recent = (
-            now < self._own_look_at and self._own_loss_number == self._completeness.loss_number
-        )
-        if is_recent and self._background.has_clients(now):
+        has_new_loss = self._own_loss_number != self._completeness.loss_number
+        if now < self._own_look_at and not has_new_loss and self._background.has_clients(now):
             return
         self._own_look_at = now + OWN_LOOK_S
         self._own_loss_number = self._completeness.loss_number

@@ -74,11 +74,10 @@ class Barriers:
         is_exact = message.seq == lag.seq and len(message.ops) == len(lag.has_row)
         ops = compress(message.ops, lag.has_row) if is_exact else message.ops
         keys = frozenset(op.key for op in ops if is_change(op.kind, op.flags))
-        self._raise(
-            ReplicaBarrier(
-                stream, message.seq, message.position, lag.due, keys=keys, clear=message.clear
-            )
+        barrier = ReplicaBarrier(
+            stream, message.seq, message.position, lag.due, keys=keys, clear=message.clear
         )
+        self._raise(barrier)
 
     def _raise(self, barrier: ReplicaBarrier) -> None:
         barrier.held = self._answers.hold_also(lambda origin: self._holds(barrier, origin.keys))

@@ -19,13 +19,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, islice
 
-from tiercluster.cluster.protocol.messages import (
-    OK,
-    Kind,
-    Offer,
-    ReplicaVersions,
-    Reply,
-)
+from tiercluster.cluster.protocol.messages import OK, Kind, Offer, ReplicaVersions, Reply
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.common.effects import Answer, Origin, Outbox
 from tiercluster.node.common.peer_requests import PeerRequests

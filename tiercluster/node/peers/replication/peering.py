@@ -21,12 +21,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 
 from tiercluster.cluster.protocol.messages import SlotHistory
-from tiercluster.cluster.protocol.routing import (
-    SLOTS,
-    Choices,
-    holders_and_guests,
-    slots_of,
-)
+from tiercluster.cluster.protocol.routing import SLOTS, Choices, holders_and_guests, slots_of
 from tiercluster.node.common.jobs import Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.store.entries.change_log import SlotLog

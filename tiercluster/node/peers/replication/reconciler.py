@@ -477,9 +477,8 @@ class _Offers:
     @property
     def lacking(self) -> int:
         """The number of persistent values that may lack a copy, plus one per unexamined slot."""
-        return (
-            self._ledger_index.worths.lacking.count + len(self._doubted) if self._can_offer else 0
-        )
+        lacking = self._ledger_index.worths.lacking.count
+        return lacking + len(self._doubted) if self._can_offer else 0
 
     @property
     def is_busy(self) -> bool:

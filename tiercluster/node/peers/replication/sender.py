@@ -46,17 +46,7 @@ from tiercluster.tiermap import NodeState, Tier, TierMap
 
 from .barriers import Barriers
 from .contact import Contact
-from .stream import (
-    OP_BYTES,
-    Clear,
-    HeldAnswers,
-    Keep,
-    Message,
-    Op,
-    Stream,
-    cost_of,
-    key_of,
-)
+from .stream import OP_BYTES, Clear, HeldAnswers, Keep, Message, Op, Stream, cost_of, key_of
 from .uncommitted_suffix import Change, UncommittedSuffix
 
 POLL_S = 0.005  # between two empty messages to a peer under pressure
@@ -409,9 +399,8 @@ class ReplicationSender(Job):
 
     def _own_lag(self, stream: Stream, message: Message) -> LedgerLag | None:
         prefix = message.clear[0] if message.clear else b""
-        stream.own_lag.note(
-            message.seq, self._ledger_index.due_for((*map(key_of, message.ops), prefix))
-        )
+        due = self._ledger_index.due_for((*map(key_of, message.ops), prefix))
+        stream.own_lag.note(message.seq, due)
         return stream.own_lag.report(self._ledger_index)
 
     # --- back-pressure --------------------------------------------------------------------------

@@ -106,10 +106,8 @@ class Visits(Job):
         slots = self.brought.intersection(self._owners)
         if not slots:
             return
-        is_restored = slots.isdisjoint(
-            (*store.ledger_index.restoring, *store.completeness.passed_over)
-        )
-        if not (is_restored and self._returns.has_told(slots)):
+        unrestored = (*store.ledger_index.restoring, *store.completeness.passed_over)
+        if not (slots.isdisjoint(unrestored) and self._returns.has_told(slots)):
             self._questions = None
         elif self._questions is None:
             self._questions = self._questions_about(slots)

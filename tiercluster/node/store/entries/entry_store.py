@@ -205,9 +205,8 @@ class EntryStore(Job):
     def is_garbage(self, key: bytes, slot: int, now: float) -> bool:
         """Whether the key's entry in hot can never be read again."""
         generation = self.tier_health.generation(HOT)
-        (position,) = self.current_positions(
-            (key,), (slot,), self.expired_before(slot, now), generation
-        )
+        expired_before = self.expired_before(slot, now)
+        (position,) = self.current_positions((key,), (slot,), expired_before, generation)
         return not position or self.is_cleared(key, slot, self.hot.versions[position])
 
     def is_cleared(self, key: bytes, slot: int, version: int) -> bool:
@@ -248,9 +247,7 @@ class EntryStore(Job):
             flags.append(all_flags[position])
         sizes = [*map(len, values)]
         if 0 in positions:
-            sizes = [
-                size if position else MISS for position, size in zip(positions, sizes, strict=True)
-            ]
+            sizes = [size if at else MISS for at, size in zip(positions, sizes, strict=True)]
         if any(positions):
             self._hot_breaker.record_success(now)
         return sizes, flags, values
@@ -272,9 +269,8 @@ class EntryStore(Job):
         """Whether a miss in the hot tier is final, so no other tier or replica need be asked."""
         is_hot_well = self.tier_health.live[HOT] != NOT_LIVE and not self.hot.faults.is_on
         may_lack = self.completeness.incomplete or self.completeness.thinned
-        in_ledger = self.ledger_index.is_used and (
-            self.ledger_index.unloaded or self.ledger_index.count
-        )
+        ledger_index = self.ledger_index
+        in_ledger = ledger_index.is_used and (ledger_index.unloaded or ledger_index.count)
         return is_hot_well and not (self.packed.index.count or may_lack or in_ledger)
 
     @property
@@ -442,10 +438,9 @@ class EntryStore(Job):
         The owner has counted ``hits`` reads in all. The entry is not promoted, because the hot tier
         is for entries that clients read at this node.
         """
-        if self.ledger_index.is_used and (
-            self.ledger_index.find(key, slot) or key in self.ledger_index.displaced
-        ):
-            self.ledger_index.note_hits(key, slot, hits, is_read=True)
+        ledger_index = self.ledger_index
+        if ledger_index.is_used and (ledger_index.find(key, slot) or key in ledger_index.displaced):
+            ledger_index.note_hits(key, slot, hits, is_read=True)
         elif found := self.packed.index.find(key, slot):
             self.packed.mark(found[0])
 

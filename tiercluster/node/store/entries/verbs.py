@@ -592,9 +592,8 @@ class Verbs:
                 return NOT_NOW
             return change(found, now)
 
-        if self._store.ledger_index.deferred and self._store.refuses_changes(
-            slot for _, slot in keys
-        ):
+        store = self._store
+        if store.ledger_index.deferred and store.refuses_changes(slot for _, slot in keys):
             return DISK_BEHIND
         return self._lookup.run(Query(keys, act, origin, until_of(origin, now), heads), now)
 

@@ -156,12 +156,8 @@ class Versions(Job):
 
         The mapping ``expiries`` gives the expiry for each current version.
         """
-        index_entries = self.entries(slot, words)
-        found = {
-            address: expiries[version]
-            for _, address, _, version in index_entries
-            if version in expiries
-        }
+        held = ((address, version) for _, address, _, version in self.entries(slot, words))
+        found = {address: expiries[version] for address, version in held if version in expiries}
         self._packed.index.confirm(slot, words, found)
         if in_ledger := {address: expires for address, expires in found.items() if address < 0}:
             self._store.ledger_index.confirm(slot, words, in_ledger)

@@ -129,9 +129,8 @@ class Walk:
                 listing.unloaded.append(slot)
             start = max(words.start, listing.first - base)
             last = -1
-            keys, span = bucket_of(
-                store.directory.positions, slot, range(start, words.stop), word_of
-            )
+            unlisted = range(start, words.stop)
+            keys, span = bucket_of(store.directory.positions, slot, unlisted, word_of)
             checked += len(keys)
             hot: list[_Listed] = [
                 (word_of(key), key, 0.0) for key in keys if key.startswith(prefix)

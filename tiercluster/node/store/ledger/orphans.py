@@ -91,9 +91,8 @@ class Orphans(Job):
         if self._commit != store.ledger_index.commit:
             self._commit = store.ledger_index.commit
             self._changed_at = now
-        may_retire = (
-            store.ledger_index.is_open and not store.is_sealed
-        )  # else it would void the ledger
+        # Retiring a row in another state would void the ledger.
+        may_retire = store.ledger_index.is_open and not store.is_sealed
         has_all_rows = bool(store.kept) and not store.ledger_index.unloaded
         if may_retire and has_all_rows and now >= self._task.now + self._pause_s(now):
             self._read(self._next_page(now), now)

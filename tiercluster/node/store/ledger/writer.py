@@ -49,15 +49,7 @@ from tiercluster.store.ranking import LAST, Rank, kept_tokens
 from tiercluster.tiermap import TierMap
 from tiercluster.values.serialization import PERSISTENT
 
-from .batches import (
-    MANIFEST_BIT,
-    ROW_BITS,
-    ROW_MASK,
-    Commit,
-    Committed,
-    FoundLedger,
-    SlotRows,
-)
+from .batches import MANIFEST_BIT, ROW_BITS, ROW_MASK, Commit, Committed, FoundLedger, SlotRows
 from .ledger_table import MAX_LAG_BYTES, MAX_PENDING_BYTES
 
 BATCH_S = 0.2  # between two commits for which nobody waits

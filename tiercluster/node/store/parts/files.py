@@ -179,12 +179,7 @@ class PartFiles:
             self._queue.submit(cut, lambda *_: None, now, DIRECTORY_S)
 
     def _submit(
-        self,
-        order: ColdMovePart,
-        held: HeldPart,
-        done: Done,
-        now: float,
-        sender: Sender,
+        self, order: ColdMovePart, held: HeldPart, done: Done, now: float, sender: Sender
     ) -> None:
         is_write = order.is_write
         if order.creates:

@@ -25,12 +25,7 @@ from enum import Enum, auto
 from functools import partial
 from itertools import islice
 
-from tiercluster.cluster.large.placement import (
-    Placement,
-    others_needed,
-    slot_of_part,
-    takes_parts,
-)
+from tiercluster.cluster.large.placement import Placement, others_needed, slot_of_part, takes_parts
 from tiercluster.cluster.large.tickets import Detours, IdleChannels, read_ticket
 from tiercluster.cluster.protocol.messages import (
     MAX_FOUND_PARTS,
