@@ -123,7 +123,7 @@ COPY_BUGS: dict[str, Bug] = {
         replicas=3,
         spikes=0.2,
     ),
-    "epochs that do not rise": _skipping_maps(wrapped(ReplicaState, "_begin", _same_epoch), 3),
+    "epochs that do not rise": _skipping_maps(wrapped(ReplicaState, "_begin", _same_epoch), 29),
     "a node that is out of sync keeps its copies": Bug(
         wrapped(ReplicaState, "_compare", _holds_on), 0, only(OLDER), ("cut",), every_s=1.5
     ),
