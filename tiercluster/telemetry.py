@@ -23,8 +23,8 @@ from tiercluster.client import async_client, client
 from tiercluster.cluster.protocol.routing import Router, slots_of
 from tiercluster.cluster.session.operations import MapOp, router_of
 from tiercluster.errors import TierclusterError, public_name
-from tiercluster.store.operations import GetOp, Operation, Place
-from tiercluster.store.steps import Step
+from tiercluster.operations.operations import GetOp, Operation, Place
+from tiercluster.operations.steps import Step
 
 __all__ = ["AsyncClient", "Client"]
 

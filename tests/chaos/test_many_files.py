@@ -26,10 +26,10 @@ from tiercluster.node.cold.directory import LEDGER
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.parts.part_table import PartTable
 from tiercluster.node.store.tiers.cold import DiskBudget
-from tiercluster.store.operations import StoreOp
-from tiercluster.store.part_files import PartFile
-from tiercluster.store.parts import Manifest, Part, value_id
-from tiercluster.store.steps import Procedure
+from tiercluster.operations.operations import StoreOp
+from tiercluster.operations.part_files import PartFile
+from tiercluster.operations.parts import Manifest, Part, value_id
+from tiercluster.operations.steps import Procedure
 from tiercluster.values.keys import namespaced_key
 from tiercluster.values.serialization import (
     ENVELOPE,

@@ -140,7 +140,12 @@ LISTED_SKIPS = (
     "the same script",
 )
 
-NODES = ("tiercluster/node/", "tiercluster/tiermap/", "tiercluster/cluster/", "tiercluster/store/")
+NODES = (
+    "tiercluster/node/",
+    "tiercluster/tiermap/",
+    "tiercluster/cluster/",
+    "tiercluster/operations/",
+)
 FUNCTIONS = ("tiercluster/memoize/", "tiercluster/values/", "tiercluster/client/")
 REAL_NODES = (*NODES, "tiercluster/calls/", "tests/harness/")
 LONG_S = 2 * 3600
@@ -159,7 +164,7 @@ WEEKLY = [
         "embedded",
         ("chaos/embedded/",),
         timeout_s=LONG_S,
-        subject=("tiercluster/embedded/", "tiercluster/store/"),
+        subject=("tiercluster/embedded/", "tiercluster/operations/"),
     ),
     Stage("many-files", ("chaos/test_many_files.py",), timeout_s=LONG_S, subject=REAL_NODES),
     Stage("all-budgets", ("integration/test_budgets.py",), subject=NODES),
@@ -226,7 +231,12 @@ WEEKLY = [
         ("compatibility/windows/",),
         workers=1,  # the tests share their installations
         timeout_s=LONG_S,
-        subject=(*FUNCTIONS, "tiercluster/cluster/", "tiercluster/embedded/", "tiercluster/store/"),
+        subject=(
+            *FUNCTIONS,
+            "tiercluster/cluster/",
+            "tiercluster/embedded/",
+            "tiercluster/operations/",
+        ),
     ),
     Stage(
         "commands",

@@ -15,7 +15,7 @@ from click.testing import CliRunner
 import tiercluster
 from tiercluster import Client
 from tiercluster.cli.main import cli
-from tiercluster.store.local_directory import LocalDirectory
+from tiercluster.operations.local_directory import LocalDirectory
 
 from .process import WAIT_TIMEOUT_S, environment
 

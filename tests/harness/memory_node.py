@@ -14,8 +14,8 @@ from tiercluster.cluster.protocol.messages import Delete, Peek, Peeked, Status
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.operations import MapOp, build_request, read_reply
 from tiercluster.errors import DeadlineExceeded
-from tiercluster.store.operations import Operation
-from tiercluster.store.steps import Compute, Pause, Procedure, Step
+from tiercluster.operations.operations import Operation
+from tiercluster.operations.steps import Compute, Pause, Procedure, Step
 from tiercluster.values.keys import LOCKS_MARK, Space
 
 from .memory_cluster import MemoryCluster, joined

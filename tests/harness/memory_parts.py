@@ -27,9 +27,9 @@ from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.node.settings import MiB, TierSettings
 from tiercluster.node.store.parts import collector
 from tiercluster.node.store.parts.part_table import PartTable
-from tiercluster.store.operations import Operation
-from tiercluster.store.parts import Part, read_part
-from tiercluster.store.steps import Pause, Procedure, Step, run
+from tiercluster.operations.operations import Operation
+from tiercluster.operations.parts import Part, read_part
+from tiercluster.operations.steps import Pause, Procedure, Step, run
 
 from .memory_cluster import MemoryCluster, MemoryNode, joined
 from .memory_node import calls

@@ -7,7 +7,7 @@ from typing import Any
 from tiercluster import Client
 from tiercluster.client.setup import api_of
 from tiercluster.cluster.cluster_store import ClusterStore
-from tiercluster.store.options import Options, make_options
+from tiercluster.operations.options import Options, make_options
 from tiercluster.values.limits import MAX_VALUE_BYTES
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from tiercluster import Client
 from tiercluster.client.setup import api_of, connection_of
-from tiercluster.store.operations import GetOp
+from tiercluster.operations.operations import GetOp
 
 
 def persistence(client: Client, *keys: Any) -> list[bool | None]:

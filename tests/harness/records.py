@@ -5,7 +5,7 @@ from __future__ import annotations
 from tiercluster.calls.api import Api
 from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.catalog.records import Record
-from tiercluster.store.steps import Procedure
+from tiercluster.operations.steps import Procedure
 from tiercluster.values.serialization import RAW
 
 

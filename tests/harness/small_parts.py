@@ -10,7 +10,7 @@ from unittest.mock import patch
 from tiercluster.calls import files
 from tiercluster.cluster.large import disk_cache, download, transfer, upload
 from tiercluster.node.store.parts import service
-from tiercluster.store import parts
+from tiercluster.operations import parts
 from tiercluster.values import serialization
 
 PART_PIECES = 4

@@ -34,7 +34,7 @@ from tiercluster.cluster.protocol.messages import (
     Status,
 )
 from tiercluster.node.access.backpressure import MAX_UNREAD_REQUEST_BYTES
-from tiercluster.store.parts import ID_BYTES, PART_PIECES, Part, pieces
+from tiercluster.operations.parts import ID_BYTES, PART_PIECES, Part, pieces
 from tiercluster.values.limits import MAX_KEY_BYTES, MAX_VALUE_BYTES
 
 MIB = 2**20

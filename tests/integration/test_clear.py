@@ -14,7 +14,7 @@ from tests.harness.local_caches import command, local
 from tests.harness.process import WAIT_TIMEOUT_S
 from tiercluster import Client
 from tiercluster.cluster.protocol.usage import MAX_NAMESPACES
-from tiercluster.store.local_directory import LocalDirectory
+from tiercluster.operations.local_directory import LocalDirectory
 
 MiB = 2**20
 EMPTY_BYTES = MiB // 2  # the most that the files of an empty disk tier take

@@ -33,8 +33,8 @@ from tiercluster import AsyncClient, Client
 from tiercluster.cli.main import COMMANDS, cli
 from tiercluster.embedded.embedded_store import EmbeddedStore
 from tiercluster.errors import Unavailable
-from tiercluster.store import local_directory
-from tiercluster.store.local_directory import LocalDirectory
+from tiercluster.operations import local_directory
+from tiercluster.operations.local_directory import LocalDirectory
 
 NOBODY = 65534
 slow = pytest.mark.slow

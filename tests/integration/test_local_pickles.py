@@ -21,7 +21,7 @@ from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client, local
 from tiercluster.calls.local_secret import LocalSecret, secret_path
 from tiercluster.errors import SerializationError
-from tiercluster.store.local_directory import LocalDirectory
+from tiercluster.operations.local_directory import LocalDirectory
 
 Patch = pytest.MonkeyPatch
 SCRIPT = """

@@ -25,7 +25,7 @@ from tiercluster.node.common.messages import UseKeys
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.logs import log_to_stderr
 from tiercluster.node.workers.raft_groups import raft_keys_of
-from tiercluster.store.options import arguments_of_url
+from tiercluster.operations.options import arguments_of_url
 from tiercluster.tiermap import Drain, Tier
 
 SECRET = "JTKVSB%%)wK0E.X)V>+}o?pNmC{O&4W4b!Ni{Lh6"  # of the documentation of Z85's own library

@@ -25,8 +25,8 @@ from tiercluster.errors import (
     Unavailable,
     public_name,
 )
-from tiercluster.store.interface import NotKept, PartGone
-from tiercluster.store.operations import (
+from tiercluster.operations.interface import NotKept, PartGone
+from tiercluster.operations.operations import (
     UNSTORED,
     Attachment,
     DeleteOp,
@@ -42,9 +42,9 @@ from tiercluster.store.operations import (
     TouchOp,
     Use,
 )
-from tiercluster.store.options import Options
-from tiercluster.store.parts import bytes_of, out_of_memory, read_manifest
-from tiercluster.store.steps import (
+from tiercluster.operations.options import Options
+from tiercluster.operations.parts import bytes_of, out_of_memory, read_manifest
+from tiercluster.operations.steps import (
     Just,
     Procedure,
     with_deadline,

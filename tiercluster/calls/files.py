@@ -14,10 +14,10 @@ from typing import Any
 from tiercluster.common.threads import process
 from tiercluster.common.units import parse_size
 from tiercluster.errors import SerializationError, Unavailable
-from tiercluster.store.interface import Download, PartGone, Upload
-from tiercluster.store.operations import GetOp, Use
-from tiercluster.store.parts import Manifest, bytes_of, pieces, read_manifest
-from tiercluster.store.steps import Procedure
+from tiercluster.operations.interface import Download, PartGone, Upload
+from tiercluster.operations.operations import GetOp, Use
+from tiercluster.operations.parts import Manifest, bytes_of, pieces, read_manifest
+from tiercluster.operations.steps import Procedure
 from tiercluster.values.keys import Key
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.numbers import integer

@@ -28,9 +28,9 @@ from tiercluster.errors import (
     Unavailable,
     public_name,
 )
-from tiercluster.store.interface import ClientClosed, Overloaded, Stalled
-from tiercluster.store.operations import Operation, Patience
-from tiercluster.store.steps import Procedure, intercepted
+from tiercluster.operations.interface import ClientClosed, Overloaded, Stalled
+from tiercluster.operations.operations import Operation, Patience
+from tiercluster.operations.steps import Procedure, intercepted
 
 from .breaker import Breaker, State
 

@@ -25,8 +25,8 @@ from tiercluster.common.chance import chance
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import process
 from tiercluster.errors import AccessDenied, TierclusterError
-from tiercluster.store.operations import DeleteOp, GetOp, Mode, OnceStoreOp, PeekOp, TouchOp
-from tiercluster.store.steps import Procedure, with_deadline
+from tiercluster.operations.operations import DeleteOp, GetOp, Mode, OnceStoreOp, PeekOp, TouchOp
+from tiercluster.operations.steps import Procedure, with_deadline
 from tiercluster.values.keys import namespace_of
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import ENVELOPE, claim_placeholder

@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from tiercluster.errors import SerializationError
+from tiercluster.operations.local_directory import LocalDirectory, default_parent
 from tiercluster.platforms.files import sync_file
 from tiercluster.platforms.permissions import is_private
 from tiercluster.platforms.portable import system
-from tiercluster.store.local_directory import LocalDirectory, default_parent
 from tiercluster.values.signed import Secret, checked_secrets
 
 SECRET_BYTES: Final = 32  # stored in hexadecimal, so that it can be copied into a variable

@@ -8,9 +8,9 @@ from functools import partial
 from itertools import filterfalse
 
 from tiercluster.errors import TierclusterError
-from tiercluster.store.globs import Pattern
-from tiercluster.store.selectors import Selection, selects
-from tiercluster.store.steps import Procedure, with_deadline
+from tiercluster.operations.globs import Pattern
+from tiercluster.operations.selectors import Selection, selects
+from tiercluster.operations.steps import Procedure, with_deadline
 from tiercluster.values.keys import Key, decode_text
 from tiercluster.values.numbers import integer
 

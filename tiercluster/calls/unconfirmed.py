@@ -25,9 +25,9 @@ from tiercluster.errors import (
     NotRemembered,
     TierclusterError,
 )
-from tiercluster.store.interface import Store
-from tiercluster.store.operations import DeleteOp, GetOp, Operation, PeekOp, StoreOp, TouchOp
-from tiercluster.store.steps import Pause, Procedure, with_deadline
+from tiercluster.operations.interface import Store
+from tiercluster.operations.operations import DeleteOp, GetOp, Operation, PeekOp, StoreOp, TouchOp
+from tiercluster.operations.steps import Pause, Procedure, with_deadline
 from tiercluster.values.keys import namespace_of
 
 N = TypeVar("N", bound=Hashable)

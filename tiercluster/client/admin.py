@@ -29,9 +29,9 @@ from tiercluster.cluster.session.session import Pool
 from tiercluster.common.clock import monotonic
 from tiercluster.common.units import Duration, duration_argument
 from tiercluster.errors import DeadlineExceeded, NoQuorum, Refused, Unavailable, UnknownRef
-from tiercluster.store.operations import Operation
-from tiercluster.store.options import check_timeout
-from tiercluster.store.steps import Step, run
+from tiercluster.operations.operations import Operation
+from tiercluster.operations.options import check_timeout
+from tiercluster.operations.steps import Step, run
 from tiercluster.tiermap import (
     Command,
     Event,

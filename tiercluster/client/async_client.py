@@ -49,9 +49,9 @@ from tiercluster.memoize.catalog.reports import FunctionStats
 from tiercluster.memoize.hashing.fingerprints import HashBy
 from tiercluster.memoize.inputs.depends_on import Dependency
 from tiercluster.memoize.keys.function_keys import KeyMaker, Version
-from tiercluster.store.interface import AsyncConnection
-from tiercluster.store.operations import Mode, Operation
-from tiercluster.store.steps import (
+from tiercluster.operations.interface import AsyncConnection
+from tiercluster.operations.operations import Mode, Operation
+from tiercluster.operations.steps import (
     ChannelWork,
     Compute,
     FileWork,

@@ -20,11 +20,11 @@ from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import OnDemand
 from tiercluster.errors import TierclusterError, Unavailable
 from tiercluster.memoize.catalog.hits import Hits
+from tiercluster.operations.interface import ClientClosed, Connection, Store
+from tiercluster.operations.operations import Operation
+from tiercluster.operations.options import Options
+from tiercluster.operations.steps import Compute, Pause, Procedure, Step, run, with_deadline
 from tiercluster.platforms.portable import system
-from tiercluster.store.interface import ClientClosed, Connection, Store
-from tiercluster.store.operations import Operation
-from tiercluster.store.options import Options
-from tiercluster.store.steps import Compute, Pause, Procedure, Step, run, with_deadline
 from tiercluster.values.keys import Space
 
 AGAIN_S = 0.2  # between two retries of the failed deletes

@@ -48,9 +48,9 @@ from tiercluster.memoize.catalog.reports import FunctionStats
 from tiercluster.memoize.hashing.fingerprints import HashBy
 from tiercluster.memoize.inputs.depends_on import Dependency
 from tiercluster.memoize.keys.function_keys import KeyMaker, Version
-from tiercluster.store.interface import AsyncConnection, Connection
-from tiercluster.store.operations import GetOp, Mode, Operation
-from tiercluster.store.steps import Compute, Pause, Procedure, Resume, Step, run
+from tiercluster.operations.interface import AsyncConnection, Connection
+from tiercluster.operations.operations import GetOp, Mode, Operation
+from tiercluster.operations.steps import Compute, Pause, Procedure, Resume, Step, run
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import (
     DEFAULT,

@@ -31,11 +31,11 @@ from tiercluster.cluster.session.session import Pool, Session
 from tiercluster.common.clock import monotonic
 from tiercluster.common.units import Duration
 from tiercluster.errors import ProtocolError, TierclusterError, Unavailable
-from tiercluster.store.interface import Connection
-from tiercluster.store.key_slots import slot_of
-from tiercluster.store.operations import Operation
-from tiercluster.store.options import DiskCacheOptions, check_timeout
-from tiercluster.store.steps import Procedure, Step, run
+from tiercluster.operations.interface import Connection
+from tiercluster.operations.key_slots import slot_of
+from tiercluster.operations.operations import Operation
+from tiercluster.operations.options import DiskCacheOptions, check_timeout
+from tiercluster.operations.steps import Procedure, Step, run
 from tiercluster.tiermap import Event, Member, decode_event
 from tiercluster.values.keys import Key
 

@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from tiercluster.calls.files import Reading, Writing
-from tiercluster.store.steps import Procedure
+from tiercluster.operations.steps import Procedure
 
 Run = Callable[[Procedure[Any]], Any]  # that of an `AsyncClient` returns a coroutine
 CLOSED = "I/O operation on closed file"

@@ -22,7 +22,7 @@ from tiercluster.memoize.bugs import TOO_DEEP, FunctionFailed
 from tiercluster.memoize.calls.cached_calls import CachedCalls, UncachedCalls
 from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.keys.arguments import fits, signature_of
-from tiercluster.store.steps import Compute, Procedure
+from tiercluster.operations.steps import Compute, Procedure
 from tiercluster.values.classes import Scope, current_scope
 
 from .setup import Handle, resumer_of, runner_of

@@ -29,9 +29,9 @@ from tiercluster.memoize.catalog.reports import (
     summary_html,
 )
 from tiercluster.memoize.hashing.fingerprints import StandsFor
-from tiercluster.store.interface import AsyncConnection, Connection, Counts, Store
-from tiercluster.store.operations import Patience
-from tiercluster.store.options import (
+from tiercluster.operations.interface import AsyncConnection, Connection, Counts, Store
+from tiercluster.operations.operations import Patience
+from tiercluster.operations.options import (
     DEFAULT_DISK_CACHE_SIZE,
     DEFAULT_NODES,
     FromEnvironment,
@@ -43,7 +43,7 @@ from tiercluster.store.options import (
     disk_cache_options,
     make_options,
 )
-from tiercluster.store.steps import Procedure, Resume
+from tiercluster.operations.steps import Procedure, Resume
 from tiercluster.values.keys import Space, encode_namespace
 from tiercluster.values.serialization import TTL, Serializer, SerializerName, ValueCodec
 from tiercluster.values.signed import HmacKey, secret_of

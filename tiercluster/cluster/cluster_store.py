@@ -13,13 +13,13 @@ import zmq
 
 from tiercluster.common.credentials import credentials_in, is_line
 from tiercluster.errors import AccessDenied, TierclusterError, Unavailable
-from tiercluster.store import interface
-from tiercluster.store.interface import Commit, Namespaces, Store
-from tiercluster.store.key_slots import SLOTS, slot_of
-from tiercluster.store.operations import GetOp, Operation, PeekOp, Place, Use
-from tiercluster.store.options import DiskCacheOptions, FromEnvironment
-from tiercluster.store.parts import RELAYED_PIECES, Manifest, Part, bytes_of
-from tiercluster.store.steps import Procedure, with_deadline
+from tiercluster.operations import interface
+from tiercluster.operations.interface import Commit, Namespaces, Store
+from tiercluster.operations.key_slots import SLOTS, slot_of
+from tiercluster.operations.operations import GetOp, Operation, PeekOp, Place, Use
+from tiercluster.operations.options import DiskCacheOptions, FromEnvironment
+from tiercluster.operations.parts import RELAYED_PIECES, Manifest, Part, bytes_of
+from tiercluster.operations.steps import Procedure, with_deadline
 from tiercluster.tiermap import NodeState, TierMap, TierState
 from tiercluster.values.keys import Space
 from tiercluster.values.serialization import Large, Metadata

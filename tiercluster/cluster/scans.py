@@ -17,11 +17,11 @@ from tiercluster.cluster.session.operations import (
 )
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
-from tiercluster.store.interface import Namespaces
-from tiercluster.store.key_slots import slot_of, slots_with
-from tiercluster.store.operations import PeekOp
-from tiercluster.store.selectors import prefix_of
-from tiercluster.store.steps import Pause, Procedure
+from tiercluster.operations.interface import Namespaces
+from tiercluster.operations.key_slots import slot_of, slots_with
+from tiercluster.operations.operations import PeekOp
+from tiercluster.operations.selectors import prefix_of
+from tiercluster.operations.steps import Pause, Procedure
 
 POLL_S = 0.02
 _NOBODY = "no member is serving in the latest map"

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from tiercluster.common.addresses import join, split
-from tiercluster.store.options import DEFAULT_PORT
+from tiercluster.operations.options import DEFAULT_PORT
 
 MAX_SEEDS = 64
 PROXY_SCHEMES = "socks5", "socks5h"  # the same here: names are always resolved by the proxy

@@ -26,10 +26,10 @@ FORMATS: Final[Mapping[str, int]] = {
     "index": 7,  # node/cold/{directory,marker}.py, node/maintenance/{saved_index,arrears}.py
     "ledger": 4,  # node/cold/ledger.py, node/store/ledger/; its header has the format of the index
     "map": 3,  # tiermap/*encoding.py, node/workers/saved_map.py
-    "parts": 1,  # store/part_files.py
+    "parts": 1,  # operations/part_files.py
     "raft": 1,  # tiermap/raft/: the journal, snapshot, vote and member files
     "shards": 1,  # cli/run/machine.py
-    "values": 1,  # values/, store/parts.py: keys and their slots, encodings, envelopes, manifests
+    "values": 1,  # values/, operations/parts.py: keys, slots, encodings, envelopes, manifests
 }
 OF_NODES: Final = tuple(name for name in FORMATS if name != "embedded")
 # The oldest versions that can be read. No release wrote the ones before them.

@@ -7,9 +7,9 @@ from hashlib import sha256
 
 from tiercluster.calls.api import Api
 from tiercluster.calls.scans import delete_selected
-from tiercluster.store.globs import compiled, escaped
-from tiercluster.store.selectors import Selection
-from tiercluster.store.steps import Procedure
+from tiercluster.operations.globs import compiled, escaped
+from tiercluster.operations.selectors import Selection
+from tiercluster.operations.steps import Procedure
 from tiercluster.values.keys import encode_text
 from tiercluster.values.limits import MAX_KEY_BYTES
 

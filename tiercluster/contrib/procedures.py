@@ -12,8 +12,8 @@ from tiercluster import AsyncClient, Client
 from tiercluster.calls.api import NOT_CACHED, Api
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.errors import CannotWrite, SerializationError, TierclusterError
-from tiercluster.store.operations import GetOp, Mode
-from tiercluster.store.steps import Compute, Procedure
+from tiercluster.operations.operations import GetOp, Mode
+from tiercluster.operations.steps import Compute, Procedure
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import NO_METADATA, TTL, Large, Metadata, checked_tags
 

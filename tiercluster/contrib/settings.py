@@ -13,8 +13,8 @@ from tiercluster.client.setup import api_of, with_codec
 from tiercluster.common.credentials import hmac_key_in
 from tiercluster.embedded.embedded_store import EmbeddedStore
 from tiercluster.errors import SerializationError
-from tiercluster.store.local_directory import LocalDirectory
-from tiercluster.store.options import arguments_of_url
+from tiercluster.operations.local_directory import LocalDirectory
+from tiercluster.operations.options import arguments_of_url
 from tiercluster.values.signed import secret_of
 
 from .signing import SignedCodec

@@ -10,9 +10,9 @@ from typing import Final
 from weakref import finalize
 
 from tiercluster.common.clock import monotonic
-from tiercluster.store.interface import ClientClosed, Counts, Overloaded
-from tiercluster.store.operations import Operation, StoreOp
-from tiercluster.store.parts import Manifest, manifest_in
+from tiercluster.operations.interface import ClientClosed, Counts, Overloaded
+from tiercluster.operations.operations import Operation, StoreOp
+from tiercluster.operations.parts import Manifest, manifest_in
 from tiercluster.values.serialization import PERSISTENT
 
 from . import value_files

@@ -35,10 +35,10 @@ from tiercluster.common.files import OpenFile, sync_directory
 from tiercluster.common.formats import record_formats
 from tiercluster.common.links import cut_off, is_hard_link, ways_out
 from tiercluster.errors import Unavailable
+from tiercluster.operations.local_directory import COPIES, TAGS, LocalDirectory
 from tiercluster.platforms.clocks import boot_id
 from tiercluster.platforms.files import allocate
 from tiercluster.platforms.machines import host_name, is_own_disk, machine_id
-from tiercluster.store.local_directory import COPIES, TAGS, LocalDirectory
 
 T = TypeVar("T")
 

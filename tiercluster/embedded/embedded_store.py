@@ -13,13 +13,13 @@ from typing import Any, Final, NamedTuple, Self
 
 from tiercluster.common.units import exact_size, size_argument
 from tiercluster.common.urls import refuse_url
-from tiercluster.store.interface import AsyncConnection, Commit, Namespaces, Store
-from tiercluster.store.key_slots import slots_with
-from tiercluster.store.local_directory import SPARE_PARENT, LocalDirectory, default_parent
-from tiercluster.store.operations import GetOp, Operation, Use
-from tiercluster.store.parts import Manifest
-from tiercluster.store.selectors import Selection, selection_of
-from tiercluster.store.steps import Procedure
+from tiercluster.operations.interface import AsyncConnection, Commit, Namespaces, Store
+from tiercluster.operations.key_slots import slots_with
+from tiercluster.operations.local_directory import SPARE_PARENT, LocalDirectory, default_parent
+from tiercluster.operations.operations import GetOp, Operation, Use
+from tiercluster.operations.parts import Manifest
+from tiercluster.operations.selectors import Selection, selection_of
+from tiercluster.operations.steps import Procedure
 from tiercluster.values.keys import Space, scope_of
 from tiercluster.values.serialization import COSTLY_S, IN_SECTIONS, Large, Metadata
 

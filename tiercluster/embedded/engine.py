@@ -29,9 +29,9 @@ from weakref import WeakValueDictionary
 
 from tiercluster.common.clock import awake_time
 from tiercluster.errors import TierclusterError, Unavailable
+from tiercluster.operations.interface import Overloaded
+from tiercluster.operations.local_directory import LocalDirectory
 from tiercluster.platforms.portable import system
-from tiercluster.store.interface import Overloaded
-from tiercluster.store.local_directory import LocalDirectory
 
 from . import eviction, value_files
 from .database import Database, create_database

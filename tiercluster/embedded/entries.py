@@ -11,9 +11,15 @@ from typing import Any, Final, TypeVar
 
 from xxhash import xxh3_64_intdigest
 
-from tiercluster.store.operations import Attachment
-from tiercluster.store.parts import Manifest, manifest_in
-from tiercluster.store.ranking import BASE_COST, MAX_HITS, TOKEN_PRIORITY, counted_bytes, gain_of
+from tiercluster.operations.operations import Attachment
+from tiercluster.operations.parts import Manifest, manifest_in
+from tiercluster.operations.ranking import (
+    BASE_COST,
+    MAX_HITS,
+    TOKEN_PRIORITY,
+    counted_bytes,
+    gain_of,
+)
 from tiercluster.values.keys import TAGS_MARK
 from tiercluster.values.limits import MAX_KEY_BYTES, MAX_NAMESPACE_BYTES, MAX_VALUE_BYTES
 from tiercluster.values.serialization import (
@@ -326,7 +332,7 @@ class Transaction:
         self._uncompressed = 0
         return body
 
-    # --- ranks: see `store/ranking.py` ----------------------------------------------------------
+    # --- ranks: see `operations/ranking.py` -----------------------------------------------------
 
     def _rank(self, head: Head, size_bytes: int, cost_s: float) -> None:
         state = self.state

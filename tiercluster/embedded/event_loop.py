@@ -8,8 +8,8 @@ from typing import Final
 
 from tiercluster.common.event_loops import in_thread
 from tiercluster.common.threads import process
-from tiercluster.store.interface import Counts
-from tiercluster.store.operations import Operation
+from tiercluster.operations.interface import Counts
+from tiercluster.operations.operations import Operation
 
 from .connection import EmbeddedConnection, persistent_files
 

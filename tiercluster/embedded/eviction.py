@@ -1,4 +1,4 @@
-"""Keeps the store within its size and its disk, in short steps. The order is `store/ranking.py`'s.
+"""Keeps the store within its size and its disk, in short steps, by `operations/ranking.py`.
 
 Sizes are those on disk: the pages of the database, its log, and the files of large values.
 """
@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Final
 
-from tiercluster.store.ranking import (
+from tiercluster.operations.ranking import (
     HUGE_SHARE,
     NEWCOMERS_SHARE,
     TOKEN_PRIORITY,

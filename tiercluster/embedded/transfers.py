@@ -16,11 +16,11 @@ from typing import Final
 
 from tiercluster.common.units import short_size
 from tiercluster.errors import TierclusterError, ValueTooLarge
-from tiercluster.store.buffers import filled
-from tiercluster.store.interface import Commit, Download, NotKept, PartGone
-from tiercluster.store.part_files import DamagedFile
-from tiercluster.store.parts import ID_BYTES, Manifest, Part, bytes_of, pieces
-from tiercluster.store.steps import FileWork, Procedure
+from tiercluster.operations.buffers import filled
+from tiercluster.operations.interface import Commit, Download, NotKept, PartGone
+from tiercluster.operations.part_files import DamagedFile
+from tiercluster.operations.parts import ID_BYTES, Manifest, Part, bytes_of, pieces
+from tiercluster.operations.steps import FileWork, Procedure
 from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import MANIFEST, Metadata, in_envelope
 

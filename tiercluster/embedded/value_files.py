@@ -22,10 +22,10 @@ from typing import Final
 from zstandard import ZstdCompressor, ZstdDecompressor, ZstdError, frame_content_size
 
 from tiercluster.common.files import OpenFile, sync_directory
+from tiercluster.operations.interface import NotKept
+from tiercluster.operations.part_files import DamagedFile, PartFile, divided
+from tiercluster.operations.parts import ID_BYTES, Manifest, Part, bytes_of, pieces
 from tiercluster.platforms.files import SYNC_FLAGS, sync_data
-from tiercluster.store.interface import NotKept
-from tiercluster.store.part_files import DamagedFile, PartFile, divided
-from tiercluster.store.parts import ID_BYTES, Manifest, Part, bytes_of, pieces
 from tiercluster.values.sections import Buffer
 
 from .directory import Folders, is_marked

@@ -14,8 +14,8 @@ from math import inf
 from typing import Final, Generic, TypeVar
 
 from tiercluster.errors import DeadlineExceeded, SerializationError, Unavailable
-from tiercluster.store.interface import Overloaded
-from tiercluster.store.operations import (
+from tiercluster.operations.interface import Overloaded
+from tiercluster.operations.operations import (
     Counter,
     DeleteOp,
     GetOp,
@@ -28,7 +28,7 @@ from tiercluster.store.operations import (
     StoreOp,
     TouchOp,
 )
-from tiercluster.store.steps import Procedure
+from tiercluster.operations.steps import Procedure
 from tiercluster.values.keys import variant_keys
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import (

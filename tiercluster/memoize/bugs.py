@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 from tiercluster.common.interrupts import PACKAGE, is_interrupt, is_ours
 from tiercluster.errors import TierclusterError
-from tiercluster.store.steps import Compute, Just, Procedure, intercepted
+from tiercluster.operations.steps import Compute, Just, Procedure, intercepted
 
 from . import switches
 from .caveats import Caveat, Caveats

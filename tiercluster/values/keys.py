@@ -23,7 +23,7 @@ LOCKS_MARK = b"\0lock:"
 TAGS_MARK = b"\0tags:"
 SPARE_MARK = b"\0\0\0+"  # ends the id of a tag's spare token
 CATALOG = b"\0functions"  # the namespace of `memoize/catalog/catalog.py`
-UPLOADS = b"\0uploads"  # the namespace of the upload leases in `store/parts.py`
+UPLOADS = b"\0uploads"  # the namespace of the upload leases in `operations/parts.py`
 MAX_USER_NAMESPACE_BYTES = MAX_NAMESPACE_BYTES - len(LOCKS_MARK)
 
 _VARIANT_DIGITS = [b"%d" % variant for variant in range(MAX_VARIANTS)]

@@ -19,7 +19,7 @@ The number of tags then has the bit `_TRACED`, and the end is: size of the value
 The flags byte of such an entry is `ENVELOPE`. Only `calls` opens envelopes; other code cannot
 read them, and so cannot serve a value whose tags were invalidated.
 
-A value that does not fit one entry is `Large`: it is stored in files (`store/parts.py`).
+A value that does not fit one entry is `Large`: it is stored in files (`operations/parts.py`).
 """
 
 from __future__ import annotations

@@ -42,7 +42,7 @@ from tiercluster.cluster.protocol.messages import (
     Welcome,
 )
 from tiercluster.common.codec import Unsigned
-from tiercluster.store.parts import ID_BYTES, PIECE_BYTES, Part, value_id
+from tiercluster.operations.parts import ID_BYTES, PIECE_BYTES, Part, value_id
 from tiercluster.values.limits import MAX_COST_S
 
 from . import seeds

@@ -46,7 +46,7 @@ from tiercluster.node.common.blocks import Packer, Record
 from tiercluster.node.common.messages import ConsensusReport, ShardStats, TierStats
 from tiercluster.node.monitoring.node_view import NodeView
 from tiercluster.node.store.tiers.injected_faults import Faults
-from tiercluster.store.parts import PIECE_BYTES, Manifest
+from tiercluster.operations.parts import PIECE_BYTES, Manifest
 from tiercluster.tiermap import (
     TIERS,
     AbandonStep,

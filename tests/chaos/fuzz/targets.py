@@ -36,8 +36,8 @@ from tiercluster.node.cold.disk import Damaged
 from tiercluster.node.common.blocks import MAX_ENTRIES, Packer, record_at
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.workers.http import HEADERS, MemberReports, StatusPage, make_handler
-from tiercluster.store.options import arguments_of_url
-from tiercluster.store.parts import read_manifest, read_part
+from tiercluster.operations.options import arguments_of_url
+from tiercluster.operations.parts import read_manifest, read_part
 from tiercluster.tiermap import (
     TierMap,
     apply,

@@ -14,7 +14,7 @@ from pathlib import Path
 import tiercluster
 from tests.harness.process import WAIT_TIMEOUT_S
 from tiercluster.client.setup import api_of
-from tiercluster.store.local_directory import LocalDirectory
+from tiercluster.operations.local_directory import LocalDirectory
 from tiercluster.tiermap.raft.files import RESERVE_FILE
 
 from .contents import store

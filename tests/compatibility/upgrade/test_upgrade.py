@@ -17,7 +17,7 @@ from tests.harness.process import WAIT_TIMEOUT_S, environment, python_output
 from tiercluster.common.formats import FORMATS, FORMATS_FILE
 from tiercluster.common.interpreter import python_command
 from tiercluster.errors import Unavailable
-from tiercluster.store.local_directory import LocalDirectory
+from tiercluster.operations.local_directory import LocalDirectory
 
 from .contents import verify
 from .releases import HERE, node_on

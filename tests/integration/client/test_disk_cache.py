@@ -27,7 +27,7 @@ from tiercluster.cluster.large import disk_cache
 from tiercluster.cluster.large.download import Download
 from tiercluster.cluster.session.event_loop import MAX_FILE_THREADS
 from tiercluster.contrib.signing import SignedCodec
-from tiercluster.store.part_files import PartFile
+from tiercluster.operations.part_files import PartFile
 
 LARGE, OTHER = Random(1).randbytes(100_000), Random(2).randbytes(100_000)  # ten fit in 1 MiB
 ARRAY = numpy.arange(12_500.0)

@@ -30,7 +30,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.peers.membership.slots import SlotState
 from tiercluster.node.store.entries.entry_store import Found
-from tiercluster.store.selectors import selects
+from tiercluster.operations.selectors import selects
 from tiercluster.tiermap import NodeState, TierMap
 
 from . import ledger_checkers

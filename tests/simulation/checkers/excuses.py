@@ -40,7 +40,7 @@ from tests.simulation.worlds.plan import Plan
 from tiercluster.cluster.protocol.messages import WRITES, Fault, Kind, Request
 from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.node.shard.requests import keys_of
-from tiercluster.store.selectors import prefix_of
+from tiercluster.operations.selectors import prefix_of
 from tiercluster.tiermap import (
     AdminState,
     Command,

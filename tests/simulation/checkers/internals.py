@@ -19,7 +19,7 @@ from tiercluster.node.store.entries.entry_store import EntryStore, Found
 from tiercluster.node.store.ledger.ledger_table import address_of, id_at
 from tiercluster.node.store.tables.key_hashes import ALL_WORDS
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, UNCHECKED, WARM
-from tiercluster.store.parts import Part
+from tiercluster.operations.parts import Part
 from tiercluster.tiermap import TIERS, Tier
 
 if TYPE_CHECKING:

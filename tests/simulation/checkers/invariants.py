@@ -32,7 +32,7 @@ from tiercluster.node.peers.membership.slots import SlotState
 from tiercluster.node.shard.requests import DATA
 from tiercluster.node.store.entries.entry_store import NOBODYS
 from tiercluster.node.store.tiers.entry import REMOTE
-from tiercluster.store.operations import DeleteOp, GetOp, IncrOp, PeekOp, StoreOp, TouchOp
+from tiercluster.operations.operations import DeleteOp, GetOp, IncrOp, PeekOp, StoreOp, TouchOp
 from tiercluster.tiermap import (
     MIN_MEMBERS_FOR_COPIES,
     STOPPED,

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.node.common.wall_clock import WallClock
-from tiercluster.store.selectors import any_selects
+from tiercluster.operations.selectors import any_selects
 from tiercluster.tiermap import Member, TierMap, process_of
 
 from . import internals

@@ -7,8 +7,8 @@ from collections.abc import Collection, Iterator
 from tests.simulation.models.loop import Loop
 from tests.simulation.models.node_model import SimNode
 from tiercluster.cluster.large.placement import Placement
-from tiercluster.store.part_files import file_bytes
-from tiercluster.store.parts import Part
+from tiercluster.operations.part_files import file_bytes
+from tiercluster.operations.parts import Part
 from tiercluster.tiermap import TierMap
 
 from . import internals

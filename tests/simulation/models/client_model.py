@@ -16,7 +16,7 @@ from tiercluster.cluster.net.direct import ConnectDirect, connect_direct
 from tiercluster.cluster.net.sockets import Context
 from tiercluster.cluster.session.attempt import Attempt
 from tiercluster.cluster.session.session import Session
-from tiercluster.store.operations import Operation
+from tiercluster.operations.operations import Operation
 
 from .fake_stream import FakeStream
 from .fake_zmq import FakeContext

@@ -47,8 +47,8 @@ from tiercluster.node.common.cold_messages import (
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.store.ledger.batches import Commit, Committed
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
-from tiercluster.store.part_files import file_bytes
-from tiercluster.store.parts import read_part
+from tiercluster.operations.part_files import file_bytes
+from tiercluster.operations.parts import read_part
 
 from .channel_model import Thread, run_thread
 from .ledger_model import Ledger

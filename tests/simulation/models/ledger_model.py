@@ -11,7 +11,7 @@ from tiercluster.node.cold.ledger import _IS_UNCHECKED, LedgerTables
 from tiercluster.node.common.wall_clock import WallClock
 from tiercluster.node.maintenance.saved_index import Header, Holding, header_in, holding_in
 from tiercluster.node.store.ledger.batches import ROW_BITS, Commit, Committed, FoundLedger, Put
-from tiercluster.store.selectors import selects
+from tiercluster.operations.selectors import selects
 
 PAGE_BYTES = 512  # the least, as the worlds' disks are tiny
 SLACK_S = 0.01  # by which two clocks of a node may drift apart

@@ -32,8 +32,8 @@ from tiercluster.node.common.cold_messages import (
     ColdSyncParts,
 )
 from tiercluster.node.common.failures import Failure, FailureKind
-from tiercluster.store.part_files import file_bytes
-from tiercluster.store.parts import Part, bytes_of, pieces, read_part
+from tiercluster.operations.part_files import file_bytes
+from tiercluster.operations.parts import Part, bytes_of, pieces, read_part
 
 from .channel_model import End, Thread, connect, run_thread
 from .network import Host, Network

@@ -11,7 +11,7 @@ from tests.simulation.checkers.promises import Call
 from tiercluster.calls.api import Swallowed
 from tiercluster.cluster.large import transfer
 from tiercluster.errors import TierclusterError
-from tiercluster.store.steps import FileWork, Pause, Procedure
+from tiercluster.operations.steps import FileWork, Pause, Procedure
 
 from .channel_model import Thread, run_job, run_thread
 from .client_model import SimClient

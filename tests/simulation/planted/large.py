@@ -18,7 +18,7 @@ from tiercluster.node.store.parts.collector import Collector
 from tiercluster.node.store.parts.files import PartFiles
 from tiercluster.node.store.parts.replicator import Replicator
 from tiercluster.node.store.parts.room import Room
-from tiercluster.store.parts import lease_key
+from tiercluster.operations.parts import lease_key
 
 from .planting import Bug, all_of, only, set_to, wrapped
 

@@ -23,7 +23,7 @@ from tiercluster.node.cold import ledger
 from tiercluster.node.peers.replication import backfill
 from tiercluster.node.store.ledger import ledger_table
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
-from tiercluster.store.steps import Procedure
+from tiercluster.operations.steps import Procedure
 from tiercluster.tiermap import Tier
 from tiercluster.values.keys import Space
 

@@ -23,7 +23,7 @@ from tiercluster.cluster.protocol.node_status import decode_status
 from tiercluster.node.monitoring.health.findings import awaited
 from tiercluster.node.monitoring.health.view import View
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
-from tiercluster.store.steps import Procedure
+from tiercluster.operations.steps import Procedure
 from tiercluster.tiermap import TIERS, AdminState, Member, NodeState, Tier, TierMap
 from tiercluster.values.keys import Space
 

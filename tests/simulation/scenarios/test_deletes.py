@@ -9,7 +9,7 @@ from tiercluster.errors import TierclusterError, Unavailable
 from tiercluster.memoize.catalog.catalog import Catalog
 from tiercluster.memoize.catalog.pruning import Pruning
 from tiercluster.node.store.ledger.suspended import MAX_PREFIXES
-from tiercluster.store.selectors import EVERYTHING
+from tiercluster.operations.selectors import EVERYTHING
 
 from .staged_absences import MEMORY_BYTES, come_back, judge, leave
 from .staged_cluster import SMALL, Cluster, Make

@@ -14,7 +14,7 @@ from tiercluster.memoize.calls import batches, cached_calls, results, single_fli
 from tiercluster.memoize.calls.cached_calls import Batching, CachedCalls, Caching
 from tiercluster.memoize.catalog import catalog
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
-from tiercluster.store.steps import Compute, Procedure
+from tiercluster.operations.steps import Compute, Procedure
 
 from .staged_absences import judge
 from .staged_cluster import LARGE, SMALL, Cluster, Make, restart_without_disks

@@ -22,7 +22,7 @@ from tiercluster.memoize.calls import cached_calls, results, single_flight
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
 from tiercluster.node.peers.replication import sender
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
-from tiercluster.store.steps import Compute, Procedure
+from tiercluster.operations.steps import Compute, Procedure
 
 from .staged_absences import MEMORY_BYTES, RESUMED_S, change, judge, leave, stock
 from .staged_cluster import LARGE, SMALL, Cluster, Make

@@ -23,7 +23,7 @@ from tiercluster.errors import TierclusterError
 from tiercluster.memoize.calls import cached_calls, results, single_flight
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
 from tiercluster.memoize.calls.single_flight import SINGLE_FLIGHT_LOCK_S, lock_name
-from tiercluster.store.steps import Compute, Pause, Procedure
+from tiercluster.operations.steps import Compute, Pause, Procedure
 from tiercluster.tiermap import Tier
 
 from .staged_absences import operators_of

@@ -30,7 +30,7 @@ from tiercluster.cluster.protocol.messages import Decided
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.common.clock import monotonic
 from tiercluster.node.monitoring.health.view import View
-from tiercluster.store.operations import Operation
+from tiercluster.operations.operations import Operation
 from tiercluster.tiermap import Command
 
 HOST = "terminal"

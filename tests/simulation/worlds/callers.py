@@ -30,8 +30,8 @@ from tiercluster.errors import TierclusterError
 from tiercluster.memoize.calls import cached_calls, explanations, results, single_flight
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
 from tiercluster.memoize.catalog import catalog, hits
-from tiercluster.store.operations import StoreOp
-from tiercluster.store.steps import Compute, Pause, Procedure, intercepted
+from tiercluster.operations.operations import StoreOp
+from tiercluster.operations.steps import Compute, Pause, Procedure, intercepted
 from tiercluster.values.keys import Space
 from tiercluster.values.serialization import PERSISTENT
 

@@ -18,8 +18,8 @@ from tests.simulation.models.scripts import CALL_S, Scripts, Traced
 from tiercluster.calls.api import Api
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.calls import claims
-from tiercluster.store.operations import Attachment, DeleteOp
-from tiercluster.store.steps import Pause, Procedure
+from tiercluster.operations.operations import Attachment, DeleteOp
+from tiercluster.operations.steps import Pause, Procedure
 from tiercluster.values.keys import Space
 from tiercluster.values.serialization import INT, PERSISTENT
 

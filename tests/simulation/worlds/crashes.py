@@ -13,7 +13,7 @@ from tests.simulation.models.node_model import SimNode
 from tiercluster.node.common.cold_messages import ColdKill
 from tiercluster.node.store.ledger import batches
 from tiercluster.node.store.tiers.injected_faults import FAULT_KINDS, FaultPlan
-from tiercluster.store.operations import DeleteOp
+from tiercluster.operations.operations import DeleteOp
 from tiercluster.tiermap import TIERS, Tier
 from tiercluster.values.keys import Space
 

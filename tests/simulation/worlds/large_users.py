@@ -32,9 +32,9 @@ from tiercluster.errors import TierclusterError
 from tiercluster.node.peers.replication import peering
 from tiercluster.node.store.parts import collector, part_table
 from tiercluster.node.store.parts import files as part_files
-from tiercluster.store.operations import StoreOp
-from tiercluster.store.parts import Part, read_part
-from tiercluster.store.steps import Pause, Procedure
+from tiercluster.operations.operations import StoreOp
+from tiercluster.operations.parts import Part, read_part
+from tiercluster.operations.steps import Pause, Procedure
 from tiercluster.values.keys import Space
 from tiercluster.values.serialization import is_manifest
 

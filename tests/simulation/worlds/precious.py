@@ -30,7 +30,7 @@ from tests.simulation.models.network import Network
 from tests.simulation.models.scripts import CALL_S, Scripts, Traced
 from tiercluster.calls.api import Api
 from tiercluster.errors import TierclusterError
-from tiercluster.store.steps import Pause, Procedure
+from tiercluster.operations.steps import Pause, Procedure
 from tiercluster.values.keys import Space
 
 from .large_users import STALE, WHOLE

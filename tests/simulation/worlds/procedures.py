@@ -11,8 +11,8 @@ from tests.simulation.models.client_model import SimClient
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.calls.scans import KeyScan, delete_pattern, delete_prefix
 from tiercluster.errors import TierclusterError
-from tiercluster.store.operations import Operation
-from tiercluster.store.steps import Procedure, Step
+from tiercluster.operations.operations import Operation
+from tiercluster.operations.steps import Procedure, Step
 from tiercluster.values.keys import Space
 
 STEP_S = 1.0  # for each request, as for any call

@@ -23,7 +23,7 @@ from tiercluster.calls.api import Api
 from tiercluster.errors import TierclusterError
 from tiercluster.node.store import losses
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
-from tiercluster.store.steps import Procedure
+from tiercluster.operations.steps import Procedure
 from tiercluster.values.keys import Space
 
 from .callers import Callers

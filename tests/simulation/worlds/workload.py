@@ -14,7 +14,7 @@ from tiercluster.cluster.session.operations import NodeOp
 from tiercluster.node.control.admin_requests import DECIDE_S
 from tiercluster.node.control.quorum import ALONE_S
 from tiercluster.node.store.tiers.injected_faults import FAULT_KINDS
-from tiercluster.store.operations import (
+from tiercluster.operations.operations import (
     DeleteOp,
     GetOp,
     Incr,

@@ -38,8 +38,8 @@ from tiercluster.node.store import second_copies
 from tiercluster.node.store.entries import accounts, change_log, entry_store
 from tiercluster.node.store.ledger import writer
 from tiercluster.node.store.ledger.writer import MAX_HELD
-from tiercluster.store import key_slots
-from tiercluster.store.operations import GetOp, StoreOp
+from tiercluster.operations import key_slots
+from tiercluster.operations.operations import GetOp, StoreOp
 from tiercluster.tiermap import NodeState, TierState, growth
 
 from .absences import Absences

@@ -8,8 +8,8 @@ from tiercluster.calls import holds
 from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import AccessDenied, Unavailable
-from tiercluster.store.operations import DeleteOp, Operation, StoreOp, TouchOp
-from tiercluster.store.steps import run
+from tiercluster.operations.operations import DeleteOp, Operation, StoreOp, TouchOp
+from tiercluster.operations.steps import run
 
 KEYS = LOST, KEPT = b"\1ak", b"\1bk"
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from tests.harness.budgets import assert_within
 from tiercluster.errors import InvalidKey
-from tiercluster.store.globs import Pattern
+from tiercluster.operations.globs import Pattern
 
 
 def matches(glob: str, key: str) -> bool:

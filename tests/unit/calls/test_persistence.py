@@ -13,7 +13,7 @@ from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.errors import Unavailable
 from tiercluster.memoize.calls.single_flight import get_or_set
 from tiercluster.node.store.entries.retention import pinned_for
-from tiercluster.store.operations import GetOp, OnceStoreOp
+from tiercluster.operations.operations import GetOp, OnceStoreOp
 from tiercluster.values.keys import Space
 from tiercluster.values.serialization import ENVELOPE, MANIFEST, PERSISTENT, tag_ids
 

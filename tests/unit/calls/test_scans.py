@@ -13,7 +13,7 @@ from tiercluster.cluster.protocol.messages import Count, DeletePrefix, Page, Sca
 from tiercluster.cluster.protocol.routing import POSITION_BITS, Router, slot_of
 from tiercluster.cluster.session.operations import DeletePrefixOp, MapOp, ScanOp
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
-from tiercluster.store.steps import Procedure, run
+from tiercluster.operations.steps import Procedure, run
 from tiercluster.tiermap import Member, TierMap
 from tiercluster.values.keys import Space
 

@@ -11,7 +11,7 @@ from tiercluster.common import codec
 from tiercluster.contrib.keys import KeyGlob
 from tiercluster.errors import InvalidKey
 from tiercluster.node.store.ledger.suspended import Changes
-from tiercluster.store.selectors import EVERYTHING, MAX_FILTER_BYTES, Selection, selects
+from tiercluster.operations.selectors import EVERYTHING, MAX_FILTER_BYTES, Selection, selects
 from tiercluster.values.keys import CATALOG, UPLOADS, Space
 
 SPACE = Space(b"n")

@@ -14,8 +14,8 @@ from tiercluster.calls.api import Api, Swallowed
 from tiercluster.contrib import procedures
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.memoize.calls.single_flight import get_or_set
-from tiercluster.store.operations import Operation
-from tiercluster.store.steps import Procedure, Step, run
+from tiercluster.operations.operations import Operation
+from tiercluster.operations.steps import Procedure, Step, run
 from tiercluster.values.keys import Space
 
 TIMEOUT_S = 1.0

@@ -12,8 +12,8 @@ from tiercluster.calls.unconfirmed import MAX_KEYS, MAX_SWEEPS, Sweep, Unconfirm
 from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.memoize.calls.single_flight import get_or_set
-from tiercluster.store.operations import DeleteOp, GetOp, StoreOp, TouchOp
-from tiercluster.store.steps import Pause
+from tiercluster.operations.operations import DeleteOp, GetOp, StoreOp, TouchOp
+from tiercluster.operations.steps import Pause
 
 AWAY, K, LONG_S = Unavailable("away"), b"\0k", 3600.0
 

@@ -30,7 +30,7 @@ from tiercluster.common import codec
 from tiercluster.errors import ArchiveError, TierclusterError, UnknownRef
 from tiercluster.memoize.calls.claims import MAX_ATTACHED_BYTES
 from tiercluster.node.settings import TierSettings
-from tiercluster.store.local_directory import LocalDirectory
+from tiercluster.operations.local_directory import LocalDirectory
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.serialization import MANIFEST, RAW, SIGNED, cost_flags
 

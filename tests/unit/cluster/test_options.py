@@ -14,7 +14,7 @@ from tiercluster import AsyncClient, Client
 from tiercluster.cluster.net.curve_keys import load_client_keys, make_keys, read_pair
 from tiercluster.cluster.seeds import parse_nodes
 from tiercluster.errors import InvalidKey
-from tiercluster.store.options import arguments_of_environment, arguments_of_url
+from tiercluster.operations.options import arguments_of_environment, arguments_of_url
 from tiercluster.values import keys
 
 

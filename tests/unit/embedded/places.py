@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tiercluster.store.local_directory import LocalDirectory
+from tiercluster.operations.local_directory import LocalDirectory
 
 PRELUDE = """import os, sys, tiercluster
 from pathlib import Path

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tiercluster.common.links import SCRATCH
-from tiercluster.store.local_directory import LocalDirectory
+from tiercluster.operations.local_directory import LocalDirectory
 
 PART = f"{'0' * 32}-0.part"
 PLANTS: dict[str, Callable[[Path, Path], object]] = {

@@ -14,10 +14,10 @@ import pytest
 from tests.harness.small_parts import small_parts
 from tiercluster.common.clock import monotonic
 from tiercluster.common.recent import Recent
+from tiercluster.operations import part_files
+from tiercluster.operations.part_files import CHECKSUM_BYTES, DamagedFile, PartFile, file_bytes
+from tiercluster.operations.parts import Part, pieces, read_part
 from tiercluster.platforms import memory
-from tiercluster.store import part_files
-from tiercluster.store.part_files import CHECKSUM_BYTES, DamagedFile, PartFile, file_bytes
-from tiercluster.store.parts import Part, pieces, read_part
 
 PIECE = 16
 CONTENT = Random(1).randbytes(2 * PIECE + 5)

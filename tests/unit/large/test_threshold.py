@@ -19,8 +19,8 @@ from tiercluster.cluster.protocol.round_trip import RoundTrip
 from tiercluster.cluster.session.session import Pool
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
-from tiercluster.store.operations import GetOp, Operation, Path
-from tiercluster.store.steps import Pause
+from tiercluster.operations.operations import GetOp, Operation, Path
+from tiercluster.operations.steps import Pause
 
 MEDIUM = value(1, PIECE + 1)
 

@@ -44,11 +44,11 @@ from tiercluster.node.store.entries.entry_store import GRACE_S
 from tiercluster.node.store.ledger.writer import SWEEP_S
 from tiercluster.node.store.parts import collector, service
 from tiercluster.node.store.parts.part_table import SavedParts
-from tiercluster.store import buffers
-from tiercluster.store.interface import NotKept
-from tiercluster.store.operations import GetOp, Operation
-from tiercluster.store.parts import Manifest, Part, read_part
-from tiercluster.store.steps import Pause, with_deadline
+from tiercluster.operations import buffers
+from tiercluster.operations.interface import NotKept
+from tiercluster.operations.operations import GetOp, Operation
+from tiercluster.operations.parts import Manifest, Part, read_part
+from tiercluster.operations.steps import Pause, with_deadline
 from tiercluster.values.serialization import (
     ENVELOPE,
     MANIFEST,

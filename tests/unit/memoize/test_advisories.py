@@ -16,7 +16,7 @@ from tiercluster.memoize.hashing import secrets
 from tiercluster.memoize.inputs.traces import Input, Kind, Root, Trace, unpacked
 from tiercluster.memoize.keys import advisories
 from tiercluster.memoize.reach import packages
-from tiercluster.store.operations import GetOp
+from tiercluster.operations.operations import GetOp
 
 Patch = pytest.MonkeyPatch
 Log = pytest.LogCaptureFixture

@@ -24,8 +24,8 @@ from tiercluster.errors import Unavailable
 from tiercluster.memoize import caveats
 from tiercluster.memoize.calls import batches, claims
 from tiercluster.memoize.calls.batch_arguments import MAX_COLUMNS
-from tiercluster.store.operations import DeleteOp, GetOp, OnceStoreOp, Operation
-from tiercluster.store.steps import Compute, run
+from tiercluster.operations.operations import DeleteOp, GetOp, OnceStoreOp, Operation
+from tiercluster.operations.steps import Compute, run
 from tiercluster.values.serialization import PERSISTENT
 
 FACTOR = [2]

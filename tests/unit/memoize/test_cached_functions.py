@@ -20,10 +20,10 @@ from tiercluster.errors import Unavailable
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
 from tiercluster.memoize.calls.single_flight import SINGLE_FLIGHT_LOCK_S, get_or_set
 from tiercluster.memoize.keys.function_keys import FunctionKeys
-from tiercluster.store.operations import GetOp, OnceStoreOp, StoreOp
-from tiercluster.store.options import OnError
-from tiercluster.store.selectors import selects
-from tiercluster.store.steps import Compute
+from tiercluster.operations.operations import GetOp, OnceStoreOp, StoreOp
+from tiercluster.operations.options import OnError
+from tiercluster.operations.selectors import selects
+from tiercluster.operations.steps import Compute
 from tiercluster.values.keys import Space, encode_key
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import COST, COSTLY_S, ENCODING, ENVELOPE

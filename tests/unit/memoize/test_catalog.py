@@ -29,7 +29,7 @@ from tiercluster.memoize.catalog import catalog, hits, listings, reports
 from tiercluster.memoize.catalog.listings import is_named
 from tiercluster.memoize.catalog.reports import FUNCTION_HEADINGS, FunctionStats, Table
 from tiercluster.node.workers import functions_page
-from tiercluster.store import steps
+from tiercluster.operations import steps
 from tiercluster.tiermap import Tier, TierRecovered, TierRecovering, TierRef
 from tiercluster.values.keys import CATALOG, Space
 from tiercluster.values.limits import MAX_VALUE_BYTES

@@ -18,7 +18,7 @@ from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
 from tiercluster.memoize.calls.single_flight import get_or_set
 from tiercluster.memoize.catalog.catalog import ShortGetOp
-from tiercluster.store.operations import (
+from tiercluster.operations.operations import (
     DeleteOp,
     GetOp,
     OnceStoreOp,
@@ -27,7 +27,7 @@ from tiercluster.store.operations import (
     StoreOp,
     TouchOp,
 )
-from tiercluster.store.steps import Compute, Pause, Procedure
+from tiercluster.operations.steps import Compute, Pause, Procedure
 from tiercluster.values.serialization import COSTLY_S
 
 KINDS = (GetOp, ShortGetOp, PeekOp, StoreOp, OnceStoreOp, DeleteOp, TouchOp)

@@ -35,7 +35,7 @@ from tiercluster.errors import SerializationError
 from tiercluster.memoize.caveats import Caveat
 from tiercluster.memoize.inputs import outputs
 from tiercluster.memoize.inputs.traces import Input, Kind, Root, Trace
-from tiercluster.store.operations import GetOp
+from tiercluster.operations.operations import GetOp
 from tiercluster.values import signed
 from tiercluster.values.classes import attributes
 from tiercluster.values.serialization import (

@@ -25,8 +25,8 @@ from tiercluster.cluster.session.operations import kind_of
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.memoize.calls import claims
 from tiercluster.memoize.calls.cached_calls import CachedCalls, Caching
-from tiercluster.store.key_slots import tag_in_slot
-from tiercluster.store.operations import Attachment, GetOp, Operation, Path
+from tiercluster.operations.key_slots import tag_in_slot
+from tiercluster.operations.operations import Attachment, GetOp, Operation, Path
 from tiercluster.values.serialization import RAW, RAW_FLAGS
 
 KEY, RECORD = b"\0{k}", b"\0{k}record"

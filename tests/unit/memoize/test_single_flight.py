@@ -18,8 +18,8 @@ from tiercluster.memoize.calls.single_flight import (
     SINGLE_FLIGHT_LOCK_S,
     get_or_set,
 )
-from tiercluster.store.operations import DeleteOp, GetOp, OnceStoreOp, StoreOp
-from tiercluster.store.steps import Compute, Pause, Procedure
+from tiercluster.operations.operations import DeleteOp, GetOp, OnceStoreOp, StoreOp
+from tiercluster.operations.steps import Compute, Pause, Procedure
 
 
 def test_nothing_is_computed_under_a_lock_that_expired_before_its_grant_came(

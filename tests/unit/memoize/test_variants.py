@@ -23,7 +23,7 @@ from tiercluster.memoize.calls import variants
 from tiercluster.memoize.calls.batches import BatchedCalls, batch_caching
 from tiercluster.memoize.catalog import catalog, pruning
 from tiercluster.memoize.keys.trust import Trust
-from tiercluster.store.operations import Operation
+from tiercluster.operations.operations import Operation
 from tiercluster.values.limits import MAX_VARIANTS
 
 Patch = pytest.MonkeyPatch

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 from tiercluster.memoize.inputs import patches
 from tiercluster.memoize.inputs.watching import Watch
-from tiercluster.store.steps import Compute
+from tiercluster.operations.steps import Compute
 
 
 @contextmanager

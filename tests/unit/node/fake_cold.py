@@ -44,7 +44,7 @@ from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.shard.engine import ShardEngine
 from tiercluster.node.store.entries.entry_store import Found, NeedsFetch
 from tiercluster.node.store.ledger.batches import Commit
-from tiercluster.store.parts import read_part
+from tiercluster.operations.parts import read_part
 
 ROT = b"this piece does not match its checksum"
 

@@ -47,7 +47,7 @@ from tiercluster.node.settings import MiB, NodeSettings, TierSettings
 from tiercluster.node.shard.engine import ShardEngine
 from tiercluster.node.shard.requests import DATA, keys_of
 from tiercluster.node.store.entries.entry_store import LACKING, OUT, Found, NeedsFetch
-from tiercluster.store.parts import Part
+from tiercluster.operations.parts import Part
 from tiercluster.tiermap import (
     TIERS,
     AdminState,

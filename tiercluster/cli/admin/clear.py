@@ -21,7 +21,7 @@ from tiercluster.common.clock import monotonic
 from tiercluster.memoize.catalog import catalog
 from tiercluster.memoize.catalog.listings import Function
 from tiercluster.memoize.catalog.reports import visible
-from tiercluster.store.selectors import EVERYTHING
+from tiercluster.operations.selectors import EVERYTHING
 from tiercluster.values.labels import DEFAULT
 
 from .functions import listing_of, named

@@ -18,7 +18,7 @@ from tiercluster.client.setup import api_of, runner_of
 from tiercluster.common.units import short_size
 from tiercluster.embedded.embedded_store import EmbeddedStore, Usage
 from tiercluster.errors import TierclusterError
-from tiercluster.store.steps import Procedure
+from tiercluster.operations.steps import Procedure
 
 from .diagnoses import FAIL, OK, WARN, Diagnosis, report
 

@@ -36,9 +36,9 @@ from tiercluster.errors import ArchiveError, TierclusterError
 from tiercluster.memoize.catalog import catalog
 from tiercluster.memoize.catalog.records import MAX_ENTRY_BYTES, Record, unpacked
 from tiercluster.memoize.inputs.traces import MAX_TRACE_BYTES
+from tiercluster.operations.parts import PIECE_BYTES
 from tiercluster.platforms.files import sync_file
 from tiercluster.platforms.portable import system
-from tiercluster.store.parts import PIECE_BYTES
 from tiercluster.values.keys import MAX_USER_NAMESPACE_BYTES
 from tiercluster.values.limits import MAX_COST_S, MAX_KEY_BYTES, MAX_TTL_S, MAX_VALUE_BYTES
 from tiercluster.values.sections import Buffer

@@ -26,10 +26,10 @@ from tiercluster.memoize.catalog import catalog
 from tiercluster.memoize.catalog.listings import Function, Listing, is_named
 from tiercluster.memoize.catalog.records import MAX_ENTRY_BYTES
 from tiercluster.memoize.inputs.traces import MAX_TRACE_BYTES
-from tiercluster.store.interface import Download, PartGone
-from tiercluster.store.operations import Use
-from tiercluster.store.parts import PART_PIECES, Manifest, bytes_of, read_manifest
-from tiercluster.store.steps import Procedure
+from tiercluster.operations.interface import Download, PartGone
+from tiercluster.operations.operations import Use
+from tiercluster.operations.parts import PART_PIECES, Manifest, bytes_of, read_manifest
+from tiercluster.operations.steps import Procedure
 from tiercluster.values.keys import Key, decode_text, encode_key, encode_namespace
 from tiercluster.values.limits import MAX_COST_S, MAX_TTL_S, MAX_VALUE_BYTES
 from tiercluster.values.serialization import (

@@ -32,10 +32,10 @@ from tiercluster.memoize.catalog.records import Record, unpacked
 from tiercluster.memoize.inputs import traces
 from tiercluster.memoize.inputs.traces import SIGNATURE_BYTES
 from tiercluster.memoize.keys.trust import signed_trace
-from tiercluster.store.interface import NotKept, PartGone
-from tiercluster.store.operations import UNSTORED, Attachment, Mode, OnceStoreOp
-from tiercluster.store.parts import PIECE_BYTES, read_manifest
-from tiercluster.store.steps import Procedure
+from tiercluster.operations.interface import NotKept, PartGone
+from tiercluster.operations.operations import UNSTORED, Attachment, Mode, OnceStoreOp
+from tiercluster.operations.parts import PIECE_BYTES, read_manifest
+from tiercluster.operations.steps import Procedure
 from tiercluster.values import signed
 from tiercluster.values.keys import Space, decode_text, encode_namespace, variant_keys
 from tiercluster.values.limits import MAX_VARIANTS

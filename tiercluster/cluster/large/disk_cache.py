@@ -30,19 +30,19 @@ from tiercluster.common.clock import monotonic
 from tiercluster.common.formats import check_formats, record_formats
 from tiercluster.common.units import short_size
 from tiercluster.errors import DiskCacheError, TierclusterError, Unavailable
-from tiercluster.platforms import file_locks
-from tiercluster.platforms.portable import system
-from tiercluster.store.local_directory import (
+from tiercluster.operations.local_directory import (
     COPIES,
     TAGS,
     LocalDirectory,
     LockFile,
     network_file_system,
 )
-from tiercluster.store.options import DiskCacheOptions
-from tiercluster.store.part_files import WRITTEN_PIECES, DamagedFile, PartFile, file_bytes
-from tiercluster.store.parts import PART_PIECES, Part, bytes_of
-from tiercluster.store.steps import FileWork, Pause, Procedure
+from tiercluster.operations.options import DiskCacheOptions
+from tiercluster.operations.part_files import WRITTEN_PIECES, DamagedFile, PartFile, file_bytes
+from tiercluster.operations.parts import PART_PIECES, Part, bytes_of
+from tiercluster.operations.steps import FileWork, Pause, Procedure
+from tiercluster.platforms import file_locks
+from tiercluster.platforms.portable import system
 from tiercluster.values.sections import Buffer
 
 from .download import Download

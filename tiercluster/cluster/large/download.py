@@ -16,10 +16,10 @@ from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.operations import check
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
-from tiercluster.store.buffers import filled
-from tiercluster.store.interface import PartGone, Stalled
-from tiercluster.store.parts import RELAYED_PIECES, Manifest, Part, bytes_of
-from tiercluster.store.steps import Procedure
+from tiercluster.operations.buffers import filled
+from tiercluster.operations.interface import PartGone, Stalled
+from tiercluster.operations.parts import RELAYED_PIECES, Manifest, Part, bytes_of
+from tiercluster.operations.steps import Procedure
 from tiercluster.values.sections import Buffer
 
 from .channels import Channel

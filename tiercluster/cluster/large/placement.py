@@ -12,7 +12,7 @@ from functools import lru_cache
 from xxhash import xxh3_64_intdigest
 
 from tiercluster.cluster.protocol.routing import SLOTS, holders, ring_of, slot_of
-from tiercluster.store.parts import Part
+from tiercluster.operations.parts import Part
 from tiercluster.tiermap import Member, NodeState, Tier, TierMap, has_working_disk
 
 RECENT_PARTS = 256  # a round of the replicator asks for the slot of each part a dozen times

@@ -37,10 +37,10 @@ from tiercluster.cluster.session.operations import KeyIndices, MapOp, NodeOp, ch
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import process
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
-from tiercluster.store.interface import Stalled
-from tiercluster.store.operations import NEAR, Path
-from tiercluster.store.parts import RELAYED_PIECES, Manifest, Part, bytes_of
-from tiercluster.store.steps import ChannelWork, Pause, Procedure
+from tiercluster.operations.interface import Stalled
+from tiercluster.operations.operations import NEAR, Path
+from tiercluster.operations.parts import RELAYED_PIECES, Manifest, Part, bytes_of
+from tiercluster.operations.steps import ChannelWork, Pause, Procedure
 from tiercluster.tiermap import TierMap
 
 from .channels import Channel, NotOpened, Timeouts, connect

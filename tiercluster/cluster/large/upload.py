@@ -39,9 +39,9 @@ from tiercluster.cluster.protocol.node_status import decode_status
 from tiercluster.cluster.session.operations import MapOp, NodeOp, check, router_of
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable, ValueTooLarge
-from tiercluster.store.interface import Commit, NotKept
-from tiercluster.store.operations import DeleteOp, Operation, StoreOp, TouchOp
-from tiercluster.store.parts import (
+from tiercluster.operations.interface import Commit, NotKept
+from tiercluster.operations.operations import DeleteOp, Operation, StoreOp, TouchOp
+from tiercluster.operations.parts import (
     ID_BYTES,
     PART_PIECES,
     Manifest,
@@ -51,7 +51,7 @@ from tiercluster.store.parts import (
     pieces,
     value_id,
 )
-from tiercluster.store.steps import Pause, Procedure, with_deadline
+from tiercluster.operations.steps import Pause, Procedure, with_deadline
 from tiercluster.tiermap import NodeState
 from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import (

@@ -31,9 +31,9 @@ from tiercluster.cluster.protocol.round_trip import RoundTrip
 from tiercluster.common.credentials import HOW_TO_GET
 from tiercluster.common.names import NAMES
 from tiercluster.errors import TierclusterError, Unauthorized, Unavailable
+from tiercluster.operations.operations import NEAR, Path
 from tiercluster.platforms.polling import wait_for_descriptors
 from tiercluster.platforms.sockets import ZMQ_CONNECTION_RESET
-from tiercluster.store.operations import NEAR, Path
 
 from .curve_keys import CurveKeys
 from .direct import QUICK_WAIT_MS, ConnectDirect, Direct, Offer

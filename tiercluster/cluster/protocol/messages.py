@@ -16,11 +16,11 @@ from operator import itemgetter
 from typing import Annotated, Any, NamedTuple, TypeVar, dataclass_transform
 
 from tiercluster.common.codec import Form, Range, Size, Unsigned, nested, other_protocol, packed
-from tiercluster.store.operations import UNSTORED as UNSTORED
-from tiercluster.store.operations import Mode as Mode
-from tiercluster.store.operations import Place as Place
-from tiercluster.store.operations import Use as Use
-from tiercluster.store.selectors import EVERYTHING, MAX_SELECTOR_BYTES, selection_of
+from tiercluster.operations.operations import UNSTORED as UNSTORED
+from tiercluster.operations.operations import Mode as Mode
+from tiercluster.operations.operations import Place as Place
+from tiercluster.operations.operations import Use as Use
+from tiercluster.operations.selectors import EVERYTHING, MAX_SELECTOR_BYTES, selection_of
 from tiercluster.tiermap.types import Address
 from tiercluster.values.limits import (
     MAX_COST_S,
@@ -239,7 +239,7 @@ def _unpack_ttl(plain: Any) -> Any:
 
 EncodedKey = Annotated[bytes, Form(_unpack_key)]  # see `namespaced_key`
 Prefix = Annotated[bytes, Form(partial(_unpack_key, min_bytes=0))]  # at least a whole namespace
-Selector = Annotated[bytes, Form(_unpack_selector)]  # see `store/selectors.py`
+Selector = Annotated[bytes, Form(_unpack_selector)]  # see `operations/selectors.py`
 Keys = Annotated[tuple[EncodedKey, ...], _joined_keys(MAX_REQUEST_KEYS)]
 OfferedKeys = Annotated[tuple[EncodedKey, ...], _joined_keys(MAX_OFFERED_ROWS)]
 ManyKeys = Annotated[tuple[EncodedKey, ...], _joined_keys(MAX_KEYS)]

@@ -28,9 +28,9 @@ from types import MappingProxyType
 
 from xxhash import xxh3_64_intdigest
 
-from tiercluster.store.key_slots import SLOTS as SLOTS
-from tiercluster.store.key_slots import slot_of as slot_of
-from tiercluster.store.key_slots import slots_of as slots_of
+from tiercluster.operations.key_slots import SLOTS as SLOTS
+from tiercluster.operations.key_slots import slot_of as slot_of
+from tiercluster.operations.key_slots import slots_of as slots_of
 from tiercluster.tiermap import (
     MAX_MEMBERS,
     TIERS,

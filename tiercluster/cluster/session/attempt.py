@@ -47,8 +47,8 @@ from tiercluster.errors import (
     Unavailable,
     UnknownRef,
 )
-from tiercluster.store.interface import Overloaded
-from tiercluster.store.operations import Operation
+from tiercluster.operations.interface import Overloaded
+from tiercluster.operations.operations import Operation
 from tiercluster.tiermap import Member, NodeState, Tier, TierMap
 
 from .operations import KeyIndices, MapOp, read_reply, router_of, split

@@ -25,9 +25,9 @@ from tiercluster.cluster.protocol.routing import Router
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock, process
 from tiercluster.errors import DeadlineExceeded, TierclusterError
+from tiercluster.operations.interface import ClientClosed, Counts
+from tiercluster.operations.operations import GetOp, Operation
 from tiercluster.platforms.polling import watches_descriptors
-from tiercluster.store.interface import ClientClosed, Counts
-from tiercluster.store.operations import GetOp, Operation
 
 from .attempt import Attempt
 from .operations import ClusterOp, KeyIndices, check, cut

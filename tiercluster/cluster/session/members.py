@@ -39,7 +39,7 @@ from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.seeds import proxy_of
 from tiercluster.common.addresses import is_loopback
 from tiercluster.errors import DeadlineExceeded, ProtocolError, TierclusterError, Unavailable
-from tiercluster.store.operations import Patience
+from tiercluster.operations.operations import Patience
 from tiercluster.tiermap import (
     Member,
     NodeState,

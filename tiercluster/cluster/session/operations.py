@@ -40,7 +40,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.errors import ProtocolError
-from tiercluster.store.operations import (
+from tiercluster.operations.operations import (
     Counter,
     DeleteOp,
     GetOp,
@@ -50,7 +50,7 @@ from tiercluster.store.operations import (
     StoreOp,
     TouchOp,
 )
-from tiercluster.store.steps import Procedure
+from tiercluster.operations.steps import Procedure
 from tiercluster.values.limits import MAX_VALUE_BYTES
 
 T = TypeVar("T")

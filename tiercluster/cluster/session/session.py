@@ -55,9 +55,9 @@ from tiercluster.errors import (
     TierclusterError,
     Unavailable,
 )
+from tiercluster.operations.interface import ClientClosed, Counts
+from tiercluster.operations.operations import Operation, Patience
 from tiercluster.platforms.polling import must_poll, pollable_pipe
-from tiercluster.store.interface import ClientClosed, Counts
-from tiercluster.store.operations import Operation, Patience
 
 from .attempt import Attempt, RetryBudget, Sent, Subcall
 from .members import ANYBODY, HURRIED_RENEW_S, PROBE_S, RENEW_S, Members, Outages

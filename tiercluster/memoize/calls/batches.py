@@ -36,7 +36,7 @@ from tiercluster.memoize.inputs.depends_on import NoValidator
 from tiercluster.memoize.inputs.watching import is_watched, note_files
 from tiercluster.memoize.keys.arguments import checked_names, is_generator
 from tiercluster.memoize.keys.default_keys import Call, ChangedArgument, DefaultKeys, NoKey
-from tiercluster.store.steps import Compute, FileWork, Just, Procedure
+from tiercluster.operations.steps import Compute, FileWork, Just, Procedure
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import DEFAULT, Metadata
 

@@ -51,8 +51,8 @@ from tiercluster.memoize.keys.function_keys import FunctionKeys, KeyMaker, Versi
 from tiercluster.memoize.keys.trust import Trust
 from tiercluster.memoize.pickles.result_codec import api_for_results
 from tiercluster.memoize.reach.reach import Tracking
-from tiercluster.store.operations import DeleteOp, GetOp
-from tiercluster.store.steps import Compute, Just, Procedure, intercepted, with_one_timeout
+from tiercluster.operations.operations import DeleteOp, GetOp
+from tiercluster.operations.steps import Compute, Just, Procedure, intercepted, with_one_timeout
 from tiercluster.values.keys import Key
 from tiercluster.values.numbers import period
 from tiercluster.values.serialization import (

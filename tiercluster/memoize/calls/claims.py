@@ -33,7 +33,7 @@ from tiercluster.calls.api import NO_ROOM, Api
 from tiercluster.common.chance import chance
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError, Unavailable
-from tiercluster.store.operations import (
+from tiercluster.operations.operations import (
     UNSTORED,
     Attachment,
     DeleteOp,
@@ -43,7 +43,7 @@ from tiercluster.store.operations import (
     Operation,
     PeekOp,
 )
-from tiercluster.store.steps import Procedure, with_deadline, with_one_timeout
+from tiercluster.operations.steps import Procedure, with_deadline, with_one_timeout
 from tiercluster.values.keys import Key, variant_keys
 from tiercluster.values.limits import CLAIM_S, MAX_VALUE_BYTES
 from tiercluster.values.serialization import (

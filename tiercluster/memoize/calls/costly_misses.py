@@ -13,7 +13,7 @@ from typing import Final
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.caveats import Caveat, Caveats
 from tiercluster.memoize.keys.default_keys import VERSION_LABEL, Call, listed
-from tiercluster.store.steps import Procedure, with_one_timeout
+from tiercluster.operations.steps import Procedure, with_one_timeout
 
 from .explanations import Explainer
 from .variants import PRECIOUS_S

@@ -29,9 +29,9 @@ from tiercluster.memoize.keys.default_keys import Call, listed
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.keys.trust import Trust
 from tiercluster.memoize.pickles.result_codec import ResultCodec
-from tiercluster.store.operations import GetOp
-from tiercluster.store.parts import read_manifest
-from tiercluster.store.steps import FileWork, Procedure
+from tiercluster.operations.operations import GetOp
+from tiercluster.operations.parts import read_manifest
+from tiercluster.operations.steps import FileWork, Procedure
 from tiercluster.values.classes import module_of
 from tiercluster.values.keys import Key, decode_text, encode_key
 from tiercluster.values.serialization import MANIFEST, RAW, SIGNED, Envelope, Metadata, in_envelope

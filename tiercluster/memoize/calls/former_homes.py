@@ -26,10 +26,10 @@ from tiercluster.memoize.catalog.catalog import MAX_WRITE_S, USE_KEPT_S, Catalog
 from tiercluster.memoize.code.bytecode import digest_of
 from tiercluster.memoize.code.projects import MAX_HOMES, Home, possible_homes
 from tiercluster.memoize.keys.function_keys import FunctionKeys
+from tiercluster.operations.operations import DeleteOp, Mode, OnceStoreOp, StoreOp
+from tiercluster.operations.selectors import Selection
+from tiercluster.operations.steps import Procedure, with_deadline
 from tiercluster.platforms.machines import host_name
-from tiercluster.store.operations import DeleteOp, Mode, OnceStoreOp, StoreOp
-from tiercluster.store.selectors import Selection
-from tiercluster.store.steps import Procedure, with_deadline
 from tiercluster.values.serialization import COST, PERSISTENT, RAW, TOKEN_BYTES
 
 _SHARED = b"shared"  # the other copy may belong to another project, such as a template

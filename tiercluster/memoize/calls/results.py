@@ -26,7 +26,7 @@ from tiercluster.memoize.keys.default_keys import Call, ChangedArgument
 from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.keys.trust import Trust
 from tiercluster.memoize.pickles.result_codec import draft_of
-from tiercluster.store.steps import Procedure
+from tiercluster.operations.steps import Procedure
 from tiercluster.values.serialization import COSTLY_S, PERSISTENT, Large, Metadata
 
 from . import claims

@@ -32,8 +32,8 @@ from tiercluster.memoize.keys.function_keys import FunctionKeys
 from tiercluster.memoize.reach.draws import may_run
 from tiercluster.memoize.reach.imports import Workers, loaded_sources
 from tiercluster.memoize.reach.reach import OWN_CHANGE
+from tiercluster.operations.steps import Compute, FileWork, OwnTurn, Procedure
 from tiercluster.platforms.paths import os_path
-from tiercluster.store.steps import Compute, FileWork, OwnTurn, Procedure
 
 from .payoff import NOTICED_S
 

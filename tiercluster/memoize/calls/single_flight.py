@@ -38,8 +38,15 @@ from tiercluster.common.clock import monotonic
 from tiercluster.common.units import Duration, duration_argument
 from tiercluster.errors import AccessDenied, DeadlineExceeded, TierclusterError, Unavailable
 from tiercluster.memoize import switches
-from tiercluster.store.operations import PeekOp
-from tiercluster.store.steps import Compute, Just, Pause, Procedure, with_deadline, with_one_timeout
+from tiercluster.operations.operations import PeekOp
+from tiercluster.operations.steps import (
+    Compute,
+    Just,
+    Pause,
+    Procedure,
+    with_deadline,
+    with_one_timeout,
+)
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import (
     TTL,

@@ -20,7 +20,7 @@ from tiercluster.memoize.caveats import Caveat, Caveats
 from tiercluster.memoize.inputs.watching import is_watched
 from tiercluster.memoize.keys.default_keys import CODE, FILES, Call, DefaultKeys
 from tiercluster.memoize.keys.function_keys import FunctionKeys
-from tiercluster.store.steps import Procedure, with_one_timeout
+from tiercluster.operations.steps import Procedure, with_one_timeout
 from tiercluster.values.keys import Key
 
 from .payoff import SLOW_S, Check, Payoff, RunTime, State

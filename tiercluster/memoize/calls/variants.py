@@ -22,9 +22,9 @@ from tiercluster.memoize.catalog.catalog import ShortGetOp, peek_results
 from tiercluster.memoize.inputs.traces import Trace, unpacked
 from tiercluster.memoize.keys.default_keys import Call
 from tiercluster.memoize.keys.function_keys import FunctionKeys
-from tiercluster.store.operations import GetOp, PeekOp
-from tiercluster.store.parts import read_manifest
-from tiercluster.store.steps import Just, Procedure
+from tiercluster.operations.operations import GetOp, PeekOp
+from tiercluster.operations.parts import read_manifest
+from tiercluster.operations.steps import Just, Procedure
 from tiercluster.values.keys import Key, variant_keys
 from tiercluster.values.limits import MAX_VARIANTS
 from tiercluster.values.serialization import MANIFEST, Envelope

@@ -40,8 +40,8 @@ from tiercluster.common.clock import monotonic
 from tiercluster.common.codec import Size
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.memoize.code.bytecode import digest_of
-from tiercluster.store.key_slots import slot_of, tag_in_slot
-from tiercluster.store.operations import (
+from tiercluster.operations.key_slots import slot_of, tag_in_slot
+from tiercluster.operations.operations import (
     Attachment,
     DeleteOp,
     GetOp,
@@ -53,9 +53,9 @@ from tiercluster.store.operations import (
     StoreOp,
     Use,
 )
-from tiercluster.store.parts import manifest_in
-from tiercluster.store.selectors import KeyPattern
-from tiercluster.store.steps import Procedure, with_deadline
+from tiercluster.operations.parts import manifest_in
+from tiercluster.operations.selectors import KeyPattern
+from tiercluster.operations.steps import Procedure, with_deadline
 from tiercluster.values.keys import (
     CATALOG,
     MAX_USER_NAMESPACE_BYTES,

@@ -9,7 +9,7 @@ from typing import Final
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock
 from tiercluster.errors import TierclusterError
-from tiercluster.store.steps import Procedure, with_deadline
+from tiercluster.operations.steps import Procedure, with_deadline
 from tiercluster.values.keys import Key
 
 from .catalog import add_hits, note_uses

@@ -23,8 +23,8 @@ from tiercluster.calls.api import Api
 from tiercluster.calls.scans import OnKeys, ignore_keys
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded
-from tiercluster.store.parts import value_size
-from tiercluster.store.steps import Procedure
+from tiercluster.operations.parts import value_size
+from tiercluster.operations.steps import Procedure
 from tiercluster.values.keys import CATALOG, Space, decode_text, encode_text, scope_prefix
 
 from . import catalog

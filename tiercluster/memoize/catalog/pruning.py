@@ -16,8 +16,8 @@ from typing import Final
 from tiercluster.calls import scans
 from tiercluster.calls.api import Api
 from tiercluster.calls.scans import OnKeys, ignore_keys
-from tiercluster.store.operations import DeleteOp
-from tiercluster.store.steps import Procedure
+from tiercluster.operations.operations import DeleteOp
+from tiercluster.operations.steps import Procedure
 from tiercluster.values.keys import CATALOG
 
 from .catalog import Catalog, api_for, parse_count, read_entries

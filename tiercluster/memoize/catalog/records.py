@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final, TypeVar
 
 from tiercluster.common import codec
 from tiercluster.common.codec import Range, Size, Unsigned
-from tiercluster.store.selectors import KeyPattern
+from tiercluster.operations.selectors import KeyPattern
 from tiercluster.values.keys import MAX_USER_NAMESPACE_BYTES
 from tiercluster.values.limits import MAX_KEY_BYTES
 from tiercluster.values.serialization import COSTLY_S, unseal

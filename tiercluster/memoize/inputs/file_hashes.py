@@ -100,7 +100,7 @@ def _from_table(stamps: Mapping[str, Stamp]) -> dict[str, bytes]:
 
 @cache
 def _table_path(user: int) -> str:
-    from tiercluster.store.local_directory import default_parent  # noqa: PLC0415 - slow to import
+    from tiercluster.operations.local_directory import default_parent  # noqa: PLC0415 - slow to import
 
     return str(default_parent() / f"{TABLE}-{user}")
 

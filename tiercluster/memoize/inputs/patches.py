@@ -24,9 +24,9 @@ from typing import Any, Final
 
 from tiercluster.common.patching import Patch
 from tiercluster.common.threads import fork_lock
+from tiercluster.operations.steps import Compute, Procedure
 from tiercluster.platforms.paths import NATIVE_TESTS
 from tiercluster.platforms.portable import system
-from tiercluster.store.steps import Compute, Procedure
 
 from . import watching
 from .watching import RUNNING, Watch

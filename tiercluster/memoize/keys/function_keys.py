@@ -28,9 +28,9 @@ from tiercluster.memoize.code.projects import Home
 from tiercluster.memoize.inputs.depends_on import VARIADIC
 from tiercluster.memoize.inputs.traces import ANYWHERE, Surroundings
 from tiercluster.memoize.reach.reach import Tracking, fingerprint
+from tiercluster.operations.globs import escaped
+from tiercluster.operations.selectors import KeyPattern
 from tiercluster.platforms.paths import os_path
-from tiercluster.store.globs import escaped
-from tiercluster.store.selectors import KeyPattern
 from tiercluster.values.classes import module_of
 from tiercluster.values.keys import Key, decode_text, encode_key, encode_text, own_tag_of
 from tiercluster.values.limits import MAX_KEY_BYTES

@@ -46,8 +46,8 @@ from tiercluster.memoize.inputs.traces import (
     Trace,
     unpacked,
 )
+from tiercluster.operations.steps import FileWork, Procedure
 from tiercluster.platforms.paths import is_remote, os_path
-from tiercluster.store.steps import FileWork, Procedure
 from tiercluster.values.keys import encode_key
 from tiercluster.values.signed import VARIABLE
 
@@ -229,7 +229,7 @@ class Trust:
         """The client's signing keys, followed by the user's local ones. The first key signs."""
         # Imported late: a client that checks no trace needs nothing of a local cache.
         from tiercluster.calls.local_secret import LocalSecret, existing_keys  # noqa: PLC0415
-        from tiercluster.store import local_directory  # noqa: PLC0415
+        from tiercluster.operations import local_directory  # noqa: PLC0415
 
         with suppress(SerializationError):
             secret = self._api.options.secret or LocalSecret(

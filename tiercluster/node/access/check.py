@@ -36,9 +36,9 @@ from tiercluster.cluster.protocol.messages import (
     kinds_for,
 )
 from tiercluster.errors import SerializationError
-from tiercluster.store.key_slots import slots_with
-from tiercluster.store.parts import read_part, value_id
-from tiercluster.store.selectors import EVERYTHING, prefix_of
+from tiercluster.operations.key_slots import slots_with
+from tiercluster.operations.parts import read_part, value_id
+from tiercluster.operations.selectors import EVERYTHING, prefix_of
 from tiercluster.tiermap.command_encoding import decode_command
 from tiercluster.values.keys import CATALOG, encode_text, is_internal, namespaced_key, scope_of
 from tiercluster.values.labels import label_of

@@ -20,10 +20,10 @@ from typing import NamedTuple
 from tiercluster.common.clock import awake_time
 from tiercluster.common.files import replace_file, sync_directory, write_all
 from tiercluster.common.formats import check_formats, record_formats
+from tiercluster.operations.parts import SUFFIX
 from tiercluster.platforms import file_locks
 from tiercluster.platforms.files import drop_cached, sync_file
 from tiercluster.platforms.proc import path_in_file_system
-from tiercluster.store.parts import SUFFIX
 
 from .disk import Damaged
 from .marker import MARKER_NAME

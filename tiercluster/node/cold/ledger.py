@@ -6,7 +6,7 @@ with a checksum of its own: SQLite reads a row only up to the last column that i
 commit is synced before it is answered. The write-ahead log lets one thread read blocks while
 another waits for that.
 
-A full ledger evicts its rows in the order of their ranks (`store/ranking.py`).
+A full ledger evicts its rows in the order of their ranks (`operations/ranking.py`).
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ from tiercluster.node.store.ledger.batches import (
     SlotRows,
     in_pages,
 )
+from tiercluster.operations.part_files import DamagedFile, PartFile
+from tiercluster.operations.parts import bytes_of, pieces, read_part
+from tiercluster.operations.ranking import LAST, TOKEN_PRIORITY, Rank
 from tiercluster.platforms.files import drop_cached, sync_file
-from tiercluster.store.part_files import DamagedFile, PartFile
-from tiercluster.store.parts import bytes_of, pieces, read_part
-from tiercluster.store.ranking import LAST, TOKEN_PRIORITY, Rank
 
 from .directory import LEDGER, NAME, remove_ledger
 from .disk import Damaged

@@ -47,10 +47,10 @@ from tiercluster.node.common.cold_messages import (
 )
 from tiercluster.node.common.failures import Failure, FailureKind, from_oserror
 from tiercluster.node.store.tiers.injected_faults import Faults
+from tiercluster.operations.part_files import DamagedFile, PartFile, file_bytes
+from tiercluster.operations.parts import RELAYED_PIECES, SUFFIX, bytes_of, pieces, read_part
 from tiercluster.platforms.files import drop_cached, stop_readahead, sync_file
 from tiercluster.platforms.memory import is_cached, uncleared
-from tiercluster.store.part_files import DamagedFile, PartFile, file_bytes
-from tiercluster.store.parts import RELAYED_PIECES, SUFFIX, bytes_of, pieces, read_part
 
 from .directory import NAME
 from .disk import Flusher, Turns

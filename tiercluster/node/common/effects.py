@@ -23,7 +23,7 @@ from tiercluster.cluster.protocol.messages import (
     Sender,
     Status,
 )
-from tiercluster.store.parts import Manifest
+from tiercluster.operations.parts import Manifest
 from tiercluster.tiermap import TierMap
 
 from .cold_messages import ColdCommand

@@ -21,7 +21,7 @@ from tiercluster.cluster.protocol.node_status import NodeStatus
 from tiercluster.cluster.protocol.routing import SLOTS, ring_of
 from tiercluster.common.units import short_size
 from tiercluster.node.settings import NodeSettings
-from tiercluster.store.ranking import NEWCOMERS_SHARE
+from tiercluster.operations.ranking import NEWCOMERS_SHARE
 from tiercluster.tiermap import (
     MIN_MEMBERS_FOR_COPIES,
     MIN_WEIGHT,

@@ -20,7 +20,7 @@ from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.ledger.batches import FoundLedger, SlotRows
 from tiercluster.node.store.tiers.entry import GONE
-from tiercluster.store.parts import read_part
+from tiercluster.operations.parts import read_part
 from tiercluster.tiermap import Loss
 from tiercluster.values.keys import is_internal
 

@@ -22,7 +22,7 @@ from tiercluster.node.store.ledger.batches import MANIFEST_BIT
 from tiercluster.node.store.ledger.worths import band_in, bytes_in
 from tiercluster.node.store.parts.part_table import room_for
 from tiercluster.node.store.second_copies import SecondCopies
-from tiercluster.store.parts import Part
+from tiercluster.operations.parts import Part
 
 TURN_COPIES = 2048  # rows, and parts, that one turn passes over; and the rest of the last slot
 MAX_YIELDING = 4096  # rows that one commit gives up

@@ -26,7 +26,7 @@ from tiercluster.node.store.background import Lane, work_of
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.parts.files import PartFiles
 from tiercluster.node.store.parts.service import PartService
-from tiercluster.store.parts import Part, manifest_in
+from tiercluster.operations.parts import Part, manifest_in
 from tiercluster.tiermap import (
     AdminState,
     LastCopies,

@@ -42,7 +42,7 @@ from tiercluster.node.store.parts.files import DIRECTORY_S, PartFiles
 from tiercluster.node.store.parts.part_table import HeldPart
 from tiercluster.node.store.tables.key_hashes import ALL_WORDS
 from tiercluster.node.store.tiers.entry import COLD
-from tiercluster.store.parts import RELAYED_PIECES, bytes_of
+from tiercluster.operations.parts import RELAYED_PIECES, bytes_of
 
 PAGE_PARTS = 512  # that the shard handles in one turn
 PAGE_S = 1.0  # between two pages of the light scrub, and after a command that has failed

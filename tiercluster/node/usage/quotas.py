@@ -42,7 +42,7 @@ from tiercluster.node.store.parts.service import PartService
 from tiercluster.node.store.tables.key_hashes import SHARED
 from tiercluster.node.store.tables.packed_index import SIZES, PackedIndex
 from tiercluster.node.store.tiers.entry import COLD, HOT, WARM
-from tiercluster.store.ranking import BANDS_AN_OCTAVE, is_valuable
+from tiercluster.operations.ranking import BANDS_AN_OCTAVE, is_valuable
 from tiercluster.values.keys import Space, scope_prefix
 from tiercluster.values.serialization import PERSISTENT
 

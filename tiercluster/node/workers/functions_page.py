@@ -16,9 +16,9 @@ from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.catalog.listings import Listing
 from tiercluster.memoize.catalog.reports import short_names
-from tiercluster.store.operations import Operation
-from tiercluster.store.options import make_options
-from tiercluster.store.steps import Step, run, with_deadline
+from tiercluster.operations.operations import Operation
+from tiercluster.operations.options import make_options
+from tiercluster.operations.steps import Step, run, with_deadline
 from tiercluster.values.keys import Space
 
 MAX_ENTRIES = 5000  # of the catalog; decoding them takes time from the shard's thread

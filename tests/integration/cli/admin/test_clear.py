@@ -21,7 +21,7 @@ from tiercluster.cluster.session.operations import DeletePrefixOp
 from tiercluster.cluster.session.session import Pool
 from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.memoize.catalog import catalog
-from tiercluster.store.operations import Operation
+from tiercluster.operations.operations import Operation
 from tiercluster.values.keys import CATALOG, scope_prefix
 
 

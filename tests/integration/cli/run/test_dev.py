@@ -21,7 +21,7 @@ from tiercluster.cli.run.dev import Ended, Nodes, Ready, StopRequested, plans
 from tiercluster.common.ports import HIGHEST
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.process import END_OF_INPUT
-from tiercluster.store.options import DEFAULT_PORT
+from tiercluster.operations.options import DEFAULT_PORT
 from tiercluster.tiermap.raft.data_directory import DataDirectory, Marker
 
 # A node as its parent sees it: ready, then running until its input ends or it is told to stop.

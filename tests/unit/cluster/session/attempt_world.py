@@ -9,7 +9,7 @@ from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.attempt import Attempt, Sent, Subcall
 from tiercluster.cluster.session.operations import kind_of
 from tiercluster.errors import DeadlineExceeded
-from tiercluster.store.operations import Incr, IncrOp
+from tiercluster.operations.operations import Incr, IncrOp
 from tiercluster.tiermap import Member, NodeState, TierMap
 
 KEYS = tuple(b"\0key%d" % i for i in range(40))

@@ -12,7 +12,7 @@ from tiercluster.cluster.protocol.codec import decode_reply, decode_request
 from tiercluster.cluster.protocol.framing import LARGE_BYTES
 from tiercluster.cluster.protocol.messages import Reply, Request
 from tiercluster.cluster.protocol.round_trip import RoundTrip
-from tiercluster.store.operations import NEAR
+from tiercluster.operations.operations import NEAR
 
 
 class FakeConnection:

@@ -27,7 +27,7 @@ from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.attempt import POLL_S, Subcall
 from tiercluster.cluster.session.operations import NodeOp, kind_of, split
 from tiercluster.errors import DeadlineExceeded, ProtocolError, Unavailable
-from tiercluster.store.operations import DeleteOp, GetOp, StoreOp
+from tiercluster.operations.operations import DeleteOp, GetOp, StoreOp
 from tiercluster.values.limits import MAX_VALUE_BYTES
 
 from .attempt_world import KEYS, incr, map_of, owner_of, world_of

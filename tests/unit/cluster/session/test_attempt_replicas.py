@@ -19,7 +19,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.attempt import Attempt, Subcall
 from tiercluster.cluster.session.operations import DeletePrefixOp
-from tiercluster.store.operations import DeleteOp, GetOp, OnceStoreOp, StoreOp
+from tiercluster.operations.operations import DeleteOp, GetOp, OnceStoreOp, StoreOp
 from tiercluster.tiermap import NodeState, TierMap
 
 from .attempt_world import KEYS, World, assert_unknown, incr, map_of, owner_of

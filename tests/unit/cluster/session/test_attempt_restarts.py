@@ -9,7 +9,7 @@ import pytest
 
 from tiercluster.cluster.protocol.messages import MapUpdate, Mode, Refusal, Status
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.store.operations import DeleteOp, GetOp, StoreOp
+from tiercluster.operations.operations import DeleteOp, GetOp, StoreOp
 from tiercluster.tiermap import TIERS, TierMap, TierRecord
 
 from .attempt_world import KEYS, World, assert_unknown, incr, map_of, owner_of, world_of

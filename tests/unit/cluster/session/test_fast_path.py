@@ -27,7 +27,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.session import Session
 from tiercluster.errors import ProtocolError
-from tiercluster.store.operations import GetOp, Operation, StoreOp
+from tiercluster.operations.operations import GetOp, Operation, StoreOp
 from tiercluster.tiermap import Member, TierMap, encode_map
 
 from .fake_connection import FakeConnection

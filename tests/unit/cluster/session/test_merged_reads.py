@@ -8,7 +8,7 @@ from typing import Any
 from tiercluster.cluster.protocol.messages import LEFT_OUT, MISS, Get, Kind, Reply, Status, Values
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.event_loop import DEADLINES_S, MAX_MERGED, MergedRead, groups
-from tiercluster.store.operations import GetOp
+from tiercluster.operations.operations import GetOp
 from tiercluster.tiermap import Member, TierMap
 
 ROUTER = Router(TierMap("c", 5, 5, tuple(Member(f"n{i}", f"a:{i}") for i in (1, 2, 3))))

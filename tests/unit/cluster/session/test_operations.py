@@ -6,8 +6,8 @@ import pytest
 
 from tiercluster.cluster.protocol.messages import Kind
 from tiercluster.cluster.session.operations import ClusterOp, DeletePrefixOp, ScanOp
-from tiercluster.store import operations
-from tiercluster.store.operations import Operation
+from tiercluster.operations import operations
+from tiercluster.operations.operations import Operation
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from tiercluster.cluster.session.attempt import (
     RetryBudget,
 )
 from tiercluster.errors import Unavailable
-from tiercluster.store.operations import GetOp
+from tiercluster.operations.operations import GetOp
 
 from .attempt_world import KEYS, World, incr, map_of
 

@@ -24,7 +24,7 @@ from tiercluster.cluster.session.members import PROBE_EVERY_S
 from tiercluster.cluster.session.operations import MapOp
 from tiercluster.cluster.session.session import Session
 from tiercluster.errors import NoQuorum, Unavailable
-from tiercluster.store.operations import Incr, IncrOp
+from tiercluster.operations.operations import Incr, IncrOp
 from tiercluster.tiermap import Member, TierMap, encode_map
 
 from .fake_connection import FakeConnection

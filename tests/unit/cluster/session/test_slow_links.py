@@ -22,7 +22,7 @@ from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.attempt import MAX_REFUSED_S, MAX_RESTARTS, MAX_SLOW_TRIES, Attempt
 from tiercluster.cluster.session.members import MAX_STARVED_S
 from tiercluster.cluster.session.session import KEPT_S, WINDOW_BYTES, Session
-from tiercluster.store.operations import GetOp, Operation, Path, Patience, StoreOp
+from tiercluster.operations.operations import GetOp, Operation, Path, Patience, StoreOp
 from tiercluster.tiermap import Member, TierMap
 
 from .fake_connection import FakeConnection

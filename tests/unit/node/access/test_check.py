@@ -29,8 +29,8 @@ from tiercluster.node.access.check import AccessCheck, Credential, bind
 from tiercluster.node.access.rights import MAX_PATTERNS, MAX_REMEMBERED, Right, Rights, parse_rights
 from tiercluster.node.access.security import load_node_keys
 from tiercluster.node.store.tables import key_hashes
-from tiercluster.store.parts import PREFIX, Part, lease_key, value_id
-from tiercluster.store.selectors import EVERYTHING, Selection
+from tiercluster.operations.parts import PREFIX, Part, lease_key, value_id
+from tiercluster.operations.selectors import EVERYTHING, Selection
 from tiercluster.tiermap import Tier
 from tiercluster.values.keys import CATALOG, UPLOADS, Space, scope_prefix
 

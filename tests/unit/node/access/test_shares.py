@@ -47,7 +47,7 @@ from tiercluster.node.shard.subscribers import Subscribers
 from tiercluster.node.store.entries import clears
 from tiercluster.node.store.parts.part_table import room_for
 from tiercluster.node.store.parts.service import ChannelOffer
-from tiercluster.store.parts import Part
+from tiercluster.operations.parts import Part
 
 GUEST = Credential("guest", Role.CLIENT, public_key=b"guest's")
 TEAM = Credential("team", Role.CLIENT, public_key=b"team's")

@@ -8,7 +8,7 @@ from tiercluster.cluster.protocol import messages as wire
 from tiercluster.cluster.protocol.messages import KINDS, Kind, Role, Status
 from tiercluster.node.access.check import AccessCheck, Credential
 from tiercluster.node.access.rights import Right, Rights
-from tiercluster.store.parts import Part, value_id
+from tiercluster.operations.parts import Part, value_id
 
 NONE, READ, WRITE = Right
 OWN, KEY = b"\2cik", b"\4teamk"

@@ -23,9 +23,9 @@ from tiercluster.node.common.blocks import Packer, Record, record_of
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.store.ledger.batches import Commit, Committed, Put, rows_in
 from tiercluster.node.store.tiers.injected_faults import Faults
-from tiercluster.store.part_files import PartFile
-from tiercluster.store.parts import Part
-from tiercluster.store.ranking import LAST
+from tiercluster.operations.part_files import PartFile
+from tiercluster.operations.parts import Part
+from tiercluster.operations.ranking import LAST
 
 FAULTS = Faults(lambda seconds: None)
 VALUE = b"an incompressible value"

@@ -50,7 +50,7 @@ from tiercluster.node.common.cold_messages import (
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.store.tiers.injected_faults import FaultPlan
 from tiercluster.node.workers.certificate import new_certificate
-from tiercluster.store.parts import Part
+from tiercluster.operations.parts import Part
 
 PIECE, WAIT_S, ADDRESS = 1000, 60.0, "127.0.0.1:1"
 CONTENT = Random(1).randbytes(3 * PIECE + 500)

@@ -19,7 +19,7 @@ from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries.cold_queue import SERVICE_DEADLINE_S
 from tiercluster.node.store.tables.packed_index import Leaf
 from tiercluster.node.store.tiers.entry import COLD
-from tiercluster.store import parts
+from tiercluster.operations import parts
 from tiercluster.tiermap import AdminState, Health, MapState, Tier
 
 from .restarts import WALL, restarted, stop

@@ -32,7 +32,7 @@ from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.tiers.entry import COLD, HOT, WARM
 from tiercluster.node.usage import census
 from tiercluster.node.usage.census import PERIOD_S, STABLE_AFTER_S
-from tiercluster.store import parts
+from tiercluster.operations import parts
 from tiercluster.tiermap import Tier
 from tiercluster.values.keys import Space, namespace_of, namespaced_key
 

@@ -21,7 +21,7 @@ from tiercluster.node.store.entries.accounts import ENTRY_BYTES
 from tiercluster.node.store.parts.replicator import Replicator
 from tiercluster.node.store.tables.key_hashes import SHARED
 from tiercluster.node.usage import quotas
-from tiercluster.store.parts import Part
+from tiercluster.operations.parts import Part
 from tiercluster.tiermap import DiskUnplaced, Drain, LimitNamespace, Tier
 from tiercluster.values.keys import Space, scope_prefix
 from tiercluster.values.serialization import PERSISTENT, cost_flags

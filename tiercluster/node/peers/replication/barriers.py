@@ -15,7 +15,7 @@ from tiercluster.cluster.protocol.messages import LedgerLag
 from tiercluster.cluster.protocol.routing import slots_of
 from tiercluster.node.common.effects import Origin
 from tiercluster.node.store.entries.change_log import ChangeLog
-from tiercluster.store.selectors import selects
+from tiercluster.operations.selectors import selects
 
 from .lag import is_change
 from .stream import Clear, HeldAnswer, HeldAnswers, Message, Stream

@@ -25,7 +25,7 @@ from tiercluster.node.store.entries.tiering import Tiering
 from tiercluster.node.store.ledger.worths import band_in, bytes_in, hits_in, worth_of
 from tiercluster.node.store.second_copies import SHORT_OUTAGE_S, SecondCopies
 from tiercluster.node.store.tiers.entry import GONE
-from tiercluster.store.ranking import is_valuable
+from tiercluster.operations.ranking import is_valuable
 from tiercluster.values.serialization import COST, PERSISTENT
 
 # The most keys whose copies this node awaits at once. Beyond that, the oldest is forgotten.

@@ -57,7 +57,7 @@ from tiercluster.node.store.ledger.ledger_table import address_of
 from tiercluster.node.store.ledger.worths import band_in, bytes_in, hits_in, with_hits
 from tiercluster.node.store.second_copies import SecondCopies, is_new, stops_with_disk
 from tiercluster.node.store.tiers.cold import NOT_TO_FOLLOW
-from tiercluster.store.ranking import Amount, is_valuable
+from tiercluster.operations.ranking import Amount, is_valuable
 from tiercluster.tiermap import Tier
 from tiercluster.values.keys import is_token
 

@@ -46,7 +46,7 @@ from tiercluster.node.store.entries.verbs import Gathering
 from tiercluster.node.store.entries.walk import END, PAGE, Listing, Walk
 from tiercluster.node.store.tables.key_hashes import WORD_BITS, KeyHashes
 from tiercluster.node.store.tiers.entry import DIVERGENT, NEVER, REMOTE
-from tiercluster.store.selectors import any_selects
+from tiercluster.operations.selectors import any_selects
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.serialization import head_of
 

@@ -41,7 +41,7 @@ from tiercluster.node.store.entries.change_log import ChangeLog
 from tiercluster.node.store.entries.entry_store import Found, ReplicaEntries
 from tiercluster.node.store.ledger.ledger_table import LedgerTable
 from tiercluster.node.store.tiers.entry import NEVER
-from tiercluster.store.selectors import any_selects, selects
+from tiercluster.operations.selectors import any_selects, selects
 from tiercluster.tiermap import NodeState, Tier, TierMap
 
 from .barriers import Barriers

@@ -27,7 +27,7 @@ from itertools import chain
 from math import inf
 
 from tiercluster.cluster.protocol.messages import OpKind
-from tiercluster.store.selectors import selects
+from tiercluster.operations.selectors import selects
 
 from .stream import Clear, Op
 

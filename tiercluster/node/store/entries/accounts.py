@@ -10,7 +10,7 @@ from math import inf
 
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.store.tables.key_hashes import SHARED
-from tiercluster.store.ranking import NEWCOMERS_SHARE
+from tiercluster.operations.ranking import NEWCOMERS_SHARE
 from tiercluster.values.keys import scope_of
 
 ENTRY_BYTES = 64  # charged beside key and value: an entry's overhead in the index and on the disk

@@ -15,7 +15,7 @@ from tiercluster.node.access.shares import may_take
 from tiercluster.node.store.ledger.ledger_table import Cut
 from tiercluster.node.store.tables.key_hashes import namespace_of
 from tiercluster.node.store.tables.packed_index import Leaf
-from tiercluster.store.selectors import prefix_of, selection_of, selects
+from tiercluster.operations.selectors import prefix_of, selection_of, selects
 
 MAX_MARKS = 1024  # by weight; further prefix deletes wait until some have gone
 

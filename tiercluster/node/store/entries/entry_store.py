@@ -30,7 +30,7 @@ from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, UNCHECKED, WARM, Entry
 from tiercluster.node.store.tiers.eviction import MAX_FREQ
 from tiercluster.node.store.tiers.hot import HotTier
-from tiercluster.store.ranking import LAST
+from tiercluster.operations.ranking import LAST
 from tiercluster.tiermap import Loss, TierMap
 from tiercluster.values.serialization import COST, PERSISTENT
 

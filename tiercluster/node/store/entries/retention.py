@@ -22,7 +22,7 @@ from xxhash import xxh3_64_intdigest
 
 from tiercluster.node.store.tiers.entry import COLD, OVERHEAD_BYTES, REMOTE
 from tiercluster.node.store.tiers.eviction import FOR_VALUES, FOR_WORK, PINNED_SHARE, Ghosts
-from tiercluster.store.parts import PREFIX as LEASES
+from tiercluster.operations.parts import PREFIX as LEASES
 from tiercluster.values.keys import TAGS_MARK
 from tiercluster.values.serialization import ENCODING, ENVELOPE, is_claim, is_manifest
 

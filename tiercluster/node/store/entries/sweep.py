@@ -16,8 +16,8 @@ from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.store.tables.key_hashes import namespace_of
 from tiercluster.node.store.tiers.entry import HOT
 from tiercluster.node.store.tiers.hot import tidy_crowded
-from tiercluster.store.key_slots import slots_with
-from tiercluster.store.selectors import prefix_of
+from tiercluster.operations.key_slots import slots_with
+from tiercluster.operations.selectors import prefix_of
 
 from .clears import MAX_MARKS, Mark
 from .entry_store import OUT, EntryStore

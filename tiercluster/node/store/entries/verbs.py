@@ -54,9 +54,9 @@ from tiercluster.node.store.changes import (
 )
 from tiercluster.node.store.tables.key_hashes import TAG_BITS, WORD_BITS
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, NEVER, REMOTE
-from tiercluster.store.key_slots import slots_with
-from tiercluster.store.parts import Manifest, manifest_in
-from tiercluster.store.selectors import prefix_of
+from tiercluster.operations.key_slots import slots_with
+from tiercluster.operations.parts import Manifest, manifest_in
+from tiercluster.operations.selectors import prefix_of
 from tiercluster.values.keys import UPLOADS, has_spare, namespaced_key, variant_keys
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import (

@@ -32,8 +32,8 @@ from tiercluster.node.store.tables.packed_index import Leaf, PackedIndex, size_o
 from tiercluster.node.store.tiers.cold import DiskBudget
 from tiercluster.node.store.tiers.entry import COLD, UNCHECKED
 from tiercluster.node.store.tiers.warm import Numbers
-from tiercluster.store.ranking import LAST, TOKEN_PRIORITY, Rank
-from tiercluster.store.selectors import prefix_of, selects
+from tiercluster.operations.ranking import LAST, TOKEN_PRIORITY, Rank
+from tiercluster.operations.selectors import prefix_of, selects
 from tiercluster.tiermap import Loss
 from tiercluster.values.keys import is_bookkeeping, is_token
 from tiercluster.values.serialization import is_manifest

@@ -32,7 +32,7 @@ from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.entry_store import EntryStore, Fetched, NeedsFetch
 from tiercluster.node.store.parts.collector import BUSY_PAUSE_S, BUSY_S, QUIET_PAUSE_S, Collector
 from tiercluster.node.store.tables.key_hashes import ALL_WORDS
-from tiercluster.store.parts import Part, manifest_in
+from tiercluster.operations.parts import Part, manifest_in
 from tiercluster.values.keys import CATALOG, namespaced_key, scope_of
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import PERSISTENT

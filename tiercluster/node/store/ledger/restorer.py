@@ -15,7 +15,7 @@ from tiercluster.node.store.entries.block_reads import PORTION, BlockReads, Read
 from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.entry_store import EntryStore, Fetched, NeedsFetch, Unknown
 from tiercluster.node.store.tiers.entry import UNCHECKED
-from tiercluster.store.selectors import prefix_of
+from tiercluster.operations.selectors import prefix_of
 
 from .suspended import Suspension
 

@@ -22,7 +22,7 @@ from typing import NamedTuple
 from tiercluster.node.store.tables.key_hashes import fingerprint, namespace_of
 from tiercluster.node.store.tables.packed_index import ADDRESS_BITS, Leaf
 from tiercluster.node.store.tiers.entry import UNCHECKED
-from tiercluster.store.selectors import any_selects, prefix_of, selects
+from tiercluster.operations.selectors import any_selects, prefix_of, selects
 
 from .batches import ROW_MASK
 

@@ -17,7 +17,7 @@ from functools import cache
 
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.store.tables.packed_index import SIZES, size_of
-from tiercluster.store.ranking import (
+from tiercluster.operations.ranking import (
     MAX_HITS,
     PRECIOUS_S,
     Amount,

@@ -45,7 +45,7 @@ from tiercluster.node.store.entries.cold_queue import SYNC_S, TIMEOUT_S, ColdQue
 from tiercluster.node.store.entries.entry_store import GRACE_S, EntryStore, Found, Keys, Unknown
 from tiercluster.node.store.entries.lookup import Lookup, Outcome, Query
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT
-from tiercluster.store.ranking import LAST, Rank, kept_tokens
+from tiercluster.operations.ranking import LAST, Rank, kept_tokens
 from tiercluster.tiermap import TierMap
 from tiercluster.values.serialization import PERSISTENT
 

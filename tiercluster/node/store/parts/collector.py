@@ -38,7 +38,7 @@ from tiercluster.errors import SerializationError
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.common.tasks import Steps, Task, ask
 from tiercluster.node.store.tables.missing import Missing
-from tiercluster.store.parts import Manifest, Part, lease_key, read_manifest
+from tiercluster.operations.parts import Manifest, Part, lease_key, read_manifest
 from tiercluster.tiermap import Loss, NodeState
 from tiercluster.values.keys import Space
 from tiercluster.values.serialization import ENVELOPE, MANIFEST, unseal

@@ -33,7 +33,7 @@ from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.store.entries.cold_queue import GIVEN_UP, TRANSFER_S, ColdQueue, ColdResult
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.tiers.entry import COLD
-from tiercluster.store.parts import Part
+from tiercluster.operations.parts import Part
 from tiercluster.tiermap import Loss
 
 from .part_table import HeldPart

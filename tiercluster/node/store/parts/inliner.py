@@ -20,7 +20,7 @@ from tiercluster.node.common.cold_messages import ColdMovePart, ColdPartDone
 from tiercluster.node.common.effects import Origin, Outbox, Release
 from tiercluster.node.common.jobs import Job
 from tiercluster.node.store.entries.lookup import until_of
-from tiercluster.store.parts import Manifest
+from tiercluster.operations.parts import Manifest
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.serialization import envelope_head, unseal
 

@@ -5,7 +5,7 @@
 The table alone says which files count. Their space is accounted for from the reservation on, and is
 free at the removal; the cold process unlinks files before it creates later ones.
 
-Live values are ranked together with the rows of the ledger (`store/ranking.py`).
+Live values are ranked together with the rows of the ledger (`operations/ranking.py`).
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from xxhash import xxh32_intdigest
 from tiercluster.cluster.protocol.messages import TRUSTED
 from tiercluster.node.store.ledger.batches import PartPages, PartRow, in_pages, rows_in
 from tiercluster.node.store.tiers.cold import DiskBudget
-from tiercluster.store.part_files import file_bytes
-from tiercluster.store.parts import Part, bytes_of, manifest_in, read_part
-from tiercluster.store.ranking import (
+from tiercluster.operations.part_files import file_bytes
+from tiercluster.operations.parts import Part, bytes_of, manifest_in, read_part
+from tiercluster.operations.ranking import (
     LAST,
     PRECIOUS_S,
     Amount,

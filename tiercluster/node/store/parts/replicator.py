@@ -46,8 +46,8 @@ from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.common.tasks import Steps, Task, ask
 from tiercluster.node.store.background import BackgroundBudget, end_of_rest, work_of
 from tiercluster.node.store.second_copies import SecondCopies, stops_with_disk
-from tiercluster.store.parts import Part, bytes_of
-from tiercluster.store.ranking import Amount
+from tiercluster.operations.parts import Part, bytes_of
+from tiercluster.operations.ranking import Amount
 from tiercluster.tiermap import Member, Tier
 
 from .files import PartFiles

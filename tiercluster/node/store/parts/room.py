@@ -37,8 +37,8 @@ from tiercluster.node.store.entries.entry_store import NOBODYS, EntryStore
 from tiercluster.node.store.extra_copies import ExtraCopies
 from tiercluster.node.store.second_copies import is_new
 from tiercluster.node.store.tiers.cold import NOT_TO_FOLLOW, highest_evicted
-from tiercluster.store.parts import Part
-from tiercluster.store.ranking import HUGE_SHARE, LAST, WORTH_FACTOR, Rank
+from tiercluster.operations.parts import Part
+from tiercluster.operations.ranking import HUGE_SHARE, LAST, WORTH_FACTOR, Rank
 from tiercluster.tiermap import Loss
 
 from .collector import Collector

@@ -48,7 +48,7 @@ from tiercluster.node.store.entries.lookup import until_of
 from tiercluster.node.store.extra_copies import ExtraCopies
 from tiercluster.node.store.second_copies import SecondCopies
 from tiercluster.node.store.tiers.cold import NOT_TO_FOLLOW
-from tiercluster.store.parts import PART_PIECES, RELAYED_PIECES, Part, bytes_of, read_part
+from tiercluster.operations.parts import PART_PIECES, RELAYED_PIECES, Part, bytes_of, read_part
 
 from .collector import Collector
 from .files import PartFiles

@@ -18,8 +18,8 @@ from math import inf
 from tiercluster.node.store.ledger.batches import ROW_BITS
 from tiercluster.node.store.ledger.worths import RowWorths, band_in, bytes_in
 from tiercluster.node.store.tiers.cold import DiskBudget
-from tiercluster.store.parts import Part
-from tiercluster.store.ranking import is_valuable
+from tiercluster.operations.parts import Part
+from tiercluster.operations.ranking import is_valuable
 from tiercluster.tiermap import Loss
 
 from .key_hashes import ALL_WORDS, TAG_BITS, KeyHashes

@@ -18,7 +18,7 @@ from __future__ import annotations
 import sys
 
 from tiercluster.cluster.protocol.messages import Evicts
-from tiercluster.store.ranking import (
+from tiercluster.operations.ranking import (
     LAST,
     MUCH_LESS,
     NEWCOMERS_SHARE,
@@ -340,7 +340,7 @@ class DiskBudget:
 
         Args:
             size_bytes: The disk space that the copy needs.
-            band: The value's band; see `store/ranking.py`.
+            band: The value's band; see `operations/ranking.py`.
             evicts: What may be evicted for it, as an `Evicts`.
         """
         if self.crowds_newcomers(size_bytes, band, evicts):
@@ -423,7 +423,7 @@ class DiskBudget:
           not empty a healthy one.
 
         Args:
-            band: The value's band; see `store/ranking.py`.
+            band: The value's band; see `operations/ranking.py`.
             their_limit: The other disk's size limit.
             is_short: Whether that limit is below the other disk's configured size.
         """

@@ -18,7 +18,7 @@ from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries import tiering
 from tiercluster.node.store.entries.block_reads import PORTION_BYTES
 from tiercluster.node.store.tiers.entry import NEVER
-from tiercluster.store.selectors import Selection
+from tiercluster.operations.selectors import Selection
 from tiercluster.tiermap import (
     FORCED,
     GIVEN_UP,

@@ -29,7 +29,7 @@ from tiercluster.node.peers.replication.uncommitted_suffix import UncommittedSuf
 from tiercluster.node.store.entries.change_log import MAX_CHANGES, MAX_EVENTS
 from tiercluster.node.store.ledger.suspended import ANY_VERSION, MAX_PREFIXES
 from tiercluster.node.store.tiers.entry import NEVER
-from tiercluster.store.selectors import MAX_FILTER_BYTES, Selection
+from tiercluster.operations.selectors import MAX_FILTER_BYTES, Selection
 from tiercluster.tiermap import NodeState
 from tiercluster.values.keys import namespaced_key
 from tiercluster.values.limits import MAX_KEY_BYTES, MAX_NAMESPACE_BYTES

@@ -28,7 +28,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.common.failures import FailureKind
-from tiercluster.store.selectors import Selection
+from tiercluster.operations.selectors import Selection
 from tiercluster.tiermap import TIERS, NodeState, Tier
 
 

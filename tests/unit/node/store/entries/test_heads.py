@@ -15,7 +15,7 @@ from tiercluster.node.common.blocks import MAX_FRONT_BYTES, Packer, Record, fron
 from tiercluster.node.common.failures import Failure
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.tiers.injected_faults import Faults
-from tiercluster.store.operations import GetOp
+from tiercluster.operations.operations import GetOp
 from tiercluster.values.keys import namespaced_key
 from tiercluster.values.limits import MAX_KEY_BYTES, MAX_NAMESPACE_BYTES
 from tiercluster.values.serialization import ENVELOPE, MANIFEST, RAW, Metadata, in_envelope

@@ -11,7 +11,7 @@ from tiercluster.node.settings import MiB
 from tiercluster.node.store.entries.tiering import CLAIMED_SHARE
 from tiercluster.node.store.tiers.entry import GONE, HOT
 from tiercluster.node.store.tiers.eviction import FOR_VALUES, FOR_WORK, S3Fifo
-from tiercluster.store.parts import lease_key
+from tiercluster.operations.parts import lease_key
 from tiercluster.values.keys import Space
 from tiercluster.values.serialization import (
     ENVELOPE,

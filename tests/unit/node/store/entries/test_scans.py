@@ -24,7 +24,7 @@ from tiercluster.node.store.entries import clears, sweep, verbs
 from tiercluster.node.store.entries.sweep import AGAIN_S
 from tiercluster.node.store.entries.walk import PAGE
 from tiercluster.node.store.tiers import hot
-from tiercluster.store.selectors import EVERYTHING, Selection
+from tiercluster.operations.selectors import EVERYTHING, Selection
 from tiercluster.tiermap import TIERS, AdminState, Tier
 from tiercluster.values.keys import namespaced_key
 

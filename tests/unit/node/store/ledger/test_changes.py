@@ -18,7 +18,7 @@ from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.cold_messages import ColdCommit, ColdLoad
 from tiercluster.node.common.failures import FailureKind
 from tiercluster.node.store.ledger.ledger_table import address_of
-from tiercluster.store.selectors import Selection
+from tiercluster.operations.selectors import Selection
 from tiercluster.tiermap import Tier
 
 from .world import Node, store

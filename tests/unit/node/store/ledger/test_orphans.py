@@ -16,8 +16,8 @@ from tiercluster.memoize.catalog import catalog
 from tiercluster.memoize.catalog.records import Record
 from tiercluster.node.settings import MiB
 from tiercluster.node.store.ledger import orphans
-from tiercluster.store.operations import Attachment, PeekOp
-from tiercluster.store.parts import ID_BYTES, Manifest
+from tiercluster.operations.operations import Attachment, PeekOp
+from tiercluster.operations.parts import ID_BYTES, Manifest
 from tiercluster.values.keys import CATALOG, Space
 from tiercluster.values.limits import CLAIM_S
 from tiercluster.values.serialization import (

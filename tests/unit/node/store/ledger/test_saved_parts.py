@@ -8,7 +8,7 @@ from tests.unit.node.shard_world import key
 from tiercluster.cluster.protocol.messages import MovePart, Via
 from tiercluster.node.common.cold_messages import ColdCommit
 from tiercluster.node.store.parts.collector import Collector
-from tiercluster.store.parts import ID_BYTES, Part
+from tiercluster.operations.parts import ID_BYTES, Part
 
 from .world import Node
 

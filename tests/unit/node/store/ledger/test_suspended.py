@@ -11,7 +11,7 @@ from tiercluster.node.peers.replication.receiver import ReplicationReceiver
 from tiercluster.node.store.ledger import restorer
 from tiercluster.node.store.ledger.suspended import Baseline
 from tiercluster.node.store.tiers.entry import NEVER
-from tiercluster.store.selectors import Selection
+from tiercluster.operations.selectors import Selection
 
 from .world import Node
 

@@ -14,7 +14,7 @@ from tiercluster.node.store.parts import collector, replicator
 from tiercluster.node.store.parts.collector import Collector
 from tiercluster.node.store.parts.part_table import PartTable, SavedParts
 from tiercluster.node.store.tiers.cold import DiskBudget
-from tiercluster.store.parts import Part
+from tiercluster.operations.parts import Part
 
 pytestmark = pytest.mark.slow
 

@@ -29,7 +29,7 @@ from tiercluster.node.store.parts.part_table import room_for
 from tiercluster.node.store.parts.replicator import WRITER_S
 from tiercluster.node.store.parts.service import TICKET_S, ChannelOffer
 from tiercluster.node.store.tiers.entry import COLD
-from tiercluster.store.parts import MAX_BYTES, Part
+from tiercluster.operations.parts import MAX_BYTES, Part
 from tiercluster.tiermap import AdminState, Tier
 from tiercluster.values.limits import MAX_COST_S
 

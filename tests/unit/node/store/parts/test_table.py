@@ -23,8 +23,8 @@ from tiercluster.node.store.second_copies import SecondCopies
 from tiercluster.node.store.tables.key_hashes import KeyHashes
 from tiercluster.node.store.tables.missing import Missing
 from tiercluster.node.store.tiers.cold import DiskBudget
-from tiercluster.store.parts import Part
-from tiercluster.store.ranking import MAX_HITS
+from tiercluster.operations.parts import Part
+from tiercluster.operations.ranking import MAX_HITS
 
 SIZE = 10 * MiB
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.unit.node.shard_world import alone
-from tiercluster.store.ranking import is_valuable
+from tiercluster.operations.ranking import is_valuable
 
 COSTLY = next(filter(is_valuable, range(256)))
 

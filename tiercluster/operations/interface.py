@@ -26,7 +26,7 @@ from .steps import Procedure
 if TYPE_CHECKING:
     from concurrent.futures import Executor
 
-    from tiercluster.store.local_directory import LocalDirectory
+    from tiercluster.operations.local_directory import LocalDirectory
 
 T = TypeVar("T")
 Commit = Callable[[bytes], Procedure[int]]  # stores an envelope; returns its version, or 0
