@@ -30,6 +30,7 @@ CASES = {
 @pytest.mark.parametrize("awaited", CASES)
 def test_only_an_unexplained_delay_is_a_wait(awaited: str, monkeypatch: pytest.MonkeyPatch) -> None:
     waits, delays, busy_s = CASES[awaited]
+    monkeypatch.setattr(sys, "getswitchinterval", lambda: 0.005)  # a test of `start` lowers it
     monkeypatch.setattr(stopwatch, "cpu_time", [0.002, 0.0].pop)
     monkeypatch.setattr(stopwatch, "wait_count", [waits, 0].pop)
     monkeypatch.setattr(stopwatch, "read_delays", [delays, Delays(0.0, IDLE, 0.0)].pop)
