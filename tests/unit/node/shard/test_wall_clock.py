@@ -50,6 +50,7 @@ WALL_CLOCK = {
     "memoize/catalog/records.py",
     "memoize/pickles/result_codec.py",
     "memoize/inputs/watching.py",
+    "memoize/reach/imports.py",  # whether a file is newer than its import
     "memoize/hashing/models.py",
     "values/classes.py",
     "memoize/calls/explanations.py",
