@@ -426,10 +426,7 @@ def _withdraw(claims: Sequence[Claim]) -> Procedure[None]:
             if head == claim_placeholder(claim.token):
                 claim.version = version
                 claim.state = State.OWN
-    own = _having(State.OWN, claims)
-    if len(own) == 1:
-        yield DeleteOp(_keys_of(own), own[0].version)
-    elif own:
-        # Make them expire at once. A delete names only one version, so a cancelled call would wait
-        # a round trip for each item.
+    if own := _having(State.OWN, claims):
+        # Make them expire at once. A delete names only one version, and is a change of the key, for
+        # which a node gives up the ledger of a failing disk.
         yield _write_of_placeholders(Mode.CAS, own, 0.0)
