@@ -31,6 +31,7 @@ ONCE_FAILED = [  # kinds and seeds
     ("absences", 89),
     ("single", 21),
     ("single", 73),
+    ("single", 226),
     *[("crashes", seed) for seed in (1276, 1574, 1628, 1812, 2277, 2493, 2687, 2757, 2836, 2946)],
 ]
 
