@@ -211,7 +211,9 @@ class Run:
 
     def _note_loaded(self, call: Call) -> None:
         """Record the plugins and the settings of API clients that this run may have reused."""
-        earlier = {name for r in call.reaches for name in loaded_by(r.functions, r.spoken)}
+        earlier = set[str]()
+        for reach in call.reaches:
+            earlier |= loaded_by(reach.functions, reach.words | reach.spoken)
         executed = self._watch.executed.union(filter(os_path.isabs, earlier))
         readers = dict.fromkeys(earlier - executed, Reader.LIBRARY)
         if executed or any(reach.computed_imports for reach in call.reaches):
