@@ -55,7 +55,7 @@ _LOOKUPS = ("get", "__contains__")  # mapping methods that read one variable, ne
 _GLOBS = ("glob", "rglob", "_iglob", "select_wildcard", "select_recursive_step")
 _RESOLVERS = ("realpath", "resolve")  # these give the same path whether or not a file is there
 
-IMPORTS: Final = "<module>"
+IMPORTS: Final = "<module>"  # stands in `_loaded` for all module-level code of plugins
 _loaded: Recent[CodeType | str, frozenset[str]] = Recent(MAX_MODULES)  # see `loaded_by`
 
 Lookup = Literal["present", "link", "examined"]
@@ -701,8 +701,9 @@ def _remember(frame: FrameType | None, name: str) -> None:
             library = str(frame.f_globals.get("__name__")).partition(".")[0]
         frame = frame.f_back
     if frame is not None:
-        _remember_for(library or frame.f_code, name)
         _remember_for(frame.f_code, name)
+        if library:
+            _remember_for(library, name)
 
 
 def _remember_if_importing(frame: FrameType, watch: Watch, name: str) -> None:
