@@ -17,8 +17,8 @@ and a call whose answer may still come waits for it.
 
 The timeout bounds the time without progress. So the deadline moves on while a long message or a
 handshake is under way, by the round trips of a far member (`allow`), and while a node says that the
-request waits for its disk (WAITING). Each request carries the deadline as it is then. A write is
-not retried after its *horizon*, when the nodes forget it.
+request waits its turn (WAITING). Each request carries the deadline as it is then. A write is not
+retried after its *horizon*, when the nodes forget it.
 
 The shell calls `step` whenever something may have changed, and sends what it returns. It
 reports back through `note_sent` and `note_reply`. Nothing here touches a socket or a clock; times
@@ -178,7 +178,7 @@ class Attempt:
         self._note_progress(pace.progress_at, now)
 
     def _note_waiting(self, subcall: Subcall, now: float) -> None:
-        """Restart the timeout, because the node says that the request waits for a working disk."""
+        """Restart the timeout, because the node says that it is working on the request."""
         subcall.postpone(now + self._silence)
         if not subcall.polls or now < self.began + MAX_REFUSED_S:
             self._note_progress(now, now)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from tiercluster.tiermap import MapState, Member, NodeState, encode_map
 
+SPREAD_S = 3.0  # how long members that are short of CPU time may take to apply a new map
+
 
 class MapView:
     """The current tier map (the cluster's shared state), and facts derived from it for this node.
@@ -52,6 +54,10 @@ class MapView:
         if new.is_replicating:
             self.last_replicated = new.version
         self._encoded = self._encoded_in_full = b""
+
+    def is_spreading(self, now: float) -> bool:
+        """Return whether this map is so new that healthy members may not have applied it yet."""
+        return now < self.applied_at + SPREAD_S
 
     @property
     def is_of_predecessor(self) -> bool:

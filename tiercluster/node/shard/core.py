@@ -240,7 +240,7 @@ class ShardCore:
             self._heartbeats.send_latencies(stats)
         if self._replies.deferred and now >= self._next_notice:
             self._next_notice = now + RECEIVING_S
-            if now < self._lease.held_until and self.engine.waits_for_disk(now):
+            if now < self._lease.held_until and self.engine.is_worth_waiting_for(now):
                 self._replies.tell_waiting(now)
         is_untidy = now >= self._next_tidy
         if is_untidy:

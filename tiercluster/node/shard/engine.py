@@ -430,11 +430,11 @@ class ShardEngine:
             self._second_chance.tick(now)
             self.tiering.rebalance(now)
 
-    def waits_for_disk(self, now: float) -> bool:
-        """Return whether a disk that is working, here or on a replica, is holding requests up."""
+    def is_worth_waiting_for(self, now: float) -> bool:
+        """Return whether requests are held up by a disk that works, or by a map that spreads."""
         if self.cold_queue.is_behind(now) or self.peers.waits_for_disk(now):
             return True
-        return self.sender.waits_for_disk
+        return self.sender.waits_for_disk or (self.sender.is_busy and self.view.is_spreading(now))
 
     def seal(self) -> None:
         """Freeze the store for a stop: accept no more changes, and keep all entries for later."""

@@ -12,7 +12,7 @@
                 the answer is saved for a retry, and sent <--------------------------'
 
 An answer that has waited is sent only if its keys have kept their owner meanwhile. While a working
-disk causes the wait, the sender is told so (`Replies.tell_waiting`).
+disk or a new map causes the wait, the sender is told so (`Replies.tell_waiting`).
 """
 
 from __future__ import annotations
@@ -153,6 +153,8 @@ class Requests:
         admission = self._gate.check(request, slots, now) if has_room else _NO_ROOM
         if admission is not PASS:
             self._reports.count_refused(admission.status)
+            if admission is _HANDOFF and self._view.is_spreading(now):
+                self._replies.send_waiting(origin, now)
             self._turn_down(origin, request, admission.status, admission.text, now)
             return
         if not request.prior:
@@ -394,7 +396,7 @@ class Requests:
         if origin.manifests and type(fields) is Values:
             self._engine.parts.inliner.complete(origin, fields, body, now)
             return
-        if status is _RETRY and self._engine.waits_for_disk(now):
+        if status is _RETRY and self._engine.is_worth_waiting_for(now):
             self._replies.send_waiting(origin, now)
         if origin.client:
             slot = slot_of(origin.keys[0]) if len(origin.keys) == 1 else -1
