@@ -15,6 +15,7 @@ from tests.harness.process import WAIT_TIMEOUT_S, environment
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client
 from tiercluster.common.recent import Recent
+from tiercluster.memoize.hashing.states import state_of
 
 pytestmark = pytest.mark.usefixtures("lenient")
 
@@ -34,6 +35,10 @@ PLACES = (
     "memoize.calls.explanations.Explainer.record_of",
 )
 Plant = Callable[[str], None]
+
+
+class Member:
+    pass
 
 
 @pytest.fixture
@@ -163,5 +168,23 @@ def test_the_error_of_a_signal_handler_passes(cache: Client, monkeypatch: Any) -
     try:
         with pytest.raises(LookupError, match="the user's own"):
             cache.cached(doubled)([1])
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+
+
+def test_it_also_passes_while_a_set_is_put_in_order(cache: Client, monkeypatch: Any) -> None:
+    """That reads the members' states, and ignores what their own methods raise."""
+    signals = [signal.SIGUSR1]
+
+    def interrupted(value: object) -> Any:
+        while signals:
+            signal.raise_signal(signals.pop())
+        return state_of(value)
+
+    monkeypatch.setattr("tiercluster.memoize.hashing.fingerprints.state_of", interrupted)
+    before = signal.signal(signal.SIGUSR1, fail)
+    try:
+        with pytest.raises(LookupError, match="the user's own"):
+            cache.cached(lambda members: len(members))({Member(), Member()})
     finally:
         signal.signal(signal.SIGUSR1, before)

@@ -1148,11 +1148,13 @@ def _parts_of(value: Any) -> Iterable[Any]:
         return chain.from_iterable(value.items()) if kind is dict else value
     if issubclass(type(value), FunctionType | type):
         return [str(module_of(value)), value.__qualname__]
-    with suppress(Exception):  # raised by its own methods; its description will find that out
+    try:
         held, rest, *_ = State({}) if _is_disguised(kind) else state_of(value)
         caches = roles(kind, tuple(held))
-        return [*(held[name] for name in held if name not in caches), *rest]
-    return ()
+    except Exception as error:  # noqa: BLE001 - from its own methods; its description reports that
+        raise_wrapped_interrupt(error)
+        return ()
+    return [*(held[name] for name in held if name not in caches), *rest]
 
 
 def _role_with(kind: type, name: str, role: Role, value: Any) -> Role:
