@@ -86,6 +86,16 @@ def test_a_plugin_counts_that_was_loaded_for_another_function(project: Project) 
         assert (app.first("plugin"), app.f()) == (True, n)
 
 
+def test_a_plugin_counts_that_a_library_has_loaded_for_another_function(project: Project) -> None:
+    """As Hydra does. The user's code has no import by a computed name."""
+    load = "pydantic.TypeAdapter(pydantic.ImportString).validate_python('nigulp'[::-1])"
+    above = f"import pydantic\nfirst = cache.cached(lambda: bool({load}))"
+    for n in (10, 20):
+        files = {"plugin.py": f"def apply(x): return {n}"}
+        app = project.load(program(above, f"return {load}.apply(x)"), files)
+        assert (app.first(), app.f()) == (True, n)
+
+
 def test_old_code_is_not_stored_under_the_hash_of_an_edited_file(
     project: Project, caplog: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:

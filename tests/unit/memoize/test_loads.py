@@ -248,3 +248,25 @@ def test_a_loader_may_have_a_default_that_no_call_replaces(
     loader = GLOBAL.replace("(x)", "(x='a')").replace("NAME", "x")
     project.load(program(loader, f"return {call}")).f()
     assert ("changes the global app.M" in caplog.text) == (call != "get()")
+
+
+FITTED = """
+class Encoder:
+    def __init__(self): self._vocabulary = None
+    def encode(self, words):
+        if self._vocabulary is None:
+            found = {}
+            for word in words: found[word] = len(found)
+            self._vocabulary = found
+        return [self._vocabulary[word] for word in words]
+encode = cache.cached(lambda encoder, words: encoder.encode(words))
+"""
+
+
+def test_what_is_fitted_to_the_arguments_on_first_use_is_state(project: Project) -> None:
+    for _ in range(2):
+        app = project.load(program(FITTED, "pass"))
+        for words in ("xy", "yx"):
+            encoder = app.Encoder()
+            app.encode(encoder, words)
+            assert app.encode(encoder, "y") == [words.index("y")]

@@ -635,6 +635,13 @@ def test_each_process_repeats_the_warning_of_a_result_once(
         assert len(app.RUNS) == runs
 
 
+def test_a_method_of_an_own_generator_is_no_draw_from_the_global_one(
+    project: Project, caplog: Log
+) -> None:
+    defined(project, "return choice([1, 2])", above="choice = random.Random(0).choice").f()
+    assert "of random:" not in caplog.text
+
+
 def test_untracked_silences_the_warning_of_a_stored_result(project: Project, caplog: Log) -> None:
     before = defined(project, "return random.random()").f()
     caplog.clear()
