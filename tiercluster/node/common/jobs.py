@@ -65,8 +65,10 @@ class Turn(NamedTuple):
     """A job's place in the `Schedule`.
 
     Attributes:
-        is_brief: The job also runs in brief ticks.
-        is_paused: Tells, given the time, whether a whole tick must skip the job.
+        is_brief: The job also runs in brief ticks. Without this it runs only in whole ticks, which
+            may be `WHOLE_TICK_S` apart unless its ``work`` is a TASK.
+        is_paused: Tells, given the time, whether a whole tick must skip the job. Such a job must
+            not override `Job.is_ready`, or the shard would spin during the pause.
     """
 
     job: Job
