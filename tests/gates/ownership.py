@@ -2,7 +2,7 @@
 
 Import contracts cannot see shared state, and a search by name cannot tell which class a field
 belongs to. The type checker knows that, so `./dev check` has it enforce two rules on the classes in
-``node/store`` and ``node/peers``:
+``node/store`` and ``node/peers``, and on those that they use most, of failover and of the ranking:
 
 1. No other module assigns a field. It calls a method that is named for the change instead.
 2. The collections that hold the state of slots are read-only in all other modules.
@@ -18,7 +18,12 @@ from mypy.nodes import MemberExpr
 from mypy.plugin import AttributeContext, Plugin
 from mypy.types import Instance, Type, get_proper_type
 
-GUARDED = ("tiercluster.node.store.", "tiercluster.node.peers.")
+GUARDED = (
+    "tiercluster.node.store.",
+    "tiercluster.node.peers.",
+    "tiercluster.node.failover.",
+    "tiercluster.operations.ranking.",
+)
 # By class, the fields of rule 2; docs/internals/protocol.md#the-state-of-a-slot explains them.
 SLOT_STATE = {
     "Completeness": (
@@ -26,8 +31,12 @@ SLOT_STATE = {
         *("passed_over", "filled_first", "visited"),
     ),
     "LedgerTable": ("unloaded", "wanted", "deferred", "suspended", "restoring", "gaps"),
-    "EntryStore": ("unchecked",),
+    "EntryStore": ("unchecked", "min_epochs", "kept"),
+    "Missing": ("slots",),
+    "ReplicaState": ("min_epochs", "begun"),
+    "Visits": ("brought",),
 }
+READ_ONLY = {"builtins.set": "builtins.frozenset", "builtins.list": "typing.Sequence"}
 OWNERSHIP = ErrorCode("ownership", "Only the module of a class assigns its fields", "General")
 
 
@@ -56,8 +65,7 @@ def _check_access(fullname: str, access: AttributeContext) -> Type:
 def _read_only(access: AttributeContext) -> Type:
     collection = get_proper_type(access.default_attr_type)
     assert isinstance(collection, Instance)
-    is_set = collection.type.fullname == "builtins.set"
-    name = "builtins.frozenset" if is_set else "typing.Mapping"
+    name = READ_ONLY.get(collection.type.fullname, "typing.Mapping")
     return access.api.named_generic_type(name, list(collection.args))
 
 

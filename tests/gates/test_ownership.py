@@ -20,6 +20,7 @@ class Completeness:
         self.count = 0
         self.incomplete: set[int] = set()
         self.thinned: dict[int, int] = {}
+        self.known: list[int] = []
 
 def reset(completeness: Completeness) -> None:
     completeness.count = 0
@@ -38,6 +39,7 @@ def use(completeness: Completeness, other: Other) -> None:
     _, completeness.count = 1, 2  # refused
     completeness.incomplete |= {1}  # refused
     completeness.incomplete.add(1)  # refused
+    completeness.known[0] = completeness.known[1]  # refused
     alias = completeness.thinned
     alias[1] = 1  # refused
 """
@@ -59,9 +61,12 @@ def test_only_changes_from_another_module_fail_the_check(tmp_path: Path) -> None
 
 def test_the_read_only_fields_exist() -> None:
     """Otherwise a field would escape the check by being renamed."""
-    store = ShardEngine(NodeSettings(), "boot").store
+    engine = ShardEngine(NodeSettings(), "boot")
+    store = engine.store
+    parts = store.completeness, store.ledger_index, store.missing
     owners = {
-        type(owner).__name__: owner for owner in (store, store.completeness, store.ledger_index)
+        type(owner).__name__: owner
+        for owner in (store, *parts, engine.replica_state, engine.visits)
     }
     for class_name, fields in SLOT_STATE.items():
         assert vars(owners[class_name]).keys() >= set(fields)

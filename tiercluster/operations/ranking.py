@@ -178,6 +178,23 @@ class Ranking:
         """
         self.clock = max(self.clock, priority)
 
+    def resume(self, clock: float, written: int) -> None:
+        """Continue from the `clock` and the `written` bytes that a disk has saved."""
+        self.age(clock)
+        self.written = max(self.written, written)
+
+    def use_rows(self, rows: Tally) -> None:
+        self.rows = rows
+
+    def use_parts(self, parts: Tally) -> None:
+        self.parts = parts
+
+    def note_newest(self, priority: float) -> None:
+        self.newest = priority
+
+    def note_lowest_row(self, rank: Rank) -> None:
+        self.lowest_row = rank
+
     def stamp(self, size_bytes: int, value_bytes: int, limit_bytes: int) -> int:
         """Count a write, and return the position of its value among all bytes ever written.
 

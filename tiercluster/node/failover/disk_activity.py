@@ -60,6 +60,10 @@ class DiskActivity:
         self.heard_at = now
         self.forget()
 
+    def held_up(self, seconds: float) -> None:
+        """Do not count as silence a time in which this process did not run."""
+        self.heard_at += seconds
+
     def forget(self) -> None:
         """Discard the last report, because the operations that it speaks of are over."""
         self._reported_longest_s = 0.0

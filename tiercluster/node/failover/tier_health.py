@@ -33,7 +33,7 @@ class LocalTier:
     was_seen_out: bool = False  # some map since then showed it not UP
     closed_generation: int | None = None  # the generation whose drain has ended
     is_read_only: bool = False  # serves what it holds, takes nothing new
-    is_doubted: bool = False  # needs a probe soon; `RoutineProbes` clears this
+    is_doubted: bool = False  # needs a probe soon
     # The I/O errors and corrupt reads since the tier was last quiet. They may be too rare for the
     # breaker, and replicas hide them from clients, so only this count tells the operator.
     errors: int = 0
@@ -63,6 +63,15 @@ class LocalTier:
         """Whether this node has finished the tier's drain, but the map does not show that yet."""
         is_asked = self.record is not None and self.record.admin is AdminState.DRAINING
         return is_asked and self.closed_generation is not None
+
+    def doubt(self) -> None:
+        """Ask for a probe soon."""
+        self.is_doubted = True
+
+    def take_doubt(self) -> bool:
+        """Return whether a probe was asked for since the last call."""
+        was_doubted, self.is_doubted = self.is_doubted, False
+        return was_doubted
 
     def recent_errors(self, now: float) -> int:
         return self.errors if now < self.error_at + ERRORS_QUIET_S else 0
@@ -119,7 +128,6 @@ class TierHealth:
             not be read.
         writable: The places that take new entries, best first.
         is_emergency: Whether this member has no readable tier left.
-        on_trip: Called when a breaker has opened, after the attributes above are updated.
     """
 
     def __init__(self, settings: NodeSettings, view: MapView, outbox: Outbox) -> None:
@@ -133,7 +141,11 @@ class TierHealth:
         self.live: list[int] = [NOT_LIVE] * len(TIERS)
         self.writable: tuple[int, ...] = ()
         self.is_emergency = False
-        self.on_trip: Callable[[], None] = lambda: None
+        self._on_trip: Callable[[], None] = lambda: None
+
+    def watch_trips(self, on_trip: Callable[[], None]) -> None:
+        """Have ``on_trip`` called whenever a breaker has opened and the attributes show that."""
+        self._on_trip = on_trip
 
     def update(self, now: float) -> None:
         """Take each tier's record from the newest map."""
@@ -153,11 +165,7 @@ class TierHealth:
             for place, tier in enumerate(self.tiers)
             if place in usable or (is_open[place] and (not usable or tier.tier is Tier.COLD))
         )
-        self.is_emergency = not self._has_any
-
-    @property
-    def _has_any(self) -> bool:
-        return self._view.me is None or any(s.is_readable for s in self.tiers)
+        self.is_emergency = self._view.me is not None and not any(s.is_readable for s in self.tiers)
 
     @property
     def is_disk_out_elsewhere(self) -> bool:
@@ -212,7 +220,7 @@ class TierHealth:
         local.tripped_in = local.record or TierRecord(local.tier)
         local.was_seen_out = local.tripped_in.health is not Health.UP
         self._refresh()
-        self.on_trip()
+        self._on_trip()
         trip = local.breaker.last_trip
         evidence = (
             ("failures", trip.failures if trip else 0),

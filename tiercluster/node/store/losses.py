@@ -83,7 +83,7 @@ class Losses(Job):
         if self._completeness.unaccounted:
             self._count_slots()
         if missing.slots and self._is_drained:  # a drain reports what it leaves behind
-            missing.slots.clear()
+            missing.forget_slots(missing.slots)
         if not self._task.is_idle:
             self._task.tick(now)
         elif not (missing.slots or missing.evicted or missing.parts):

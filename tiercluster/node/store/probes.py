@@ -138,7 +138,8 @@ class Probes:
         is_emptied: bool = False,
     ) -> None:
         local = self._store.tier_health.tiers[place]
-        local.is_doubted |= failure is not None and failure.counts
+        if failure is not None and failure.counts:
+            local.doubt()
         if probe_id is not None:
             local.breaker.probe_result(probe_id, failure is None, now)
         if place == COLD and local.closed_generation is not None:
@@ -195,7 +196,7 @@ class RoutineProbes(Job):
 
     def tick(self, now: float) -> None:
         for place, tier in enumerate(self._tier_health.tiers):
-            is_doubted, tier.is_doubted = tier.is_doubted, False
+            is_doubted = tier.take_doubt()
             if not tier.is_readable:
                 self._watches.pop(place, None)
                 continue

@@ -235,7 +235,7 @@ class DeepScrub(_Scrub):
             self._count(end - start, work_of(entries=1, part_bytes=end - start))
             is_damaged = isinstance(outcome, Failure) and outcome.kind is FailureKind.CORRUPT
             if is_damaged and self._may_read:
-                self._tier.is_doubted = True
+                self._tier.doubt()
                 self._files.give_up([held])
 
     # --- rows -------------------------------------------------------------------------------------
@@ -254,7 +254,7 @@ class DeepScrub(_Scrub):
             size_bytes = sum(map(len, filter(None, outcome.blocks)))
             self._count(0 if heads else size_bytes, work_of(size_bytes, len(page)))
             if outcome.damaged:
-                self._tier.is_doubted = True
+                self._tier.doubt()
             elif ledger.is_evicting:  # the commit's answer will name the rows that are absent
                 continue
             for (word, address), block in zip(page.values(), outcome.blocks, strict=True):

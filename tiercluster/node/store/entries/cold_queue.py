@@ -364,7 +364,7 @@ class ColdQueue(Job):
 
     def held_up(self, seconds: float) -> None:
         """Discount a stall of the shard, which is not the disk's fault."""
-        self.disk.heard_at += seconds
+        self.disk.held_up(seconds)
         for sent in self._in_flight.values():
             sent.sent_at += seconds
 

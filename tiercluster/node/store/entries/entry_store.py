@@ -156,7 +156,7 @@ class EntryStore(Job):
         self._was_short = False  # at the last `_watch_room`, which acts when a shortage ends
         self._live = [NOT_LIVE] * 3
         self._generations = [0] * 3  # by place; see `watch_tiers`
-        tier_health.on_trip = self.watch_tiers  # or its slots would seem complete until a tick
+        tier_health.watch_trips(self.watch_tiers)  # or its slots would seem complete until a tick
 
     # --- what may be read -------------------------------------------------------------------------
 

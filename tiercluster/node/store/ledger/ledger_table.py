@@ -187,7 +187,7 @@ class LedgerTable:
         self._copy_count = self._deferred_count = self._found_count = 0
         self._budget.note_ledger(0)
         self._budget.add_pending(-self.pending_bytes)
-        self._budget.ranking.lowest_row = LAST
+        self._budget.ranking.note_lowest_row(LAST)
 
     def number_commits_from(self, first: int) -> None:
         self.commit = first
@@ -218,11 +218,8 @@ class LedgerTable:
         self.resumed_in = 0
         self.unloaded.update(range(SLOTS))
         self._budget.restored()
-        ranking = self._budget.ranking
-        clock, written = found.ranking
-        ranking.age(clock)
-        ranking.written = max(ranking.written, written)
-        ranking.lowest_row = Rank(*found.lowest)
+        self._budget.ranking.resume(*found.ranking)
+        self._budget.ranking.note_lowest_row(Rank(*found.lowest))
 
     def resume(self, durable: int, next_commit: int, slots: Iterable[SlotRows]) -> None:
         """Continue an adopted ledger where an earlier process has left it, with its index."""
@@ -426,7 +423,7 @@ class LedgerTable:
         row = id, word, check, size_of(size_bytes), expires - self.index.shift_s
         stamp = budget.ranking.stamp(size_bytes + STAMPED_BYTES, size_bytes, budget.limit)
         if (priority := self._priority(key, word, worth)) < TOKEN_PRIORITY:
-            budget.ranking.newest = priority
+            budget.ranking.note_newest(priority)
         self.pending[id] = Put(*row, worth, stamp, priority, *record)
         budget.add_pending(size_bytes + PUT_BYTES)
         if len(value) >= CHECKED_BYTES:

@@ -129,7 +129,8 @@ class RowWorths:
     """
 
     def __init__(self, ranking: Ranking) -> None:
-        self._by_band = ranking.rows = Tally()
+        self._by_band = Tally()
+        ranking.use_rows(self._by_band)
         self._slots: dict[int, array[int]] = {}  # each in the order of the numbers
         self.valuable = SlotTally()
         self.lacking = SlotTally()

@@ -701,7 +701,7 @@ class LedgerWriter(Job):
         self._on_settled()
         store.parts.recorded(number)
         self._budget.ranking.age(result.clock)
-        self._budget.ranking.lowest_row = Rank(*result.lowest)
+        self._budget.ranking.note_lowest_row(Rank(*result.lowest))
         self._on_evicted(
             [key for row in result.evicted for key in self._evicted(*row, yielded, now)]
         )

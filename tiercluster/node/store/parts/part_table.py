@@ -375,7 +375,7 @@ class PartTable:
         self.worth_keeping = saved.totals.worth_keeping
         self.at_risk = saved.totals.at_risk
         self.bytes_by_namespace = saved.totals.bytes_by_namespace
-        self._ranking.parts = saved.totals.by_band
+        self._ranking.use_parts(saved.totals.by_band)
         self._report_sizes()
 
     def __len__(self) -> int:
@@ -735,5 +735,4 @@ class PartTable:
         self._tombstones.clear()
         self.needs_listing = saved.had_parts
         self.changes = len(saved.held) + 1 if saved.had_parts else 0
-        self._ranking.written = max(self._ranking.written, saved.written)
-        self._ranking.age(saved.clock)
+        self._ranking.resume(saved.clock, saved.written)

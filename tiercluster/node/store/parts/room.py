@@ -246,7 +246,7 @@ class Room:
                 ranking.age(value.priority)  # as if it had been stored, and evicted
                 self._table.counts["large_values_not_admitted"] += 1
                 return PartState.NOT_WORTH_IT
-        ranking.newest = value.priority
+        ranking.note_newest(value.priority)
         self._evict_ranked(victims, now)
         return None
 
