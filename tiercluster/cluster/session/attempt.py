@@ -48,7 +48,7 @@ from tiercluster.errors import (
     UnknownRef,
 )
 from tiercluster.operations.interface import Overloaded
-from tiercluster.operations.operations import Operation
+from tiercluster.operations.operations import Operation, Patience
 from tiercluster.tiermap import Member, NodeState, Tier, TierMap
 
 from .operations import KeyIndices, MapOp, read_reply, router_of, split
@@ -59,6 +59,7 @@ MAX_ASKED = 64  # subcalls of a call that one node has not answered; the others 
 MAX_RESTARTS = 3  # after more restarts of a subcall, its progress no longer extends the deadline
 MAX_SLOW_TRIES = 16  # the same limit, for all requests of a subcall
 MAX_REFUSED_S = 20.0  # the same limit in seconds, for a call that a busy node keeps refusing
+MAX_STARVED_S = 3.0  # how late a node that is short of CPU time may be for a costly call
 BACKOFF_S = 0.004
 MAX_BACKOFF_S = 0.06
 SILENCE_S = 0.15  # the shortest wait before a request is repeated; doubles each time
@@ -158,6 +159,10 @@ class Attempt:
     @property
     def has_progressed(self) -> bool:
         return self._progress_at > self.began
+
+    @property
+    def _is_costly(self) -> bool:
+        return self.operation.patience is Patience.COSTLY
 
     def fail(self, error: TierclusterError) -> None:
         if self.error is None:
@@ -349,6 +354,9 @@ class Attempt:
         """
         if link_epoch != subcall.link_epoch and not subcall.repeats:
             return True
+        # If a repeated write is refused as late, nothing tells whether the first was applied.
+        if link_epoch == subcall.link_epoch and self.operation.is_write and self._is_costly:
+            return False
         if now < (
             self._repeat_at(subcall) if link_epoch == subcall.link_epoch else subcall.not_before
         ):
@@ -470,6 +478,11 @@ class Attempt:
             self._unknown(
                 subcall, now, "the retry reached the node after its deadline", is_last_try=True
             )
+        elif self._is_costly and self._timeout_s < MAX_STARVED_S:
+            # The node lives, but with the same timeout the next request would be late again.
+            self._timeout_s = MAX_STARVED_S
+            self._note_progress(now, now)
+            self._replan(subcall, why, now)
         elif subcall.tries < 2 or now < self._quiet_at:
             # This retry is free: we now know the node's clock, or a long message was ahead.
             self._replan(subcall, why, now + BACKOFF_S)

@@ -50,7 +50,15 @@ from tiercluster.tiermap import (
     process_of,
 )
 
-from .attempt import MAX_RESTARTS, MAX_SLOW_TRIES, SILENCE_S, Attempt, Pace, lost_quorum_error
+from .attempt import (
+    MAX_RESTARTS,
+    MAX_SLOW_TRIES,
+    MAX_STARVED_S,
+    SILENCE_S,
+    Attempt,
+    Pace,
+    lost_quorum_error,
+)
 from .operations import MapOp
 
 RENEW_S = 2.0  # between renewals of the subscription to map changes
@@ -66,7 +74,6 @@ OLD_KEYS_S = 0.3  # after new keys were read, a failure may still be that of the
 NO_CLUSTER = TierMap().identity  # reported by a member that has not caught up
 # The most pending links in a search for a live node, counted for members and for seeds.
 MAX_SPARE_LINKS = 8
-MAX_STARVED_S = 3.0  # for how long a member's heartbeats alone keep a costly call waiting
 
 PROBE_EVERY_S = 1.0
 PROBE_S = 0.6  # a little longer than the pause between two attempts to connect

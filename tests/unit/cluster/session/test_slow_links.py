@@ -19,8 +19,13 @@ from tiercluster.cluster.protocol.messages import (
     Stored,
 )
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.cluster.session.attempt import MAX_REFUSED_S, MAX_RESTARTS, MAX_SLOW_TRIES, Attempt
-from tiercluster.cluster.session.members import MAX_STARVED_S
+from tiercluster.cluster.session.attempt import (
+    MAX_REFUSED_S,
+    MAX_RESTARTS,
+    MAX_SLOW_TRIES,
+    MAX_STARVED_S,
+    Attempt,
+)
 from tiercluster.cluster.session.session import KEPT_S, WINDOW_BYTES, Session
 from tiercluster.operations.operations import GetOp, Operation, Path, Patience, StoreOp
 from tiercluster.tiermap import Member, TierMap
@@ -198,6 +203,42 @@ def test_a_call_that_a_busy_node_keeps_refusing_ends_at_a_limit() -> None:
         world.answer(Status.RETRY, "the disk is behind")
     assert write.error is not None
     assert world.now - write.began == pytest.approx(MAX_REFUSED_S + 1, abs=0.5)
+
+
+def starve(world: World, seconds: float) -> None:
+    """Let time pass, in which only the node's heartbeats arrive."""
+    for _ in range(round(seconds * 10)):
+        world.link.pulse.heard_at = world.now
+        world.passes(0.1)
+
+
+@pytest.mark.parametrize("is_write", [False, True])
+def test_a_costly_call_reaches_a_node_that_reads_each_request_late(is_write: bool) -> None:
+    world = World()
+    operation = store(b"small") if is_write else GetOp((b"\0k",))
+    operation.patience = Patience.COSTLY
+    call = world.begin(operation)
+    starve(world, 2.0)
+    world.answer(Status.DEADLINE, at=0)
+    again = world.asked[-1]
+    starve(world, 2.0)
+    assert again.rid != world.asked[0].rid
+    assert again.deadline_ms > world.now * 1000
+    assert call.error is None
+    starve(world, MAX_STARVED_S)
+    assert call.error is not None
+
+
+def test_a_costly_write_is_repeated_only_on_a_new_connection() -> None:
+    world = World()
+    write = store(b"small")
+    write.patience = Patience.COSTLY
+    world.begin(write)
+    starve(world, 2.0)
+    assert len(world.asked) == 1
+    world.link.epoch += 1
+    world.passes(0.1)
+    assert [request.rid for request in world.asked] == [world.asked[0].rid] * 2
 
 
 @pytest.mark.parametrize(
