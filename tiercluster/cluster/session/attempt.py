@@ -86,6 +86,7 @@ class Attempt:
         error: Why the call has failed; None until then. The first error stays.
         deadline: When the call times out. It moves only forward, for slow links (`allow`).
         number: Unique in this process, and higher for later calls.
+        told_at: When a node last told the call to wait, or else when the call began.
     """
 
     __slots__ = (
@@ -107,6 +108,7 @@ class Attempt:
         "retries",
         "rids",
         "subcalls",
+        "told_at",
     )
 
     def __init__(
@@ -134,7 +136,7 @@ class Attempt:
         self.operation = operation
         self.began = began
         self.deadline = deadline
-        self._progress_at = began
+        self._progress_at = self.told_at = began
         self._timeout_s = deadline - began
         self._slack_s = 0.0
         self._quiet_at = 0.0  # until then an answer may be behind a long message
@@ -186,6 +188,7 @@ class Attempt:
         """Restart the timeout, because the node says that it is working on the request."""
         subcall.postpone(now + self._silence)
         if not subcall.polls or now < self.began + MAX_REFUSED_S:
+            self.told_at = now
             self._note_progress(now, now)
 
     def _note_progress(self, progress_at: float, now: float) -> None:

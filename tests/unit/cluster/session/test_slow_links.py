@@ -229,6 +229,17 @@ def test_a_costly_call_reaches_a_node_that_reads_each_request_late(is_write: boo
     assert call.error is not None
 
 
+def test_heartbeats_count_again_after_each_sign_of_life() -> None:
+    world = World()
+    read = GetOp((b"\0k",))
+    read.patience = Patience.COSTLY
+    call = world.begin(read)
+    for _ in range(3):
+        starve(world, MAX_STARVED_S)
+        world.answer(Status.WAITING)
+    assert call.error is None
+
+
 def test_a_costly_write_is_repeated_only_on_a_new_connection() -> None:
     world = World()
     write = store(b"small")
