@@ -17,7 +17,7 @@ from .blocks import Buffer
 from .failures import Failure
 
 MAX_TRANSFERS = 64  # the most concurrent transfers of large values' parts
-SILENT_S = 2.0  # without a `ColdActivity`; from then on, callers are not asked to wait for the disk
+SILENT_S = 2.0  # without a `ColdActivity`; from then on, callers go around the disk if they can
 
 # Bytes arrive as views of their frame (`cold/frames.py`).
 _Copied = Annotated[bytes, Form(bytes)]

@@ -38,7 +38,7 @@ from tiercluster.node.common.effects import Outbox
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.latency import LatencyMeter, Pace
-from tiercluster.node.failover.disk_activity import DiskActivity
+from tiercluster.node.failover.disk_activity import HUNG_S, DiskActivity
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.failover.tier_health import TierHealth
 from tiercluster.node.settings import SlownessSettings
@@ -282,11 +282,16 @@ class ColdQueue(Job):
         """Return whether callers should go around the disk instead of waiting for it."""
         return self.silent_s(now) >= SILENT_S
 
+    def _is_awaited(self, now: float) -> bool:
+        """Return whether reads go on waiting. They outlast a pause of a disk with last copies."""
+        silent_s = self.silent_s(now)
+        return silent_s < SILENT_S or (silent_s < HUNG_S and self.disk.has_last_copies)
+
     def is_behind(self, now: float) -> bool:
-        """Return whether the disk is working, and commands wait for it."""
+        """Return whether commands wait for the disk, and their callers should, too."""
         commands = (sent for sent in self._in_flight.values() if sent.patience_s != TRANSFER_S)
         is_waiting = bool(self._wanted) or any(now >= sent.sent_at + BEHIND_S for sent in commands)
-        return is_waiting and not self.is_silent(now)
+        return is_waiting and self._is_awaited(now)
 
     def is_late(self, now: float) -> bool:
         """Return whether a new read would wait behind work that is overdue."""
@@ -383,9 +388,8 @@ class ColdQueue(Job):
             for request_id in [t for t, sent in self._in_flight.items() if sent.kind != _SERVICE]:
                 self._end(request_id, _OUT, now)
         self._give_up_commands(now, is_out)
-        silent_s = self.silent_s(now)
-        if is_out or silent_s >= SILENT_S:
-            self._give_up_reads(silent_s, now, is_out)
+        if is_out or not self._is_awaited(now):
+            self._give_up_reads(self.silent_s(now), now, is_out)
         self.flush(now)
 
     def _judge(self, now: float) -> None:

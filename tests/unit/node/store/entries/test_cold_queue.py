@@ -63,20 +63,26 @@ def test_a_read_that_is_stuck_on_an_idle_disk_misses_although_the_disk_is_alive(
     world = on_disk(1)
     world.hold_cold = True
     rid = world.send(Get((key(0),)), deadline=world.now + 1)
-    world.work(SILENT_S + 0.5, bytes_per_s=0.0)
+    world.work(HUNG_S + 0.5, bytes_per_s=0.0)
     assert world.answers[rid][1].sizes == (-1,)
     world.work(LONGEST_S / 2, bytes_per_s=0.0)
     assert (failed_reads(world), trips(world)) == (0, [])
 
 
-def test_reads_of_a_silent_disk_miss_long_before_it_is_taken_out() -> None:
+@pytest.mark.parametrize(("has_last_copies", "limit_s"), [(False, SILENT_S), (True, HUNG_S)])
+def test_reads_of_a_silent_disk_miss_long_before_it_is_taken_out(
+    has_last_copies: bool, limit_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(DiskActivity, "has_last_copies", has_last_copies)
     world = on_disk(2)
     world.hold_cold = True
     first = world.send(Get((key(0),)), deadline=world.now + 1)
     patient = world.send(Get((key(1),)), deadline=world.now + 30)
-    world.tick(SILENT_S - 0.1)
+    world.tick(limit_s - 0.1)
     assert first not in world.answers
+    assert world.shard.is_worth_waiting_for(world.now)
     world.tick(0.2)
+    assert not world.shard.is_worth_waiting_for(world.now)
     later = world.send(Get((key(0),)), deadline=world.now + 1)
     world.tick()
     assert [world.answers[rid][1].sizes for rid in (first, later)] == [(-1,), (-1,)]

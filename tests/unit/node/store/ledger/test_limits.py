@@ -18,7 +18,6 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.node.cold import ledger
 from tiercluster.node.common.blocks import Record
 from tiercluster.node.common.cold_messages import (
-    SILENT_S,
     ColdCommit,
     ColdFailed,
     ColdLoad,
@@ -26,7 +25,7 @@ from tiercluster.node.common.cold_messages import (
 )
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.messages import StopServing, StoreClosed, TierTripped
-from tiercluster.node.failover.disk_activity import LAST_COPY_FACTOR, LONGEST_S
+from tiercluster.node.failover.disk_activity import HUNG_S, LAST_COPY_FACTOR, LONGEST_S
 from tiercluster.node.settings import MiB
 from tiercluster.node.shard.events import Requested
 from tiercluster.node.store.ledger import ledger_table, writer
@@ -283,7 +282,7 @@ def test_an_answer_that_cannot_wait_is_never_a_success(
     if limit != "deadline":
         monkeypatch.setattr(writer, limit, 0)
     sent = [*map(node.send, (Delete((key(0),)), Get((key(0),), False)))]
-    node.wait(SILENT_S + 5.2)
+    node.wait(HUNG_S + 5.2)
     assert [*map(node.status, sent)] == [Status.UNKNOWN_OUTCOME, Status.RETRY]
 
 
