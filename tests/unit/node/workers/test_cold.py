@@ -14,6 +14,7 @@ import zmq
 from tiercluster.node.common.blocks import Packer, Record, record_of
 from tiercluster.node.common.cold_messages import (
     UNASKED,
+    ColdActivity,
     ColdAnswer,
     ColdBlocks,
     ColdClose,
@@ -43,6 +44,8 @@ from tiercluster.values.limits import MAX_VALUE_BYTES
 WAIT_TIMEOUT_S = 120.0
 ROOM = 2**30
 
+REPORTS = ColdSpace, ColdActivity  # these come unasked
+
 
 class Shard:
     """Waits for the process as the shard's loop does."""
@@ -59,7 +62,7 @@ class Shard:
         while not is_there():
             ready = dict(self.poller.poll(WAIT_TIMEOUT_S * 1000))
             assert self.cold.descriptor in ready, "nothing more comes"
-            self.answers += [one for one in self.cold.drain() if not isinstance(one, ColdSpace)]
+            self.answers += [one for one in self.cold.drain() if not isinstance(one, REPORTS)]
 
     def next(self) -> ColdAnswer:
         self.wait(lambda: bool(self.answers))
@@ -255,7 +258,7 @@ def test_a_process_that_is_stopped_refuses_at_a_limit_and_goes_on_later(
         told += 1
     assert told <= cold_module.WAITING_LIMIT
     assert told * size <= cold_module.WAITING_BYTES_LIMIT + size
-    assert all(isinstance(one, ColdSpace) for one in shard.cold.drain())
+    assert all(isinstance(one, REPORTS) for one in shard.cold.drain())
     kill(shard, signal.SIGCONT)
     for request_id in range(2, told + 2):
         answer = shard.next()
