@@ -43,9 +43,23 @@ def _absent(plant: Plant, seed: int, found: str, *mute: str, **changes: Any) -> 
     return Bug(plant, seed, only(found), mute=mute, has_absences=True, changes=changes)
 
 
+# No other holder has seen the changes, so only the log can tell the returning node of them.
+ONLY_HOLDER_AWAY: dict[str, Any] = {
+    "absence": "only_holder_away",
+    "meanwhile": "",
+    "max_changes": 0,
+    "nodes": 2,
+    "voters": 1,
+    "replicas": 1,
+    "late": 0,
+    "is_on_etcd": False,
+    "channels": (),
+    "has_large_values": False,
+}
+
 ABSENCE_BUGS: dict[str, Bug] = {
     "the log of changes forgets one delete": _absent(
-        _forgets_one_delete, 7, STALE, *COPIES, CURRENT
+        _forgets_one_delete, 0, STALE, *COPIES, CURRENT, **ONLY_HOLDER_AWAY
     ),
     "a full log of changes claims to be complete": _absent(
         set_to(SlotLog, "trim", _trim_silently), 17, ABSENT, max_changes=1

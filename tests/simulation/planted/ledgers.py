@@ -118,8 +118,8 @@ LEDGER_BUGS = {
         wrapped(LedgerTable, "clear", _in_memory_only), 1, CURRENT, 1, user_every_s=0.02
     ),
     "a delete by pattern leaves a failed ledger valid": _bug(
-        wrapped(LedgerTable, "clear", _in_memory_only), 3, STALE, 1, "blind_delete"
-    )._replace(mute=(CURRENT,)),
+        wrapped(LedgerTable, "clear", _in_memory_only), 2, STALE, 1, "blind_delete"
+    )._replace(mute=(CURRENT, *COPIES)),
     "a header is written before the deletes that it vouches for": _bug(
         wrapped(LedgerWriter, "_commit", _header_first), 1, CURRENT, 3, "restart", **BUSY
     ),

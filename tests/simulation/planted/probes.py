@@ -29,7 +29,13 @@ PROBE_BUGS = {
     "a tier in use is never probed": Bug(
         set_to(RoutineProbes, "tick", lambda self, now: None), 1, only(OUT), is_idle=True
     ),
-    "a probe has no time to sync": Bug(set_to(probes, "SYNC_S", 0.0), 1, only(BACK), is_idle=True),
+    "a probe has no time to sync": Bug(
+        # The second change keeps the disk's signs of life from extending the probe's time.
+        all_of(set_to(probes, "SYNC_S", 0.0), set_to(disk_activity.DiskActivity, "longest_s", 0.0)),
+        1,
+        only(BACK),
+        is_idle=True,
+    ),
     "a late disk counts as hung": Bug(
         set_to(disk_activity, "HUNG_S", 0.1), 0, only(STAYS_UP), has_busy_disks=True
     ),
