@@ -267,7 +267,9 @@ def start_without_disk(cluster: Cluster) -> None:
 
 
 def corrupt_for_a_while(cluster: Cluster) -> None:
-    cluster.nodes[0].core.engine.tier_health.trip(COLD, CORRUPT, cluster.nodes[0].clock())
+    node = cluster.nodes[0]
+    node.disk.faulty_at = cluster.loop.now
+    node.core.engine.tier_health.trip(COLD, CORRUPT, node.clock())
     cluster.wait(1.0)
 
 
