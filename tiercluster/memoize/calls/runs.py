@@ -6,6 +6,7 @@ import os
 import sys
 from collections.abc import Iterator, Sequence
 from functools import lru_cache, partial
+from operator import attrgetter
 from typing import Any
 
 from tiercluster.errors import SerializationError
@@ -216,7 +217,7 @@ class Run:
             earlier |= loaded_by(reach.functions, reach.words | reach.spoken)
         executed = self._watch.executed.union(filter(os_path.isabs, earlier))
         readers = dict.fromkeys(earlier - executed, Reader.LIBRARY)
-        if executed or any(reach.computed_imports for reach in call.reaches):
+        if executed or any(map(attrgetter("computed_imports"), call.reaches)):
             inputs = loaded_sources(executed, call.has_source_of) | loaded_by((), [IMPORTS])
             readers |= dict.fromkeys(inputs, Reader.USER)
         for name, reader in readers.items():

@@ -26,6 +26,7 @@ MAX_FRUITLESS: Final = 10_000  # items in a row that name nothing, after which a
 SAMPLES: Final = 32  # items that tell whether a longer collection holds names
 
 _NAMELESS = (float, int, bool, bytes, type(None))
+_LEAVES = (str, *_NAMELESS)  # these hold nothing
 _NAMESPACES = ("Namespace", "SimpleNamespace")
 _CONTAINERS: tuple[Any, ...] = (list, tuple, set, frozenset, deque)
 
@@ -48,7 +49,7 @@ def strings_in(value: Any) -> list[str]:
     if type(value) is int and abs(value) < 2**64:
         return [str(value)]
     items = islice(_items_in([value], _held_by), MAX_SEARCHED)
-    texts = [text_of(item) for item in items if type(item) not in _NAMELESS]
+    texts = [text_of(item) for item in items if issubclass(type(item), (str, PurePath))]
     return [text for text in texts if 0 < len(text) <= MAX_NAME_CHARS]
 
 
@@ -59,7 +60,7 @@ def _items_in(items: Iterable[Any], members: Callable[[Any], Iterable[Any]]) -> 
     while True:
         for item in items:
             yield item
-            if type(item) is not str and type(item) not in _NAMELESS and id(item) not in seen:
+            if type(item) not in _LEAVES and id(item) not in seen:
                 seen[id(item)] = item
                 waiting.append(item)
         if not waiting:
