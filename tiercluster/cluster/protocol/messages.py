@@ -108,9 +108,7 @@ class Status(IntEnum):
     FENCED = 11  # not applied: like RETRY, and the cause is that the node has lost its quorum
     MOVED = 12  # applied, but the key moved before its new owner confirmed the write
     DENIED = 13  # not applied: the credential lacks the right to a namespace
-    WAITING = (
-        14  # no answer yet, but a sign of life: the request waits for a disk, or for a new map
-    )
+    WAITING = 14  # no answer yet, but a sign of life: the request waits for a disk or a new map
 
 
 OK = Status.OK  # for the data path: on Python 3.11 the lookup of a member costs more than a call
