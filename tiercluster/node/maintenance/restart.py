@@ -520,11 +520,13 @@ class Startup(Job):
     _queue: ColdQueue
     _wall: WallClock
     _outbox: Outbox
-    _replication: tuple[ReplicaState, ReplicationSender, ReplicationReceiver, Peering]
+    _replica_state: ReplicaState
+    _sender: ReplicationSender
+    _receiver: ReplicationReceiver
+    _peering: Peering
     _ledger_writer: LedgerWriter
 
     def __post_init__(self) -> None:
-        self._replica_state, self._sender, self._receiver, self._peering = self._replication
         self.state = DiskState.DECIDED  # until `begin`
         self._attempts_left = OPEN_ATTEMPTS
         # Until when the cold process may take to load its code, or to read the saved index.

@@ -116,9 +116,9 @@ class ShardEngine:
         self.tier_health = health = TierHealth(settings, view, outbox)
         self._recovery = recovery = Recovery(settings, health, outbox)
         self._disk = disk = DiskActivity(view)
-        cold_s = settings.cold.deadline_s
-        self.cold_queue = ColdQueue(cold_s, disk, health, recovery, outbox, settings.slowness)
-        self.peers = PeerRequests(settings.id, cold_s, outbox)
+        deadline_s = settings.cold.deadline_s
+        self.cold_queue = ColdQueue(deadline_s, disk, health, recovery, outbox, settings.slowness)
+        self.peers = PeerRequests(settings.id, deadline_s, outbox)
         self.store = store = EntryStore(settings, health)
         self.replica_state = ReplicaState(settings.id, process_id, store.completeness)
         self.sender = ReplicationSender(settings.id, outbox, store.ledger_index, store.change_log)
@@ -127,6 +127,7 @@ class ShardEngine:
         self._build_entries(store)
         self._build_replication(view, store)
         self._build_persistence(view, store)
+        self._build_parts(view, store)
         self._build_upkeep(view, store, now)
         self.jobs = Schedule(self._list_jobs())
 
@@ -141,7 +142,7 @@ class ShardEngine:
         self._reads = BlockReads(store, queue)
         silent_s = self._settings.detector.down_after_s
         self.replica_reads = ReplicaReads(
-            self.sender, self.replica_state, tiering, self.peers, store.hashes, silent_s
+            self.sender, self.replica_state, tiering, self.peers, store.hashes, silent_s=silent_s
         )
         self._lookup = Lookup(store, self._reads, queue, self.replica_reads, self.outbox)
         self._walk = Walk(store, self._reads, self.replica_reads)
@@ -193,21 +194,27 @@ class ShardEngine:
             self._second_copies,
             self.peers,
             self.outbox,
-            self.receiver.put_off,
             budget,
+            put_off=self.receiver.put_off,
         )
-        rules = self.receiver.may_answer, backfill.gives_up
         self._as_replica = ReplicaAnswers(
-            lookup, walk, store.completeness, sender.uncommitted, self.outbox, *rules, budget
+            lookup,
+            walk,
+            store.completeness,
+            sender.uncommitted,
+            self.outbox,
+            budget,
+            may_answer=self.receiver.may_answer,
+            gives_up=backfill.gives_up,
         )
         self.auditor = Auditor(view, store, state, self.peers)
 
     def _build_persistence(self, view: MapView, store: EntryStore) -> None:
-        """Build what keeps persistent entries and large values, through restarts too."""
+        """Build what keeps persistent entries through restarts, and the verbs that depend on it."""
         queue = self.cold_queue
         outbox = self.outbox
         self._headers = LedgerHeaders(store, self._peering, self.wall)
-        self.ledger_writer = ledger = LedgerWriter(
+        self.ledger_writer = LedgerWriter(
             view,
             store,
             queue,
@@ -215,77 +222,114 @@ class ShardEngine:
             self._lookup,
             self.wall,
             outbox,
-            self._headers.make,
-            lambda: self.startup.is_undecided,
             self.background,
-            self.reconciler.note_evicted,
-            self.receiver.report_commit,
-            lambda: self.parts.extras.give_way(),
+            header=self._headers.make,
+            is_starting=lambda: self.startup.is_undecided,
+            on_evicted=self.reconciler.note_evicted,
+            on_settled=self.receiver.report_commit,
+            before_commit=lambda: self.parts.extras.give_way(),
         )
-        replication = self.replica_state, self.sender, self.receiver, self._peering
-        self.startup: Startup = Startup(view, store, queue, self.wall, outbox, replication, ledger)
-        self.files = PartFiles(
+        self.startup: Startup = Startup(
             view,
             store,
             queue,
+            self.wall,
+            outbox,
+            self.replica_state,
+            self.sender,
+            self.receiver,
+            self._peering,
+            self.ledger_writer,
+        )
+        self._restorer = Restorer(store, self._reads)
+        self.verbs = Verbs(
+            store,
+            self.tiering,
+            self._lookup,
+            self._walk,
+            self._purge,
+            self.sender,
+            outbox,
+            self.read_counts,
+            declines_fill=self.ledger_writer.declines_fill,
+        )
+
+    def _build_parts(self, view: MapView, store: EntryStore) -> None:
+        """Build what keeps the parts of large values, and finds orphaned and lost values."""
+        self.files = PartFiles(
+            view,
+            store,
+            self.cold_queue,
             self._recovery,
-            lambda: self.startup.is_undecided,
-            lambda ids: self.parts.tell_lacking(ids),
+            is_starting=lambda: self.startup.is_undecided,
+            on_damage=lambda ids: self.parts.tell_lacking(ids),
         )
         self.parts: PartService = PartService(
             view,
             store,
             self.files,
             self.peers,
-            outbox,
-            self.replica_state.owner_of,
-            lambda now: self.receiver.temporary_replicas.usual_holders(view.map, now),
-            self._second_copies,
-            self.background,
+            self.outbox,
+            owner_of=self.replica_state.owner_of,
+            usual_holders=lambda now: self.receiver.temporary_replicas.usual_holders(view.map, now),
+            rule=self._second_copies,
+            background=self.background,
         )
         self._orphans = Orphans(view, store, self._reads, self.parts.collector, self.peers)
-        self._restorer = Restorer(store, self._reads)
         self.losses = Losses(view, store, self.files, self.parts, self.background.lane())
-        lookups = self._lookup, self._walk, self._purge
-        self.verbs = Verbs(
-            store,
-            self.tiering,
-            *lookups,
-            self.sender,
-            outbox,
-            self.read_counts,
-            ledger.declines_fill,
-        )
 
     def _build_upkeep(self, view: MapView, store: EntryStore, now: float) -> None:
         """Build what watches the tiers, limits their use, and takes them out of service."""
         queue = self.cold_queue
-        startup = self.startup
         lane = self.background.lane
-        probing = store, queue, self._recovery, self._settings
         self.probes = Probes(
-            *probing, self.outbox, startup.before_probe, startup.found_empty, self.ledger_writer
+            store,
+            queue,
+            self._recovery,
+            self._settings,
+            self.outbox,
+            self.ledger_writer,
+            before_probe=self.startup.before_probe,
+            found_empty=self.startup.found_empty,
         )
-        self._routine = RoutineProbes(*probing)
-        self._readonly = ReadOnlyProber(*probing)
+        self._routine = RoutineProbes(store, queue, self._recovery, self._settings)
+        self._readonly = ReadOnlyProber(store, queue, self._recovery, self._settings)
         self._light_scrub = LightScrub(store, queue, self.files, lane())
         self._deep_scrub = DeepScrub(
-            store, queue, self.files, lane(), self.wall, lambda: not self._routine.is_busy, now
+            store,
+            queue,
+            self.files,
+            lane(),
+            self.wall,
+            is_trusted=lambda: not self._routine.is_busy,
+            now=now,
         )
         self._census = Census(store, self._reads)
         self.quotas = Quotas(view, store, self._walk, self.parts)
         self._reclaimer = Reclaimer(
             store, self.parts, self.writer, self._second_chance, self.ledger_writer
         )
-        moving = store, self.tiering, self.writer, queue
-        copying = self.sender, self.parts.replicator, self.reconciler
-        self._drains = Drains(view, *moving, *copying, self.outbox, self.background)
+        self._drains = Drains(
+            view,
+            store,
+            self.tiering,
+            self.writer,
+            queue,
+            self.sender,
+            self.parts.replicator,
+            self.reconciler,
+            self.outbox,
+            self.background,
+        )
         self.shutdown = Shutdown(
-            *moving,
+            store,
+            self.tiering,
+            self.writer,
+            queue,
             self.sweep,
             view.process_id,
             self.wall,
-            startup,
+            self.startup,
             self._headers,
             self.ledger_writer,
             self.outbox,

@@ -59,9 +59,9 @@ class Probes:
     _recovery: Recovery
     _settings: NodeSettings
     _outbox: Outbox
-    _before_probe: Callable[[], None]
-    _found_empty: Callable[[bool], bool]
     _ledger_writer: LedgerWriter
+    before_probe: Callable[[], None]
+    found_empty: Callable[[bool], bool]
 
     def __post_init__(self) -> None:
         self._deadline_s = self._settings.cold.deadline_s
@@ -84,7 +84,7 @@ class Probes:
     def _begin(self, place: int, probe_id: int | None, now: float) -> None:
         """Start a probe of a tier. Its breaker gives the ``probe_id``; None if that is closed."""
         if place == COLD:
-            self._before_probe()
+            self.before_probe()
             self._queue.submit(
                 partial(ColdProbe, commits=self._ledger_writer.commits_on_disk),
                 lambda outcome, at: self._cold_probed(probe_id, outcome, at),
@@ -119,7 +119,7 @@ class Probes:
         """
         has_lost_log = is_empty and self._store.budget.log_bytes > 0
         had_ledger = any(self._ledger_writer.commits_on_disk)
-        has_lost_index = is_empty and self._found_empty(has_ledger)
+        has_lost_index = is_empty and self.found_empty(has_ledger)
         if has_ledger:
             if has_lost_log:
                 self._store.abandon_log()

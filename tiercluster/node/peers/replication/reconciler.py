@@ -126,8 +126,8 @@ class Reconciler(Job):
     _rule: SecondCopies
     _peers: PeerRequests
     _outbox: Outbox
-    _put_off: Callable[[float], Container[int]]
     _background: BackgroundBudget
+    put_off: Callable[[float], Container[int]]
 
     def __post_init__(self) -> None:
         self._ledger_index = self._store.ledger_index
@@ -399,7 +399,7 @@ class Reconciler(Job):
         `RowState` byte for each key, such as HELD, WANTED or FULL.
         """
         table = self._replica_state.table
-        put_off = self._put_off(now)
+        put_off = self.put_off(now)
         states = bytearray()
         for key, slot, worth in zip(offer.keys, slots_of(offer.keys), offer.worths, strict=True):
             if self._view.node in table[slot]:

@@ -71,7 +71,7 @@ class ReplicaReads:
     _tiering: Tiering
     _peers: PeerRequests
     _hashes: KeyHashes
-    _silent_s: float
+    silent_s: float
 
     def __post_init__(self) -> None:
         self.timeout_multiplier = 1.0
@@ -119,7 +119,7 @@ class ReplicaReads:
             nonlocal waiting
             if reply is None:
                 self._sender.contact.expect((node,), now)
-            silent_s = self._silent_s * self.timeout_multiplier
+            silent_s = self.silent_s * self.timeout_multiplier
             is_silent = reply is None and node in self._sender.contact.silent(now, silent_s)
             unknown: list[Outcome] = [FAILED if is_silent else LATER] * len(asked)
             found = _found(reply, len(asked), sent_at) or unknown
@@ -291,9 +291,9 @@ class ReplicaAnswers:
     _completeness: Completeness
     _uncommitted: UncommittedSuffix
     _outbox: Outbox
-    _may_answer: Callable[[Sequence[int], int], bool]
-    _gives_up: Callable[[float], bool]
     _background: BackgroundBudget
+    may_answer: Callable[[Sequence[int], int], bool]
+    gives_up: Callable[[float], bool]
 
     def __post_init__(self) -> None:
         self._lane = self._background.lane()
@@ -313,7 +313,7 @@ class ReplicaAnswers:
         divergent_writes = [*map(self._uncommitted.is_divergent, asked.keys)]
 
         def answer(outcomes: list[Outcome], now: float) -> Answer:
-            if not self._may_answer(slots, version):
+            if not self.may_answer(slots, version):
                 return _NO_REPLICA
             sizes = [MISS if outcome is None else LEFT_OUT for outcome in outcomes]
             gathering = Gathering(meta=True, sizes=sizes, flags=[0] * count, values=[b""] * count)
@@ -327,7 +327,7 @@ class ReplicaAnswers:
                 self._lane.spend(work_of(sum(map(len, gathering.values)), checks=count), now)
             return gathering.answer(now, MAX_VALUE_BYTES)
 
-        if not self._may_answer(slots, version):
+        if not self.may_answer(slots, version):
             return _NO_REPLICA
         keys = list(zip(asked.keys, slots, strict=True))
         until = now + TIMEOUT_S / 2
@@ -335,7 +335,7 @@ class ReplicaAnswers:
         max_bytes = PORTION_BYTES
         if asked.step_bytes:
             max_bytes = min(asked.step_bytes, self._lane.step(now).size_bytes)
-        shows_out = asked.must_be_sure or (asked.is_backfill and not self._gives_up(now))
+        shows_out = asked.must_be_sure or (asked.is_backfill and not self.gives_up(now))
         query = Query(keys, answer, origin, until, heads, max_bytes, shows_out=shows_out)
         return self._lookup.run(query, now)
 
@@ -351,7 +351,7 @@ class ReplicaAnswers:
         slots = sorted({slot for slot in asked.slots if 0 <= slot < SLOTS})
 
         def listed(page: tuple[list[bytes], int] | None, now: float) -> None:
-            if page is None or not self._may_answer(slots, version):
+            if page is None or not self.may_answer(slots, version):
                 self._outbox.answer(origin, NOT_NOW)
                 return
             keys, end = page
@@ -360,11 +360,11 @@ class ReplicaAnswers:
             whole = tuple(slot for slot in slots if slot not in self._completeness.incomplete)
             self._outbox.answer(origin, (OK, ReplicaPage(tuple(keys), lacking, *after, whole), b""))
 
-        if not self._may_answer(slots, version):
+        if not self.may_answer(slots, version):
             return _NO_REPLICA
         first = asked.slot << WORD_BITS | asked.word
         most = min(asked.most or PAGE, PAGE)
-        gives_up = bool(asked.prefix) or self._gives_up(now)  # a backfill has no prefix
+        gives_up = bool(asked.prefix) or self.gives_up(now)  # a backfill has no prefix
         listing = Listing(asked.prefix, slots, first, most=most, gives_up=gives_up)
         self._walk.keys(listing, listed, now)
         return None

@@ -128,7 +128,7 @@ class Verbs:
     _replication: Replication
     _outbox: Outbox
     _reads: ReadCounts
-    _declines_fill: Callable[[bytes, int], bool]
+    declines_fill: Callable[[bytes, int], bool]
 
     def __post_init__(self) -> None:
         self._change_log = self._store.change_log
@@ -284,7 +284,7 @@ class Verbs:
         for variant in variant_keys(key):
             if self._store.place_of(variant, slot, now) != GONE:
                 return NOT_STORED
-        if self.is_disk_behind((slot,)) or self._declines_fill(key, slot):
+        if self.is_disk_behind((slot,)) or self.declines_fill(key, slot):
             return NOT_STORED
         record = Record(key, self._store.next_version(), ENVELOPE, claim_placeholder(token))
         place = self._put_one(record, slot, now + CLAIM_S, now)
@@ -442,7 +442,7 @@ class Verbs:
             key = batch.keys[at]
             if old is None and has_spare(key) and self._is_token_away(key, batch.slots[at], now):
                 continue
-            if args.is_fill and self._declines_fill(key, batch.slots[at]):
+            if args.is_fill and self.declines_fill(key, batch.slots[at]):
                 of_all[at] = unstored
             elif _is_allowed(args, at, old):
                 allowed.append(at)

@@ -170,12 +170,12 @@ class LedgerWriter(Job):
     _lookup: Lookup
     _wall: WallClock
     _outbox: Outbox
-    _header: Callable[[float], NewHeader | None]
-    _is_starting: Callable[[], bool]
     _background: BackgroundBudget
-    _on_evicted: Callable[[Keys], None]
-    _on_settled: Callable[[], None]
-    _before_commit: Callable[[], None]
+    header: Callable[[float], NewHeader | None]
+    is_starting: Callable[[], bool]
+    on_evicted: Callable[[Keys], None]
+    on_settled: Callable[[], None]
+    before_commit: Callable[[], None]
 
     def __post_init__(self) -> None:
         self._table = self._store.ledger_index
@@ -439,7 +439,7 @@ class LedgerWriter(Job):
             table.begin_use()
         if table.is_used:
             self._enforce_limits()
-        is_ours = not (self._is_starting() or self._is_stopped)
+        is_ours = not (self.is_starting() or self._is_stopped)
         table.set_open(is_open=is_ours and self._rules.takes_rows)
         if self.commits and not table.is_open:
             self._behind_after = self.commits
@@ -484,7 +484,7 @@ class LedgerWriter(Job):
         is_behind = table.former or table.dirty or table.cleared or table.awaited > table.durable
         if is_behind and not self._rules.is_trusted:
             table.note_void()
-            self._on_settled()
+            self.on_settled()
 
     def _is_commit_due(self, now: float) -> bool:
         table = self._table
@@ -570,7 +570,7 @@ class LedgerWriter(Job):
         if not self._exists:
             parts.begin_records()
         ranking = self._budget.ranking
-        self._before_commit()
+        self.before_commit()
         puts = table.next_puts(self._max_put_bytes, table.max_rows)
         commit = Commit(
             number=table.commit,
@@ -631,7 +631,7 @@ class LedgerWriter(Job):
             self._map_version = 0
             return b""
         self._map_version = self._view.version
-        header = self._header(now)
+        header = self.header(now)
         if header is None:
             return b""
         self._claim = header.map
@@ -698,11 +698,11 @@ class LedgerWriter(Job):
         self._recovery.succeeded(COLD, is_write=True, now=now)
         yielded = table.yielding
         table.committed(number)
-        self._on_settled()
+        self.on_settled()
         store.parts.recorded(number)
         self._budget.ranking.age(result.clock)
         self._budget.ranking.note_lowest_row(Rank(*result.lowest))
-        self._on_evicted(
+        self.on_evicted(
             [key for row in result.evicted for key in self._evicted(*row, yielded, now)]
         )
         for id, word, _ in result.swept:

@@ -74,7 +74,7 @@ class PartFiles:
     _queue: ColdQueue
     _recovery: Recovery
     is_starting: Callable[[], bool]
-    _on_damage: Callable[[list[bytes]], None]
+    on_damage: Callable[[list[bytes]], None]
 
     def __post_init__(self) -> None:
         self._table = self._store.parts
@@ -249,7 +249,7 @@ class PartFiles:
         if parts:
             self._table.counts["parts_lost"] += len(parts)
             self.needs_check = True
-            self._on_damage([*dict.fromkeys(held.part.id for held in parts)])
+            self.on_damage([*dict.fromkeys(held.part.id for held in parts)])
 
     # --- the directory ----------------------------------------------------------------------------
 
