@@ -16,6 +16,7 @@ from tiercluster.common.codec import Form
 from .blocks import Buffer
 from .failures import Failure
 
+TIMEOUT_S = 2.0  # for a reader without a deadline, of this node's disk or of a peer's
 MAX_TRANSFERS = 64  # the most concurrent transfers of large values' parts
 SILENT_S = 2.0  # without a `ColdActivity`; from then on, callers go around the disk if they can
 

@@ -12,12 +12,12 @@ from typing import Any, TypeVar
 
 from tiercluster.cluster.protocol.messages import Fields, Kind
 
+from .cold_messages import TIMEOUT_S
 from .peer_requests import PeerRequests
 
 T = TypeVar("T")
 
 MAX_CALLS = 8  # of one task, under way; the other requests to peers are for clients that wait
-PEER_TIMEOUT_S = 2.0  # at least, for the answer to such a call
 
 Done = Callable[[Any, float], None]  # gets the result and the time
 Call = Callable[[Done, float], bool]  # False: it could not begin, and its result is None
@@ -26,7 +26,7 @@ Steps = Generator[Sequence[Call], list[Any], T]
 
 def ask(peers: PeerRequests, node: str, kind: Kind, fields: Fields, body: bytes = b"") -> Call:
     """Return a `Call` that sends a request to a member. Its result is the `Reply`, or None."""
-    return partial(peers.send, node, kind, fields, body, min_timeout_s=PEER_TIMEOUT_S)
+    return partial(peers.send, node, kind, fields, body, min_timeout_s=TIMEOUT_S)
 
 
 class Task:

@@ -26,10 +26,10 @@ from tiercluster.cluster.large.placement import slot_of_part
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.cluster.protocol.usage import MAX_NAMESPACES, MAX_REPORTED_KEYS, NodeUsage, Usage
 from tiercluster.node.common.blocks import Record
+from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.jobs import Job
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.store.entries.block_reads import BlockReads, Reading
-from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.entry_store import EntryStore, Fetched, NeedsFetch
 from tiercluster.node.store.ledger.batches import ROW_BITS
 from tiercluster.node.store.ledger.ledger_table import address_of

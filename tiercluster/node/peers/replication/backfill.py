@@ -26,9 +26,9 @@ from itertools import islice
 from tiercluster.cluster.protocol.messages import Pressure
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.blocks import Record
+from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.store.background import QUIET_S, BackgroundBudget, Step, step_of, work_of
-from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.entry_store import (
     LATER,
     OUT,

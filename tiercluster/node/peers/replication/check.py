@@ -21,9 +21,9 @@ from itertools import chain, islice
 
 from tiercluster.cluster.protocol.messages import OK, Kind, Offer, ReplicaVersions, Reply
 from tiercluster.cluster.protocol.routing import SLOTS
+from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.effects import Answer, Origin, Outbox
 from tiercluster.node.common.peer_requests import PeerRequests
-from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.entry_store import EntryStore
 from tiercluster.node.store.entries.lookup import NOT_NOW
 from tiercluster.node.store.entries.versions import Versions, spans

@@ -42,6 +42,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
 from tiercluster.node.common.blocks import Record
+from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.effects import Answer, Outbox, ToPeer
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.map_view import MapView
@@ -49,7 +50,6 @@ from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.common.tasks import Steps, Task, ask
 from tiercluster.node.store.background import BackgroundBudget, work_of
 from tiercluster.node.store.entries.block_reads import BlockReads, Reading
-from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.entry_store import EntryStore, Fetched, Keys, NeedsFetch
 from tiercluster.node.store.entries.reads import RecentReads
 from tiercluster.node.store.ledger.batches import ROW_BITS, ROW_MASK

@@ -33,11 +33,11 @@ from tiercluster.cluster.protocol.messages import (
     Values,
 )
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
+from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.effects import Answer, Origin, Outbox
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.store.background import BackgroundBudget, work_of
 from tiercluster.node.store.entries.block_reads import PORTION_BYTES
-from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.completeness import Completeness
 from tiercluster.node.store.entries.entry_store import FAILED, LATER, Found, Keys
 from tiercluster.node.store.entries.lookup import NOT_NOW, Listed, Lookup, Outcome, Query

@@ -49,7 +49,6 @@ WINDOW_BYTES = 8 * 2**20  # of all messages in flight
 BATCH = 64  # entries per read message
 BATCH_BYTES = 2**20  # per read message; a single block may be larger
 MAX_WAITING = 2**17  # blocks or entries that wait to be read
-TIMEOUT_S = 2.0  # for a reader without a deadline
 SYNC_S = 2.0  # for a command that waits for a sync, on top of the deadline of an operation
 SERVICE_DEADLINE_S = 5.0  # opening, wiping, closing
 TRANSFER_S = 3600.0  # for a command that may take long whatever the disk does, and delays no answer

@@ -17,11 +17,12 @@ from functools import partial
 from typing import Protocol
 
 from tiercluster.cluster.protocol.messages import WRITES, Refusal, Status
+from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.effects import Answer, Origin, Outbox
 from tiercluster.node.common.jobs import Job
 
 from .block_reads import MAX_HELD_BYTES, BlockReads, Reading
-from .cold_queue import TIMEOUT_S, ColdQueue
+from .cold_queue import ColdQueue
 from .entry_store import (
     FAILED,
     LACKING,

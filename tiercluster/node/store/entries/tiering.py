@@ -25,6 +25,7 @@ from functools import partial
 from tiercluster.cluster.protocol.messages import Pressure
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.common.blocks import MAX_ENTRIES, Record, record_of
+from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.failures import Failure
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.failover.recovery import MEMORY_WRITE, Recovery
@@ -38,7 +39,7 @@ from tiercluster.values.serialization import PERSISTENT
 
 from .block_writer import BlockWriter
 from .clears import MAX_MARKS
-from .cold_queue import BATCH_BYTES, TIMEOUT_S, ColdQueue, Excerpts
+from .cold_queue import BATCH_BYTES, ColdQueue, Excerpts
 from .entry_store import EntryStore, Found
 from .retention import Retention, pinned_for
 

@@ -12,13 +12,14 @@ from functools import partial
 from itertools import islice
 
 from tiercluster.node.common.blocks import MAX_ENTRIES, record_of
+from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.failures import Failure
 from tiercluster.node.common.jobs import Job
 from tiercluster.node.store.ledger.ledger_table import id_at
 from tiercluster.node.store.tables.key_hashes import ALL_WORDS, WORD_BITS
 from tiercluster.node.store.tiers.entry import COLD
 
-from .cold_queue import BATCH_BYTES, SHED, TIMEOUT_S, ColdQueue, Excerpts
+from .cold_queue import BATCH_BYTES, SHED, ColdQueue, Excerpts
 from .entry_store import EntryStore
 from .walk import PAGE
 

@@ -14,12 +14,12 @@ from math import inf
 from operator import itemgetter
 
 from tiercluster.node.common.blocks import Record, read_bytes
+from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.store.tables.key_hashes import WORD_BITS
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT, Entry
 from tiercluster.node.store.tiers.hot import bucket_of
 
 from .block_reads import PORTION_BYTES, BlockReads, Reading
-from .cold_queue import TIMEOUT_S
 from .entry_store import OUT, EntryStore, Fetched, NeedsFetch, Unknown
 from .lookup import MAX_ROUNDS, Listed, Replicas
 

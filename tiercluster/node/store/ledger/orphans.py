@@ -23,12 +23,12 @@ from tiercluster.cluster.protocol.messages import Flags, Kind, Retire
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.memoize.catalog import records
 from tiercluster.node.common.blocks import Record
+from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.jobs import Counters, Job
 from tiercluster.node.common.map_view import MapView
 from tiercluster.node.common.peer_requests import PeerRequests
 from tiercluster.node.common.tasks import Steps, Task, ask
 from tiercluster.node.store.entries.block_reads import BlockReads, Reading
-from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.entry_store import EntryStore, Fetched, NeedsFetch
 from tiercluster.node.store.parts.collector import BUSY_PAUSE_S, BUSY_S, QUIET_PAUSE_S, Collector
 from tiercluster.node.store.tables.key_hashes import ALL_WORDS

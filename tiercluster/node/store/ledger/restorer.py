@@ -10,9 +10,9 @@ from functools import partial
 from itertools import islice
 
 from tiercluster.node.common.blocks import Record
+from tiercluster.node.common.cold_messages import TIMEOUT_S
 from tiercluster.node.common.jobs import Job
 from tiercluster.node.store.entries.block_reads import PORTION, BlockReads, Reading
-from tiercluster.node.store.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.store.entries.entry_store import EntryStore, Fetched, NeedsFetch, Unknown
 from tiercluster.node.store.tiers.entry import UNCHECKED
 from tiercluster.operations.selectors import prefix_of

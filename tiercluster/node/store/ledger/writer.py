@@ -31,7 +31,7 @@ from xxhash import xxh32_intdigest
 
 from tiercluster.cluster.protocol.messages import Kind, Refusal, Status
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.common.cold_messages import ColdCommit, ColdLedgerDone, ColdLoad
+from tiercluster.node.common.cold_messages import TIMEOUT_S, ColdCommit, ColdLedgerDone, ColdLoad
 from tiercluster.node.common.effects import Answer, Origin, Outbox
 from tiercluster.node.common.failures import Failure, FailureKind
 from tiercluster.node.common.jobs import Counters, Job
@@ -41,7 +41,7 @@ from tiercluster.node.failover.disk_activity import SLOWEST_BYTES_PER_S
 from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.store.background import MIN_SHARE, BackgroundBudget, step_of, work_of
 from tiercluster.node.store.entries.block_reads import PORTION
-from tiercluster.node.store.entries.cold_queue import SYNC_S, TIMEOUT_S, ColdQueue, ColdResult
+from tiercluster.node.store.entries.cold_queue import SYNC_S, ColdQueue, ColdResult
 from tiercluster.node.store.entries.entry_store import GRACE_S, EntryStore, Found, Keys, Unknown
 from tiercluster.node.store.entries.lookup import Lookup, Outcome, Query
 from tiercluster.node.store.tiers.entry import COLD, GONE, HOT
