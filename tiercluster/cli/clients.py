@@ -13,14 +13,14 @@ from typing import TypeVar
 from tiercluster import Client, local
 
 from .exit_codes import Code, Stop
-from .invocation import ClientLike, Invocation
+from .invocation import Invocation
 
 C = TypeVar("C")
 
 
 def open_client(
     invocation: Invocation, namespace: str, timeout_s: float
-) -> AbstractContextManager[ClientLike]:
+) -> AbstractContextManager[Client]:
     """Open a client of the cluster or local cache that the flags name, for a ``with`` block.
 
     Args:

@@ -14,13 +14,13 @@ from tiercluster.node.workers.resources import raise_limit
 from tiercluster.tiermap import Member, NodeState, TierMap
 
 from .exit_codes import Code, Stop
-from .invocation import AdminLike, Invocation
+from .invocation import Invocation
 
 CALL_S = 1.5  # per request: "no quorum" must be reported within two seconds
 MAX_CONCURRENT = 32  # STATUS requests: the members of a silent machine take one timeout
 
 
-def open_admin(invocation: Invocation) -> AbstractContextManager[AdminLike]:
+def open_admin(invocation: Invocation) -> AbstractContextManager[Admin]:
     """Open an admin connection to any reachable member, for a ``with`` block.
 
     Raises:
@@ -30,7 +30,7 @@ def open_admin(invocation: Invocation) -> AbstractContextManager[AdminLike]:
 
 
 @contextmanager
-def _admin(invocation: Invocation) -> Iterator[AdminLike]:
+def _admin(invocation: Invocation) -> Iterator[Admin]:
     try:
         admin = Admin(invocation.addresses, CALL_S, invocation.credentials, invocation.proxy)
     except ValueError as error:  # unreadable keys
@@ -47,7 +47,7 @@ def fetch_view(invocation: Invocation) -> View:
         return read_view(admin)
 
 
-def read_view(admin: AdminLike) -> View:
+def read_view(admin: Admin) -> View:
     """Fetch the tier map, and the status of each node that is UP or expected to return.
 
     Raises:
@@ -62,7 +62,7 @@ def up_members(tier_map: TierMap) -> list[Member]:
     return [m for m in tier_map.members if m.state is NodeState.UP]
 
 
-def read_statuses(admin: AdminLike, members: Iterable[Member]) -> dict[str, NodeStatus]:
+def read_statuses(admin: Admin, members: Iterable[Member]) -> dict[str, NodeStatus]:
     """Request the status of these members in parallel.
 
     Returns:

@@ -17,6 +17,8 @@ from typing import Any
 import click
 
 from tiercluster.calls.files import NotBytes
+from tiercluster.calls.results import Item
+from tiercluster.client.client import Client
 from tiercluster.memoize.catalog.reports import visible
 from tiercluster.values.allowed import is_scalar
 from tiercluster.values.keys import encode_text
@@ -26,7 +28,7 @@ from tiercluster.values.shapes import library_name
 
 from .clients import open_client
 from .exit_codes import Code, Stop, print_note
-from .invocation import ClientLike, ItemLike, invocation_of
+from .invocation import invocation_of
 from .options import (
     deadline_flag,
     integer,
@@ -83,14 +85,14 @@ def get(
     click.echo(nl=to is None)
 
 
-def _item(client: ClientLike, key: str) -> ItemLike:
+def _item(client: Client, key: str) -> Item[Any]:
     item = client.gets(key)
     if item is None:
         raise Stop(Code.FAILED, f"{key} not found")
     return item
 
 
-def _stream_out(client: ClientLike, key: str) -> None:
+def _stream_out(client: Client, key: str) -> None:
     try:
         file = client.open(key)
     except KeyError:
@@ -175,7 +177,7 @@ def _text(value: Any) -> str:
     return f"<{name or kind.__name__}{shape}>"
 
 
-def _item_document(key: str, item: ItemLike) -> dict[str, Any]:
+def _item_document(key: str, item: Item[Any]) -> dict[str, Any]:
     ttl = item.ttl if item.ttl is not None and math.isfinite(item.ttl) else None
     return {
         "key": key,
@@ -239,7 +241,7 @@ def set_(
 
 
 def _stream_in(
-    client: ClientLike, key: str, start: bytes, ttl: float | None, persist: bool | None
+    client: Client, key: str, start: bytes, ttl: float | None, persist: bool | None
 ) -> None:
     """Store all of stdin as a large value, without holding the value in memory.
 

@@ -6,11 +6,11 @@ Tests replace the connections: an invocation may carry its own functions to open
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, Protocol
+from typing import TYPE_CHECKING
 
 import click
 
@@ -18,12 +18,8 @@ from .addresses import DEFAULT_CLUSTER, split_list
 from .exit_codes import Code, Stop
 
 if TYPE_CHECKING:
-    from io import BufferedIOBase
-
-    from tiercluster.cluster.protocol.messages import Decided, TopKeysQuery, UsageQuery
-    from tiercluster.cluster.protocol.node_status import NodeStatus
-    from tiercluster.cluster.protocol.usage import NodeUsage
-    from tiercluster.tiermap import Command, Event, TierMap
+    from tiercluster.client.admin import Admin
+    from tiercluster.client.client import Client
 
 # The keys in click's `Context.meta` under which the connection flags leave their values.
 CLUSTER_META = "tiercluster.cluster"
@@ -32,100 +28,8 @@ CREDENTIALS_META = "tiercluster.credentials"
 PROXY_META = "tiercluster.proxy"
 
 
-class AdminLike(Protocol):
-    """The part of `tiercluster.client.admin.Admin` that commands use; every call blocks."""
-
-    def hello(self) -> TierMap: ...
-
-    def propose(self, command: Command) -> Decided: ...
-
-    def status_of(self, address: str) -> NodeStatus | None: ...
-
-    def usage_of(self, node: str, query: UsageQuery | TopKeysQuery) -> NodeUsage | None: ...
-
-    def events(self, since: int) -> list[Event]: ...
-
-    def fault(
-        self, node: str, tier: str, kind: str, ms: float, rate: float, for_ms: float = 0.0
-    ) -> None: ...
-
-    def probe(self, node: str, tier: str) -> dict[str, Any]: ...
-
-    def watch(self, version: int, timeout: float) -> TierMap: ...
-
-    def close(self) -> None: ...
-
-
-class ItemLike(Protocol):
-    """A value and its metadata."""
-
-    @property
-    def value(self) -> Any: ...
-
-    @property
-    def version(self) -> int: ...
-
-    @property
-    def ttl(self) -> float | None: ...
-
-    @property
-    def tier(self) -> str: ...
-
-    @property
-    def node(self) -> str: ...
-
-    @property
-    def degraded(self) -> bool: ...
-
-
-class ClientLike(Protocol):
-    """The part of `tiercluster.Client` that commands use."""
-
-    def get(self, key: str, default: Any = None) -> Any: ...
-
-    def gets(self, key: str) -> ItemLike | None: ...
-
-    def get_many(self, keys: list[str]) -> dict[str, Any]: ...
-
-    def set(
-        self, key: str, value: Any, ttl: float | None = None, *, persist: bool | None = None
-    ) -> bool: ...
-
-    def set_many(self, mapping: dict[str, Any], ttl: float | None = None) -> list[str]: ...
-
-    def open(
-        self,
-        key: str,
-        mode: Literal["rb", "wb"] = "rb",
-        ttl: float | None = None,
-        *,
-        size: int = 0,
-        persist: bool | None = None,
-    ) -> BufferedIOBase: ...
-
-    def delete(self, key: str) -> bool: ...
-
-    def delete_prefix(self, prefix: str) -> int: ...
-
-    def ttl(self, key: str) -> float | None: ...
-
-    def incr(
-        self, key: str, delta: int = 1, *, initial: int | None = None, ttl: float | None = None
-    ) -> int: ...
-
-    def scan(self, prefix: str = "", *, limit: int | None = None) -> Iterator[str]: ...
-
-    def ping(self) -> float: ...
-
-    def clear(self) -> int: ...
-
-    def explain(self, key: str) -> Any: ...
-
-    def close(self) -> None: ...
-
-
-AdminMaker = Callable[["Invocation"], AbstractContextManager[AdminLike]]
-ClientMaker = Callable[["Invocation", str, float], AbstractContextManager[ClientLike]]
+AdminMaker = Callable[["Invocation"], AbstractContextManager["Admin"]]
+ClientMaker = Callable[["Invocation", str, float], AbstractContextManager["Client"]]
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,9 +13,10 @@ import click
 
 from tiercluster.cli.connections import open_admin, read_view
 from tiercluster.cli.exit_codes import START_OR_NAME, advice_on
-from tiercluster.cli.invocation import AdminLike, Invocation, invocation_of
+from tiercluster.cli.invocation import Invocation, invocation_of
 from tiercluster.cli.options import Location, json_flag, reach_cache
 from tiercluster.cli.run.config import ConfigError, load
+from tiercluster.client.admin import Admin
 from tiercluster.common.addresses import port_problem
 from tiercluster.common.credentials import VARIABLE, is_line
 from tiercluster.errors import ProtocolError, TierclusterError
@@ -87,7 +88,7 @@ def _diagnose(invocation: Invocation, file: Path | None) -> Iterator[Diagnosis]:
 
 
 def _diagnose_settings(
-    file: Path | None, invocation: Invocation, admin: AdminLike, *, cluster_responds: bool
+    file: Path | None, invocation: Invocation, admin: Admin, *, cluster_responds: bool
 ) -> Iterator[Diagnosis]:
     """Check the configuration of the node on this machine.
 
@@ -122,7 +123,7 @@ def _diagnose_settings(
             yield diagnosis
 
 
-def diagnose_host(settings: NodeSettings, admin: AdminLike) -> Iterator[Diagnosis]:
+def diagnose_host(settings: NodeSettings, admin: Admin) -> Iterator[Diagnosis]:
     """Check whether a node with these settings could run on this machine."""
     problems = list(preflight.problems(settings))
     for problem in problems:
@@ -179,7 +180,7 @@ def _directory(directory: Path, setting: str) -> Diagnosis:
     return Diagnosis(OK, setting, f"{directory} {word}")
 
 
-def _node_at(admin: AdminLike, where: str) -> str:
+def _node_at(admin: Admin, where: str) -> str:
     """Return the ID of the node that answers at this address; empty if no node does."""
     try:
         status = admin.status_of(where)
@@ -198,7 +199,7 @@ def _port(name: str, where: str, running: str) -> Diagnosis:
     return Diagnosis(FAIL, f"port {name}", f"{where}: {problem.partition(';')[0]}", advice)
 
 
-def _reach_cluster(invocation: Invocation, admin: AdminLike) -> Iterator[Diagnosis]:
+def _reach_cluster(invocation: Invocation, admin: Admin) -> Iterator[Diagnosis]:
     try:
         view = read_view(admin)
         events = admin.events(0)

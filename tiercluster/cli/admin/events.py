@@ -13,9 +13,10 @@ from rich.text import Text
 
 from tiercluster.cli.connections import open_admin
 from tiercluster.cli.exit_codes import print_note
-from tiercluster.cli.invocation import AdminLike, invocation_of
+from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import json_flag, reach_cluster
 from tiercluster.cli.rendering import console, print_json, print_table, styled
+from tiercluster.client.admin import Admin
 from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.tiermap import Event, NodeState, event_to_json
 
@@ -125,7 +126,7 @@ def events(ctx: click.Context, follow: bool, since: int, as_json: bool) -> None:
             return
 
 
-def following(admin: AdminLike, found: list[Event], since: int) -> Iterator[Event]:
+def following(admin: Admin, found: list[Event], since: int) -> Iterator[Event]:
     """Yield the tier map events in ``found``, and then each new event as it happens, forever.
 
     While no member of the cluster answers, this says so on stderr and keeps trying.
@@ -139,7 +140,7 @@ def following(admin: AdminLike, found: list[Event], since: int) -> Iterator[Even
         found = _events_since(admin, seen)
 
 
-def _wait_for_map(admin: AdminLike, version: int) -> int:
+def _wait_for_map(admin: Admin, version: int) -> int:
     """Wait up to FOLLOW_S for a newer tier map, and return the latest known version.
 
     Not every version has an event, so the result may be higher than the last event's version.
@@ -152,7 +153,7 @@ def _wait_for_map(admin: AdminLike, version: int) -> int:
         return version
 
 
-def _events_since(admin: AdminLike, seen: int) -> list[Event]:
+def _events_since(admin: Admin, seen: int) -> list[Event]:
     try:
         return admin.events(seen)
     except (Unavailable, DeadlineExceeded):  # the next wait reports it

@@ -5,9 +5,10 @@ from __future__ import annotations
 import click
 
 from tiercluster.cli.connections import open_admin
-from tiercluster.cli.invocation import AdminLike, invocation_of
+from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import Number, Seconds, json_flag, reach_cluster
 from tiercluster.cli.rendering import print_json
+from tiercluster.client.admin import Admin
 
 from . import proposals
 from .proposals import Target, parse_target
@@ -103,7 +104,7 @@ def clear(ctx: click.Context, ref: str, as_json: bool) -> None:
         click.echo(f"{target}: no faults")
 
 
-def _set(admin: AdminLike, target: Target, kind: str, ms: float, rate: float, for_s: float) -> None:
+def _set(admin: Admin, target: Target, kind: str, ms: float, rate: float, for_s: float) -> None:
     proposals.find_target(admin.hello(), target)
     for ref in target.refs:
         admin.fault(ref.node, str(ref.tier), kind, ms, rate, for_s * 1000)

@@ -6,9 +6,10 @@ import click
 
 from tiercluster.cli.connections import fetch_view, open_admin, read_view
 from tiercluster.cli.exit_codes import Code, Stop
-from tiercluster.cli.invocation import AdminLike, invocation_of
+from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import json_flag, reach_cluster, wait_flags
 from tiercluster.cli.rendering import print_json, print_table
+from tiercluster.client.admin import Admin
 from tiercluster.cluster.protocol.last_copies import kept_by_stopped
 from tiercluster.node.monitoring.health.findings import new_voter_for
 from tiercluster.node.monitoring.health.view import View
@@ -172,7 +173,7 @@ def remove(ctx: click.Context, id_: str, force: bool, timeout: float, as_json: b
     click.echo(f"{id_}{members} was {word}removed (state {state}, map version {decided.version})")
 
 
-def _hand_over_votes(admin: AdminLike, leaving: list[Member], timeout: float) -> None:
+def _hand_over_votes(admin: Admin, leaving: list[Member], timeout: float) -> None:
     """Give these members' votes to others, or else refuse their removal."""
     voters = [member.id for member in leaving if member.votes]
     if voters and (loss := kept_by_stopped(leaving)):  # the cluster would refuse that too late
@@ -259,7 +260,7 @@ def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: boo
     ctx.invoke(remove, id_=old, force=False, timeout=timeout, as_json=as_json)
 
 
-def _is_half_replaced(admin: AdminLike, tier_map: TierMap, old: str) -> bool:
+def _is_half_replaced(admin: Admin, tier_map: TierMap, old: str) -> bool:
     """Return whether an interrupted `node replace` has already taken the vote of ``old``.
 
     That is so if the latest change of voters removed the node, and the node has had no event since.

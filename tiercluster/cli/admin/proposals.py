@@ -18,9 +18,10 @@ import click
 
 from tiercluster.cli.connections import open_admin, read_view
 from tiercluster.cli.exit_codes import Code, Stop, print_note
-from tiercluster.cli.invocation import AdminLike, Invocation
+from tiercluster.cli.invocation import Invocation
 from tiercluster.cli.rendering import print_json
 from tiercluster.cli.suggestions import not_found
+from tiercluster.client.admin import Admin
 from tiercluster.cluster.protocol.last_copies import loss_by
 from tiercluster.cluster.protocol.messages import Decided
 from tiercluster.common.clock import monotonic
@@ -159,7 +160,7 @@ def _user() -> str:
         return "somebody"
 
 
-def propose(admin: AdminLike, command: Command, what: str) -> Decided:
+def propose(admin: Admin, command: Command, what: str) -> Decided:
     """Propose a change of the tier map, and return the cluster's decision.
 
     Args:
@@ -177,7 +178,7 @@ def propose(admin: AdminLike, command: Command, what: str) -> Decided:
 
 
 def achieve(
-    admin: AdminLike, command: Command, target: Target, intent: Intent, timeout_s: float = CONFIRM_S
+    admin: Admin, command: Command, target: Target, intent: Intent, timeout_s: float = CONFIRM_S
 ) -> tuple[Decided, TierMap]:
     """Propose a command, and wait until the cluster shows its intended effect.
 
@@ -319,7 +320,7 @@ def _warn_of_the_rest(tier_map: TierMap, target: Target) -> None:
 
 def wait_until_none(
     missing: Callable[[View], Sequence[str]],
-    admin: AdminLike,
+    admin: Admin,
     timeout_s: float,
     wanted: str = "ready",
     *,
@@ -381,7 +382,7 @@ def _progress(reasons: Sequence[str], view: View | None) -> str:
     return listed(shown, MAX_REASONS, "; ") or "the nodes are catching up"
 
 
-def _pause(admin: AdminLike, view: View | None, pause_s: float) -> None:
+def _pause(admin: Admin, view: View | None, pause_s: float) -> None:
     if view is None:
         time.sleep(pause_s)
         return

@@ -12,9 +12,10 @@ import click
 
 from tiercluster.cli.connections import open_admin, read_view
 from tiercluster.cli.exit_codes import Code, Stop, print_note
-from tiercluster.cli.invocation import AdminLike, invocation_of
+from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import Seconds, json_flag, reach_cluster
 from tiercluster.cli.rendering import print_json, print_table
+from tiercluster.client.admin import Admin
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.node.monitoring.health.findings import FindingKind, findings
@@ -121,7 +122,7 @@ def _problems(found: list[Outcome]) -> Iterator[str]:
         yield f"no report from {silent}: {text}"
 
 
-def _last_map(admin: AdminLike, tier_map: TierMap, version: int, deadline: float) -> TierMap:
+def _last_map(admin: Admin, tier_map: TierMap, version: int, deadline: float) -> TierMap:
     """Watch a shutdown until no member is stopping or none answers; return the last tier map.
 
     ``version`` is the map version at which the shutdown began.
@@ -140,7 +141,7 @@ def _last_map(admin: AdminLike, tier_map: TierMap, version: int, deadline: float
     return tier_map
 
 
-def _wait_for_exits(admin: AdminLike) -> None:
+def _wait_for_exits(admin: Admin) -> None:
     """Wait up to EXIT_S until no node answers any more.
 
     A script may start the nodes next, and needs their ports and directories to be free.

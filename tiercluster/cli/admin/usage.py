@@ -12,9 +12,10 @@ import click
 
 from tiercluster.cli.connections import MAX_CONCURRENT, open_admin, up_members
 from tiercluster.cli.exit_codes import Code, Stop, print_note
-from tiercluster.cli.invocation import AdminLike, invocation_of
+from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import Seconds, json_flag, reach_cluster
 from tiercluster.cli.rendering import print_json, print_table
+from tiercluster.client.admin import Admin
 from tiercluster.cluster.protocol.messages import TopKeysQuery, UsageQuery
 from tiercluster.cluster.protocol.usage import MAX_REPORTED_KEYS, NodeUsage, Usage
 from tiercluster.common.clock import monotonic
@@ -177,9 +178,7 @@ def summary_of(ctx: click.Context, query: Query, limit: int, timeout_s: float) -
     return summary
 
 
-def _reports(
-    admin: AdminLike, nodes: list[str], query: Query, until: float
-) -> dict[str, NodeUsage]:
+def _reports(admin: Admin, nodes: list[str], query: Query, until: float) -> dict[str, NodeUsage]:
     """Return the latest usage report of each node that answers, by node ID.
 
     If the query starts a recount, the nodes are polled until they finish, or until the deadline.

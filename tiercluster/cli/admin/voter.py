@@ -9,9 +9,10 @@ import click
 
 from tiercluster.cli.connections import open_admin, read_statuses, read_view, up_members
 from tiercluster.cli.exit_codes import Code, Stop
-from tiercluster.cli.invocation import AdminLike, invocation_of
+from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import DEFAULT_WAIT_S, Seconds, json_flag, reach_cluster
 from tiercluster.cli.rendering import print_json
+from tiercluster.client.admin import Admin
 from tiercluster.cluster.protocol.messages import Decided
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, NoQuorum, Unavailable
@@ -166,7 +167,7 @@ def recover(
         _print_voters(admin.hello(), as_json)
 
 
-def _recovery(admin: AdminLike, tier_map: TierMap, node: str, forget: bool) -> RecoverVoters:
+def _recovery(admin: Admin, tier_map: TierMap, node: str, forget: bool) -> RecoverVoters:
     """Build the command that makes a node the only Raft voter, after the quorum was lost.
 
     Raises:
@@ -200,7 +201,7 @@ def _warning(tier_map: TierMap, command: RecoverVoters) -> str:
     )
 
 
-def hand_over_vote(admin: AdminLike, old: str, timeout: float) -> bool:
+def hand_over_vote(admin: Admin, old: str, timeout: float) -> bool:
     """Transfer a vote to the most suitable non-voter. Return False if there is none."""
     new = best_new_voter(admin.hello(), old)
     if new is None:
@@ -210,7 +211,7 @@ def hand_over_vote(admin: AdminLike, old: str, timeout: float) -> bool:
     return True
 
 
-def pass_vote(admin: AdminLike, old: str, new: str, timeout: float) -> None:
+def pass_vote(admin: Admin, old: str, new: str, timeout: float) -> None:
     """Transfer a Raft vote from one node to another. This is safe to repeat if interrupted.
 
     Nothing changes unless the new node answers. An old voter that is not UP is removed first,
@@ -231,7 +232,7 @@ def pass_vote(admin: AdminLike, old: str, new: str, timeout: float) -> None:
         raise Stop(error.code, f"{error.message}; {rest}") from error
 
 
-def _raft_of(admin: AdminLike, tier_map: TierMap, node: str, timeout: float) -> str:
+def _raft_of(admin: Admin, tier_map: TierMap, node: str, timeout: float) -> str:
     """Ask a node for its Raft address, and retry for a while if the node is busy."""
     member = proposals.find_member(tier_map, node)
     until = monotonic() + min(timeout, ANSWER_S)
@@ -246,7 +247,7 @@ def _raft_of(admin: AdminLike, tier_map: TierMap, node: str, timeout: float) -> 
 
 
 def _change(
-    admin: AdminLike, node: str, raft: str, timeout: float, also: Intents | None = None
+    admin: Admin, node: str, raft: str, timeout: float, also: Intents | None = None
 ) -> Intents:
     """Add or remove a voter, and wait until the change has taken effect.
 
@@ -272,7 +273,7 @@ def _change(
     raise Stop(Code.TIMED_OUT, why)
 
 
-def _propose_change(admin: AdminLike, node: str, raft: str, timeout: float) -> Decided:
+def _propose_change(admin: Admin, node: str, raft: str, timeout: float) -> Decided:
     """Propose a change of the voters, and retry for a while, since they may be in an election."""
     command = ChangeVoters(node=node, raft=raft, **proposals.envelope())
     until = monotonic() + min(timeout, ANSWER_S)
@@ -285,7 +286,7 @@ def _propose_change(admin: AdminLike, node: str, raft: str, timeout: float) -> D
         time.sleep(POLL_S)
 
 
-def _achieve(admin: AdminLike, intents: Intents, version: int, timeout: float) -> str:
+def _achieve(admin: Admin, intents: Intents, version: int, timeout: float) -> str:
     """Wait for changes of the voters to take effect; return "", or why the wait timed out."""
     until = monotonic() + timeout
     while True:
@@ -301,7 +302,7 @@ def _achieve(admin: AdminLike, intents: Intents, version: int, timeout: float) -
         time.sleep(POLL_S)
 
 
-def _undecided(admin: AdminLike) -> str:
+def _undecided(admin: Admin) -> str:
     """Test whether the voters can commit a command; return "", or why they cannot."""
     try:
         admin.propose(Barrier(**proposals.envelope()))
@@ -310,7 +311,7 @@ def _undecided(admin: AdminLike) -> str:
     return ""
 
 
-def _missing(admin: AdminLike) -> str:
+def _missing(admin: Admin) -> str:
     """Return a message that lists the voters, and says which of them do not answer."""
     voters = admin.hello().voters
     silent = [m.id for m in voters if admin.status_of(m.address) is None]

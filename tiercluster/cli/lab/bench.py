@@ -21,7 +21,7 @@ import click
 
 from tiercluster.cli.clients import open_client
 from tiercluster.cli.exit_codes import Code, Stop, print_note
-from tiercluster.cli.invocation import ClientLike, invocation_of
+from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import (
     Location,
     Number,
@@ -31,6 +31,7 @@ from tiercluster.cli.options import (
     size,
 )
 from tiercluster.cli.rendering import print_json, print_table
+from tiercluster.client.client import Client
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
 from tiercluster.values.limits import MAX_KEY_BYTES, MAX_VALUE_BYTES
@@ -203,7 +204,7 @@ def bench(
     ctx.exit(Code.FAILED if document["wrong"] or not document["operations"] else Code.DONE)
 
 
-def _clear(client: ClientLike, space: str) -> None:
+def _clear(client: Client, space: str) -> None:
     try:
         client.clear()
     except TierclusterError as error:
@@ -222,7 +223,7 @@ def _plan(params: dict[str, Any]) -> BenchPlan:
     return BenchPlan(**params)
 
 
-def run(client: ClientLike, plan: BenchPlan) -> list[BenchClient]:
+def run(client: Client, plan: BenchPlan) -> list[BenchClient]:
     """Run all workers to the end, on one shared client."""
     streams = plan.streams()
     deadline = monotonic() + (plan.seconds or math.inf)

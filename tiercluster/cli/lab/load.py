@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from tiercluster.cli.invocation import ClientLike
+from tiercluster.client.client import Client
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
 
@@ -79,13 +79,13 @@ class LoadClient:
     tally: Tally = field(default_factory=Tally)
     last_error: str = ""
     stopping: threading.Event = field(default_factory=threading.Event)
-    client: ClientLike = field(init=False)
+    client: Client = field(init=False)
 
     def steps(self) -> Iterator[None]:
         """Perform the workload with `read`, `write` and `delete`, and yield after each step."""
         raise NotImplementedError
 
-    def run(self, connection: AbstractContextManager[ClientLike]) -> None:
+    def run(self, connection: AbstractContextManager[Client]) -> None:
         """Open the connection, and send requests until the workload ends or ``stopping`` is set."""
         with connection as self.client:
             due = monotonic()
@@ -148,7 +148,7 @@ class LoadClient:
 
 @contextmanager
 def running(
-    workers: Sequence[LoadClient], connect: Callable[[], AbstractContextManager[ClientLike]]
+    workers: Sequence[LoadClient], connect: Callable[[], AbstractContextManager[Client]]
 ) -> Iterator[list[Future[None]]]:
     """Run each worker in its own thread, at most until the end of the block.
 
@@ -169,7 +169,7 @@ def running(
         wait(futures)
 
 
-def _start(worker: LoadClient, connection: AbstractContextManager[ClientLike]) -> Future[None]:
+def _start(worker: LoadClient, connection: AbstractContextManager[Client]) -> Future[None]:
     """Run the worker in a daemon thread.
 
     Not in a ThreadPoolExecutor, whose threads are joined at exit: after a second ctrl-c, the
