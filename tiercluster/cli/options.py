@@ -230,3 +230,17 @@ deadline_flag = click.option(
     metavar="S",
     help="Timeout in seconds for the whole call; for a large value, the time without progress.",
 )
+
+yes_flag = click.option(
+    "--yes", is_flag=True, help="Skip the confirmation prompt, which appears only on a terminal."
+)
+
+force_drain_flag = click.option(
+    "--force",
+    is_flag=True,
+    help="Drain even if values may be lost. The other nodes still take what they can.",
+)
+
+replicas_flag = click.option(
+    "--replicas", metavar="N", help="Number of nodes that store each entry, 1 to 3. [default: 2]"
+)

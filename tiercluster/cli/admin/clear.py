@@ -13,7 +13,7 @@ from tiercluster.calls import scans
 from tiercluster.cli.clients import open_client
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import invocation_of
-from tiercluster.cli.options import Seconds, json_flag, reach_cache
+from tiercluster.cli.options import Seconds, json_flag, reach_cache, yes_flag
 from tiercluster.cli.progress import progress_bar
 from tiercluster.cli.rendering import print_json
 from tiercluster.client.setup import api_of, runner_of
@@ -39,9 +39,7 @@ CALL_S = 10.0
     "without one. [env: TIERCLUSTER_NAMESPACE]",
 )
 @click.option("--all", "everything", is_flag=True, help="Clear every namespace.")
-@click.option(
-    "--yes", is_flag=True, help="Skip the confirmation prompt, which appears only on a terminal."
-)
+@yes_flag
 @click.option(
     "--timeout",
     type=Seconds(min=0),

@@ -7,7 +7,7 @@ import click
 from tiercluster.cli.connections import fetch_view, open_admin, read_view
 from tiercluster.cli.exit_codes import Code, Stop
 from tiercluster.cli.invocation import invocation_of
-from tiercluster.cli.options import json_flag, reach_cluster, wait_flags
+from tiercluster.cli.options import force_drain_flag, json_flag, reach_cluster, wait_flags
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.client.admin import Admin
 from tiercluster.cluster.protocol.last_copies import kept_by_stopped
@@ -76,11 +76,7 @@ def _row(node: dict[str, object]) -> tuple[object, ...]:
 
 @node.command()
 @click.argument("id_", metavar="NAME")
-@click.option(
-    "--force",
-    is_flag=True,
-    help="Drain even if values may be lost. The other nodes still take what they can.",
-)
+@force_drain_flag
 @wait_flags
 @reach_cluster
 @json_flag

@@ -13,7 +13,7 @@ import click
 from tiercluster.cli.connections import open_admin, read_view
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import invocation_of
-from tiercluster.cli.options import Seconds, json_flag, reach_cluster
+from tiercluster.cli.options import Seconds, json_flag, reach_cluster, yes_flag
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.client.admin import Admin
 from tiercluster.common.clock import monotonic
@@ -45,9 +45,7 @@ class Outcome(NamedTuple):
 
 
 @click.command()
-@click.option(
-    "--yes", is_flag=True, help="Skip the confirmation prompt, which appears only on a terminal."
-)
+@yes_flag
 @click.option("--wait/--no-wait", default=True, help="Wait until all nodes have stopped. [default]")
 @click.option(
     "--timeout",

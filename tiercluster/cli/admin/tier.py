@@ -10,7 +10,7 @@ import click
 from tiercluster.cli.connections import fetch_view, open_admin, read_view
 from tiercluster.cli.exit_codes import Code
 from tiercluster.cli.invocation import invocation_of
-from tiercluster.cli.options import json_flag, reach_cluster, wait_flags
+from tiercluster.cli.options import force_drain_flag, json_flag, reach_cluster, wait_flags
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.cluster.protocol.last_copies import loss_by
 from tiercluster.cluster.protocol.node_status import NodeStatus
@@ -91,11 +91,7 @@ def _row(tier: dict[str, Any]) -> tuple[object, ...]:
 @tier.command()
 @click.argument("ref")
 @click.option("--dry-run", is_flag=True, help="Show what would move, without changing anything.")
-@click.option(
-    "--force",
-    is_flag=True,
-    help="Drain even if values may be lost. The other nodes still take what they can.",
-)
+@force_drain_flag
 @wait_flags
 @reach_cluster
 @json_flag

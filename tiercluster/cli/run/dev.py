@@ -29,7 +29,7 @@ import click
 from tiercluster.cli.addresses import DEFAULT_CLUSTER
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import invocation_of
-from tiercluster.cli.options import Location
+from tiercluster.cli.options import Location, replicas_flag
 from tiercluster.common.addresses import port_problem
 from tiercluster.common.clock import awake_time
 from tiercluster.common.files import replace_file
@@ -383,9 +383,7 @@ def _plan(
 @click.option("--hot", metavar="SIZE", help="Size of each hot tier (memory). [default: 64MiB]")
 @click.option("--warm", metavar="SIZE", help="Size of each warm tier (memory). [default: 64MiB]")
 @click.option("--cold", metavar="SIZE", help="Size of each cold tier (disk). [default: 256MiB]")
-@click.option(
-    "--replicas", metavar="N", help="Number of nodes that store each entry, 1 to 3. [default: 2]"
-)
+@replicas_flag
 @click.option("--allow-faults", is_flag=True, help="Allow `fault inject`.")
 @click.pass_context
 def dev(

@@ -14,7 +14,7 @@ import click
 
 from tiercluster.cli.exit_codes import Code, Stop, drop_output
 from tiercluster.cli.invocation import invocation_of
-from tiercluster.cli.options import Location, credentials_flag
+from tiercluster.cli.options import Location, credentials_flag, replicas_flag
 from tiercluster.common.addresses import port_problem
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.process import END_OF_INPUT, StartError, run_node
@@ -138,9 +138,7 @@ def _flags(params: dict[str, Any]) -> dict[str, Any]:
 @click.option(
     "--weight", metavar="W", help="This node's relative share of the keys. [default: --cold in GiB]"
 )
-@click.option(
-    "--replicas", metavar="N", help="Number of nodes that store each entry, 1 to 3. [default: 2]"
-)
+@replicas_flag
 @click.option(
     "--cluster-name",
     metavar="NAME",
